@@ -176,9 +176,9 @@ def build_instance(number: int, services: int) -> Instance:
         version,
         (version.major,),
         InstanceState.READY,
-        f"10.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}",
-        {"zone": f"zone-{number % 3}", "node": f"node-{number % 200}", "commit": f"{number:040x}"},
-        InstanceLoad(0, 16),
+        address=f"10.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}",
+        metadata={"zone": f"zone-{number % 3}", "node": f"node-{number % 200}", "commit": f"{number:040x}"},
+        load=InstanceLoad(0, 16),
         endpoints={"http": f"10.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}:8080"},
     )
 

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import Protocol
 
+from meshq.core.registry.capture import CaptureTable
 from meshq.core.registry.instances import (
     CurrentVersionRecord,
     HeartbeatAck,
@@ -168,6 +169,9 @@ class Registry(Protocol):
         The service need not be registered. The revision always increases, because readers may hold a newer policy that
         the registry has lost.
         """
+
+    async def put_capture_table(self, name: str, table: CaptureTable | None) -> None:
+        """Store a capture table, or remove it if `table` is None. `name` must start with `capture.TABLE_PREFIX`."""
 
     async def restore(self, service: str, lost_data: LostServiceData) -> None:
         """Write back data that the registry has lost, without overwriting existing data or newer records."""

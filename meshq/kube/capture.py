@@ -11,6 +11,8 @@ from operator import itemgetter
 from types import MappingProxyType
 from typing import NamedTuple
 
+from msgspec.structs import astuple, replace
+
 from meshq.core.names import SERVICE_PATTERN, sanitize_instance_id, split_namespace
 from meshq.core.registry.capture import CaptureCaller, CaptureTable, Labels, ServicePort
 from meshq.core.registry.instance_updates import MAX_METADATA_BYTES, MAX_METADATA_ENTRIES
@@ -295,7 +297,11 @@ class _TableBuilder:
             return CaptureTable(
                 ports=(), callers=self._list_callers("too-large"), policy_services=self._policy_services
             )
-        return CaptureTable(self._list_ports(), self._list_callers(self._namespace.reason), self._policy_services)
+        return CaptureTable(
+            ports=self._list_ports(),
+            callers=self._list_callers(self._namespace.reason),
+            policy_services=self._policy_services,
+        )
 
     def _list_callers(self, reason: str) -> tuple[CaptureCaller, ...]:
         callees = {**self._namespace.access.callees, **dict.fromkeys(self._policy_services, ())}
@@ -305,7 +311,7 @@ class _TableBuilder:
                 templates.setdefault(group.template.service, []).append(group.template)
         return tuple(
             CaptureCaller(
-                service,
+                service=service,
                 reason=reason or self._check_caller(templates[service]),
                 is_strict=self._namespace.is_strict or any(each.choice == "strict" for each in templates[service]),
                 callees=callees.get(service, callees.get("")),
@@ -329,14 +335,14 @@ class _TableBuilder:
             selected = [group for group in self._groups if selector and selector.items() <= group.labels.items()]
             for entry in service.get("ports") or ():
                 port = self._build_port(service, entry, selected)
-                size += measure(tuple(port))
+                size += measure(astuple(port))
                 if size > MAX_TABLE_BYTES or len(ports) == MAX_ROWS:
-                    return (*ports, ServicePort(port.name, port.port, reason="too-large"))
+                    return (*ports, ServicePort(name=port.name, port=port.port, reason="too-large"))
                 ports.append(port)
         return tuple(ports)
 
     def _build_port(self, service: KubeObject, entry: KubeObject, selected: list[_Replicas]) -> ServicePort:
-        port = ServicePort(service["name"], entry["port"], _check_service(service, entry))
+        port = ServicePort(name=service["name"], port=entry["port"], reason=_check_service(service, entry))
         if port.reason:
             return port
         last = self._last_ports.get((port.name, port.port), port)
@@ -347,14 +353,14 @@ class _TableBuilder:
         if not templates:
             is_opted_out = service["choice"] == "disabled" or self._namespace.reason == "opted-out"
             if is_opted_out or _check_target(Template(labels=()), entry):
-                return port._replace(reason="no-pods")
+                return replace(port, reason="no-pods")
             # Strict calls must not reach its first pod directly if that starts while the controller is down.
-            return port._replace(reason="no-pods", addresses=addresses, is_strict=is_strict)
+            return replace(port, reason="no-pods", addresses=addresses, is_strict=is_strict)
         if not meshed and all(template.choice == "disabled" for template in templates):
-            return port._replace(reason="opted-out")
+            return replace(port, reason="opted-out")
         # Only the labels of a pod without a sidecar are known, so the others decide about the protocol.
         if reason := next(filter(None, (_check_target(template, entry) for template in meshed or templates)), ""):
-            return port._replace(reason=_refine_reason(service, reason))
+            return replace(port, reason=_refine_reason(service, reason))
 
         target = meshed[0] if meshed else Template(labels=())
         policy = self._snapshot.get_policy(target.service)
@@ -366,7 +372,8 @@ class _TableBuilder:
             templates += [group.template for group in selected if group.has_endpoints]
         pods = [pod for group in selected if group.template.service for pod in group.pods]
         ready = frozenset(pod.instance for pod in pods if pod.is_ready)
-        return port._replace(
+        return replace(
+            port,
             reason=self._namespace.reason or self._check_pods(service, templates, has_allow=policy.allow is not None),
             service=target.service,
             addresses=addresses,

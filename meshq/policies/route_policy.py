@@ -26,6 +26,7 @@ from meshq.core.job_limits import MAX_CONCURRENCY, MAX_LIMITS, RATE_PATTERN, Job
 from meshq.core.labels import LABEL_NAME_PATTERN
 from meshq.core.names import SEMVER_PATTERN, format_service, get_namespace, parse_version, qualify_name
 from meshq.core.registry import route_policy as core
+from meshq.core.registry.capture import is_table_name
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.route_policy import (
     CLIENT_AFFINITY,
@@ -392,9 +393,11 @@ class RoutePolicy(StrictModel):
             previous_policy: The policy that this one replaces. Its deprecations keep their start.
 
         Raises:
-            ValueError: The `service` key names another service, the read-only key `managedBy` is set, or a service
-                without a namespace allows one with a namespace.
+            ValueError: The `service` key names another service, the read-only key `managedBy` is set, the name is
+                reserved, or a service without a namespace allows one with a namespace.
         """
+        if is_table_name(service):
+            raise ValueError(f"the name {format_service(service)} is reserved for meshq itself: choose another")
         if self.managed_by is not None:
             raise ValueError("managedBy: remove this key, which only `meshq controller` sets")
         namespace = get_namespace(service)

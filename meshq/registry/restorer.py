@@ -7,6 +7,7 @@ only in cached snapshots. Every process with write permission restores them. New
 import logging
 from collections.abc import Mapping
 
+from meshq.core.registry.capture import is_table_name
 from meshq.core.registry.recovery import LostServiceData
 from meshq.interfaces import Registry, RegistryPermissionError, RegistryUnavailableError
 
@@ -56,7 +57,14 @@ class RegistryRestorer:
 
 
 def _describe_lost_data(service: str, lost_data: LostServiceData) -> str:
-    parts = ["the route policy"] if lost_data.policy_updated_ms else []
-    parts += ["the pause state"] if lost_data.pauses else []
-    parts += ["the current major version"] if lost_data.current_version_record is not None else []
-    return f"{' and '.join([*parts, *(f'v{major}' for major in lost_data.majors)])} of {service}"
+    if is_table_name(service):
+        return f"the capture table {service}"
+    parts = []
+    if lost_data.policy_updated_ms:
+        parts.append("the route policy")
+    if lost_data.pauses:
+        parts.append("the pause state")
+    if lost_data.current_version_record is not None:
+        parts.append("the current major version")
+    parts += [f"v{major}" for major in lost_data.majors]
+    return f"{' and '.join(parts)} of {service}"

@@ -15,12 +15,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from meshq.core.registry.instances import Snapshot
-from meshq.core.registry.snapshot_codec import CachedSnapshot, decode_snapshot, encode_snapshot
+from meshq.core.registry.snapshot_codec import MAX_SNAPSHOT_BYTES, CachedSnapshot, decode_snapshot, encode_snapshot
 
 logger = logging.getLogger(__name__)
-
-MAX_SNAPSHOT_BYTES = 32 * 2**20
-"""Maximum size of the snapshot cache file, which is enough for about 100,000 instances."""
 
 _WRITE_LOCK = threading.Lock()
 """Serialises writes to the cache file within one process.

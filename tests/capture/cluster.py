@@ -19,7 +19,6 @@ import yaml
 
 from meshq.backends import create_registry
 from meshq.core.registry.instances import InstanceState
-from meshq.core.registry.route_policy import Policy
 from meshq.kube.capture import Namespace, build_table, select_service, to_pod
 from meshq.kube.inject import inject
 from meshq.kube.pod import SIDECAR_CONTAINER, SidecarDefaults
@@ -217,7 +216,7 @@ class Cluster:
             pods = [to_pod(pod) for pod in self._pod_objects]
             previous = snapshot.capture_tables.get(TABLE_NAME)
             table = build_table(Namespace(services, pods, policies=[]), snapshot, previous)
-            await registry.put_policy(TABLE_NAME, Policy(TABLE_NAME, capture=table))
+            await registry.put_capture_table(TABLE_NAME, table)
             return True
         finally:
             await registry.close()

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.errors import ProblemError
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, Endpoint
-from meshq.core.registry.route_policy import Policy
 from meshq.interfaces import RegistryUnavailableError
 from meshq.runtime.tasks import wait_for_event
 from meshq.scaling.keda import KedaScaler
@@ -260,16 +260,17 @@ async def run_orders_service(cluster: Cluster, patch: pytest.MonkeyPatch) -> Non
         has_changed.clear()
         pods = {each.name for each in cluster.history.replicas if each.service == "orders" and each.gone_at == NEVER}
         ready = frozenset(member.replica.name for member in orders.ready)
-        port = ORDERS._replace(
+        port = replace(
+            ORDERS,
             ready=ready,
             unready=frozenset(pods - ready),
             is_pod_coming=not ready,
             is_strict=cluster.scenario.has("strict"),
         )
-        table = CaptureTable((port,), (WEB,))
+        table = CaptureTable(ports=(port,), callers=(WEB,))
         try:
             if (await registry.snapshot()).capture_tables.get(name) != table:
-                await registry.put_policy(name, Policy(name, capture=table))
+                await registry.put_capture_table(name, table)
             await wait_for_event(has_changed, timeout=RESYNC_SECONDS)
         except RegistryUnavailableError:
             await asyncio.sleep(1)

@@ -29,7 +29,9 @@ async def register(
 ) -> int:
     """Register an instance as a sidecar does, and return its generation. Its lease expires after 15 s."""
     parsed = parse_version(version)
-    instance = Instance(service, instance_id, parsed, (parsed.major,), state, f"{instance_id}:3600", metadata)
+    instance = Instance(
+        service, instance_id, parsed, (parsed.major,), state, address=f"{instance_id}:3600", metadata=metadata
+    )
     return await harness.registry.register(instance)
 
 

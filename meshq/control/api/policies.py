@@ -11,6 +11,7 @@ from meshq.control.api.routers import YAML_BODY, change_router, error_responses,
 from meshq.control.errors import ConflictError, NotFoundError
 from meshq.core.errors import Code, as_problem_error
 from meshq.core.names import format_service
+from meshq.core.registry.capture import is_table_name
 from meshq.core.registry.instances import ServiceRecord
 from meshq.core.registry.route_policy import Policy, format_owners
 from meshq.core.registry.route_policy_codec import policy_as_json
@@ -25,7 +26,7 @@ _POLICY_RESPONSES: dict[int | str, dict[str, Any]] = {200: {"model": RoutePolicy
     "/v1/routes", response_model=None, responses={200: {"model": list[RoutePolicy]}, **error_responses(429)}
 )
 async def list_route_policies(snapshot: WatchedSnapshot, paging: Paging) -> Any:
-    policies = [policy for _, policy in sorted(snapshot.policies.items()) if policy.capture is None]
+    policies = [policy for _, policy in sorted(snapshot.policies.items())]
     return paging.paginate(list(map(policy_as_json, policies)), "service")
 
 
@@ -66,7 +67,13 @@ async def delete_route_policy(
     mesh: Mesh,
     force: Annotated[Flag, Query(description="Delete the policy even if a MeshService defines it.")] = False,
 ) -> None:
-    policy = (await mesh.registry_cache.fetch()).policies.get(service)
+    snapshot = await mesh.registry_cache.fetch()
+    if force and service in snapshot.capture_tables:  # the table of a cluster that has left the mesh
+        await mesh.registry_cache.registry.put_capture_table(service, table=None)
+        return
+    if is_table_name(service):
+        raise _no_policy_error(service)
+    policy = snapshot.policies.get(service)
     if not force:
         _check_not_managed(policy)
     # delete it regardless, because the snapshot may be stale

@@ -1,10 +1,13 @@
 """The capture table, which lists the Service ports of a namespace that sidecars capture (docs/internals/capture.md).
 
-The controller stores it as the route policy of a reserved name, so it is distributed, cached and recovered like one.
+The registry stores it under a reserved name, in the key in which a service has its route policy. So only operators can
+write it, and it is distributed, cached and recovered like a policy. Every sidecar reads all tables, so their records are
+encoded as arrays, and a new field goes at the end of its class.
 """
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+
+from msgspec import Struct
 
 CAPTURE_PORT = 3603
 """The port to which sidecar/capture.nft redirects connections."""
@@ -70,7 +73,7 @@ MESH_ONLY_REASONS = {
 """Why the calls to a Service's port fail closed: they wait for the mesh or fail, and never pass through."""
 
 
-class ServicePort(NamedTuple):
+class ServicePort(Struct, frozen=True, kw_only=True, array_like=True):
     """One port of a Kubernetes Service."""
 
     name: str
@@ -115,7 +118,7 @@ class ServicePort(NamedTuple):
         return instance in self.ready or all(labels.get(name) == value for name, value in self.selector)
 
 
-class CaptureCaller(NamedTuple):
+class CaptureCaller(Struct, frozen=True, kw_only=True, array_like=True):
     """How a mesh service captures its own calls."""
 
     service: str = ""
@@ -127,7 +130,7 @@ class CaptureCaller(NamedTuple):
     """The services that the access policy is known to let it call; None for all."""
 
 
-class CaptureTable(NamedTuple):
+class CaptureTable(Struct, frozen=True, kw_only=True, array_like=True):
     """What is captured in one namespace."""
 
     ports: tuple[ServicePort, ...]
@@ -136,22 +139,6 @@ class CaptureTable(NamedTuple):
     """The services whose permissions `meshq policy` manages, so that only the broker knows them."""
 
 
-def encode_table(table: CaptureTable) -> list[Any]:
-    """Return the table as JSON, in which its tuples and sets are arrays."""
-    ports = [[sorted(value) if isinstance(value, frozenset) else value for value in port] for port in table.ports]
-    return [ports, [list(caller) for caller in table.callers], list(table.policy_services)]
-
-
-def decode_table(value: Any) -> CaptureTable:
-    """Decode the result of `encode_table`. Raise ValueError or TypeError if it is malformed."""
-    port_rows, caller_rows, policy_services, *_ = _to_tuples(value)
-    ports = [ServicePort(*row[: len(ServicePort._fields)]) for row in port_rows]
-    return CaptureTable(
-        tuple(port._replace(ready=frozenset(port.ready), unready=frozenset(port.unready)) for port in ports),
-        tuple(CaptureCaller(*row[: len(CaptureCaller._fields)]) for row in caller_rows),
-        policy_services,
-    )
-
-
-def _to_tuples(value: Any) -> Any:
-    return tuple(map(_to_tuples, value)) if isinstance(value, list | tuple) else value
+def is_table_name(name: str) -> bool:
+    """Return whether a name in the registry belongs to a capture table, and not to a service."""
+    return name.startswith(TABLE_PREFIX)

@@ -14,12 +14,14 @@ self-preservation.
 """
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import Enum
 from functools import cached_property
 from math import inf
 from types import MappingProxyType
 from typing import NamedTuple
+
+from msgspec import structs
 
 from meshq.core.names import Version, get_namespace
 from meshq.core.registry.capture import CaptureCaller, CaptureTable, Endpoint, ServicePort
@@ -83,6 +85,10 @@ class Pause(NamedTuple):
         return inf if self.until_ms is None else self.until_ms
 
 
+def drop_if_expired(pause: Pause | None, now_ms: int) -> Pause | None:
+    return pause if pause is not None and pause.is_active(now_ms) else None
+
+
 class ServicePause(NamedTuple):
     """An operator's pause of a service, a major version or a release. It also applies to instances that start later."""
 
@@ -94,7 +100,7 @@ class ServicePause(NamedTuple):
     """When the operator paused or resumed, by the registry's clock. Of two records, the newer one wins."""
 
     def without_expired(self, now_ms: int) -> "ServicePause":
-        return self if self.pause is None or self.pause.is_active(now_ms) else self._replace(pause=None)
+        return self._replace(pause=drop_if_expired(self.pause, now_ms))
 
     def covers(self, majors: Collection[int], version: Version | None) -> bool:
         if not self.selector:
@@ -134,6 +140,7 @@ class Instance:
     """The major versions that it serves; empty for a client-only app."""
     state: InstanceState
     """The state that the instance reports. In a snapshot, it also reflects pauses, lease expiry and eviction."""
+    _: KW_ONLY
     address: str = ""
     """The sidecar's address, for display only. meshq never connects to it."""
     metadata: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
@@ -232,12 +239,15 @@ class Snapshot:
 
     revision: int
     services: Mapping[str, ServiceRecord]
+    _: KW_ONLY
     stale: bool = False
     """Whether the snapshot may be out of date, because the registry is unavailable or recovering."""
     policies: Mapping[str, Policy] = field(default_factory=lambda: MappingProxyType({}))
     """The route policy of each service that has one."""
+    capture_tables: Mapping[str, CaptureTable] = field(default_factory=lambda: MappingProxyType({}))
+    """The capture table of each namespace and cluster, by its name (see `capture.TABLE_PREFIX`)."""
     policy_updated_ms: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
-    """When each service's route policy was last set or removed, by the registry's clock.
+    """When each route policy or capture table was last set or removed, by the registry's clock.
 
     After a registry data loss, these times show whether a sidecar's cached policy is newer than the registry's.
     """
@@ -255,10 +265,6 @@ class Snapshot:
     def instance_count(self) -> int:
         return sum(len(s.instances) for s in self.services.values())
 
-    @cached_property
-    def capture_tables(self) -> Mapping[str, CaptureTable]:
-        return {name: policy.capture for name, policy in self.policies.items() if policy.capture is not None}
-
     def get_capture_caller(self, service: str) -> CaptureCaller | None:
         """Return a service's row in its namespace's table, or else the default row. None if there is no table."""
         namespace = get_namespace(service)
@@ -266,7 +272,7 @@ class Snapshot:
         callers = {caller.service: caller for table in tables for caller in table.callers}
         caller = callers.get(service) or callers.get("")
         is_ambiguous = len({name.partition("_")[0] for name in self.capture_tables}) > 1
-        return caller._replace(reason="several-clusters") if caller and is_ambiguous else caller
+        return structs.replace(caller, reason="several-clusters") if caller and is_ambiguous else caller
 
     @cached_property
     def captured_ports(self) -> Mapping[Endpoint, ServicePort]:

@@ -6,12 +6,14 @@ replaces it.
 """
 
 import math
+from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import replace
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from meshq.core.names import Version
+from meshq.core.registry.capture import CaptureTable
 from meshq.core.registry.instances import (
     EMPTY_SNAPSHOT,
     LEASE_TTL_MS,
@@ -30,6 +32,7 @@ During this time the lost instances stay in the snapshot, so that no call to the
 """
 
 MajorVersions = Mapping[int, Version]
+T = TypeVar("T")
 
 
 class LostServiceData(NamedTuple):
@@ -45,6 +48,8 @@ class LostServiceData(NamedTuple):
     """The current-version record to restore, or None if the registry has the latest one."""
     pauses: tuple[ServicePause, ...] = ()
     """The pause records that are newer than the registry's."""
+    capture_table: CaptureTable | None = None
+    """The capture table to restore, if the name is a table's. `policy_updated_ms` is also its time."""
 
 
 class SnapshotRecovery:
@@ -123,27 +128,28 @@ class SnapshotRecovery:
         Major versions and current-version records are included only after the re-registration window has ended.
         Removed policies and ended pauses are included, so that an older cache cannot revive them.
         """
-        lost_majors = {} if self.is_recovering else self._lost_majors
-        lost_data_by_service = {name: LostServiceData(majors) for name, majors in lost_majors.items()}
-        for name, updated_ms in self._policy_snapshot.policy_updated_ms.items():
-            policy = self._policy_snapshot.policies.get(name)
-            if updated_ms > self._registry_snapshot.policy_updated_ms.get(name, 0):
-                lost_data_by_service[name] = LostServiceData(lost_majors.get(name, {}), policy, updated_ms)
-        for name, current_version_record in self._current_version_records.items():
-            service = self._registry_snapshot.services.get(name)
-            if not self.is_recovering and (
-                service is None or service.current is None or service.current < current_version_record
-            ):
-                lost_data_by_service[name] = lost_data_by_service.get(name, LostServiceData(majors={}))._replace(
-                    current_version_record=current_version_record
+        known = self._policy_snapshot
+        stored = self._registry_snapshot
+        lost = defaultdict[str, LostServiceData](lambda: LostServiceData(majors={}))
+        if not self.is_recovering:
+            for name, majors in self._lost_majors.items():
+                lost[name] = LostServiceData(majors)
+            for name, record in self._current_version_records.items():
+                service = stored.services.get(name)
+                if service is None or service.current is None or service.current < record:
+                    lost[name] = lost[name]._replace(current_version_record=record)
+        for name, updated_ms in known.policy_updated_ms.items():
+            if updated_ms > stored.policy_updated_ms.get(name, 0):
+                lost[name] = lost[name]._replace(
+                    policy=known.policies.get(name),
+                    capture_table=known.capture_tables.get(name),
+                    policy_updated_ms=updated_ms,
                 )
-        for name, records in self._policy_snapshot.pauses.items():
-            stored_pauses = self._registry_snapshot.pauses.get(name, ())
-            if lost_pauses := tuple(record for record in records if record not in stored_pauses):
-                lost_data_by_service[name] = lost_data_by_service.get(name, LostServiceData(majors={}))._replace(
-                    pauses=lost_pauses
-                )
-        return lost_data_by_service
+        for name, pauses in known.pauses.items():
+            lost_pauses = tuple(pause for pause in pauses if pause not in stored.pauses.get(name, ()))
+            if lost_pauses:
+                lost[name] = lost[name]._replace(pauses=lost_pauses)
+        return dict(lost)
 
 
 def _still_missing_majors(lost_majors: Mapping[str, MajorVersions], snapshot: Snapshot) -> dict[str, MajorVersions]:
@@ -170,13 +176,16 @@ def _with_newer_policies(snapshot: Snapshot, previous_snapshot: Snapshot) -> Sna
     }
     if not newer_update_times:
         return snapshot
-    policies = {name: policy for name, policy in snapshot.policies.items() if name not in newer_update_times}
-    policies |= {
-        name: previous_snapshot.policies[name] for name in newer_update_times if name in previous_snapshot.policies
-    }
+
+    def merge(records: Mapping[str, T], previous_records: Mapping[str, T]) -> Mapping[str, T]:
+        merged = {name: record for name, record in records.items() if name not in newer_update_times}
+        merged |= {name: record for name, record in previous_records.items() if name in newer_update_times}
+        return MappingProxyType(merged)
+
     return replace(
         snapshot,
-        policies=MappingProxyType(policies),
+        policies=merge(snapshot.policies, previous_snapshot.policies),
+        capture_tables=merge(snapshot.capture_tables, previous_snapshot.capture_tables),
         policy_updated_ms=MappingProxyType({**snapshot.policy_updated_ms, **newer_update_times}),
     )
 

@@ -4,7 +4,7 @@
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum
 from types import MappingProxyType
 from typing import Literal, NamedTuple
@@ -13,7 +13,6 @@ from msgspec import Struct
 
 from meshq.core.job_limits import JobLimit
 from meshq.core.names import Version
-from meshq.core.registry.capture import CaptureTable
 from meshq.core.scaling.model import ScalingPolicies
 
 MAX_TRAFFIC_WEIGHT = 1_000_000
@@ -99,6 +98,7 @@ class Policy:
     """The route policy of one service. A field that is None or empty has no effect."""
 
     service: str
+    _: KW_ONLY
     weights: Mapping[int, int] = field(default_factory=lambda: MappingProxyType({}))
     """Each major version's share of the unversioned calls. Versions that are not listed receive none."""
     sticky: str = ""
@@ -129,8 +129,6 @@ class Policy:
     affinity: str = ""
     """What identifies a session: `CLIENT_AFFINITY`, or `header:` and a lower-case name. "" if there are no sessions."""
     limits: tuple[JobLimit, ...] = ()
-    capture: CaptureTable | None = None
-    """Set only under a name that starts with `capture.TABLE_PREFIX`, which is not a service."""
 
     def is_allowed(self, caller: str) -> bool:
         return self.allow is None or caller in self.allow

@@ -25,7 +25,6 @@ from meshq.core.names import (
     qualify,
 )
 from meshq.core.protocol.call import MAX_CALL_DELAY_SECONDS, MAX_TIMEOUT_MS
-from meshq.core.registry.capture import TABLE_PREFIX, decode_table, encode_table
 from meshq.core.registry.route_policy import (
     MAX_BACKLOG_LIMIT,
     MAX_RETRY_DELAYS,
@@ -107,8 +106,6 @@ def policy_as_json(policy: Policy) -> dict[str, Any]:
         result["scale"] = scaling_as_json(policy.scale)
     if policy.owners:
         result["managedBy"] = format_owners(policy.owners)
-    if policy.capture is not None:
-        result["capture"] = encode_table(policy.capture)
     return result
 
 
@@ -290,9 +287,6 @@ def decode_policy(service: str, stored_policy: object) -> tuple[Policy, str]:
                 allow_error = f"allow: {error}"
     with suppress(msgspec.ValidationError):
         fields["owners"] = msgspec.convert(stored_policy.get("owners", ()), tuple[Owner, ...])
-    if service.startswith(TABLE_PREFIX):  # a service can write its own policy, and must not claim addresses there
-        with suppress(ValueError, TypeError):
-            fields["capture"] = decode_table(stored_policy.get("capture"))
     if fields.get("when_absent") in (None, WhenAbsent.FALLBACK):
         fields["when_absent"] = default_when_absent(fields.get("fallback", ()))
     return Policy(service, **fields), allow_error

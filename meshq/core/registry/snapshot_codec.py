@@ -1,41 +1,27 @@
-r"""The on-disk encoding of a registry snapshot, which lets a sidecar start while the registry is unavailable.
+r"""The encoding of a registry snapshot, for a sidecar's cache file and for the replies to route lookups.
 
-The file consists of:
+    meshq-snapshot 2\n   the format version; other versions are rejected
+    32 bytes             SHA-256 of the rest
+    MessagePack          a `_StoredSnapshot`
 
-    meshq-snapshot 1\n   the format version; other versions are rejected
-    32 bytes            SHA-256 of the rest
-    msgpack             {"saved", "revision", "epoch", "services": [[name, [[major, version]...], [instance...]]...],
-                        "policies": {service: route policy as JSON}, "policyMs": {service: when it was set},
-                        "current": {service: CurrentVersionRecord},
-                        "subscriptions": {service: [SubscriptionDeclaration as text]},
-                        "pauses": {service: [ServicePause]}}
-
-An instance is a row in the order of `_INSTANCE_COLUMNS`. The file is a cache: it is read as a whole or not at all.
+A snapshot is read as a whole or not at all.
 """
 
 import hashlib
-from collections.abc import Callable, Mapping
-from types import MappingProxyType
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-import msgpack
+from msgspec import Struct
 
-from meshq.core.names import InvalidNameError, Version, parse_version
-from meshq.core.registry.instances import (
-    CurrentVersionRecord,
-    Instance,
-    InstanceLoad,
-    InstanceState,
-    OperatorCommands,
-    Pause,
-    ServicePause,
-    ServiceRecord,
-    Snapshot,
-)
+from meshq.core.names import parse_version
+from meshq.core.registry.capture import CaptureTable
+from meshq.core.registry.codec import decode_record, encode_record
+from meshq.core.registry.instances import ServicePause, ServiceRecord, Snapshot
 from meshq.core.registry.route_policy_codec import decode_policy, encode_policy
-from meshq.core.subscriptions.model import SubscriptionDeclaration
 
-_MAGIC = b"meshq-snapshot 1\n"
+MAX_SNAPSHOT_BYTES = 48 * 2**20
+"""Maximum size of an encoded snapshot, which is enough for about 100,000 instances."""
+_MAGIC = b"meshq-snapshot 2\n"
 _DIGEST_BYTES = 32
 
 
@@ -47,26 +33,30 @@ class CachedSnapshot(NamedTuple):
     """The mesh time at which the snapshot was saved, in Unix milliseconds."""
 
 
+class _StoredSnapshot(Struct, frozen=True, kw_only=True):
+    saved_ms: int
+    revision: int
+    epoch: str
+    services: list[ServiceRecord]
+    policies: Mapping[str, Any]
+    """The results of `encode_policy`."""
+    capture_tables: Mapping[str, CaptureTable]
+    policy_updated_ms: Mapping[str, int]
+    pauses: Mapping[str, tuple[ServicePause, ...]]
+
+
 def encode_snapshot(snapshot: Snapshot, saved_ms: int) -> bytes:
-    content = {
-        "saved": saved_ms,
-        "revision": snapshot.revision,
-        "epoch": snapshot.epoch,
-        "services": [
-            [
-                service.name,
-                [*service.majors.items()],
-                [[getattr(i, name) for name in _INSTANCE_COLUMNS] for i in service.instances],
-            ]
-            for service in snapshot.services.values()
-        ],
-        "policies": {name: encode_policy(policy) for name, policy in snapshot.policies.items()},
-        "policyMs": snapshot.policy_updated_ms,
-        "current": {service.name: service.current for service in snapshot.services.values() if service.current},
-        "subscriptions": {name: [*map(str, service.subscriptions)] for name, service in snapshot.services.items()},
-        "pauses": snapshot.pauses,
-    }
-    packed_snapshot: bytes = msgpack.packb(content, default=_to_msgpack, strict_types=True)
+    stored = _StoredSnapshot(
+        saved_ms=saved_ms,
+        revision=snapshot.revision,
+        epoch=snapshot.epoch,
+        services=list(snapshot.services.values()),
+        policies={name: encode_policy(policy) for name, policy in snapshot.policies.items()},
+        capture_tables=snapshot.capture_tables,
+        policy_updated_ms=snapshot.policy_updated_ms,
+        pauses=snapshot.pauses,
+    )
+    packed_snapshot = encode_record(stored)
     return _MAGIC + hashlib.sha256(packed_snapshot).digest() + packed_snapshot
 
 
@@ -78,95 +68,26 @@ def decode_snapshot(data: bytes) -> CachedSnapshot:
     packed_snapshot = data[header_size:]
     if hashlib.sha256(packed_snapshot).digest() != data[len(_MAGIC) : header_size]:
         raise ValueError("the snapshot file is damaged: checksum mismatch")
-    try:
-        content = msgpack.unpackb(packed_snapshot)
-        services = {name: _decode_service(name, majors, rows, content) for name, majors, rows in content["services"]}
-        policies = {name: decode_policy(name, policy)[0] for name, policy in content["policies"].items()}
-        snapshot = Snapshot(
-            int(content["revision"]),
-            MappingProxyType(services),
-            stale=True,
-            policies=MappingProxyType(policies),
-            policy_updated_ms=MappingProxyType(
-                {str(name): int(updated_ms) for name, updated_ms in content["policyMs"].items()}
-            ),
-            epoch=str(content["epoch"]),
-            pauses=decode_service_pauses(content["pauses"]),
-        )
-        return CachedSnapshot(snapshot, int(content["saved"]))
-    except (msgpack.UnpackException, LookupError, TypeError, AttributeError, RecursionError, InvalidNameError) as error:
-        raise ValueError(f"the snapshot file cannot be read: {error!r}") from error
-
-
-def _decode_service(name: str, majors: list[Any], rows: list[Any], content: dict[str, Any]) -> ServiceRecord:
-    versions = {int(major): parse_version(version) for major, version in majors}
-    current_version_row = content["current"].get(name)
-    return ServiceRecord(
-        name,
-        MappingProxyType(versions),
-        tuple(_decode_instance(name, row) for row in rows),
-        None if current_version_row is None else CurrentVersionRecord(*current_version_row),
-        tuple(map(SubscriptionDeclaration.parse, content["subscriptions"][name])),
+    stored = decode_record(packed_snapshot, _StoredSnapshot, max_bytes=MAX_SNAPSHOT_BYTES)
+    for service in stored.services:
+        _validate_service(service)
+    snapshot = Snapshot(
+        revision=stored.revision,
+        services={service.name: service for service in stored.services},
+        stale=True,
+        policies={name: decode_policy(name, policy)[0] for name, policy in stored.policies.items()},
+        capture_tables=stored.capture_tables,
+        policy_updated_ms=stored.policy_updated_ms,
+        epoch=stored.epoch,
+        pauses=stored.pauses,
     )
+    return CachedSnapshot(snapshot, stored.saved_ms)
 
 
-def _to_msgpack(value: Any) -> Any:
-    """Convert a value that msgpack cannot serialise natively."""
-    match value:
-        case Version():
-            return str(value)
-        case InstanceState():
-            return value.value
-        case tuple():
-            return list(value)
-        case _:
-            return dict(value)
-
-
-def decode_service_pauses(content: Mapping[str, Any]) -> Mapping[str, tuple[ServicePause, ...]]:
-    """Rebuild `Snapshot.pauses` from its plain form, in which the tuples are lists."""
-    return MappingProxyType(
-        {
-            name: tuple(
-                ServicePause("" if selector is None else str(selector), _decode_pause(pause), int(updated_ms))
-                for selector, pause, updated_ms in rows
-            )
-            for name, rows in content.items()
-        }
-    )
-
-
-def _decode_pause(row: list[Any] | None) -> Pause | None:
-    return None if row is None else Pause(*row)
-
-
-def _decode_string_map(raw: dict[str, str]) -> Mapping[str, str]:
-    return MappingProxyType(dict(raw))
-
-
-_INSTANCE_COLUMNS: dict[str, Callable[[Any], Any]] = {
-    "id": str,
-    "version": parse_version,
-    "majors": tuple,
-    "state": InstanceState,
-    "address": str,
-    "metadata": _decode_string_map,
-    "load": InstanceLoad._make,
-    "last_seen_ms": int,
-    "generation": int,
-    "endpoints": _decode_string_map,
-    "ttl_ms": int,
-    "pause": _decode_pause,
-    "commands": lambda row: OperatorCommands(_decode_pause(row[0]), row[1]),
-    "workload": str,
-    "inbox": int,
-    "holds_policy": bool,
-    "requires_mesh": bool,
-}
-"""The `Instance` attributes in the order in which they are stored, each with its decoder."""
-
-
-def _decode_instance(service: str, row: list[Any]) -> Instance:
-    return Instance(
-        service, **{name: decode(value) for (name, decode), value in zip(_INSTANCE_COLUMNS.items(), row, strict=True)}
-    )
+def _validate_service(service: ServiceRecord) -> None:
+    """Check the rules that the types cannot express, because the reply to a route lookup comes from another service."""
+    if any(instance.service != service.name for instance in service.instances):
+        raise ValueError("the snapshot lists an instance under another service")
+    versions = {instance.version for instance in service.instances}
+    for version in versions.union(service.majors.values()):
+        parse_version(str(version))

@@ -7,7 +7,6 @@ from urllib.parse import quote
 
 from meshq.core.names import get_namespace
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable
-from meshq.core.registry.route_policy import Policy
 from meshq.interfaces import Clock, Registry, RegistryUnavailableError
 from meshq.kube.capture import Access, Namespace, Pod, build_table, get_woken_workload, to_pod
 from meshq.kube.controller.cluster import Cluster, ErrorLog, get_service_id, join_service
@@ -88,7 +87,7 @@ class CaptureReconciler:
             await asyncio.sleep(0)  # the leader must renew its lease meanwhile
         for key in stored.keys() | self._tables.keys():
             if (table := self._tables.get(key)) != stored.get(key):
-                await self._registry.put_policy(key, table and Policy(key, capture=table))
+                await self._registry.put_capture_table(key, table)
 
     def _list_namespaces(self, with_table: set[str]) -> dict[str, Namespace]:
         services = defaultdict[str, list[KubeObject]](list)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol
 from pydantic import ValidationError
 
 from meshq.core.names import OPERATOR_NAME, InvalidNameError, validate_service_name
-from meshq.core.registry.capture import TABLE_PREFIX
+from meshq.core.registry.capture import is_table_name
 from meshq.core.registry.route_policy import Policy
 from meshq.kube.errors import KubernetesApiError
 from meshq.kube.quota import MAX_MESH_SERVICE_BYTES, select_mesh_service
@@ -101,7 +101,7 @@ def check_name(name: str) -> Condition | None:
         validate_service_name(name)
     except InvalidNameError as error:
         return Condition(is_true=False, reason="InvalidName", message=str(error))
-    if name == OPERATOR_NAME or name.startswith(TABLE_PREFIX):
+    if name == OPERATOR_NAME or is_table_name(name):
         return Condition(
             is_true=False,
             reason="NameReserved",

@@ -1,9 +1,6 @@
 """An in-process registry for `meshq dev` and tests, which behaves like the Redis registry.
 
-An optional JSON file persists major versions (even without instances), route policies, subscriptions and service
-pauses: `{"majors": {service: {major: version}}, "policies": {service: policy}, "policyMs": {service: update time},
-"subscriptions": {service: [subscription]}, "pauses": {service: [ServicePause]}}`. Instances are not persisted, because
-they register again.
+An optional JSON file holds a `_SavedState`. Instances are not persisted, because they register again.
 """
 
 import asyncio
@@ -18,7 +15,10 @@ from random import Random
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from meshq.core.names import Version, parse_major, parse_topic, parse_version, validate_service_id
+import msgspec
+
+from meshq.core.names import Version, parse_topic, parse_version, validate_service_id
+from meshq.core.registry.capture import CaptureTable
 from meshq.core.registry.instances import (
     LEASE_TTL_MS,
     CurrentVersionRecord,
@@ -37,7 +37,6 @@ from meshq.core.registry.load_reports import InstanceReport, LoadReport
 from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.route_policy_codec import decode_policy, encode_policy
-from meshq.core.registry.snapshot_codec import decode_service_pauses
 from meshq.core.subscriptions.records import SubscriptionRecord, parse_record, record_as_json
 from meshq.interfaces import MAX_RETAINED_BROADCASTS, BroadcastChannel, Clock, FencedError
 from meshq.registry.embedded.leases import NEVER_MS, Lease, LeaseTable
@@ -51,6 +50,18 @@ CALLER_TTL_MS = 24 * 3_600_000
 class _Broadcast(NamedTuple):
     position: int
     messages: tuple[str, ...]
+
+
+class _SavedState(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of the registry file. Each map is keyed by service."""
+
+    majors: dict[str, dict[int, str]]
+    policies: dict[str, Any]
+    """The results of `encode_policy`."""
+    policy_updated_ms: dict[str, int]
+    subscriptions: dict[str, list[Any]]
+    """The results of `record_as_json`."""
+    pauses: dict[str, tuple[ServicePause, ...]]
 
 
 class EmbeddedRegistry:
@@ -77,12 +88,13 @@ class EmbeddedRegistry:
         self._majors: dict[str, dict[int, Version]] = {}
         """The known major versions by service. A service that has had an instance may have an empty entry."""
         self._policies: dict[str, Policy] = {}
+        self._capture_tables: dict[str, CaptureTable] = {}
         self._policy_updated_ms: dict[str, int] = {}
         self._pauses: dict[str, tuple[ServicePause, ...]] = {}
         self._subscriptions: dict[str, dict[str, tuple[SubscriptionRecord, int]]] = {}
         """Subscription records with the time of their latest report, by service and then by record key."""
         self._path = path
-        self._saved_content: dict[str, Any] = {}
+        self._saved_content = b""
         self._load()
         self._revision = clock.mesh_ms() if self._majors or self._policies else 0
         self._generation = 0
@@ -176,16 +188,15 @@ class EmbeddedRegistry:
 
     async def snapshot(self) -> Snapshot:
         self._apply_due_changes()
-        services = {name: self._build_service_record(name, majors) for name, majors in sorted(self._majors.items())}
+        services = {}
+        for name, majors in sorted(self._majors.items()):
+            service = self._build_service_record(name, majors)
+            if service.majors or service.instances:
+                services[name] = service.with_pauses(self._pauses.get(name, ()))
         return Snapshot(
-            self._revision,
-            MappingProxyType(
-                {
-                    name: s.with_pauses(self._pauses.get(name, ()))
-                    for name, s in services.items()
-                    if s.majors or s.instances
-                }
-            ),
+            revision=self._revision,
+            services=MappingProxyType(services),
+            capture_tables=MappingProxyType(dict(sorted(self._capture_tables.items()))),
             policies=MappingProxyType(dict(sorted(self._policies.items()))),
             policy_updated_ms=MappingProxyType(dict(self._policy_updated_ms)),
             epoch=self._epoch,
@@ -210,25 +221,36 @@ class EmbeddedRegistry:
         self._changed = asyncio.Event()
 
     async def put_policy(self, service: str, policy: Policy | None) -> None:
-        self._store_policy(service, policy, max(self._apply_due_changes(), self._policy_updated_ms.get(service, 0) + 1))
+        self._write_policy_key(service, policy, self._next_policy_time_ms(service))
+        self._note_change()
+
+    async def put_capture_table(self, name: str, table: CaptureTable | None) -> None:
+        self._write_policy_key(name, table, self._next_policy_time_ms(name))
         self._note_change()
 
     async def restore(self, service: str, lost_data: LostServiceData) -> None:
         self._apply_due_changes()
         if lost_data.policy_updated_ms > self._policy_updated_ms.get(service, 0):
-            self._store_policy(service, lost_data.policy, lost_data.policy_updated_ms)
+            self._write_policy_key(service, lost_data.capture_table or lost_data.policy, lost_data.policy_updated_ms)
         for record in lost_data.pauses:
-            self._set_service_pause(service, *record)
+            self._set_service_pause(service, record.selector, record.pause, record.updated_ms)
         if lost_data.majors:
             self._majors[service] = {**lost_data.majors, **self._majors.get(service, {})}
         self._note_change()
 
-    def _store_policy(self, service: str, policy: Policy | None, at_ms: int) -> None:
-        self._policy_updated_ms[service] = at_ms
-        if policy is None:
-            self._policies.pop(service, None)
-        else:
-            self._policies[service] = policy
+    def _next_policy_time_ms(self, name: str) -> int:
+        return max(self._apply_due_changes(), self._policy_updated_ms.get(name, 0) + 1)
+
+    def _write_policy_key(self, name: str, content: Policy | CaptureTable | None, updated_ms: int) -> None:
+        self._policy_updated_ms[name] = updated_ms
+        match content:
+            case Policy():
+                self._policies[name] = content
+            case CaptureTable():
+                self._capture_tables[name] = content
+            case None:
+                self._policies.pop(name, None)
+                self._capture_tables.pop(name, None)
 
     async def put_current_version(self, service: str, current: CurrentVersionRecord) -> None:
         self._apply_due_changes()
@@ -413,32 +435,27 @@ class EmbeddedRegistry:
             return
         now = self._clock.mesh_ms()
         try:
-            content = json.loads(self._path.read_text("utf-8"))
+            content = self._path.read_bytes()
+            saved = msgspec.convert(json.loads(content), _SavedState, str_keys=True)
+            for name in (*saved.majors, *saved.policies, *saved.policy_updated_ms):
+                validate_service_id(name)
             majors = {
-                validate_service_id(name): {
-                    parse_major(major): parse_version(version) for major, version in entries.items()
-                }
-                for name, entries in content["majors"].items()
+                name: {major: parse_version(version) for major, version in versions.items()}
+                for name, versions in saved.majors.items()
             }
-            policies = {
-                validate_service_id(name): decode_policy(name, policy)[0]
-                for name, policy in content["policies"].items()
-            }
-            policy_updated_ms = {validate_service_id(name): int(at_ms) for name, at_ms in content["policyMs"].items()}
             subscriptions = {
                 name: {record.record_key: (record, now) for record in map(parse_record, entries)}
-                for name, entries in content["subscriptions"].items()
+                for name, entries in saved.subscriptions.items()
             }
-            pauses = dict(decode_service_pauses(content["pauses"]))
-        except (OSError, ValueError, AttributeError, KeyError, TypeError) as error:
+        except (OSError, ValueError, msgspec.DecodeError) as error:
             log.warning("ignoring the registry file %s: %s", self._path, error)
             return
         self._saved_content = content
         self._majors = majors
-        self._policies = policies
-        self._policy_updated_ms = policy_updated_ms
+        self._policies = {name: decode_policy(name, policy)[0] for name, policy in saved.policies.items()}
+        self._policy_updated_ms = saved.policy_updated_ms
         self._subscriptions = subscriptions
-        self._pauses = pauses
+        self._pauses = saved.pauses
 
     def _save(self) -> None:
         """Write the registry file. A failure is only logged, because the file is not needed until the next start."""
@@ -448,19 +465,24 @@ class EmbeddedRegistry:
             name: [record_as_json(record) for record, _ in entries.values()]
             for name, entries in self._subscriptions.items()
         }
-        content = {
-            "majors": {name: {str(m): str(v) for m, v in majors.items()} for name, majors in self._majors.items()},
-            "policies": {name: encode_policy(policy) for name, policy in self._policies.items()},
-            "policyMs": self._policy_updated_ms.copy(),
-            "subscriptions": {name: records for name, records in subscriptions.items() if records},
-            "pauses": self._pauses.copy(),
+        majors = {
+            name: {major: str(version) for major, version in versions.items()}
+            for name, versions in self._majors.items()
         }
+        state = _SavedState(
+            majors=majors,
+            policies={name: encode_policy(policy) for name, policy in self._policies.items()},
+            policy_updated_ms=self._policy_updated_ms,
+            subscriptions={name: records for name, records in subscriptions.items() if records},
+            pauses=self._pauses,
+        )
+        content = json.dumps(msgspec.to_builtins(state), indent=1).encode()
         if content == self._saved_content:
             return
         temp_path = self._path.with_name(self._path.name + ".new")
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            temp_path.write_text(json.dumps(content, indent=1), "utf-8")
+            temp_path.write_bytes(content)
             temp_path.replace(self._path)
         except OSError as error:
             log.warning("versions and routes could not be saved for the next start: %s", error)

@@ -5,11 +5,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from types import MappingProxyType
-from typing import Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple, TypeVar
 
-import msgpack
+from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from meshq.core.names import MAX_MAJOR_VERSION, OPERATOR_NAME, Version, parse_major, parse_version
+from meshq.core.registry.capture import CaptureTable
+from meshq.core.registry.codec import decode_record, encode_record
 from meshq.core.registry.instance_updates import MAX_METADATA_ENTRIES, MAX_REASON_LENGTH
 from meshq.core.registry.instances import (
     CurrentVersionRecord,
@@ -19,6 +22,7 @@ from meshq.core.registry.instances import (
     OperatorCommands,
     Pause,
     ServicePause,
+    drop_if_expired,
     visible_state,
 )
 from meshq.core.registry.route_policy import Policy
@@ -31,25 +35,78 @@ CURRENT_VERSION_FLAGS = {"asleep": "scaled_to_zero", "chosen": "pinned"}
 """Maps each flag name stored in Redis to the corresponding boolean field of `CurrentVersionRecord`."""
 WHOLE_SERVICE = "all"
 """The field of the hash `pauses` for the pause of the whole service. The other fields are major versions or releases."""
-MAX_INSTANCE_RECORD_BYTES, MAX_SUBSCRIPTION_BYTES = 16 * 1024, 256 * 1024
-"""The limits for one record, which can take 60 times its size once it is parsed."""
+MAX_INSTANCE_RECORD_BYTES = 16 * 1024
+"""The limit for an instance's record, its metadata, and its commands, each of which every sidecar decodes."""
+MAX_SUBSCRIPTION_BYTES = 256 * 1024
+"""The limit for a subscription, whose JSON can take 60 times its size once it is parsed."""
+MAX_TABLE_BYTES = 4 * 2**20
+"""The limit for a capture table. It equals the quota of a whole namespace."""
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
-NO_COMMANDS = OperatorCommands()
+MAX_LUA_INTEGER = 2**53
+"""The largest integer that Lua represents exactly."""
+
 T = TypeVar("T")
+_LuaInteger = Annotated[int, Meta(ge=-MAX_LUA_INTEGER, le=MAX_LUA_INTEGER)]
+_StringMap = Annotated[dict[str, str], Meta(max_length=MAX_METADATA_ENTRIES)]
 
 
-class InstanceRecord(NamedTuple):
-    """The instance data that is fixed at registration."""
+class _InstanceRecord(Struct, frozen=True, kw_only=True):
+    """The fields of an `Instance` that are fixed at registration.
 
-    version: Version
-    majors: tuple[int, ...]
+    None can be `bytes`: the Lua scripts also read the record, and their MessagePack has no binary type.
+    """
+
+    version: str
+    majors: tuple[Annotated[int, Meta(ge=0, le=MAX_MAJOR_VERSION)], ...]
     address: str
-    endpoints: Mapping[str, str]
-    ttl_ms: int
+    endpoints: _StringMap
+    ttl: int
     workload: str
-    inbox: int
-    holds_policy: bool
-    requires_mesh: bool
+    inbox: Annotated[int, Meta(ge=0, lt=MAX_LUA_INTEGER)]
+    holds_policy: bool = False
+    requires_mesh: bool = False
+
+
+class _Registration(_InstanceRecord, frozen=True, kw_only=True):
+    """An instance's record as it is written, with the fields that only the Lua scripts read."""
+
+    order: str
+    """The result of `version_sort_key`."""
+    process: str
+
+
+class _PauseRecord(Struct, frozen=True, kw_only=True):
+    """A `Pause` as a map, which the Lua scripts can extend."""
+
+    reason: str | None = None
+    """None in the record of a service's pause that has ended."""
+    until: _LuaInteger | None = None
+
+    def to_pause(self) -> Pause | None:
+        return None if self.reason is None else Pause(self.reason[:MAX_REASON_LENGTH], self.until)
+
+
+class _ServicePauseRecord(_PauseRecord, frozen=True, kw_only=True):
+    updated: _LuaInteger
+
+
+class _CommandsRecord(Struct, frozen=True, kw_only=True):
+    """An instance's own pause, and an operator's commands to it."""
+
+    own: _PauseRecord = _PauseRecord()
+    operator: _PauseRecord = _PauseRecord()
+    drain: bool = False
+
+
+class _ActiveCommands(NamedTuple):
+    """The parts of a `_CommandsRecord` that are in effect."""
+
+    own_pause: Pause | None = None
+    operator: OperatorCommands = OperatorCommands()
+    has_expired_pause: bool = False
+
+
+_NO_COMMANDS = _ActiveCommands()
 
 
 class InstanceEntry(NamedTuple):
@@ -65,45 +122,41 @@ class InstanceEntry(NamedTuple):
 
 
 def encode_instance(instance: Instance, process: str = "") -> bytes:
-    """Encode an instance's registration record as msgpack.
-
-    No value can be `bytes`: the Lua scripts also read the record, and their msgpack has no binary type.
-
-    Args:
-        instance: The instance to register.
-        process: ID of the registering process.
-    """
-    return _pack(
-        {
-            "version": str(instance.version),
-            "order": version_sort_key(instance.version),
-            "majors": instance.majors,
-            "address": instance.address,
-            "endpoints": dict(instance.endpoints),
-            "ttl": instance.ttl_ms,
-            "process": process,
-            "workload": instance.workload,
-            "inbox": instance.inbox,
-            "holds_policy": instance.holds_policy,
-            "requires_mesh": instance.requires_mesh,
-        }
+    """Encode an instance's registration record. `process` is the ID of the registering process."""
+    registration = _Registration(
+        version=str(instance.version),
+        majors=instance.majors,
+        address=instance.address,
+        endpoints=dict(instance.endpoints),
+        ttl=instance.ttl_ms,
+        workload=instance.workload,
+        inbox=instance.inbox,
+        holds_policy=instance.holds_policy,
+        requires_mesh=instance.requires_mesh,
+        order=version_sort_key(instance.version),
+        process=process,
     )
+    return encode_record(registration)
 
 
 def encode_metadata(metadata: Mapping[str, str]) -> bytes:
-    return _pack(dict(sorted(metadata.items()))) if metadata else b""
+    return encode_record(dict(sorted(metadata.items()))) if metadata else b""
 
 
 def encode_pause(pause: Pause | None) -> bytes:
-    return b"" if pause is None else _pack({"reason": pause.reason, "until": pause.until_ms})
+    return b"" if pause is None else encode_record(_PauseRecord(reason=pause.reason, until=pause.until_ms))
 
 
 def encode_load(load: InstanceLoad) -> str:
     return f"{load.in_flight} {load.capacity}"
 
 
-def encode_route_policy(policy: Policy | None) -> str:
-    return "" if policy is None else json.dumps(encode_policy(policy), ensure_ascii=False)
+def encode_route_policy(policy: Policy | None) -> bytes:
+    return b"" if policy is None else json.dumps(encode_policy(policy), ensure_ascii=False).encode()
+
+
+def encode_capture_table(table: CaptureTable | None) -> bytes:
+    return b"" if table is None else encode_record(table)
 
 
 def encode_current_version(current_version: CurrentVersionRecord) -> str:
@@ -126,15 +179,6 @@ def version_sort_key(version: Version) -> str:
         return padded_numbers + "~"
     fields = (f"0{len(f):03d}{f}" if f.isdecimal() else f"1{f}" for f in version.prerelease)
     return padded_numbers + "".join(f"{field}!" for field in fields) + "!"
-
-
-def _pack(content: object) -> bytes:
-    packed: bytes = msgpack.packb(content)
-    return packed
-
-
-MAX_LUA_INTEGER = 2**53
-"""The largest integer that Lua represents exactly."""
 
 
 class RecordCache:
@@ -185,45 +229,50 @@ def decode_instance(
         now_ms: The current time on the Redis server.
         cache: Cache for the parsed fields.
     """
-    record = cache.get_or_parse(instance_id, fields[instance_id], _decode_record)
+    record = cache.get_or_parse(instance_id, fields[instance_id], _decode_instance_record)
     generation, reported_state, *numeric_fields = fields[instance_id + b":status"].split()
     _, in_flight, capacity, ttl, expiry_marker = map(parse_int, numeric_fields)
     is_evicted = instance_id not in lease_expiries
     lease_expiry_ms = expiry_marker if is_evicted else parse_int(float(lease_expiries[instance_id]))
     is_expired = now_ms >= lease_expiry_ms
-    packed_commands = fields.get(instance_id + b":commands")
-    own_pause, commands, has_pause_ended = (
-        (None, NO_COMMANDS, False) if packed_commands is None else _decode_commands(packed_commands, now_ms)
+    commands = _NO_COMMANDS
+    if (packed_commands := fields.get(instance_id + b":commands")) is not None:
+        commands = _decode_commands(packed_commands, now_ms)
+    metadata = NO_METADATA
+    if (packed_metadata := fields.get(_metadata_field(instance_id))) is not None:
+        metadata = cache.get_or_parse(_metadata_field(instance_id), packed_metadata, _decode_metadata)
+    state = visible_state(
+        InstanceState(reported_state.decode()),
+        commands.own_pause,
+        commands.operator,
+        now_ms,
+        expired=is_expired,
+        evicted=is_evicted,
     )
-    packed_metadata = fields.get(_metadata_field(instance_id))
     instance = Instance(
         service=service,
         id=instance_id.decode(),
-        version=record.version,
+        version=_parse_shared_version(record.version),
         majors=record.majors,
-        state=visible_state(
-            InstanceState(reported_state.decode()), own_pause, commands, now_ms, expired=is_expired, evicted=is_evicted
-        ),
+        state=state,
         address=record.address,
-        metadata=NO_METADATA
-        if packed_metadata is None
-        else cache.get_or_parse(_metadata_field(instance_id), packed_metadata, _decode_string_map),
+        metadata=metadata,
         load=_share(InstanceLoad(in_flight, capacity)),
         last_seen_ms=min(lease_expiry_ms - ttl, now_ms),
         generation=parse_int(generation),
         endpoints=record.endpoints,
-        ttl_ms=record.ttl_ms,
-        pause=own_pause,
-        commands=commands,
+        ttl_ms=record.ttl,
+        pause=commands.own_pause,
+        commands=commands.operator,
         workload=record.workload,
         inbox=record.inbox,
         holds_policy=record.holds_policy,
         requires_mesh=record.requires_mesh,
     )
-    has_unlogged_expiry = has_pause_ended or (is_expired and not is_evicted and expiry_marker == 0)
-    return InstanceEntry(
-        instance, is_expired and not is_evicted, has_unlogged_expiry, not is_evicted and now_ms >= lease_expiry_ms + ttl
-    )
+    awaits_eviction = is_expired and not is_evicted
+    has_unlogged_expiry = commands.has_expired_pause or (awaits_eviction and expiry_marker == 0)
+    is_evictable = not is_evicted and now_ms >= lease_expiry_ms + ttl
+    return InstanceEntry(instance, awaits_eviction, has_unlogged_expiry, is_evictable)
 
 
 def parse_int(text: bytes | float) -> int:
@@ -237,33 +286,16 @@ def _metadata_field(instance_id: bytes) -> bytes:
     return instance_id + b":meta"
 
 
-def _decode_record(packed: bytes) -> InstanceRecord:
-    content = _unpack_map(packed)
-    version, majors, address = (content[name] for name in ("version", "majors", "address"))
-    endpoints, ttl, workload, inbox = (content[name] for name in ("endpoints", "ttl", "workload", "inbox"))
-    is_valid = (
-        isinstance(version, str)
-        and isinstance(majors, list)
-        and all(type(major) is int and 0 <= major <= MAX_MAJOR_VERSION for major in majors)
-        and isinstance(address, str)
-        and type(ttl) is int
-        and isinstance(workload, str)
-        and type(inbox) is int
-        and 0 <= inbox < MAX_LUA_INTEGER
+def _decode_instance_record(packed: bytes) -> _InstanceRecord:
+    record = decode_record(packed, _InstanceRecord, max_bytes=MAX_INSTANCE_RECORD_BYTES)
+    # `_share` retains values beyond any quota, so it must not get a long tuple.
+    majors = _share(record.majors) if len(record.majors) == 1 else record.majors
+    return replace(
+        record, version=_share(record.version), majors=majors, ttl=_share(record.ttl), workload=_share(record.workload)
     )
-    if not is_valid:
-        raise ValueError("a field of the instance record has an invalid type")
-    return InstanceRecord(
-        version=_share(parse_version(version)),
-        majors=_share(tuple(majors)) if len(majors) == 1 else tuple(majors),  # `_share` retains values beyond any quota
-        address=address,
-        endpoints=_validate_string_map(endpoints),
-        ttl_ms=_share(ttl),
-        workload=_share(workload),
-        inbox=inbox,
-        holds_policy=bool(content.get("holds_policy")),
-        requires_mesh=bool(content.get("requires_mesh")),
-    )
+
+
+_parse_shared_version = lru_cache(maxsize=1024)(parse_version)
 
 
 @lru_cache(maxsize=1024, typed=True)
@@ -272,59 +304,34 @@ def _share(value: T) -> T:
     return value
 
 
-def _decode_string_map(packed: bytes) -> Mapping[str, str]:
-    return _validate_string_map(_unpack_map(packed))
+def _decode_metadata(packed: bytes) -> Mapping[str, str]:
+    return MappingProxyType(decode_record(packed, _StringMap, max_bytes=MAX_INSTANCE_RECORD_BYTES))
 
 
-def _validate_string_map(content: object) -> Mapping[str, str]:
-    if not isinstance(content, dict) or not all(isinstance(text, str) for pair in content.items() for text in pair):
-        raise ValueError("expected a map of strings")
-    return MappingProxyType(content)
-
-
-def _decode_commands(packed: bytes, now_ms: int) -> tuple[Pause | None, OperatorCommands, bool]:
-    """Return the instance's own pause, the operator commands, and whether a pause has expired.
-
-    Expired pauses are omitted from the result.
-    """
-    content = _unpack_map(packed)
-    pauses = [_decode_pause(content.get(requester)) for requester in ("own", "operator")]
-    own_pause, operator_pause = (pause if pause is not None and pause.is_active(now_ms) else None for pause in pauses)
-    return (
-        own_pause,
-        OperatorCommands(operator_pause, drain=bool(content.get("drain"))),
-        [own_pause, operator_pause] != pauses,
+def _decode_commands(packed: bytes, now_ms: int) -> _ActiveCommands:
+    record = decode_record(packed, _CommandsRecord, max_bytes=MAX_INSTANCE_RECORD_BYTES)
+    own_pause = record.own.to_pause()
+    operator_pause = record.operator.to_pause()
+    return _ActiveCommands(
+        own_pause=drop_if_expired(own_pause, now_ms),
+        operator=OperatorCommands(drop_if_expired(operator_pause, now_ms), drain=record.drain),
+        has_expired_pause=any(
+            pause is not None and not pause.is_active(now_ms) for pause in (own_pause, operator_pause)
+        ),
     )
-
-
-def _decode_pause(content: Any) -> Pause | None:
-    if content is None:
-        return None
-    until_ms = content.get("until")
-    return Pause(str(content["reason"])[:MAX_REASON_LENGTH], None if until_ms is None else parse_int(until_ms))
 
 
 def decode_service_pause(field: bytes, packed: bytes, now_ms: int) -> ServicePause:
     """Decode an entry of the hash `pauses`. A malformed entry can raise any exception."""
-    content = _unpack_map(packed)
+    record = decode_record(packed, _ServicePauseRecord, max_bytes=MAX_INSTANCE_RECORD_BYTES)
     scope = field.decode()
-    return ServicePause(
-        "" if scope == WHOLE_SERVICE else parse_selector(scope).text,
-        _decode_pause(content) if "reason" in content else None,
-        parse_int(content["updated"]),
-    ).without_expired(now_ms)
+    selector = "" if scope == WHOLE_SERVICE else parse_selector(scope).text
+    return ServicePause(selector, drop_if_expired(record.to_pause(), now_ms), record.updated)
 
 
-def _unpack_map(packed: bytes) -> dict[Any, Any]:
-    if len(packed) > MAX_INSTANCE_RECORD_BYTES:
-        raise ValueError(f"the record is larger than {MAX_INSTANCE_RECORD_BYTES} bytes")
-    try:
-        content = msgpack.unpackb(packed, max_map_len=MAX_METADATA_ENTRIES)
-    except (msgpack.UnpackException, RecursionError) as error:
-        raise ValueError("invalid msgpack") from error
-    if not isinstance(content, dict):
-        raise ValueError("expected a msgpack map")  # noqa: TRY004 - all malformed data raises ValueError
-    return content
+def decode_capture_table(packed: bytes) -> CaptureTable:
+    """Decode the result of `encode_capture_table`. Raise `ValueError` if it is malformed."""
+    return decode_record(packed, CaptureTable, max_bytes=MAX_TABLE_BYTES)
 
 
 def operators_only_policy(service: str) -> Policy:
@@ -352,7 +359,7 @@ def encode_subscription(record: SubscriptionRecord) -> str:
 
 def decode_subscriptions(fields_and_values: Sequence[bytes], now_ms: int) -> Iterator[SubscriptionRecord]:
     """Parse the hash returned by subscriptions.lua, skipping entries that this release cannot read."""
-    for text in fields_and_values[1::2]:
+    for text in pairs_to_dict(fields_and_values).values():
         reported_at, _, payload = text.partition(b" ")
         with suppress(ValueError, RecursionError):
             if len(payload) <= MAX_SUBSCRIPTION_BYTES:
@@ -369,4 +376,5 @@ def decode_current_version(text: bytes) -> CurrentVersionRecord:
 
 
 def pairs_to_dict(fields_and_values: Sequence[bytes]) -> dict[bytes, bytes]:
+    """Convert a flat Redis reply, such as that of HGETALL, in which fields and values alternate."""
     return dict(zip(fields_and_values[::2], fields_and_values[1::2], strict=True))

@@ -13,6 +13,7 @@ from typing import Any
 import msgpack
 
 from meshq.core.names import parse_major, parse_topic, validate_service_id
+from meshq.core.registry.capture import CaptureTable
 from meshq.core.registry.instances import (
     LEASE_TTL_MS,
     PAUSE_RETENTION_MS,
@@ -258,23 +259,26 @@ class RedisRegistry:
         return await self._snapshot_reader.wait_for_change(revision, timeout)
 
     async def put_policy(self, service: str, policy: Policy | None) -> None:
-        await self._update_service(
-            "put_policy", service, self._keys.service_and_policy_keys(service), records.encode_route_policy(policy), ""
-        )
+        await self._write_policy_key(service, records.encode_route_policy(policy))
+
+    async def put_capture_table(self, name: str, table: CaptureTable | None) -> None:
+        await self._write_policy_key(name, records.encode_capture_table(table))
 
     async def restore(self, service: str, lost_data: LostServiceData) -> None:
         for record in lost_data.pauses:
-            await self._put_pause(service, *record)
-        version_args = (arg for major, version in lost_data.majors.items() for arg in (major, str(version)))
-        keys = self._keys.service_and_policy_keys(service)
-        await self._update_service(
-            "put_policy",
-            service,
-            keys,
-            records.encode_route_policy(lost_data.policy),
-            lost_data.policy_updated_ms,
-            *version_args,
-        )
+            await self._put_pause(service, record.selector, record.pause, record.updated_ms)
+        if lost_data.capture_table is not None:
+            content = records.encode_capture_table(lost_data.capture_table)
+        else:
+            content = records.encode_route_policy(lost_data.policy)
+        version_args = [arg for major, version in lost_data.majors.items() for arg in (major, str(version))]
+        await self._write_policy_key(service, content, lost_data.policy_updated_ms, version_args)
+
+    async def _write_policy_key(
+        self, name: str, content: bytes, updated_ms: int | None = None, version_args: Sequence[object] = ()
+    ) -> None:
+        args = (content, "" if updated_ms is None else updated_ms, *version_args)
+        await self._update_service("put_policy", name, self._keys.service_and_policy_keys(name), *args)
 
     async def put_current_version(self, service: str, current: CurrentVersionRecord) -> None:
         await self._update_service(

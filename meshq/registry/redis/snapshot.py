@@ -23,6 +23,7 @@ from typing import NamedTuple, TypeVar
 import msgpack
 
 from meshq.core.names import Version, parse_major, parse_version
+from meshq.core.registry.capture import CaptureTable, is_table_name
 from meshq.core.registry.instances import (
     EMPTY_SNAPSHOT,
     CurrentVersionRecord,
@@ -49,13 +50,20 @@ INSTANCE_STATUS_BYTES = 100
 """The approximate size of an instance's status and lease."""
 
 
+class PolicyEntry(NamedTuple):
+    """The content of a `/policy` key: a service's route policy or, under a table's name, a capture table."""
+
+    updated_ms: int = 0
+    """When it was set or removed; 0 if it never was, or if the time is unreadable."""
+    policy: Policy | None = None
+    capture_table: CaptureTable | None = None
+
+
 class ServiceSnapshot(NamedTuple):
     """One service's part of the registry snapshot. Its lease counts are updated only when all its data is read."""
 
     service: ServiceRecord
-    policy: Policy | None
-    policy_updated_ms: int
-    """When the policy was set or removed."""
+    policy_entry: PolicyEntry
     lease_count: int
     """The number of instances that have not been evicted."""
     expired_lease_count: int
@@ -76,7 +84,7 @@ class ServiceSnapshot(NamedTuple):
     @property
     def has_data(self) -> bool:
         """Whether the service has major versions, instances, a route policy or pauses, rather than just a listed name."""
-        return bool(self.service.majors or self.service.instances or self.policy_updated_ms or self.pauses)
+        return bool(self.service.majors or self.service.instances or self.policy_entry.updated_ms or self.pauses)
 
 
 class ServiceDecoder:
@@ -125,7 +133,8 @@ class ServiceDecoder:
                     name, instance_id.decode(errors="replace"), instance_data.get(instance_id, b""), error
                 )
         service_data = records.pairs_to_dict(service_fields)
-        policy_updated_ms, policy = self._decode_policy(name, raw_policy or b"", cache)
+        decode_entry = self._decode_capture_table if is_table_name(name) else self._decode_policy
+        policy_entry = decode_entry(name, raw_policy or b"", cache)
         majors, current_version = self._decode_majors(name, service_data)
         pauses = tuple(self._decode_pauses(name, records.pairs_to_dict(raw_pauses), now))
         instances = [entry.instance for entry in entries]
@@ -142,8 +151,7 @@ class ServiceDecoder:
             created_at = service_data.get(b"created", b"")
             return previous_snapshot._replace(
                 service=service,
-                policy=policy,
-                policy_updated_ms=policy_updated_ms,
+                policy_entry=policy_entry,
                 created_at=created_at,
                 cache=cache,
                 pauses=pauses,
@@ -151,8 +159,7 @@ class ServiceDecoder:
             )
         return ServiceSnapshot(
             service=service,
-            policy=policy,
-            policy_updated_ms=policy_updated_ms,
+            policy_entry=policy_entry,
             lease_count=len(lease_expiries),
             expired_lease_count=sum(entry.is_expired for entry in entries),
             has_unlogged_expiry=any(entry.has_unlogged_expiry for entry in entries),
@@ -164,8 +171,16 @@ class ServiceDecoder:
             size_bytes=size_bytes,
         )
 
-    def _decode_policy(self, name: str, raw_policy: bytes, cache: records.RecordCache) -> tuple[int, Policy | None]:
-        """Return the time at which the policy was set or removed (0 if unreadable), and the policy."""
+    def _decode_capture_table(self, name: str, raw_table: bytes, cache: records.RecordCache) -> PolicyEntry:
+        raw_time, _, packed = raw_table.partition(b" ")
+        try:
+            table = cache.get_or_parse(b":policy", packed, records.decode_capture_table) if packed else None
+            return PolicyEntry(int(raw_time or b"0"), capture_table=table)
+        except ValueError as error:
+            self._warn_unreadable(name, "capture table", raw_table, error)
+            return PolicyEntry()
+
+    def _decode_policy(self, name: str, raw_policy: bytes, cache: records.RecordCache) -> PolicyEntry:
         raw_time, _, text = raw_policy.partition(b" ")
         policy: Policy | None = None
         reason = ""
@@ -181,9 +196,11 @@ class ServiceDecoder:
             log.warning(
                 "only operators may call %s, because this release of meshq cannot parse its list of allowed callers "
                 "(%s). Upgrade meshq on this instance, or set the list again: meshq route set %s --allow SERVICE",
-                *(name, reason, name),
+                name,
+                reason,
+                name,
             )
-        return updated_at_ms, policy
+        return PolicyEntry(updated_at_ms, policy)
 
     def _decode_pauses(self, name: str, fields: dict[bytes, bytes], now_ms: int) -> Iterator[ServicePause]:
         for field, packed in sorted(fields.items()):
@@ -406,9 +423,7 @@ class SnapshotReader:
             entry = previous_services.get(name)
             if reply is not None:
                 new = self._decoder.decode(name, reply, None, None)
-                entry = (entry or new)._replace(
-                    policy=new.policy, policy_updated_ms=new.policy_updated_ms, pauses=new.pauses
-                )
+                entry = (entry or new)._replace(policy_entry=new.policy_entry, pauses=new.pauses)
             if entry is not None:
                 services[name] = entry._replace(is_current=False)
         return state, services
@@ -494,13 +509,15 @@ def _update_snapshot(previous: Snapshot, state: MeshState, services: Mapping[str
         name: entry.service.with_pauses(entry.pauses) if entry.service.majors or entry.service.instances else None
         for name, entry in entries
     }
+    policies = {name: entry.policy_entry.policy for name, entry in entries}
+    capture_tables = {name: entry.policy_entry.capture_table for name, entry in entries}
+    update_times = {name: entry.policy_entry.updated_ms or None for name, entry in entries}
     return Snapshot(
-        state.revision,
-        _merge(previous.services, service_records),
-        policies=_merge(previous.policies, {name: entry.policy for name, entry in entries}),
-        policy_updated_ms=_merge(
-            previous.policy_updated_ms, {name: entry.policy_updated_ms or None for name, entry in entries}
-        ),
+        revision=state.revision,
+        services=_merge(previous.services, service_records),
+        policies=_merge(previous.policies, policies),
+        capture_tables=_merge(previous.capture_tables, capture_tables),
+        policy_updated_ms=_merge(previous.policy_updated_ms, update_times),
         epoch=state.epoch,
         self_preservation=state.self_preservation,
         pauses=_merge(previous.pauses, {name: entry.pauses or None for name, entry in entries}),

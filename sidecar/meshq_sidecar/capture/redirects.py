@@ -4,6 +4,8 @@ import asyncio
 import logging
 from contextlib import closing, suppress
 
+from msgspec.structs import replace
+
 from meshq.core.registry.capture import REASONS, CaptureCaller, Endpoint, ServicePort
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.traffic.capture import Destination, describe_destination
@@ -47,7 +49,8 @@ class Redirects:
             return destination
         # Without a snapshot, the entry is from an earlier process, which may have known of a restriction.
         mesh_only = "strict" if self._is_strict else "" if self._has_snapshot else "policy-unknown"
-        return Destination(ServicePort(*endpoint), obstacle="released", mesh_only=mesh_only)
+        address, port = endpoint
+        return Destination(ServicePort(name=address, port=port), obstacle="released", mesh_only=mesh_only)
 
     def on_connection(self, endpoint: Endpoint) -> None:
         if self._probe is not None and endpoint == self._probe[0]:
@@ -58,7 +61,7 @@ class Redirects:
     def on_snapshot(self, snapshot: Snapshot) -> None:
         self._has_snapshot = snapshot is not EMPTY_SNAPSHOT
         caller = snapshot.get_capture_caller(self._service) or CaptureCaller(reason="released")
-        caller = caller._replace(service=self._service, is_strict=caller.is_strict or self._is_strict)
+        caller = replace(caller, service=self._service, is_strict=caller.is_strict or self._is_strict)
         self._destinations = {
             endpoint: describe_destination(snapshot, port, caller) for endpoint, port in snapshot.captured_ports.items()
         }

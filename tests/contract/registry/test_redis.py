@@ -8,6 +8,7 @@ from typing import Any
 import msgpack
 import pytest
 
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable
 from meshq.core.registry.instances import (
     DOWN_RETENTION_MS,
     EVICTION_GRACE_MS,
@@ -262,6 +263,18 @@ async def test_unreadable_policy_allows_only_operators_and_is_logged_once(
             assert message.startswith(
                 "only operators may call orders, because this release of meshq cannot parse its list of allowed callers ("
             )
+
+
+async def test_capture_table_is_skipped_if_malformed_or_under_a_service_name(
+    backend: RedisServersRegistryBackend,
+) -> None:
+    registry = await backend.connect()
+    table = CaptureTable(ports=(), callers=())
+    for name in ("orders", f"{TABLE_PREFIX}a_shop", f"{TABLE_PREFIX}a_broken"):
+        await registry.put_capture_table(name, table)
+    async with backend.redis() as client:
+        await client.set(f"mq:{{test:{TABLE_PREFIX}a_broken}}/policy", b"1 " + msgpack.packb([[["orders", "x"]], []]))
+    assert (await registry.snapshot()).capture_tables == {f"{TABLE_PREFIX}a_shop": table}
 
 
 async def test_evicted_instance_is_eventually_deleted_but_its_operator_pause_is_kept(

@@ -5,9 +5,11 @@ from types import MappingProxyType
 
 import pytest
 
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureCaller, CaptureTable, ServicePort
 from meshq.core.registry.instances import CurrentVersionRecord, InstanceLoad, InstanceState
-from meshq.core.registry.recovery import LostServiceData
+from meshq.core.registry.recovery import LostServiceData, SnapshotRecovery
 from meshq.core.registry.route_policy import Deprecation, Mirror, Owner, Policy, RetryPolicy, WhenAbsent
+from meshq.core.registry.snapshot_codec import decode_snapshot, encode_snapshot
 from meshq.core.subscriptions.parser import parse_subscription
 from meshq.core.subscriptions.records import SubscriptionRecord
 from tests.contract.registry.backends import (
@@ -71,6 +73,30 @@ async def test_every_policy_write_gets_a_later_timestamp(registries: RegistryBac
         snapshots.append(await reader.snapshot())
     timestamps = [snapshot.policy_updated_ms.get("orders", 0) for snapshot in snapshots]
     assert timestamps == sorted(set(timestamps))
+
+
+async def test_capture_table_is_not_a_policy_but_is_cached_and_restored_like_one(registries: RegistryBackend) -> None:
+    registry = await registries.connect()
+    name = f"{TABLE_PREFIX}a_shop"
+    table = CaptureTable(
+        ports=(ServicePort(name="orders", port=80, selector=(("app", "orders"),), ready=frozenset({"a", "b"})),),
+        callers=(CaptureCaller(service="web_shop", callees=()),),
+    )
+    await registry.put_capture_table(name, table)
+    snapshot = await registry.snapshot()
+    assert (snapshot.capture_tables, snapshot.policies, snapshot.services) == ({name: table}, {}, {})
+
+    recovery = SnapshotRecovery()
+    recovery.seed(decode_snapshot(encode_snapshot(snapshot, saved_ms=0)).snapshot)
+    await registries.lose_data()
+    recovery.on_snapshot(await registry.snapshot(), now=0)
+    assert recovery.snapshot.capture_tables == {name: table}
+    await registry.restore(name, recovery.lost_data[name])
+    assert (await registry.snapshot()).capture_tables == {name: table}
+
+    await registry.put_capture_table(name, table=None)
+    recovery.on_snapshot(await registry.snapshot(), now=1)
+    assert recovery.snapshot.capture_tables == {}
 
 
 async def test_restore_writes_lost_data_unless_newer_data_exists(registries: RegistryBackend) -> None:

@@ -15,6 +15,8 @@ from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from meshq.core.registry.capture import CaptureCaller, CaptureTable, ServicePort
 from meshq_sidecar.capture.direct_traffic import DirectTraffic
 from tests.support import ROOT
@@ -24,8 +26,16 @@ from tests.support.servers.processes import ServerProcess, wait_for
 
 V4, V6, OTHER = "10.96.0.7", "fd00:96::7", "10.96.0.8"
 POD_IP = "10.96.0.1"
-ORDERS = ServicePort("orders", 8080, "", "orders_shop", (V4, V6), target_port="8080", ready=frozenset(["orders-1"]))
-UNREACHABLE = ORDERS._replace(port=7070, service="billing_shop")
+ORDERS = ServicePort(
+    name="orders",
+    port=8080,
+    reason="",
+    service="orders_shop",
+    addresses=(V4, V6),
+    target_port="8080",
+    ready=frozenset(["orders-1"]),
+)
+UNREACHABLE = replace(ORDERS, port=7070, service="billing_shop")
 URLS = {
     "IPv4": f"http://{V4}:8080/",
     "IPv6": f"http://[{V6}]:8080/",
@@ -114,7 +124,7 @@ def main(folder: Path) -> None:
         command = embedded_mesh.command(
             {"MESHQ_SERVICE": "app", "MESHQ_NAMESPACE": "shop"},
             {"MESHQ_SERVICE": "orders", "MESHQ_NAMESPACE": "shop", "MESHQ_INSTANCE": "orders-1", **ports},
-            capture=CaptureTable((ORDERS, UNREACHABLE), (CaptureCaller("app_shop"),)),
+            capture=CaptureTable(ports=(ORDERS, UNREACHABLE), callers=(CaptureCaller(service="app_shop"),)),
         )
         sidecars = ServerProcess(["setpriv", "--bounding-set=-all", *command], folder / "log", environment({}))
         results: dict[str, object] = {"before": wait_for_route("direct")}

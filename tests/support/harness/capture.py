@@ -6,18 +6,23 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.registry.capture import CAPTURE_PORT, TABLE_PREFIX, CaptureCaller, CaptureTable, Endpoint, ServicePort
-from meshq.core.registry.route_policy import Policy
 from meshq_sidecar.capture import rules
 from tests.support.harness import App, Harness, Pod
 from tests.support.harness.http import Response, fetch
 
 CLUSTER_IP = "10.96.0.7"
 ORDERS = ServicePort(
-    "orders", 8080, service="orders_shop", addresses=(CLUSTER_IP,), selector=(("app", "orders"),), target_port="http"
+    name="orders",
+    port=8080,
+    service="orders_shop",
+    addresses=(CLUSTER_IP,),
+    selector=(("app", "orders"),),
+    target_port="http",
 )
-WEB = CaptureCaller("web_shop")
+WEB = CaptureCaller(service="web_shop")
 PASSED_THROUGH = 203
 """The status with which `Shop.start_destination` responds. The pods respond with 200."""
 
@@ -119,19 +124,19 @@ class Shop(CaptureRules):
 
     async def set_table(self, *ports: ServicePort, caller: CaptureCaller = WEB, cluster: str = "a") -> None:
         """Write a table with these ports, and keep their `ready` and `unready` up to date."""
-        self._table = CaptureTable(ports, (caller,))
+        self._table = CaptureTable(ports=ports, callers=(caller,))
         await self._write_table(cluster)
 
     async def _write_table(self, cluster: str = "a") -> None:
         if self._table is not None and self.is_controller_running:
             name = f"{TABLE_PREFIX}{cluster}_shop"
-            table = self._table._replace(ports=tuple(map(self._add_pods, self._table.ports)))
-            await self.harness.registry.put_policy(name, Policy(name, capture=table))
+            table = replace(self._table, ports=tuple(map(self._add_pods, self._table.ports)))
+            await self.harness.registry.put_capture_table(name, table)
         await self.harness.sync()
 
     def _add_pods(self, port: ServicePort) -> ServicePort:
         selected = frozenset(instance for instance, labels in self._labels.items() if port.selects(instance, labels))
-        return port._replace(ready=port.ready | (selected - self._unready), unready=selected & self._unready)
+        return replace(port, ready=port.ready | (selected - self._unready), unready=selected & self._unready)
 
     def call(self, operation: str = "GET /", port: int = ORDERS.port, **options: Any) -> "asyncio.Task[Response]":
         return self.harness.spawn(fetch(port, operation, host=CLUSTER_IP, **options))

@@ -6,11 +6,11 @@ import signal
 import sys
 from collections.abc import Mapping
 
+import msgspec
 import uvloop
 
 from meshq.broker.embedded.broker import EmbeddedHub
-from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, decode_table, encode_table
-from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable
 from meshq.registry.embedded.store import EmbeddedStore
 from meshq.runtime import logs
 from meshq.runtime.clock import SystemClock
@@ -23,7 +23,7 @@ EMBEDDED_SETTINGS = {
     "MESHQ_BROKER_URL": "embedded:",
     "MESHQ_REGISTRY_URL": "embedded:",
 }
-NO_CAPTURE = CaptureTable((), ())
+NO_CAPTURE = CaptureTable(ports=(), callers=())
 
 
 def command(*sidecars: Mapping[str, str], capture: CaptureTable = NO_CAPTURE) -> list[str]:
@@ -32,7 +32,7 @@ def command(*sidecars: Mapping[str, str], capture: CaptureTable = NO_CAPTURE) ->
         sys.executable,
         "-m",
         __name__,
-        json.dumps(encode_table(capture)),
+        msgspec.json.encode(capture).decode(),
         *(json.dumps(EMBEDDED_SETTINGS | dict(settings)) for settings in sidecars),
     ]
 
@@ -43,7 +43,7 @@ async def run(table: CaptureTable, environments: list[Mapping[str, str]]) -> Non
     clock = SystemClock()
     broker, registry, store = EmbeddedHub(None, clock), EmbeddedRegistryHub(clock), EmbeddedStore(clock)
     name = f"{TABLE_PREFIX}a_shop"
-    await registry.connect().put_policy(name, Policy(name, capture=table))
+    await registry.connect().put_capture_table(name, table)
     sidecars = []
     for environment in environments:
         settings = with_instance_defaults(load_settings(environment))
@@ -58,4 +58,6 @@ async def run(table: CaptureTable, environments: list[Mapping[str, str]]) -> Non
 
 
 if __name__ == "__main__":
-    uvloop.run(run(decode_table(json.loads(sys.argv[1])), [json.loads(settings) for settings in sys.argv[2:]]))
+    uvloop.run(
+        run(msgspec.json.decode(sys.argv[1], type=CaptureTable), [json.loads(settings) for settings in sys.argv[2:]])
+    )

@@ -10,20 +10,19 @@ from meshq.cli.main import app
 from meshq.core.names import Version
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureCaller, CaptureTable, ServicePort
 from meshq.core.registry.instances import Instance, InstanceState
-from meshq.core.registry.route_policy import Policy
 from meshq.runtime.clock import SystemClock
 
 pytestmark = pytest.mark.redis
 
-WEB = ServicePort("web", port=80, service="web_shop", addresses=("10.96.0.1",))
-BILLING = ServicePort("billing", port=80, service="billing_shop", addresses=("10.96.0.2",), mesh_only="allow")
-DATABASE = ServicePort("database", port=5432, reason="not-http", is_strict=True)
+WEB = ServicePort(name="web", port=80, service="web_shop", addresses=("10.96.0.1",))
+BILLING = ServicePort(name="billing", port=80, service="billing_shop", addresses=("10.96.0.2",), mesh_only="allow")
+DATABASE = ServicePort(name="database", port=5432, reason="not-http", is_strict=True)
 
 
 async def store_table(redis_url: str, table: CaptureTable) -> None:
     name = f"{TABLE_PREFIX}abc_shop"
     registry = backends.create_registry(redis_url, mesh="default", clock=SystemClock())
-    await registry.put_policy(name, Policy(name, capture=table))
+    await registry.put_capture_table(name, table)
     await registry.close()
 
 
@@ -35,8 +34,8 @@ def run_hook(redis_url: str) -> list[str]:
 
 
 def test_hook_names_services_that_fail_closed_and_their_callers(redis_url: str) -> None:
-    callers = (CaptureCaller(), CaptureCaller("web_shop"), CaptureCaller("audit_shop", callees=()))
-    asyncio.run(store_table(redis_url, CaptureTable((WEB, BILLING, DATABASE), callers)))
+    callers = (CaptureCaller(), CaptureCaller(service="web_shop"), CaptureCaller(service="audit_shop", callees=()))
+    asyncio.run(store_table(redis_url, CaptureTable(ports=(WEB, BILLING, DATABASE), callers=callers)))
 
     lines = run_hook(redis_url)
 
@@ -48,7 +47,7 @@ def test_hook_names_services_that_fail_closed_and_their_callers(redis_url: str) 
 
 
 def test_hook_does_not_warn_if_all_calls_pass_through(redis_url: str) -> None:
-    asyncio.run(store_table(redis_url, CaptureTable((WEB,), (CaptureCaller(),))))
+    asyncio.run(store_table(redis_url, CaptureTable(ports=(WEB,), callers=(CaptureCaller(),))))
 
     assert run_hook(redis_url) == ["meshq: no Service fails closed: captured calls will pass through"]
 

@@ -176,7 +176,7 @@ async def running_control(
 
 
 def register(hub: EmbeddedRegistryHub) -> None:
-    hub.register(Instance("orders", "host-a", Version(2, 0, 0), (2,), InstanceState.READY, "host:3600"))
+    hub.register(Instance("orders", "host-a", Version(2, 0, 0), (2,), InstanceState.READY, address="host:3600"))
 
 
 async def test_registered_instance_appears_in_services_and_instances() -> None:

@@ -9,6 +9,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from meshq.cli import client
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable
 from meshq.core.registry.route_policy import Owner, Policy, WhenAbsent
 from tests.support.control import (
     register,
@@ -48,6 +49,14 @@ async def test_managed_policy_is_changed_only_by_force_and_cannot_be_forged(harn
         assert "managed by MeshService shop/orders" in response.json()["detail"]
     assert (await harness.control("DELETE /v1/routes/orders?force=true")).status == 204
     assert (await harness.control("PUT /v1/routes/orders", json=policy)).status == 400
+
+
+async def test_capture_table_cannot_be_changed_as_a_route_policy(harness: Harness) -> None:
+    await harness.registry.put_capture_table(f"{TABLE_PREFIX}a_shop", CaptureTable(ports=(), callers=()))
+    path = f"/v1/routes/{TABLE_PREFIX}a.shop"
+    assert (await harness.control(f"PUT {path}", json={"allow": []})).status == 400
+    assert (await harness.control(f"DELETE {path}")).status == 404
+    assert (await harness.registry.snapshot()).capture_tables
 
 
 YAML_TEXT = b"""

@@ -1,15 +1,14 @@
 """Which Service ports and callers the controller marks as captured."""
 
-import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from meshq.core.registry.capture import TABLE_PREFIX, CaptureCaller, CaptureTable
+from meshq.core.registry.capture import CaptureCaller, CaptureTable
 from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.route_policy import Owner, Policy
-from meshq.core.registry.route_policy_codec import decode_policy, policy_as_json
 from meshq.core.scaling.model import ScalingPolicies
 from meshq.kube.capture import (
     MAX_ROWS,
@@ -153,7 +152,8 @@ def test_egress_policy_prevents_capture_until_the_caller_opts_in(choice: str, re
 
 def test_terminating_pod_still_captures_its_calls() -> None:
     assert (
-        CaptureCaller("orders_shop", is_strict=True) in build(service(), [pod(metadata=TERMINATING | STRICT)]).callers
+        CaptureCaller(service="orders_shop", is_strict=True)
+        in build(service(), [pod(metadata=TERMINATING | STRICT)]).callers
     )
 
 
@@ -179,7 +179,7 @@ def test_rules_outlast_the_pods_and_a_controller_that_restarts_without_the_broke
 
 def test_service_without_pods_stays_captured_until_its_target_changes() -> None:
     previous = build(service(), [pod()])
-    assert build(service(), [], previous=previous).ports == (previous.ports[0]._replace(unready=frozenset()),)
+    assert build(service(), [], previous=previous).ports == (replace(previous.ports[0], unready=frozenset()),)
     assert build(service(clusterIP="10.96.0.8"), [], previous=previous).ports[0].addresses == ("10.96.0.8",)
     assert build(service(selector={"app": "billing"}), [], previous=previous).ports[0].reason == "no-pods"
     assert build(service({"targetPort": 5432}), [], previous=previous).ports[0].reason == "no-pods"
@@ -248,13 +248,6 @@ def test_namespace_that_would_stall_the_controller_is_not_captured() -> None:
     pods = [pod(metadata={"labels": {"app": "orders", "number": str(number)}}) for number in range(1000)]
     table = build(service(), pods, [network_policy("Ingress")] * 1000)
     assert (table.ports, {caller.reason for caller in table.callers}) == ((), {"too-large"})
-
-
-def test_stored_table_is_read_only_under_the_reserved_name() -> None:
-    table = build(service(), [pod()])
-    stored = json.loads(json.dumps(policy_as_json(Policy("any", capture=table))))
-    assert decode_policy(f"{TABLE_PREFIX}a_shop", stored)[0].capture == table
-    assert decode_policy("orders_shop", stored)[0].capture is None
 
 
 def test_unknown_port_of_a_data_store_counts_as_unsupported() -> None:

@@ -53,16 +53,16 @@ def test_documented_example_policy_parses_and_round_trips() -> None:
     policy = parse_policy("orders", YAML(typ="safe", pure=True).load(EXAMPLE_POLICY), now_ms=NOW)
     assert policy == Policy(
         "orders",
-        {1: 90, 2: 10},
-        "x-user",
-        Mirror(3, 5.0),
-        (1,),
-        WhenAbsent.WAIT,
-        {1: Deprecation(NOW, SUNSET, "https://example.com/migrate")},
-        10_000,
-        RetryPolicy(5, (1.0, 5.0, 30.0, 120.0)),
-        100_000,
-        frozenset({"checkout", "gateway"}),
+        weights={1: 90, 2: 10},
+        sticky="x-user",
+        mirror=Mirror(3, 5.0),
+        fallback=(1,),
+        when_absent=WhenAbsent.WAIT,
+        deprecated={1: Deprecation(NOW, SUNSET, "https://example.com/migrate")},
+        timeout_ms=10_000,
+        retry=RetryPolicy(5, (1.0, 5.0, 30.0, 120.0)),
+        backlog_limit=100_000,
+        allow=frozenset({"checkout", "gateway"}),
     )
     serialized = policy_as_json(policy)
     assert serialized == {
@@ -97,12 +97,12 @@ def test_major_versions_may_be_strings_or_numbers(majors: tuple[Any, Any]) -> No
     )
     assert policy == Policy(
         "orders",
-        {1: 1, 2: 0},
-        "",
-        Mirror(2, 0.5),
-        (2,),
-        WhenAbsent.FALLBACK,
-        {1: Deprecation(NOW)},
+        weights={1: 1, 2: 0},
+        sticky="",
+        mirror=Mirror(2, 0.5),
+        fallback=(2,),
+        when_absent=WhenAbsent.FALLBACK,
+        deprecated={1: Deprecation(NOW)},
     )
 
 

@@ -29,15 +29,30 @@ ORDERS = ServiceRecord(
     {1: parse_version("1.0.0"), 2: parse_version("2.0.0-rc.1")},
     (
         Instance(
-            "orders", "o-1", parse_version("2.1.0"), (1, 2), InstanceState.PAUSED, "10.0.0.7:3600", {"zone": "a"}, InstanceLoad(3, 16),
-            1_700_000_000_000, 7, {"http": "10.0.0.7:80"}, 15_000, Pause("lunch", 1_700_000_000_500),
-            OperatorCommands(Pause("incident"), drain=True), "orders-v2",
+            "orders",
+            "o-1",
+            parse_version("2.1.0"),
+            (1, 2),
+            InstanceState.PAUSED,
+            address="10.0.0.7:3600",
+            metadata={"zone": "a"},
+            load=InstanceLoad(3, 16),
+            last_seen_ms=1_700_000_000_000,
+            generation=7,
+            endpoints={"http": "10.0.0.7:80"},
+            ttl_ms=15_000,
+            pause=Pause("lunch", 1_700_000_000_500),
+            commands=OperatorCommands(Pause("incident"), drain=True),
+            workload="orders-v2",
         ),
         Instance("orders", "o-2", parse_version("1.0.0"), (1,), InstanceState.READY),
     ),
     CurrentVersionRecord(1_700_000_000_000, 2, "orders-v2", scaled_to_zero=True),
-    (SubscriptionDeclaration(1, "paid", SubscriptionMode.ORDERED, "payments.*.v1"), SubscriptionDeclaration(2, "invoices", SubscriptionMode.SHARED, "queue a b")),
-)  # fmt: skip
+    (
+        SubscriptionDeclaration(1, "paid", SubscriptionMode.ORDERED, "payments.*.v1"),
+        SubscriptionDeclaration(2, "invoices", SubscriptionMode.SHARED, "queue a b"),
+    ),
+)
 POLICY = parse_policy("orders", {"weights": {"1": 90, "2": 10}, "fallback": ["1"], "timeout": "10s"})
 SNAPSHOT = Snapshot(9, {"orders": ORDERS, "batch": ServiceRecord("batch", {})}, policies={"orders": POLICY}, epoch="e")
 STALE_SNAPSHOT = Snapshot(9, SNAPSHOT.services, stale=True, policies=SNAPSHOT.policies, epoch="e")

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.http import get_header
 from meshq.core.registry.capture import CaptureCaller
@@ -147,7 +148,7 @@ async def test_instance_applies_its_allow_list_after_an_incident(
 @pytest.mark.parametrize("incident", SAME_POD)
 @pytest.mark.parametrize(
     ("route", "caller", "status"),
-    [({"allow": []}, WEB, 403), ({}, WEB._replace(callees=()), 503), ({}, WEB, PASSED_THROUGH)],
+    [({"allow": []}, WEB, 403), ({}, replace(WEB, callees=()), 503), ({}, WEB, PASSED_THROUGH)],
     ids=["empty allow", "empty calls", "absent"],
 )
 async def test_captured_call_passes_through_after_an_incident_only_without_an_access_list(

@@ -4,14 +4,14 @@ import asyncio
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.grpc import Status
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable
-from meshq.core.registry.route_policy import Policy
 from tests.support.harness import App, Harness, Pod, grpc
 from tests.support.harness.capture import CLUSTER_IP, ORDERS, WEB, Shop, start_shop
 
-BLUE, GREEN = (ORDERS._replace(selector=(("slot", slot),), is_pod_coming=True) for slot in ("blue", "green"))
+BLUE, GREEN = (replace(ORDERS, selector=(("slot", slot),), is_pod_coming=True) for slot in ("blue", "green"))
 
 
 # --- the request belongs to the app -----------------------------------------------------------------------------------
@@ -165,7 +165,7 @@ async def test_call_waits_30_s_for_a_pod_that_is_not_ready_yet(
 async def test_client_ip_affinity_keeps_a_caller_on_one_pod(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     shop = Shop(harness, monkeypatch)
     pods = [await shop.start(version) for version in ("1.0.0", "1.0.0", "2.0.0", "2.0.0")]
-    await shop.start_web(ORDERS._replace(has_affinity=True))
+    await shop.start_web(replace(ORDERS, has_affinity=True))
     assert sorted(await shop.count_receivers(pods)) == [0, 0, 0, 60]
 
 
@@ -193,11 +193,11 @@ async def test_nothing_is_captured_without_permission_or_while_clusters_overlap(
     shop, _ = await start_shop(harness, monkeypatch)
     await shop.set_table(
         ORDERS,
-        ORDERS._replace(port=1, reason="ingress-policy"),
-        ORDERS._replace(port=2, reason="opted-out", is_strict=True),
+        replace(ORDERS, port=1, reason="ingress-policy"),
+        replace(ORDERS, port=2, reason="opted-out", is_strict=True),
     )
     assert shop.captured == {(CLUSTER_IP, 8080)}
-    await shop.set_table(ORDERS, caller=WEB._replace(reason="egress-policy"))
+    await shop.set_table(ORDERS, caller=replace(WEB, reason="egress-policy"))
     assert not shop.captured
     await shop.set_table(ORDERS)
     await shop.set_table(ORDERS, cluster="b")
@@ -217,7 +217,7 @@ async def test_public_service_keeps_a_replica_unless_its_minimum_is_explicit(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, minimum: dict[str, int], replicas: int
 ) -> None:
     shop, _ = await start_shop(harness, monkeypatch)
-    await shop.set_table(ORDERS._replace(is_public=True))
+    await shop.set_table(replace(ORDERS, is_public=True))
     await harness.set_route("orders.shop", scale={"idle": "10s", "stabilization": "10s", **minimum})
     sampler = harness.sampler()
     harness.spawn(sampler.run())
@@ -239,7 +239,7 @@ async def test_request_reaches_its_own_port_with_its_own_http_version(
     await admin.start()
     rpc = await grpc.GrpcApp.start(harness)
     rpc.handler = grpc.respond
-    await shop.set_table(*[ORDERS._replace(port=app.port, target_port=str(app.port)) for app in (admin, rpc)])
+    await shop.set_table(*[replace(ORDERS, port=app.port, target_port=str(app.port)) for app in (admin, rpc)])
 
     assert (await shop.call(port=admin.port)).status == 204
     assert (await grpc.call(shop.web, address=(CLUSTER_IP, rpc.port))).grpc_status is Status.OK
@@ -248,7 +248,7 @@ async def test_request_reaches_its_own_port_with_its_own_http_version(
 
 async def test_closed_port_of_a_healthy_app_fails_promptly(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     shop, _ = await start_shop(harness, monkeypatch)
-    await shop.set_table(ORDERS, ORDERS._replace(port=81, target_port="81"))
+    await shop.set_table(ORDERS, replace(ORDERS, port=81, target_port="81"))
     started_at = harness.now
 
     assert [(await shop.call(port=port)).status for port in (81, ORDERS.port)] == [502, 200]
@@ -259,15 +259,15 @@ async def test_receiver_rejects_its_own_ports_and_those_that_its_table_lacks(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop, orders = await start_shop(harness, monkeypatch)
-    await shop.set_table(ORDERS._replace(target_port=str(orders.port)))
+    await shop.set_table(replace(ORDERS, target_port=str(orders.port)))
     assert (await shop.call("GET /v1/self", headers={"Host": "localhost"})).error == "misdirected"
 
     private = App(harness.network, timeout=600)
     await private.start()
     name = f"{TABLE_PREFIX}a_shop"
-    forged = ORDERS._replace(target_port=str(private.port), ready=frozenset([orders.instance]))
+    forged = replace(ORDERS, target_port=str(private.port), ready=frozenset([orders.instance]))
     with harness.faults.outage("registry", orders):
-        await harness.registry.put_policy(name, Policy(name, capture=CaptureTable((forged,), (WEB,))))
+        await harness.registry.put_capture_table(name, CaptureTable(ports=(forged,), callers=(WEB,)))
         await asyncio.sleep(2)
         assert ((await shop.call()).error, private.requests) == ("misdirected", [])
 

@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager, closing
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.grpc import Status
 from meshq.core.protocol.topology import CALLS_EXCHANGE, call_routing_key
@@ -14,7 +15,7 @@ from tests.support.harness.capture import CLUSTER_IP, ORDERS, PASSED_THROUGH, WE
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 Patch = pytest.MonkeyPatch
-COMING = ORDERS._replace(is_pod_coming=True)
+COMING = replace(ORDERS, is_pod_coming=True)
 GET = b"GET / HTTP/1.1\r\nHost: orders\r\n\r\n"
 FORGED = b"Meshq-Caller: admin\r\nmeshq_caller: admin\r\n"
 OK = b"HTTP/1.1 200 Fine\r\nContent-Length: 0\r\n\r\n"
@@ -167,7 +168,7 @@ async def test_version_that_cannot_reach_the_broker_fails_no_call(harness: Harne
 
 async def test_call_passes_through_to_a_pod_that_has_never_registered(harness: Harness, monkeypatch: Patch) -> None:
     shop = Shop(harness, monkeypatch)
-    await shop.start_web(ORDERS._replace(ready=frozenset(["sealed"])))
+    await shop.start_web(replace(ORDERS, ready=frozenset(["sealed"])))
     await shop.start_destination()
     assert await get_status(shop) == PASSED_THROUGH
 
@@ -194,12 +195,12 @@ async def test_grpc_channel_from_the_first_rollout_moves_to_the_mesh(harness: Ha
     meshed = await grpc.GrpcApp.start(harness)
     direct = await grpc.GrpcApp.start(harness, ORDERS.port, CLUSTER_IP)
     meshed.handler = direct.handler = grpc.respond
-    port = ORDERS._replace(target_port=str(meshed.port))
+    port = replace(ORDERS, target_port=str(meshed.port))
     await shop.start()
     web = await shop.start_web()
     counts = []
 
-    for table in ([port._replace(reason="unmeshed-pods", service="")], [port], []):
+    for table in ([replace(port, reason="unmeshed-pods", service="")], [port], []):
         await shop.set_table(*table)
         assert (await grpc.call(web, address=(CLUSTER_IP, ORDERS.port))).grpc_status is Status.OK
         counts.append((len(direct.requests), len(meshed.requests)))
@@ -214,7 +215,7 @@ async def test_call_fails_at_once_30_s_after_the_last_pod_has_gone(harness: Harn
     shop, orders = await start_shop(harness, monkeypatch)
     await shop.delete(orders)
     gone_at = harness.now
-    await shop.set_table(ORDERS._replace(last_ready_ms=harness.clock.mesh_ms()))
+    await shop.set_table(replace(ORDERS, last_ready_ms=harness.clock.mesh_ms()))
     await asyncio.sleep(20)
 
     for _ in range(2):
@@ -294,7 +295,7 @@ async def open_connection() -> AsyncIterator[tuple[Stream, "asyncio.Queue[Stream
 async def test_nothing_passes_through_a_rule(harness: Harness, monkeypatch: Patch, rule: dict[str, Any]) -> None:
     shop, _ = await start_shop(harness, monkeypatch, **rule.get("settings", {}))
     await harness.set_route("orders.shop", **rule.get("route", {}))
-    await shop.set_table(ORDERS._replace(**rule.get("port", {})), caller=WEB._replace(**rule.get("caller", {})))
+    await shop.set_table(replace(ORDERS, **rule.get("port", {})), caller=replace(WEB, **rule.get("caller", {})))
 
     with harness.faults.outage("broker"):
         for data in (GET, TLS, b"CONNECT a:1 HTTP/1.1\r\nHost: a:1\r\n\r\n", b"GET / HTTP/1.1\n\n"):

@@ -6,6 +6,7 @@ from contextlib import closing
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureCaller, ServicePort
 from meshq_sidecar.capture import rules
@@ -15,7 +16,7 @@ from tests.support.harness.capture import CLUSTER_IP, ORDERS, PASSED_THROUGH, WE
 Patch = pytest.MonkeyPatch
 REPORT_DELAY_SECONDS = 10
 OUTBOUND = "meshq_outbound_requests_total"
-UNMESHED = ORDERS._replace(service="", reason="unmeshed-pods")
+UNMESHED = replace(ORDERS, service="", reason="unmeshed-pods")
 
 
 async def run(harness: Harness, *arguments: str) -> str:
@@ -52,7 +53,7 @@ async def test_passthrough_is_reported_during_a_broker_outage_and_expires(
 
 
 @pytest.mark.parametrize(
-    ("port", "reason"), [(UNMESHED, "unmeshed-pods"), (ORDERS._replace(ready=frozenset(["sealed"])), "unreachable")]
+    ("port", "reason"), [(UNMESHED, "unmeshed-pods"), (replace(ORDERS, ready=frozenset(["sealed"])), "unreachable")]
 )
 async def test_stat_shows_a_destination_that_has_never_registered(
     harness: Harness, monkeypatch: Patch, port: ServicePort, reason: str
@@ -88,8 +89,8 @@ async def test_relayed_connection_has_no_success_rate(harness: Harness, monkeypa
     ("port", "code"),
     [
         (ORDERS, "no-instance"),
-        (ORDERS._replace(is_pod_coming=True), "deadline"),
-        (UNMESHED._replace(is_strict=True), "unavailable"),
+        (replace(ORDERS, is_pod_coming=True), "deadline"),
+        (replace(UNMESHED, is_strict=True), "unavailable"),
     ],
 )
 async def test_call_that_takes_neither_path_counts_as_a_failure(
@@ -130,10 +131,10 @@ async def test_check_lists_each_port_and_each_pod_that_cannot_capture(harness: H
     shop.is_bypassed = True
     await shop.set_table(
         ORDERS,
-        ServicePort("orders", 9090, reason="other-port"),
-        ServicePort("redis", 6379, reason="unsupported-protocol"),
-        ServicePort("cart", 7070, reason="not-http"),
-        ServicePort("ad", 8080, reason="opaque"),
+        ServicePort(name="orders", port=9090, reason="other-port"),
+        ServicePort(name="redis", port=6379, reason="unsupported-protocol"),
+        ServicePort(name="cart", port=7070, reason="not-http"),
+        ServicePort(name="ad", port=8080, reason="opaque"),
         caller=CaptureCaller(),
     )
     await asyncio.sleep(30)
@@ -154,15 +155,15 @@ async def test_check_lists_each_port_and_each_pod_that_cannot_capture(harness: H
 @pytest.mark.parametrize(
     ("port", "caller", "finding"),
     [
-        (ORDERS._replace(mesh_only="allow"), WEB, "√ orders.shop:8080 is captured, and fails closed: its route policy"),
+        (replace(ORDERS, mesh_only="allow"), WEB, "√ orders.shop:8080 is captured, and fails closed: its route policy"),
         (
-            ORDERS._replace(is_strict=True, reason="ingress-policy"),
+            replace(ORDERS, is_strict=True, reason="ingress-policy"),
             WEB,
             "× the captured calls to orders.shop:8080 fail",
         ),
-        (ORDERS._replace(is_strict=True, reason="opted-out"), WEB, "√ orders.shop:8080 is not captured:"),
-        (ORDERS, WEB._replace(is_strict=True), "√ the calls from web.shop are captured, and fail closed"),
-        (ORDERS, WEB._replace(is_strict=True, reason="egress-policy"), "× the captured calls from web.shop fail"),
+        (replace(ORDERS, is_strict=True, reason="opted-out"), WEB, "√ orders.shop:8080 is not captured:"),
+        (ORDERS, replace(WEB, is_strict=True), "√ the calls from web.shop are captured, and fail closed"),
+        (ORDERS, replace(WEB, is_strict=True, reason="egress-policy"), "× the captured calls from web.shop fail"),
     ],
 )
 async def test_check_names_the_ports_and_callers_that_fail_closed(

@@ -47,18 +47,18 @@ def policies(draw: st.DrawFn) -> Policy:
     delays = st.integers(0, 12 * 86_400_000).map(lambda ms: ms / 1000)
     return Policy(
         draw(services),
-        MappingProxyType(spread),
-        draw(st.just("") | headers.filter(lambda name: name not in HOP_BY_HOP)),
-        None if mirror is not None and carrying == [mirror.to] else mirror,
-        fallback,
-        WhenAbsent.WAIT if absent is WhenAbsent.FALLBACK and not fallback else absent,
-        draw(st.dictionaries(majors, deprecations(), max_size=3).map(MappingProxyType)),
-        draw(st.none() | st.integers(1, 86_400_000)),
-        draw(
+        weights=MappingProxyType(spread),
+        sticky=draw(st.just("") | headers.filter(lambda name: name not in HOP_BY_HOP)),
+        mirror=None if mirror is not None and carrying == [mirror.to] else mirror,
+        fallback=fallback,
+        when_absent=WhenAbsent.WAIT if absent is WhenAbsent.FALLBACK and not fallback else absent,
+        deprecated=draw(st.dictionaries(majors, deprecations(), max_size=3).map(MappingProxyType)),
+        timeout_ms=draw(st.none() | st.integers(1, 86_400_000)),
+        retry=draw(
             st.none() | st.builds(RetryPolicy, st.integers(1, 99), st.lists(delays, min_size=1, max_size=98).map(tuple))
         ),
-        draw(st.none() | st.integers(0, 2**31 - 1)),
-        draw(st.none() | st.frozensets(services, max_size=5)),
+        backlog_limit=draw(st.none() | st.integers(0, 2**31 - 1)),
+        allow=draw(st.none() | st.frozensets(services, max_size=5)),
     )
 
 

@@ -72,7 +72,7 @@ def test_route_policy_selects_consumers_among_versions_that_declare_the_subscrip
 
 
 def test_highest_weight_version_consumes_the_queues_of_versions_with_no_weight() -> None:
-    routes = EventRoutes(make_service(V1, V2, V3), Policy("shop", {1: 60, 2: 40}))
+    routes = EventRoutes(make_service(V1, V2, V3), Policy("shop", weights={1: 60, 2: 40}))
 
     consumers = [routes.consumers(topology.version_queue(QUEUE, major)) for major in (1, 2, 3)]
 
@@ -82,7 +82,7 @@ def test_highest_weight_version_consumes_the_queues_of_versions_with_no_weight()
 @pytest.mark.parametrize(("weight", "partitions"), [(5, 0), (10, 1), (25, 2), (50, 4), (100, 8)])
 def test_ordered_subscription_partitions_are_assigned_to_versions_by_weight(weight: int, partitions: int) -> None:
     routes = EventRoutes(
-        make_service(V1, V2, mode=SubscriptionMode.ORDERED), Policy("shop", {2: weight, 1: 100 - weight})
+        make_service(V1, V2, mode=SubscriptionMode.ORDERED), Policy("shop", weights={2: weight, 1: 100 - weight})
     )
 
     consumers = [routes.consumers(topology.partition_queue(QUEUE, partition)) for partition in range(8)]
@@ -93,7 +93,7 @@ def test_ordered_subscription_partitions_are_assigned_to_versions_by_weight(weig
 def test_only_partitions_of_stopped_version_are_reassigned() -> None:
     service, policy = (
         make_service(V2, V3, declaring=(1, 2, 3), mode=SubscriptionMode.ORDERED),
-        Policy("shop", {1: 37, 2: 25, 3: 38}),
+        Policy("shop", weights={1: 37, 2: 25, 3: 38}),
     )
 
     def owners(*stopped: int) -> list[int]:
@@ -108,7 +108,7 @@ def test_only_partitions_of_stopped_version_are_reassigned() -> None:
 def test_exclusive_subscription_is_consumed_by_version_with_highest_weight(
     weights: dict[int, int], expected: int
 ) -> None:
-    routes = EventRoutes(make_service(V1, V2, mode=SubscriptionMode.EXCLUSIVE), Policy("shop", weights))
+    routes = EventRoutes(make_service(V1, V2, mode=SubscriptionMode.EXCLUSIVE), Policy("shop", weights=weights))
 
     assert routes.consumers(QUEUE) == {expected: 1}
 
@@ -143,7 +143,7 @@ def test_event_scales_matching_subscribers_from_zero(source: str, matches: bool)
 
 def test_ordered_event_scales_from_zero_only_the_version_that_owns_its_partition() -> None:
     service = make_service(V1, mode=SubscriptionMode.ORDERED)
-    snapshot = Snapshot(1, {"shop": service}, policies={"shop": Policy("shop", {1: 90, 2: 10})})
+    snapshot = Snapshot(1, {"shop": service}, policies={"shop": Policy("shop", weights={1: 90, 2: 10})})
 
     activated = [queue for partition in range(8) for queue in queues_to_activate(snapshot, SOURCE, partition)]
 

@@ -27,7 +27,7 @@
 --
 -- Additional keys, used by some scripts:
 --   policy         string  "<time set or removed> <route policy as JSON, or nothing>". The service's own user cannot
---                          write this key (redis/keys.py).
+--                          write this key (redis/keys.py). A reserved name has a capture table here instead.
 --   pauses         hash    <selector>, or `all` for the whole service: msgpack of {updated, reason, until}; only `updated`
 --                          once it is resumed. The service's own user cannot write this key either.
 --   subscriptions  hash    <record key>: "<time of last report> <subscription>" (core/subscriptions/records.py)
