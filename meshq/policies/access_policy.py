@@ -47,7 +47,9 @@ def _parse_names_or_wildcard(value: Any) -> Any:
 
 
 def _as_list(value: Any) -> Any:
-    return [value] if isinstance(value, dict) else [] if value is None else value
+    if value is None:
+        return []
+    return [value] if isinstance(value, dict) else value
 
 
 def _parse_destination(value: Any) -> ExternalSource:
@@ -215,7 +217,8 @@ def parse_access_policy(document: YamlDocument) -> AccessPolicy:
         InvalidSettingsError: Lists every error in the document.
     """
     policy = document.validate(AccessPolicy, document.get())
-    if errors := [document.error_at(("services", *location), message) for location, message in _check_names(policy)]:
+    errors = [document.error_at(("services", *location), message) for location, message in _check_names(policy)]
+    if errors:
         raise InvalidSettingsError(errors)
     return policy
 
@@ -226,7 +229,9 @@ def _check_names(policy: AccessPolicy) -> Iterator[tuple[Location, str]]:
     for name in policy.services:
         if "." in name and not policy.namespace:
             yield (name,), "has a namespace, so all services need one: set `namespace` at the top of the file"
-        elif (other := names_by_service.setdefault(qualify_name(name, policy.namespace or ""), name)) != name:
+            continue
+        other = names_by_service.setdefault(qualify_name(name, policy.namespace or ""), name)
+        if other != name:
             yield (name,), f"is the same service as {other}: merge the two entries"
     for service, name in names_by_service.items():
         namespace = get_namespace(service)

@@ -95,11 +95,8 @@ def _format_error(error: ErrorDetails, keys: list[str]) -> str:
 def did_you_mean(key: str, known_keys: list[str]) -> str:
     """Return an error message suffix that suggests the closest of `known_keys`, or else lists them all."""
     keys_by_lowercase = {name.lower(): name for name in known_keys}
-    suggestions = get_close_matches(
-        key[:80].lower().replace("_", "").replace("-", ""), keys_by_lowercase, n=1, cutoff=0.65
-    )
-    return (
-        f"; did you mean {keys_by_lowercase[suggestions[0]]}?"
-        if suggestions
-        else f"; choose from {', '.join(known_keys)}"
-    )
+    normalized_key = key[:80].lower().replace("_", "").replace("-", "")
+    suggestions = get_close_matches(normalized_key, keys_by_lowercase, n=1, cutoff=0.65)
+    if suggestions:
+        return f"; did you mean {keys_by_lowercase[suggestions[0]]}?"
+    return f"; choose from {', '.join(known_keys)}"

@@ -151,6 +151,14 @@ FallbackVersions = Annotated[
 AttemptCount = Annotated[int, integer(1, MAX_RETRY_DELAYS + 1)]
 _DELAY_PATTERN = duration_pattern("12d")
 RetryShorthand = Annotated[str, Field(pattern=f"^[1-9][0-9]?(?::{_DELAY_PATTERN}(?:, ?{_DELAY_PATTERN})*)?$")]
+# The limits are those of Kubernetes labels, whose key is a DNS name, a slash and 63 characters.
+_LabelKey = Annotated[str, Field(min_length=1, max_length=317)]
+_LabelValue = Annotated[str, Field(max_length=63)]
+_Link = Annotated[
+    str, Field(max_length=MAX_LINK_LENGTH), matching_pattern(LINK_PATTERN, "a link such as https://example.com/migrate")
+]
+_JobPath = Annotated[str, Field(max_length=200), matching_pattern('/[!"$->@-~]*', "a path such as /translate")]
+_JobLabel = Annotated[str, Field(max_length=63), matching_pattern(LABEL_NAME_PATTERN, "a label name such as tenant")]
 
 
 class Match(StrictModel):
@@ -158,13 +166,7 @@ class Match(StrictModel):
 
     version: VersionText | None = None
     """The full version, including any build metadata: `1.4.3` or `1.0.0+3f2a9c1`."""
-    labels: (
-        Annotated[
-            dict[Annotated[str, Field(min_length=1, max_length=317)], Annotated[str, Field(max_length=63)]],
-            Field(max_length=MAX_MATCH_LABELS),
-        ]
-        | None
-    ) = None
+    labels: Annotated[dict[_LabelKey, _LabelValue], Field(max_length=MAX_MATCH_LABELS)] | None = None
     """Entries of the instance's metadata, which in Kubernetes holds its pod's labels: `{track: stable}`."""
 
 
@@ -184,7 +186,7 @@ class Subset(StrictModel):
 
 def _check_split(subsets: list[Subset]) -> list[Subset]:
     first, second = (subset.to_subset() for subset in subsets)
-    if not (str(first) and str(second)):
+    if any(subset.version is None and not subset.labels for subset in (first, second)):
         raise ValueError("each match needs a version or labels")
     if not (first.weight or second.weight):
         raise ValueError("the weights add up to 0, so messages have no destination: set a positive weight")
@@ -209,14 +211,7 @@ class Deprecation(StrictModel):
     """When the version was deprecated. Default: the time at which a route policy first marked it as deprecated."""
     sunset: TimestampMs | None = None
     """When the version will be removed: `2027-01-31` or `2027-01-31T12:00:00Z`. It must not be before `since`."""
-    link: (
-        Annotated[
-            str,
-            Field(max_length=MAX_LINK_LENGTH),
-            matching_pattern(LINK_PATTERN, "a link such as https://example.com/migrate"),
-        ]
-        | None
-    ) = None
+    link: _Link | None = None
     """The URL of a migration guide."""
 
     @field_validator("sunset")
@@ -259,13 +254,9 @@ class Limit(StrictModel):
         }
     )
 
-    path: (
-        Annotated[str, Field(max_length=200), matching_pattern('/[!"$->@-~]*', "a path such as /translate")] | None
-    ) = None
+    path: _JobPath | None = None
     """Only jobs whose path starts with these segments. Default: all jobs."""
-    label: (
-        Annotated[str, Field(max_length=63), matching_pattern(LABEL_NAME_PATTERN, "a label name such as tenant")] | None
-    ) = None
+    label: _JobLabel | None = None
     """Gives each value of this label its own allowance. Jobs without the label share one."""
     rate: Annotated[str, matching_pattern(RATE_PATTERN, "a rate such as 10/s, 100/m or 500/h")] | None = None
     """How many jobs may start per second, minute or hour: `100/m`. The starts are spread evenly."""
@@ -405,11 +396,8 @@ class RoutePolicy(StrictModel):
             raise ValueError(
                 f"service: {self.service!r} does not match {format_service(service)!r}, the service that the policy is for"
             )
-        deprecated_since_ms = (
-            {}
-            if previous_policy is None
-            else {major: notice.since_ms for major, notice in previous_policy.deprecated.items()}
-        )
+        previous_notices = {} if previous_policy is None else previous_policy.deprecated
+        deprecated_since_ms = {major: notice.since_ms for major, notice in previous_notices.items()}
         deprecations = {
             major: (notice or Deprecation()).to_deprecation(deprecated_since_ms.get(major, now_ms))
             for major, notice in sorted((self.deprecated or {}).items())

@@ -52,7 +52,8 @@ class ScalingTargets(StrictModel):
         """Return `defaults`, overridden by the keys that are set in this model."""
         values = self.model_dump(include=set(ScalingTargets.model_fields), exclude_none=True)
         values["is_min_set"] = defaults.is_min_set or "min" in values
-        return replace(defaults, **values | {key: values[key] / 1000 for key in DURATION_FIELDS if key in values})
+        values |= {key: values[key] / 1000 for key in DURATION_FIELDS if key in values}
+        return replace(defaults, **values)
 
 
 class ServiceScaling(ScalingTargets):
@@ -71,12 +72,13 @@ class ServiceScaling(ScalingTargets):
         if not isinstance(versions, dict):
             return versions
         bounds = {"min": info.data.get("min"), "max": info.data.get("max", MAX_REPLICAS)}
-        return {
-            major: overrides | {key: bounds[key] for key in bounds if overrides.get(key) is None}
-            if isinstance(overrides, dict)
-            else overrides
-            for major, overrides in versions.items()
-        }
+
+        def inherit(overrides: Any) -> Any:
+            if not isinstance(overrides, dict):
+                return overrides
+            return overrides | {key: bound for key, bound in bounds.items() if overrides.get(key) is None}
+
+        return {major: inherit(overrides) for major, overrides in versions.items()}
 
     def to_scaling_policies(self) -> ScalingPolicies:
         defaults = self.to_policy()

@@ -85,16 +85,17 @@ def integer(minimum: int, maximum: int | None = None) -> GetPydanticSchema:
 def number_range_pattern(limit: int) -> str:
     """Return a regular expression for the integers from 0 to `limit`, without leading zeros."""
     digits = str(limit)
-    options = ["0", f"[1-9][0-9]{{0,{len(digits) - 2}}}"] if limit > 9 else ["0"]
+    options = ["0"]
+    if len(digits) > 1:  # the numbers with fewer digits
+        options.append(f"[1-9][0-9]{{0,{len(digits) - 2}}}")
+    # Each other number starts like `limit`, then has a smaller digit, and ends with any digits.
     for index, digit in enumerate(digits):
-        lowest_digit = int(index == 0)
         remaining_digits = len(digits) - index - 1
-        highest_digit = int(digit) - bool(remaining_digits)
+        lowest_digit = 1 if index == 0 else 0
+        highest_digit = int(digit) - 1 if remaining_digits else int(digit)
+        any_digits = f"[0-9]{{{remaining_digits}}}" if remaining_digits else ""
         if lowest_digit <= highest_digit:
-            options.append(
-                f"{digits[:index]}[{lowest_digit}-{highest_digit}]"
-                + (f"[0-9]{{{remaining_digits}}}" if remaining_digits else "")
-            )
+            options.append(f"{digits[:index]}[{lowest_digit}-{highest_digit}]{any_digits}")
     return f"(?:{'|'.join(options)})"
 
 
@@ -103,10 +104,12 @@ def duration_pattern(maximum: str) -> str:
 
     JSON Schema has no other means of bounding a duration string.
     """
-    limits = {unit: parse_duration_ms(maximum) // parse_duration_ms(f"1{unit}") for unit in ("ms", "s", "m", "h", "d")}
-    options = (
-        rf"(?:{number_range_pattern(n - 1)}(?:\.[0-9]{{1,3}})?|{n}(?:\.0{{1,3}})?){unit}" for unit, n in limits.items()
-    )
+    options = []
+    for unit in ("ms", "s", "m", "h", "d"):
+        limit = parse_duration_ms(maximum) // parse_duration_ms(f"1{unit}")
+        below_limit = rf"{number_range_pattern(limit - 1)}(?:\.[0-9]{{1,3}})?"
+        at_limit = rf"{limit}(?:\.0{{1,3}})?"
+        options.append(f"(?:{below_limit}|{at_limit}){unit}")
     return f"0{{0,2}}(?:{'|'.join(options)})"
 
 

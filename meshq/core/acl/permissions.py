@@ -44,11 +44,23 @@ MATCH_NOTHING_REGEX = "(?!)"
 _SERVICE_REGEX = "[a-z][a-z0-9-]*"
 _SERVICE_ID_REGEX = "[a-z][a-z0-9_-]*"
 _LABEL_REGEX = "[a-z0-9-]+"
-_BINDING_WILDCARD_REGEXES = r"([a-z0-9-]+|\*)", "[a-z0-9*#-]+"
-"""What a binding key may have in place of `*` and `#`: a label, or a wildcard that is no wider."""
 _MAJOR_VERSION_REGEX = "v[0-9]+"
 _DURABLE_KEY_SUFFIX_REGEX = r"(work|key\.[0-9]+)"
 _REPLY_KEY_SUFFIX_REGEX = rf"({_LABEL_REGEX}\.{_LABEL_REGEX}|results)"
+
+
+class _Wildcards(NamedTuple):
+    """The regular expressions that replace the wildcards of a pattern."""
+
+    star: str
+    hash: str
+    """Matches each of the labels that `#` stands for."""
+
+
+_NAME_WILDCARDS = _Wildcards(star=_LABEL_REGEX, hash=_LABEL_REGEX)
+_BINDING_WILDCARDS = _Wildcards(star=r"([a-z0-9-]+|\*)", hash="[a-z0-9*#-]+")
+"""A binding key may have a label in place of a wildcard, or a wildcard that is no wider."""
+_EXTERNAL_KEY_WILDCARDS = _Wildcards(star="[^.]*", hash="[^.]*")
 
 
 class TopicPermissions(NamedTuple):
@@ -123,72 +135,71 @@ def build_permissions(
     namespace = get_namespace(service)
     own_prefix_regex = re.escape(qualify_event(event="", namespace=namespace))
     readable_prefix_regex = build_namespace_regex(namespace, shared_events) if shared_events else own_prefix_regex
-    publish_regex = own_prefix_regex + _events_regex(may_publish, _LABEL_REGEX, _LABEL_REGEX)
-    subscribe_regex = readable_prefix_regex + _events_regex(may_subscribe, *_BINDING_WILDCARD_REGEXES)
-    logged_event_regex = own_prefix_regex + _events_regex(logged_events, _LABEL_REGEX, _LABEL_REGEX)
+    publish_regex = own_prefix_regex + _events_regex(may_publish, _NAME_WILDCARDS)
+    subscribe_regex = readable_prefix_regex + _events_regex(may_subscribe, _BINDING_WILDCARDS)
+    logged_event_regex = own_prefix_regex + _events_regex(logged_events, _NAME_WILDCARDS)
     bind_regex = f"({subscribe_regex}|{logged_event_regex})" if logged_events else subscribe_regex
 
     own_queue_regex = rf"meshq\.{service_name}\."
     event_log_regex = rf"meshq\.log\.{logged_event_regex}\.{_MAJOR_VERSION_REGEX}$" if logged_events else ""
-    readable_log_regex = (
-        rf"meshq\.log\.{readable_prefix_regex}{_events_regex(may_subscribe, _LABEL_REGEX, _LABEL_REGEX)}"
-        rf"\.{_MAJOR_VERSION_REGEX}$"
-    )
-    exchange_regex_template = r"meshq\.(calls|events|replies|dead|{})$"
-    delay_bits_regex = rf"([01]\.){{{DELAY_LEVELS}}}"
-    delay_wildcards_regex = rf"(\*\.){{{DELAY_LEVELS}}}"
+    readable_event_regex = readable_prefix_regex + _events_regex(may_subscribe, _NAME_WILDCARDS)
+    readable_log_regex = rf"meshq\.log\.{readable_event_regex}\.{_MAJOR_VERSION_REGEX}$"
     external_read_regexes = _escape_names(
         resource.queue or resource.exchange or resource.stream for resource in external_sources
     )
     external_write_regexes = _escape_names(resource.exchange or "amq.default" for resource in external_destinations)
-    dead_letter_key_regex = rf"^meshq\.{service_name}\.({_MAJOR_VERSION_REGEX}\.(dead|unreported)|\*\.unreported)$"
-    return UserPermissions(
+    topics = _mesh_topic_permissions(
         service_name,
-        _prefix_match_regex(own_queue_regex, event_log_regex),
-        _prefix_match_regex(
+        callees=callee_regex,
+        callers=caller_regex,
+        published_events=publish_regex,
+        bound_events=bind_regex,
+    )
+    topics += _external_topic_permissions(external_sources, external_destinations)
+    return UserPermissions(
+        service=service_name,
+        configure=_prefix_match_regex(own_queue_regex, event_log_regex),
+        write=_prefix_match_regex(
             own_queue_regex,
             event_log_regex,
-            exchange_regex_template.format("delay"),
+            r"meshq\.(calls|events|replies|dead|delay)$",
             r"amq\.default$" if replies_externally else "",
             *external_write_regexes,
         ),
-        _prefix_match_regex(
+        read=_prefix_match_regex(
             own_queue_regex,
             event_log_regex,
             readable_log_regex,
-            exchange_regex_template.format("return"),
+            r"meshq\.(calls|events|replies|dead|return)$",
             *external_read_regexes,
         ),
-        (
-            TopicPermissions(
-                CALLS_EXCHANGE,
-                rf"^{callee_regex}\.{_MAJOR_VERSION_REGEX}\.(call|{_DURABLE_KEY_SUFFIX_REGEX})$",
-                rf"^{service_name}\.{_MAJOR_VERSION_REGEX}\.(call|{_DURABLE_KEY_SUFFIX_REGEX})$",
-            ),
-            TopicPermissions(
-                EVENTS_EXCHANGE,
-                rf"^{publish_regex}\.{_MAJOR_VERSION_REGEX}\.[0-9]+$",
-                rf"^{bind_regex}\.{_MAJOR_VERSION_REGEX}\.(\*|[0-9]+)$",
-            ),
-            TopicPermissions(
-                REPLIES_EXCHANGE,
-                rf"^{caller_regex}\.{_REPLY_KEY_SUFFIX_REGEX}$",
-                rf"^{service_name}\.{_REPLY_KEY_SUFFIX_REGEX}$",
-            ),
-            TopicPermissions(DEAD_LETTER_EXCHANGE, dead_letter_key_regex, dead_letter_key_regex),
-            TopicPermissions(
-                DELAY_EXCHANGE,
-                rf"^{delay_bits_regex}({own_queue_regex}.+|meshq\.{callee_regex}\.{_MAJOR_VERSION_REGEX}\.{_DURABLE_KEY_SUFFIX_REGEX}|event\.{publish_regex}\.{_MAJOR_VERSION_REGEX}\.[0-9]+)$",
-                MATCH_NOTHING_REGEX,
-            ),
-            TopicPermissions(
-                RETURN_EXCHANGE,
-                MATCH_NOTHING_REGEX,
-                rf"^{delay_wildcards_regex}({own_queue_regex}.+|event\.{bind_regex}\.{_MAJOR_VERSION_REGEX}\.(\*|[0-9]+))$",
-            ),
-            *_external_topic_permissions(external_sources, external_destinations),
-        ),
+        topics=tuple(topics),
     )
+
+
+def _mesh_topic_permissions(
+    service: str, *, callees: str, callers: str, published_events: str, bound_events: str
+) -> list[TopicPermissions]:
+    """Return the permissions for the mesh's own exchanges. The keyword arguments are regular expressions for names."""
+    call_suffix = rf"\.{_MAJOR_VERSION_REGEX}\.(call|{_DURABLE_KEY_SUFFIX_REGEX})"
+    reply_suffix = rf"\.{_REPLY_KEY_SUFFIX_REGEX}"
+    event_key = rf"{published_events}\.{_MAJOR_VERSION_REGEX}\.[0-9]+"
+    event_binding = rf"{bound_events}\.{_MAJOR_VERSION_REGEX}\.(\*|[0-9]+)"
+    dead_letter_key = rf"meshq\.{service}\.({_MAJOR_VERSION_REGEX}\.(dead|unreported)|\*\.unreported)"
+
+    # The routing key of a delayed message consists of the bits of its delay, followed by its destination.
+    own_queue = rf"meshq\.{service}\..+"
+    job_queue = rf"meshq\.{callees}\.{_MAJOR_VERSION_REGEX}\.{_DURABLE_KEY_SUFFIX_REGEX}"
+    delay_key = rf"([01]\.){{{DELAY_LEVELS}}}({own_queue}|{job_queue}|event\.{event_key})"
+    return_binding = rf"(\*\.){{{DELAY_LEVELS}}}({own_queue}|event\.{event_binding})"
+    return [
+        TopicPermissions(CALLS_EXCHANGE, write=f"^{callees}{call_suffix}$", read=f"^{service}{call_suffix}$"),
+        TopicPermissions(EVENTS_EXCHANGE, write=f"^{event_key}$", read=f"^{event_binding}$"),
+        TopicPermissions(REPLIES_EXCHANGE, write=f"^{callers}{reply_suffix}$", read=f"^{service}{reply_suffix}$"),
+        TopicPermissions(DEAD_LETTER_EXCHANGE, write=f"^{dead_letter_key}$", read=f"^{dead_letter_key}$"),
+        TopicPermissions(DELAY_EXCHANGE, write=f"^{delay_key}$", read=MATCH_NOTHING_REGEX),
+        TopicPermissions(RETURN_EXCHANGE, write=MATCH_NOTHING_REGEX, read=f"^{return_binding}$"),
+    ]
 
 
 def _external_topic_permissions(
@@ -203,7 +214,7 @@ def _external_topic_permissions(
     names += [resource.exchange for resource in destinations if resource.exchange]
     for name in dict.fromkeys(names):
         publish_regexes = [
-            _labels_regex(resource.key.split("."), "[^.]*", "[^.]*")
+            _labels_regex(resource.key.split("."), _EXTERNAL_KEY_WILDCARDS)
             for resource in destinations
             if resource.exchange == name
         ]
@@ -233,28 +244,21 @@ def build_namespace_regex(own_namespace: str, shared_events: Mapping[str, Sequen
     """Build an expression for an event's namespace label, which matches only if the event is local or shared."""
     suffix_regex = rf"\.{_MAJOR_VERSION_REGEX}(\.(\*|[0-9]+))?$"  # of an event log's name, or a binding key
     shared_regexes = (
-        rf"_{namespace}\.{_events_regex(patterns, *_BINDING_WILDCARD_REGEXES)}{suffix_regex}"
+        rf"_{namespace}\.{_events_regex(patterns, _BINDING_WILDCARDS)}{suffix_regex}"
         for namespace, patterns in sorted(shared_events.items())
     )
     alternatives = "|".join((rf"_{own_namespace}\.", *shared_regexes))
     return rf"(?={alternatives})_{_LABEL_REGEX}\."
 
 
-def _events_regex(patterns: Sequence[str] | None, star_regex: str, hash_regex: str) -> str:
-    """Build a regular expression that matches any of the event patterns, or every event if `patterns` is None.
-
-    Args:
-        patterns: Event names or patterns, such as `payments.*`.
-        star_regex: The expression that replaces a `*` wildcard.
-        hash_regex: The expression for each dot-separated label that a `#` wildcard matches.
-    """
+def _events_regex(patterns: Sequence[str] | None, wildcards: _Wildcards) -> str:
+    """Build a regular expression that matches any of the event patterns, or every event if `patterns` is None."""
     if patterns is None:
-        return rf"{hash_regex}(\.{hash_regex})*"
-    return (
-        f"({'|'.join(_event_regex(pattern, star_regex, hash_regex) for pattern in sorted(set(patterns)))})"
-        if patterns
-        else MATCH_NOTHING_REGEX
-    )
+        return rf"{wildcards.hash}(\.{wildcards.hash})*"
+    if not patterns:
+        return MATCH_NOTHING_REGEX
+    alternatives = "|".join(_event_regex(pattern, wildcards) for pattern in sorted(set(patterns)))
+    return f"({alternatives})"
 
 
 def check_event_pattern(pattern: str) -> str:
@@ -269,51 +273,73 @@ def check_event_pattern(pattern: str) -> str:
     return pattern
 
 
-def _event_regex(pattern: str, star_regex: str, hash_regex: str) -> str:
-    return _labels_regex(
-        ["#" if label == "**" else label for label in check_event_pattern(pattern).split(".")], star_regex, hash_regex
-    )
+def _event_regex(pattern: str, wildcards: _Wildcards) -> str:
+    labels = ["#" if label == "**" else label for label in check_event_pattern(pattern).split(".")]
+    return _labels_regex(labels, wildcards)
 
 
-def _labels_regex(labels: Sequence[str], star_regex: str, hash_regex: str) -> str:
-    """Build a regular expression for the labels of one dotted pattern. See `_events_regex`."""
+def _labels_regex(labels: Sequence[str], wildcards: _Wildcards) -> str:
+    """Build a regular expression for the labels of one dotted pattern."""
     if labels == ["#"]:
-        return rf"{hash_regex}(\.{hash_regex})*"
+        return rf"{wildcards.hash}(\.{wildcards.hash})*"
     regex = ""
     for label in labels:
         if label == "#":
-            regex += rf"(\.{hash_regex})*" if regex else rf"({hash_regex}\.)*"
+            regex += rf"(\.{wildcards.hash})*" if regex else rf"({wildcards.hash}\.)*"
         else:
             dot = r"\." if regex and not regex.endswith(r"\.)*") else ""
-            regex += dot + (star_regex if label == "*" else re.escape(label))
+            regex += dot + (wildcards.star if label == "*" else re.escape(label))
     return regex
 
 
-REDIS_COMMANDS = (
-    # sent by the adapters
-    *("fcall", "fcall_ro", "xread", "xrevrange", "srandmember", "hmget", "getrange", "ping", "role", "select"),
-    # used by their Redis functions, which run with the caller's ACL
-    *("time", "info", "exists", "del", "pexpire"),
-    *("get", "mget", "set"),
-    *("hget", "hgetall", "hkeys", "hlen", "hexists", "hset", "hsetnx", "hdel", "hincrby"),
-    *("sadd", "srem", "sismember"),
-    *("zadd", "zrem", "zscore", "zcard", "zrange", "zrangebyscore", "zrangebylex"),
-    *("xadd", "xrange"),
-)
+_ADAPTER_COMMANDS = "fcall fcall_ro xread xrevrange srandmember hmget getrange ping role select"
+_FUNCTION_COMMANDS = """
+    time info exists del pexpire
+    get mget set
+    hget hgetall hkeys hlen hexists hset hsetnx hdel hincrby
+    sadd srem sismember
+    zadd zrem zscore zcard zrange zrangebyscore zrangebylex
+    xadd xrange
+"""
+"""The commands of meshq's Redis functions, which run with the caller's ACL."""
+REDIS_COMMANDS = (*_ADAPTER_COMMANDS.split(), *_FUNCTION_COMMANDS.split())
 """The Redis commands that every meshq user needs.
 
 Without `info`, a Redis restart goes undetected, so instances may be evicted before their next heartbeat. Without
 `role`, the master reported by Sentinel cannot be verified.
 """
 SHARED_KEY_COMMANDS = (
-    *("fcall", "xread", "xrevrange", "xadd", "xrange", "srandmember", "sismember", "sadd", "exists"),
-    *("hmget", "hget", "hexists", "hset", "hsetnx", "hdel"),
+    "fcall",
+    "xread",
+    "xrevrange",
+    "xadd",
+    "xrange",
+    "srandmember",
+    "sismember",
+    "sadd",
+    "exists",
+    "hmget",
+    "hget",
+    "hexists",
+    "hset",
+    "hsetnx",
+    "hdel",
 )
 """The Redis commands that a service may run on mesh-wide keys. None can remove a service from the registry."""
 FUNCTION_LOAD_COMMAND = "function|load"
 """The Redis command that loads functions. A user who may run it can run arbitrary code in Redis."""
 CLUSTER_COMMANDS = ("cluster|slots", "asking")
 """Additional commands needed on Redis Cluster."""
+_LEASE_AND_OFFSET_PREFIXES = (
+    "leader:{replay",
+    "offset:{replay",
+    "offset:{started:replay",
+    "leader:{sweep",
+    "offset:{sweep",
+    "leader:{depths",
+    "offset:{attempts",
+)
+"""The starts of the store keys that continue with the name of one of a service's queues."""
 
 
 def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tuple[str, ...]:
@@ -324,26 +350,20 @@ def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tupl
     """
     service_name = validate_service_id(service)
     store_key_prefix = f"~meshq:{mesh}"
-    return _acl_rules(
-        cluster,
+    shared_key_commands = " ".join(f"+{command}" for command in SHARED_KEY_COMMANDS)
+    rules = [
         f"~mq:{{{mesh}:{service_name}}}:*",
         f"%R~mq:{{{mesh}:*",  # the instances and policies of all services
         f"~mq:{{{mesh}:*}}:callers",  # to register as a caller of other services
-        f"({' '.join(f'+{command}' for command in SHARED_KEY_COMMANDS)} ~mq:{{{mesh}}}:*)",
-        *(f"{store_key_prefix}:{kind}:{{{service_name}}}:*" for kind in ("dedup", "req", "result", "rate")),
-        *(  # the jobs that the service has received or sent
-            f"{store_key_prefix}:{kind}:{{{history}}}:*"
-            for kind in ("job", "jobs")
-            for history in (f"{service_name}/*", f"*/{service_name}")
-        ),
-        f"{store_key_prefix}:{{quota}}:*",  # storage quota usage
-        *(
-            f"{store_key_prefix}:{kind}:meshq.{service_name}.*"
-            for kind in ("leader:{replay", "offset:{replay", "offset:{started:replay", "leader:{sweep", "offset:{sweep")
-        ),
-        f"{store_key_prefix}:leader:{{depths:meshq.{service_name}.*",
-        f"{store_key_prefix}:offset:{{attempts:meshq.{service_name}.*",
-    )
+        f"({shared_key_commands} ~mq:{{{mesh}}}:*)",
+    ]
+    rules += [f"{store_key_prefix}:{kind}:{{{service_name}}}:*" for kind in ("dedup", "req", "result", "rate")]
+    for kind in ("job", "jobs"):
+        rules.append(f"{store_key_prefix}:{kind}:{{{service_name}/*}}:*")  # the jobs that it has received
+        rules.append(f"{store_key_prefix}:{kind}:{{*/{service_name}}}:*")  # the jobs that it has sent
+    rules.append(f"{store_key_prefix}:{{quota}}:*")
+    rules += [f"{store_key_prefix}:{prefix}:meshq.{service_name}.*" for prefix in _LEASE_AND_OFFSET_PREFIXES]
+    return _acl_rules(cluster, *rules)
 
 
 def mesh_acl_rules(mesh: str, *, cluster: bool = False) -> tuple[str, ...]:

@@ -114,6 +114,7 @@ Each name is also listed with the `amqp-header-` prefix, which it has if it came
 """
 PRINCIPAL_HEADER = b"x-forwarded-principal"
 """Set by the gateway to `<hash of the identity that it authenticated>.<hash of the credentials that proved it>`."""
+_CONTENT_DIGEST_HEX_DIGITS = 16
 _DIGEST_HEX_DIGITS = 32
 """The length of a hash in hex digits (128 bits).
 
@@ -173,10 +174,14 @@ def build_key(request: Request, caller: str, topic: str, subscription_id: str = 
     path, _, query = request.target.partition(b"?")
     value = get_header(request.headers, b"idempotency-key") or b""
     scope = _digest(caller.encode(), get_principal(request.headers), operation.encode(), path, value)
-    # A streamed body is read only after the key is claimed, so its declared length has to represent it.
-    body = request.body or b"" if request.streamed_body is None else f"stream {request.streamed_body.length}".encode()
-    content = (body,) if request.blob is None else (b"", request.blob.sha256)
-    return IdempotencyKey(service, scope, _digest(query, *content)[:16], request.key_forwarded)
+    if request.blob is not None:
+        digest = _digest(query, b"", request.blob.sha256)
+    elif request.streamed_body is not None:
+        # A streamed body is read only after the key is claimed, so its declared length has to represent it.
+        digest = _digest(query, f"stream {request.streamed_body.length}".encode())
+    else:
+        digest = _digest(query, request.body or b"")
+    return IdempotencyKey(service, scope, digest[:_CONTENT_DIGEST_HEX_DIGITS], request.key_forwarded)
 
 
 def derive_job_proof(secret: bytes, request: Request, topic: str) -> str:
@@ -228,7 +233,8 @@ def get_principal(headers: Headers) -> bytes:
             name, colon, _ = b64decode(token).partition(b":")
             user = name if colon else None
     gateway_identity = (get_header(headers, PRINCIPAL_HEADER) or b"").partition(b".")[0]
-    return _digest(gateway_identity, *(_list_credentials(headers) if user is None else [user])).encode()
+    claimed_identity = _list_credentials(headers) if user is None else [user]
+    return _digest(gateway_identity, *claimed_identity).encode()
 
 
 def get_jwt_subject(token: bytes) -> bytes | None:

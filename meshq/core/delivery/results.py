@@ -141,6 +141,8 @@ def get_serving_service(message: Response | ErrorReply) -> str:
     return message.served_by.partition("/")[0]
 
 
+NONCE_LENGTH = 32
+"""The number of characters that precede the MAC in a call id."""
 MAC_BYTES = 8
 """The length of the MAC in a call id. Forging one would take 2^63 broker messages on average."""
 
@@ -159,7 +161,8 @@ def make_call_id(secret: bytes, nonce: str, callee: str, callback: bytes) -> str
 
 def verify_call_id(secret: bytes, call_id: str, callee: str, callback: bytes) -> bool:
     """Return whether `make_call_id` created `call_id` with this secret, callee and callback."""
-    return compare_digest(call_id[32:].encode(), _compute_mac(secret, call_id[:32], callee, callback).encode())
+    expected_mac = _compute_mac(secret, call_id[:NONCE_LENGTH], callee, callback)
+    return compare_digest(call_id[NONCE_LENGTH:].encode(), expected_mac.encode())
 
 
 def _compute_mac(secret: bytes, nonce: str, callee: str, callback: bytes) -> str:

@@ -5,7 +5,7 @@ registry holds a record of the current version. Every sidecar computes the curre
 running instances, and the service's own instances update the record when the result changes. So no call waits for the
 record to be written.
 
-In this module, `pinned` is the major version that an operator chose (`current` in the route policy), or None.
+In this module, `pinned_major` is the major version that an operator chose (`current` in the route policy), or None.
 """
 
 from collections.abc import Collection, Mapping
@@ -19,7 +19,7 @@ RESUMABLE_STATES = frozenset({InstanceState.PAUSED, InstanceState.UNHEALTHY})
 
 
 def current_major(service: ServiceRecord, pinned_major: int | None = None) -> int:
-    """Return the service's current major version, or `pinned` if an operator chose a registered version.
+    """Return the service's current major version, or `pinned_major` if an operator chose a registered version.
 
     The service must have at least one major version.
     """
@@ -29,9 +29,8 @@ def current_major(service: ServiceRecord, pinned_major: int | None = None) -> in
     if record is None or record.pinned or record.major not in service.majors:
         return highest_major(service)
     # A workload that was scaled to zero may restart with another major version.
-    is_replaced = any(
-        instance.state is InstanceState.READY and instance.workload == record.workload != ""
-        for instance in service.instances
+    is_replaced = bool(record.workload) and any(
+        instance.state is InstanceState.READY and instance.workload == record.workload for instance in service.instances
     )
     if service.get_instances(record.major) or (record.scaled_to_zero and not is_replaced):
         return record.major
@@ -44,19 +43,14 @@ def get_default_weights(service: ServiceRecord, pinned_major: int | None = None)
     Major versions of one workload share the calls in proportion to their ready instances, so that the newer one takes
     over gradually during a rolling update.
     """
-    current_major_version = current_major(service, pinned_major)
-    ready_counts = _count_ready_instances(service)
-    rollout_majors = (
-        {current_major_version}
-        if current_major_version == pinned_major
-        else get_rollout_majors(service, current_major_version)
-    )
-    weights = {major: count for major, count in ready_counts.items() if major in rollout_majors}
+    current = current_major(service, pinned_major)
+    rollout_majors = {current} if current == pinned_major else get_rollout_majors(service, current)
+    weights = {major: count for major, count in _count_ready_instances(service).items() if major in rollout_majors}
     if weights:
         return weights
-    if _is_unavailable(service, current_major_version):
-        return {_find_successor(service, current_major_version, _get_workloads(service, current_major_version)): 1}
-    return {current_major_version: 1}
+    if _is_unavailable(service, current):
+        return {_find_successor(service, current, _get_workloads(service, current)): 1}
+    return {current: 1}
 
 
 def get_rollout_majors(service: ServiceRecord, major: int) -> set[int]:
@@ -142,7 +136,8 @@ def _is_unavailable(service: ServiceRecord, major: int) -> bool:
 def _count_ready_instances(service: ServiceRecord) -> dict[int, int]:
     """Return the number of ready instances per major version, omitting versions with none."""
     counts = {
-        major: sum(i.state is InstanceState.READY for i in service.get_instances(major)) for major in service.majors
+        major: sum(instance.state is InstanceState.READY for instance in service.get_instances(major))
+        for major in service.majors
     }
     return {major: count for major, count in counts.items() if count}
 

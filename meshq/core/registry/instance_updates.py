@@ -50,7 +50,8 @@ def parse_pause(body: bytes | None) -> PauseRequest:
         except ValueError as error:
             errors.append(f"for: {error}")
         else:
-            errors += [] if duration_ms > 0 else ["for: must be above 0; omit it to pause until resumed"]
+            if duration_ms <= 0:
+                errors.append("for: must be above 0; omit it to pause until resumed")
     if errors:
         raise ValueError("; ".join(errors))
     return PauseRequest(str(reason), duration_ms)
@@ -107,19 +108,18 @@ def is_valid_unicode(value: object) -> bool:
 
 def _parse_object(body: bytes | None, allowed_keys: set[str]) -> Mapping[str, Any]:
     """Parse a JSON object that has only `allowed_keys`. An empty body counts as an empty object."""
-    if not (body or b"").strip():
+    if body is None or not body.strip():
         return {}
     try:
-        fields = json.loads((body or b"").decode())
+        fields = json.loads(body.decode())
     except (ValueError, RecursionError) as error:
         raise ValueError(f"the body is not JSON: {error}") from error
     if not isinstance(fields, dict):
         raise ValueError(f"the body is not an object with {_format_keys(allowed_keys)}")  # noqa: TRY004
     unknown_keys = sorted(fields.keys() - allowed_keys)
     if unknown_keys:
-        raise ValueError(
-            f"unknown keys: {', '.join(name[:40] for name in unknown_keys[:5])}; valid keys are {_format_keys(allowed_keys)}"
-        )
+        examples = ", ".join(name[:40] for name in unknown_keys[:5])
+        raise ValueError(f"unknown keys: {examples}; valid keys are {_format_keys(allowed_keys)}")
     return fields
 
 

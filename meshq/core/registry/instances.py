@@ -113,7 +113,11 @@ def select_pauses(
     records: Iterable[ServicePause], majors: Collection[int] | None = None, version: Version | None = None
 ) -> dict[str, Pause]:
     """Return the active pauses by selector: all, or only those that cover one of `majors` or the release `version`."""
-    return {r.selector: r.pause for r in records if r.pause and (majors is None or r.covers(majors, version))}
+    return {
+        record.selector: record.pause
+        for record in records
+        if record.pause is not None and (majors is None or record.covers(majors, version))
+    }
 
 
 def last_ending_pause(pauses: Iterable[Pause | None]) -> Pause | None:
@@ -202,24 +206,23 @@ class ServiceRecord:
     """The subscriptions that each major version declares, including major versions without instances."""
 
     def get_instances(self, major: int) -> list[Instance]:
-        return [i for i in self.instances if major in i.majors]
+        return [instance for instance in self.instances if major in instance.majors]
 
     def with_pauses(self, records: Collection[ServicePause]) -> "ServiceRecord":
         """Return the record with the state `paused` for each running instance that one of the pauses applies to."""
         if not select_pauses(records):
             return self
-        instances = (
-            replace(i, state=InstanceState.PAUSED)
-            if i.state not in (InstanceState.DOWN, InstanceState.DRAINING) and i.select_pauses(records)
-            else i
-            for i in self.instances
-        )
+        instances = []
+        for instance in self.instances:
+            is_running = instance.state not in (InstanceState.DOWN, InstanceState.DRAINING)
+            is_paused = is_running and instance.select_pauses(records)
+            instances.append(replace(instance, state=InstanceState.PAUSED) if is_paused else instance)
         return replace(self, instances=tuple(instances))
 
     def first_ready_instance_id(self, major: int | None = None) -> str:
         """Return the lowest id of a ready instance, or "". That instance acts as the leader for singleton tasks."""
         candidates = self.instances if major is None else self.get_instances(major)
-        return min((i.id for i in candidates if i.state is InstanceState.READY), default="")
+        return min((instance.id for instance in candidates if instance.state is InstanceState.READY), default="")
 
 
 class HeartbeatAck(NamedTuple):
@@ -271,8 +274,10 @@ class Snapshot:
         tables = [table for name, table in self.capture_tables.items() if get_namespace(name) == namespace]
         callers = {caller.service: caller for table in tables for caller in table.callers}
         caller = callers.get(service) or callers.get("")
-        is_ambiguous = len({name.partition("_")[0] for name in self.capture_tables}) > 1
-        return structs.replace(caller, reason="several-clusters") if caller and is_ambiguous else caller
+        clusters = {name.partition("_")[0] for name in self.capture_tables}
+        if caller is not None and len(clusters) > 1:
+            return structs.replace(caller, reason="several-clusters")
+        return caller
 
     @cached_property
     def captured_ports(self) -> Mapping[Endpoint, ServicePort]:
@@ -363,7 +368,9 @@ def visible_state(
 
 
 def lowest_ready_version(instances: Iterable[Instance], major: int) -> Version | None:
-    ready_versions = [i.version for i in instances if major in i.majors and i.state is InstanceState.READY]
+    ready_versions = [
+        instance.version for instance in instances if major in instance.majors and instance.state is InstanceState.READY
+    ]
     return min(ready_versions, key=Version.sort_key, default=None)
 
 
@@ -392,7 +399,7 @@ SECOND_MS = 1000
 
 
 def should_self_preserve(lease_count: int, expired_count: int) -> bool:
-    """Return whether so many leases have expired that evictions must stop. `lease_count` includes the `expired` ones."""
+    """Return whether so many leases have expired that evictions must stop. `lease_count` includes the expired ones."""
     return expired_count > MAX_TOLERATED_EXPIRED_LEASES and expired_count > SELF_PRESERVATION_FRACTION * lease_count
 
 
@@ -414,11 +421,10 @@ def eviction_time_ms(
         grace_until_ms: The end of the last grace period (see `EVICTION_GRACE_MS`), or 0.
     """
     evict_at_ms = max(deadline_ms + ttl_ms, grace_until_ms)
-    return (
-        max(evict_at_ms, max(last_seen_ms, grace_until_ms) + MAX_SELF_PRESERVATION_MS)
-        if self_preservation
-        else evict_at_ms
-    )
+    if not self_preservation:
+        return evict_at_ms
+    silent_since_ms = max(last_seen_ms, grace_until_ms)
+    return max(evict_at_ms, silent_since_ms + MAX_SELF_PRESERVATION_MS)
 
 
 class ReadinessInputs(NamedTuple):
@@ -456,15 +462,15 @@ def evaluate_readiness(inputs: ReadinessInputs) -> Readiness:
     reported_state = _get_reported_state(inputs)
     paused = inputs.paused or inputs.paused_by_operator
     shown_state = InstanceState.PAUSED if paused and reported_state is not InstanceState.DRAINING else reported_state
-    return Readiness(
-        reported_state, shown_state, inputs.serves and shown_state is InstanceState.READY and not inputs.fenced
-    )
+    should_consume = inputs.serves and shown_state is InstanceState.READY and not inputs.fenced
+    return Readiness(reported_state, shown_state, should_consume)
 
 
 def _get_reported_state(inputs: ReadinessInputs) -> InstanceState:
     if inputs.draining:
         return InstanceState.DRAINING
-    if inputs.waiting or (inputs.serves and (inputs.policy_unknown or not inputs.ever_healthy)):
+    can_serve = inputs.ever_healthy and not inputs.policy_unknown
+    if inputs.waiting or (inputs.serves and not can_serve):
         return InstanceState.STARTING
     return InstanceState.READY if inputs.healthy or not inputs.serves else InstanceState.UNHEALTHY
 
@@ -475,5 +481,8 @@ def is_in_panic_mode(service: ServiceRecord) -> bool:
     The likely cause is then the health probe or a shared dependency. Calls wait in their queues, unless the route
     policy sets `whenAbsent: fail`.
     """
-    states = {i.state for i in service.instances if i.majors} - {InstanceState.DOWN, InstanceState.DRAINING}
+    states = {instance.state for instance in service.instances if instance.majors} - {
+        InstanceState.DOWN,
+        InstanceState.DRAINING,
+    }
     return states == {InstanceState.UNHEALTHY}

@@ -250,17 +250,13 @@ def _latest_current_version_records(
 
 
 def _with_current_version_records(snapshot: Snapshot, latest_records: Mapping[str, CurrentVersionRecord]) -> Snapshot:
-    lost_records = {
-        name: current_version_record
-        for name, current_version_record in latest_records.items()
-        if snapshot.services[name].current != current_version_record
-    }
-    if not lost_records:
-        return snapshot
     services = {
-        name: replace(snapshot.services[name], current=current_version_record)
-        for name, current_version_record in lost_records.items()
+        name: replace(snapshot.services[name], current=record)
+        for name, record in latest_records.items()
+        if snapshot.services[name].current != record
     }
+    if not services:
+        return snapshot
     return replace(snapshot, services=MappingProxyType({**snapshot.services, **services}))
 
 

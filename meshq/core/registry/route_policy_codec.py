@@ -2,6 +2,7 @@
 
 `meshq.policies.route_policy` validates what users write. The decoder here reads only the normalised form, so that the
 sidecar needs no pydantic. It checks just enough that a corrupt or newer record cannot break routing.
+It decodes each key by itself, because a codec derived from `Policy` would reject the whole policy for one invalid value.
 """
 
 import re
@@ -110,8 +111,12 @@ def policy_as_json(policy: Policy) -> dict[str, Any]:
 
 
 def _subset_as_json(subset: Subset) -> dict[str, Any]:
-    match = {"version": subset.version and str(subset.version), "labels": dict(subset.labels)}
-    return {"match": {key: value for key, value in match.items() if value}, "weight": subset.weight}
+    match: dict[str, Any] = {}
+    if subset.version is not None:
+        match["version"] = str(subset.version)
+    if subset.labels:
+        match["labels"] = dict(subset.labels)
+    return {"match": match, "weight": subset.weight}
 
 
 def _deprecation_as_json(deprecation: Deprecation) -> dict[str, str]:
@@ -165,6 +170,7 @@ def _parse_delay(text: str) -> float:
 
 
 def _require(value: _T, is_valid: object) -> _T:
+    """Return `value`, or raise ValueError if `is_valid` is false."""
     if not is_valid:
         raise ValueError(f"unexpected value {value!r:.80} in the stored route policy")
     return value
@@ -214,7 +220,9 @@ def _decode_deprecation(since: str, sunset: str | None = None, link: str = "") -
 
 
 def _decode_limit(path: str = "", label: str = "", rate: str = "", concurrency: int = 0) -> JobLimit:
-    _require(rate, path.isascii() and label.isascii() and (rate == "" or re.fullmatch(RATE_PATTERN, rate)))
+    _require(path, path.isascii())
+    _require(label, label.isascii())
+    _require(rate, rate == "" or re.fullmatch(RATE_PATTERN, rate))
     return JobLimit(path, label, rate, _decode_integer(concurrency, minimum=0, maximum=MAX_CONCURRENCY))
 
 
@@ -225,7 +233,8 @@ def _decode_scaling_policy(defaults: ScalingPolicy, /, **values: Any) -> Scaling
         if key in values
     }
     policy = replace(defaults, **values, is_min_set=defaults.is_min_set or "min" in values)
-    _decode_integer(policy.min, minimum=0, maximum=_decode_integer(policy.max, minimum=1, maximum=MAX_REPLICAS))
+    _decode_integer(policy.max, minimum=1, maximum=MAX_REPLICAS)
+    _decode_integer(policy.min, minimum=0, maximum=policy.max)
     return _require(policy, policy.wait > 0 and 0 < policy.quantile < 1)
 
 
@@ -276,11 +285,12 @@ def decode_policy(service: str, stored_policy: object) -> tuple[Policy, str]:
     fields: dict[str, Any] = {}
     allow_error = ""
     for key, (field, decode) in _DECODERS.items():
+        if key not in stored_policy:
+            continue
         try:
-            if key in stored_policy:
-                fields[field] = decode(stored_policy[key])
-                if key == "allow":
-                    fields[field] = frozenset(qualify(caller, get_namespace(service)) for caller in fields[field])
+            fields[field] = decode(stored_policy[key])
+            if key == "allow":
+                fields[field] = frozenset(qualify(caller, get_namespace(service)) for caller in fields[field])
         except (ValueError, TypeError, AttributeError, RecursionError) as error:
             if key == "allow":
                 fields[field] = operator_allow_list

@@ -35,6 +35,9 @@ MAX_BLOCKING_WAIT_SECONDS = 600.0
 MAX_REPORT_AGE_MS = 20_000
 """The age, four heartbeat intervals, from which a load report no longer describes the present and is ignored."""
 
+_MAX_INDEX_DIGITS = 18
+"""Keeps the `index` of a blocking query within 64 bits."""
+
 MAX_TIMESTAMP_MS = int(datetime(9999, 12, 31, tzinfo=UTC).timestamp() * 1000)
 
 NOT_READY_STATES = frozenset({InstanceState.STARTING, InstanceState.UNHEALTHY})
@@ -67,11 +70,12 @@ def parse_blocking_query(query: Mapping[str, str], default_seconds: float) -> tu
     """
     index = query.get("index")
     wait = query.get("wait")
-    if index not in (None, "-1") and not (index.isascii() and index.isdigit() and len(index) < 19):
+    if index not in (None, "-1") and not (index.isascii() and index.isdigit() and len(index) <= _MAX_INDEX_DIGITS):
         raise problem_error(Code.BAD_REQUEST, f"index: {index[:40]!r} is not a number; use the value of Meshq-Index")
     with as_problem_error(Code.BAD_REQUEST, "wait"):
         seconds = default_seconds if wait is None else parse_duration_ms(wait) / 1000
-    return None if index is None else int(index), min(seconds, MAX_BLOCKING_WAIT_SECONDS)
+    revision = None if index is None else int(index)
+    return revision, min(seconds, MAX_BLOCKING_WAIT_SECONDS)
 
 
 def services_as_json(snapshot: Snapshot) -> list[dict[str, Any]]:
@@ -101,7 +105,9 @@ def service_as_json(service: ServiceRecord, snapshot: Snapshot) -> dict[str, Any
         result["weights"] = {str(major): weight for major, weight in policy.weights.items()}
     if pauses := service_pauses_as_json(service.name, select_pauses(snapshot.pauses.get(service.name, ()))):
         result["pauses"] = pauses
-    return {**result, "panic": True} if is_in_panic_mode(service) else result
+    if is_in_panic_mode(service):
+        result["panic"] = True
+    return result
 
 
 def versions_as_json(service: ServiceRecord, split: Sequence[Subset] = ()) -> list[dict[str, Any]]:
@@ -131,7 +137,7 @@ def instances_as_json(snapshot: Snapshot, service_name: str | None = None) -> li
         instance_as_json(instance, snapshot.pauses.get(name, ()))
         for name in sorted(snapshot.services)
         if service_name is None or name == service_name
-        for instance in sorted(snapshot.services[name].instances, key=lambda i: i.id)
+        for instance in sorted(snapshot.services[name].instances, key=lambda instance: instance.id)
     ]
 
 
@@ -150,8 +156,10 @@ def instance_as_json(instance: Instance, service_pauses: Iterable[ServicePause] 
     }
     if instance.endpoints:
         result["endpoints"] = dict(instance.endpoints)
-    if instance.state is InstanceState.PAUSED and (pause := _latest_pause_as_json(instance, service_pauses)):
-        result["pause"] = pause
+    if instance.state is InstanceState.PAUSED:
+        pause = _latest_pause_as_json(instance, service_pauses)
+        if pause is not None:
+            result["pause"] = pause
     return result
 
 
@@ -165,7 +173,7 @@ def get_admission_limit(state: InstanceState, report: LoadReport | None) -> Admi
 
 def count_ejections(reports: Iterable[InstanceReport], now_ms: int) -> Counter[str]:
     """Return how many calling instances have ejected each `<service>/<instance id>`."""
-    recent_reports = (report for _, _, at_ms, report in reports if now_ms - at_ms <= MAX_REPORT_AGE_MS)
+    recent_reports = (entry.report for entry in reports if now_ms - entry.at_ms <= MAX_REPORT_AGE_MS)
     return Counter(name for report in recent_reports for name in set(report.ejected))
 
 
@@ -192,10 +200,8 @@ def add_reported_status(instances: Iterable[dict[str, Any]], reports: Sequence[I
 def _latest_pause_as_json(instance: Instance, service_pauses: Iterable[ServicePause]) -> dict[str, Any] | None:
     """Return the pause that ends last among those that apply to the instance, as JSON; None if none applies."""
     pauses = [("operator", instance.commands.pause), ("self", instance.pause)]
-    candidates = [
-        *({**pause_as_json(pause), "by": author} for author, pause in pauses if pause is not None),
-        *service_pauses_as_json(instance.service, instance.select_pauses(service_pauses)),
-    ]
+    candidates = [{**pause_as_json(pause), "by": author} for author, pause in pauses if pause is not None]
+    candidates += service_pauses_as_json(instance.service, instance.select_pauses(service_pauses))
     return max(candidates, key=lambda pause: (pause["until"] is None, pause["until"] or ""), default=None)
 
 
@@ -228,11 +234,13 @@ def _version_row(name: str, version: Version, instances: list[Instance]) -> dict
 def _get_split_fields(split: Sequence[Subset], instances: list[Instance]) -> dict[str, Any]:
     """Return the subsets that these instances count toward, and their share. Empty if the split is for other majors."""
     majors = {major for instance in instances for major in instance.majors}
-    if not (split and majors) or any(subset.version and subset.version.major not in majors for subset in split):
+    is_for_other_major = any(subset.version and subset.version.major not in majors for subset in split)
+    if not split or not majors or is_for_other_major:
         return {}
-    subsets = [order_by_weight(split)[side] for side in sorted({get_side(split, instance) for instance in instances})]
+    sides = sorted({get_side(split, instance) for instance in instances})
+    subsets = [order_by_weight(split)[side] for side in sides]
     share = sum(subset.weight for subset in subsets) / sum(subset.weight for subset in split)
-    return {"subsets": [*map(str, subsets)], "share": share}
+    return {"subsets": [str(subset) for subset in subsets], "share": share}
 
 
 def _make_row(name: str, version: str, major: int | None, instances: list[Instance]) -> dict[str, Any]:

@@ -138,13 +138,7 @@ class Subscription:
 
     def as_json(self) -> dict[str, Any]:
         """Return the JSON form, which `parse_subscription` reads back."""
-        events = self.events
-        if isinstance(events, ExternalSource):
-            source_json: dict[str, Any] = {"from": events.as_json() | ({"offset": self.start} if events.stream else {})}
-        else:
-            source_json = {"events" if events.has_wildcard else "event": str(events)}
-            source_json |= {"namespace": events.namespace} if events.namespace else {}
-        body = {"name": self.name, **source_json, "path": self.path, "mode": self.mode.value}
+        body = {"name": self.name, **self._source_as_json(), "path": self.path, "mode": self.mode.value}
         if self.filter:
             body["filter"] = dict(self.filter)
         if self.timeout is not None:
@@ -157,9 +151,18 @@ class Subscription:
             body["celery"] = True
         if self.dead_letters is not None:
             body["deadLetters"] = self.dead_letters.as_json()
-        if self.mode is SubscriptionMode.REPLAY and isinstance(events, EventPattern):
+        if self.mode is SubscriptionMode.REPLAY and isinstance(self.events, EventPattern):
             body["from"] = self.start
         return body
+
+    def _source_as_json(self) -> dict[str, Any]:
+        events = self.events
+        if isinstance(events, ExternalSource):
+            offset = {"offset": self.start} if events.stream else {}
+            return {"from": events.as_json() | offset}
+        key = "events" if events.has_wildcard else "event"
+        namespace = {"namespace": events.namespace} if events.namespace else {}
+        return {key: str(events), **namespace}
 
 
 class SubscriptionDeclaration(NamedTuple):
@@ -195,10 +198,9 @@ class SubscriptionDeclaration(NamedTuple):
 
     def is_same_subscription(self, other: "SubscriptionDeclaration") -> bool:
         """Return whether both declare the same durable subscription. A `broadcast` subscription is never shared."""
-        return (self.name, self.source) == (other.name, other.source) and SubscriptionMode.BROADCAST not in (
-            self.mode,
-            other.mode,
-        )
+        if SubscriptionMode.BROADCAST in (self.mode, other.mode):
+            return False
+        return self.name == other.name and self.source == other.source
 
     def queues(self, service: str) -> list[str]:
         """Return the names of the subscription's durable queues.
@@ -215,11 +217,10 @@ class SubscriptionDeclaration(NamedTuple):
 
     def version_queues(self, service: str, majors: Iterable[int]) -> list[str]:
         """Return the per-version queue names for `majors`. Only `shared` and `replay` subscriptions have any."""
-        return (
-            [topology.version_queue(self.queues(service)[0], major) for major in majors]
-            if self.has_traffic_split
-            else []
-        )
+        if not self.has_traffic_split:
+            return []
+        (queue,) = self.queues(service)
+        return [topology.version_queue(queue, major) for major in majors]
 
     def forwarded_queues(self, service: str, majors: Iterable[int]) -> list[str]:
         """Return the `version_queues` and their split queues. Any of them may not exist."""

@@ -5,7 +5,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
-from typing import NoReturn
+from typing import Any, NoReturn
 from zlib import crc32
 
 from meshq.core import names
@@ -28,6 +28,7 @@ from meshq.core.validation import MappingReader, MappingValidationError, parse_e
 MAX_NAME_LENGTH = 63
 MAX_FILTER_HEADERS = 20
 MAX_PATH_LENGTH = 2000
+MAX_AMQP_NAME_BYTES = 255
 
 _SUBSCRIPTION_NAME_REGEX = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
 _EVENT_LABEL_REGEX = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?", re.ASCII)
@@ -49,6 +50,14 @@ SUBSCRIPTION_KEYS = (
     "deadLetters",
 )
 SUPPORTED_METHODS = ("POST", "PUT", "PATCH", "DELETE", "GET")
+_NO_FILTER: tuple[tuple[str, str], ...] = ()
+_EXTERNAL_OPTION_ERRORS = {
+    "method": "an event is always delivered as a POST: remove method",
+    "replies": "applies only to an external queue or exchange: an event is not a Celery task and has no reply",
+    "celery": "applies only to an external queue or exchange: an event is not a Celery task and has no reply",
+    "deadLetters": "applies only to an external queue or exchange: events use the mesh's dead-letter queue",
+}
+"""The error for each key that a subscription to events cannot have."""
 
 
 def parse_subscription(raw_subscription: object, name: str | None = None) -> Subscription:
@@ -56,68 +65,102 @@ def parse_subscription(raw_subscription: object, name: str | None = None) -> Sub
 
     Args:
         raw_subscription: The subscription as a map.
-        name: The name from the request URL, if any. Otherwise the name comes from `raw` or is derived from the events.
+        name: The name from the request URL, if any. Otherwise the name comes from the map or is derived from the events.
 
     Raises:
         MappingValidationError: The subscription is invalid. All errors are listed.
     """
     reader = MappingReader(raw_subscription, SUBSCRIPTION_KEYS, "{event: payments.settled@1, path: /on/settled}")
-    read_key = reader.get
-    is_valid = reader.is_valid
-    errors = reader.errors
     assert isinstance(raw_subscription, Mapping)
     is_external = isinstance(raw_subscription.get("from"), Mapping)
-    events: EventPattern | ExternalSource | None = (
-        read_key("from", parse_external_source, default=None) if is_external else None
-    )
-    events = (
-        events or read_key("event", _parse_exact_event, default=None) or read_key("events", parse_pattern, default=None)
-    )
-    namespace = read_key("namespace", _reject_namespace if is_external else _parse_namespace, default="")
-    if isinstance(events, EventPattern):
-        events = events._replace(namespace=namespace)
-    path = read_key("path", validate_path_template if is_external else validate_path, default="")
+    events = _read_source(reader, is_external=is_external)
     is_stream = isinstance(events, ExternalSource) and bool(events.stream)
-    mode = read_key("mode", parse_mode, SubscriptionMode.REPLAY if is_stream else SubscriptionMode.SHARED)
-    header_filter = read_key("filter", parse_filter, _NO_FILTER)
-    replay_start = read_key("from", _parse_offset if is_external else parse_replay_start, default=None)
-    timeout = read_key("timeout", parse_app_timeout, default=None)
-    method = read_key("method", parse_method if is_external else _reject_method, "POST")
-    sends_replies = read_key("replies", parse_flag if is_external else _reject_external_option, default=True)
-    is_celery = read_key("celery", parse_flag if is_external else _reject_external_option, default=False)
-    dead_letter_destination = read_key(
-        "deadLetters", _parse_dead_letters if is_external else _reject_dead_letters, default=None
-    )
-    parsed_name = read_key("name", validate_subscription_name, name)
-    if name is not None and parsed_name != name:
-        errors.append(("name", f"the name is {parsed_name!r} in the body but {name!r} in the URL"))
-    if raw_subscription.get("event") is not None and raw_subscription.get("events") is not None:
-        errors.append(("events", "set event or events, not both"))
-    elif events is None and is_valid("event") and is_valid("events") and is_valid("from"):
-        errors.append(("event", "is required"))
-    if not path and is_valid("path"):
-        errors.append(("path", "is required"))
-    if mode is SubscriptionMode.REPLAY and isinstance(events, EventPattern) and events.has_wildcard:
-        errors.append(("events", "replay mode reads the log of one event: use an event name without wildcards"))
-    if replay_start is not None and mode is not SubscriptionMode.REPLAY and is_valid("mode"):
-        errors.append(("from", "a start position needs mode: replay"))
+    path = reader.get("path", validate_path_template if is_external else validate_path, default="")
+    mode = reader.get("mode", parse_mode, default=SubscriptionMode.REPLAY if is_stream else SubscriptionMode.SHARED)
+    header_filter = reader.get("filter", parse_filter, default=_NO_FILTER)
+    replay_start = reader.get("from", _parse_offset if is_external else parse_replay_start, default=None)
+    timeout = reader.get("timeout", parse_app_timeout, default=None)
+    options = _read_external_options(reader) if is_external else {}
+    name = _read_name(reader, name_in_url=name)
+
+    if not is_external:
+        _check_no_external_options(reader, raw_subscription)
+    _check_one_source(reader, raw_subscription, events)
+    reader.require("path")
+    _check_replay(reader, events, mode, replay_start)
     if isinstance(events, ExternalSource):
-        errors += _validate_external_subscription(raw_subscription, events, mode, header_filter)
-    if errors or events is None:
-        raise MappingValidationError(errors)
+        reader.errors += _validate_external_subscription(raw_subscription, events, mode, header_filter)
+    if reader.errors or events is None:
+        raise MappingValidationError(reader.errors)
+
     return Subscription(
-        name=parsed_name or default_subscription_name(events),
+        name=name or default_subscription_name(events),
         events=events,
         path=path,
         mode=mode,
         filter=header_filter,
         start="first" if replay_start is None else replay_start,
-        method=method,
-        sends_replies=sends_replies,
-        celery=is_celery,
-        dead_letters=dead_letter_destination,
         timeout=timeout,
+        **options,
     )
+
+
+def _read_source(reader: MappingReader, *, is_external: bool) -> EventPattern | ExternalSource | None:
+    """Return the first valid value of `from`, `event` and `events`, with its namespace."""
+    source: EventPattern | ExternalSource | None = None
+    if is_external:
+        source = reader.get("from", parse_external_source, default=None)
+    if source is None:
+        source = reader.get("event", _parse_exact_event, default=None)
+    if source is None:
+        source = reader.get("events", parse_pattern, default=None)
+    namespace = reader.get("namespace", _reject_namespace if is_external else _parse_namespace, default="")
+    return source._replace(namespace=namespace) if isinstance(source, EventPattern) else source
+
+
+def _read_external_options(reader: MappingReader) -> dict[str, Any]:
+    """Return the fields of `Subscription` that only a subscription to an external source can set."""
+    return {
+        "method": reader.get("method", parse_method, default="POST"),
+        "sends_replies": reader.get("replies", parse_flag, default=True),
+        "celery": reader.get("celery", parse_flag, default=False),
+        "dead_letters": reader.get("deadLetters", _parse_dead_letters, default=None),
+    }
+
+
+def _read_name(reader: MappingReader, name_in_url: str | None) -> str | None:
+    name = reader.get("name", validate_subscription_name, default=name_in_url)
+    if name_in_url is not None and name != name_in_url:
+        reader.errors.append(("name", f"the name is {name!r} in the body but {name_in_url!r} in the URL"))
+    return name
+
+
+def _check_no_external_options(reader: MappingReader, raw_subscription: Mapping[str, object]) -> None:
+    for key, message in _EXTERNAL_OPTION_ERRORS.items():
+        if raw_subscription.get(key) is not None:
+            reader.errors.append((key, message))
+
+
+def _check_one_source(
+    reader: MappingReader, raw_subscription: Mapping[str, object], source: EventPattern | ExternalSource | None
+) -> None:
+    if raw_subscription.get("event") is not None and raw_subscription.get("events") is not None:
+        reader.errors.append(("events", "set event or events, not both"))
+    elif source is None and all(reader.is_valid(key) for key in ("event", "events", "from")):
+        reader.errors.append(("event", "is required"))
+
+
+def _check_replay(
+    reader: MappingReader,
+    source: EventPattern | ExternalSource | None,
+    mode: SubscriptionMode,
+    start: ReplayStart | None,
+) -> None:
+    is_replay = mode is SubscriptionMode.REPLAY
+    if is_replay and isinstance(source, EventPattern) and source.has_wildcard:
+        reader.errors.append(("events", "replay mode reads the log of one event: use an event name without wildcards"))
+    if not is_replay and start is not None and reader.is_valid("mode"):
+        reader.errors.append(("from", "a start position needs mode: replay"))
 
 
 def _validate_external_subscription(
@@ -157,8 +200,11 @@ def parse_external_source(value: object) -> ExternalSource:
     if set(value) not in ({"queue"}, {"exchange"}, {"exchange", "key"}, {"stream"}, {"stream", "offset"}):
         raise ValueError(f"expected exactly one of queue, exchange and stream, as in {example}")
     fields = {key: name for key, name in value.items() if key != "offset"}
-    if not all(isinstance(name, str) and 0 < len(name.encode("utf-8", "replace")) <= 255 for name in fields.values()):
-        raise ValueError(f"names and routing keys must be strings of 1 to 255 bytes, as in {example}")
+    for name in fields.values():
+        if not isinstance(name, str) or not 0 < len(name.encode(errors="replace")) <= MAX_AMQP_NAME_BYTES:
+            raise ValueError(
+                f"names and routing keys must be strings of 1 to {MAX_AMQP_NAME_BYTES} bytes, as in {example}"
+            )
     source = ExternalSource(**fields)
     for resource in (source.queue, source.exchange, source.stream):
         if resource.startswith(topology.NAME_PREFIX):
@@ -180,10 +226,6 @@ def _parse_namespace(value: object) -> str:
 
 def _reject_namespace(_: object) -> NoReturn:
     raise ValueError("applies only to events: an external queue or exchange has no namespace")
-
-
-def _reject_dead_letters(_: object) -> NoReturn:
-    raise ValueError("applies only to an external queue or exchange: events use the mesh's dead-letter queue")
 
 
 def _parse_offset(value: Mapping[str, object]) -> ReplayStart | None:
@@ -221,18 +263,16 @@ def find_duplicates(subscriptions: Iterable[Subscription]) -> list[str]:
     items = list(subscriptions)
     name_counts = Counter(subscription.name for subscription in items)
     queue_counts = Counter(subscription.external_queue for subscription in items if subscription.external_queue)
-    return [
-        *(
-            f"{count} subscriptions are called {name!r}: names must be unique"
-            for name, count in name_counts.items()
-            if count > 1
-        ),
-        *(
-            f"{count} subscriptions consume the queue {queue!r}: each message would reach only one of them"
-            for queue, count in queue_counts.items()
-            if count > 1
-        ),
-    ]
+    errors = []
+    for name, count in name_counts.items():
+        if count > 1:
+            errors.append(f"{count} subscriptions are called {name!r}: names must be unique")
+    for queue, count in queue_counts.items():
+        if count > 1:
+            errors.append(
+                f"{count} subscriptions consume the queue {queue!r}: each message would reach only one of them"
+            )
+    return errors
 
 
 def parse_short_form(text: str) -> Subscription:
@@ -247,7 +287,9 @@ def parse_short_form(text: str) -> Subscription:
         mode = ""
     key = "events" if _has_wildcard(events) else "event"
     fields = {"name": name.strip(), key: events.strip(), "path": path.strip()}
-    return parse_subscription(fields | ({"mode": mode.strip()} if mode else {}))
+    if mode:
+        fields["mode"] = mode.strip()
+    return parse_subscription(fields)
 
 
 def _parse_json_list(text: str) -> list[object]:
@@ -277,14 +319,15 @@ def default_subscription_name(events: EventPattern | ExternalSource, *suffixes: 
     else:
         wildcard_names = {"*": "any", "**": "all", "#": "all"}
         labels = [wildcard_names.get(label, label) for label in events.text.split(".")]
-        labels += ["in", events.namespace] if events.namespace else []
-        text = slug = "-".join([*labels, f"v{events.major}", *suffixes])
+        if events.namespace:
+            labels += ["in", events.namespace]
+        text = "-".join([*labels, f"v{events.major}", *suffixes])
+        slug = text
+    if slug == text and len(slug) <= MAX_NAME_LENGTH:
+        return slug
+    # Several sources can have the same slug once characters are replaced or cut off.
     digest = f"-{crc32(text.encode()):08x}"
-    return (
-        slug
-        if slug == text and len(slug) <= MAX_NAME_LENGTH
-        else slug[: MAX_NAME_LENGTH - len(digest)].rstrip("-") + digest
-    )
+    return slug[: MAX_NAME_LENGTH - len(digest)].rstrip("-") + digest
 
 
 def _parse_exact_event(value: object) -> EventPattern:
@@ -340,17 +383,6 @@ def parse_method(value: object) -> str:
     if value not in SUPPORTED_METHODS:
         raise ValueError(f"{str(value)[:40]!r} is not a supported method; choose from {', '.join(SUPPORTED_METHODS)}")
     return str(value)
-
-
-def _reject_method(_: object) -> str:
-    raise ValueError("an event is always delivered as a POST: remove method")
-
-
-def _reject_external_option(_: object) -> NoReturn:
-    raise ValueError("applies only to an external queue or exchange: an event is not a Celery task and has no reply")
-
-
-_NO_FILTER: tuple[tuple[str, str], ...] = ()
 
 
 def parse_filter(value: object) -> tuple[tuple[str, str], ...]:

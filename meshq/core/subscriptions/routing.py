@@ -22,7 +22,7 @@ from meshq.core.protocol import topology
 from meshq.core.registry.current_version import UNAVAILABLE_STATES, get_default_weights, highest_major
 from meshq.core.registry.instances import LIVE_STATES, ServiceRecord, Snapshot
 from meshq.core.registry.route_policy import Policy, WhenAbsent
-from meshq.core.subscriptions.model import SubscriptionDeclaration, SubscriptionMode
+from meshq.core.subscriptions.model import SubscriptionDeclaration
 from meshq.core.traffic.routing import RANDOM_DRAW_RANGE, WeightedPicker
 
 Weights = Mapping[int, int]
@@ -61,8 +61,9 @@ class EventRoutes:
         self._majors_with_instances = majors_with_instances(service)
         self._declarations_by_queue: dict[str, list[SubscriptionDeclaration]] = defaultdict(list)
         for declaration in service.subscriptions:
-            for queue in declaration.queues(service.name) if declaration.major in service.majors else ():
-                self._declarations_by_queue[queue].append(declaration)
+            if declaration.major in service.majors:
+                for queue in declaration.queues(service.name):
+                    self._declarations_by_queue[queue].append(declaration)
         self._weights_cache: dict[tuple[frozenset[int], frozenset[int]], Weights] = {}
 
     def consumers(self, queue: str) -> Weights:
@@ -75,18 +76,17 @@ class EventRoutes:
         parsed_name = topology.parse_subscription_queue(queue)
         if parsed_name is None or not self._service.majors:
             return {}
-        declarations = self._declarations_by_queue.get(
-            queue if parsed_name.major is None else parsed_name.base_name, ()
-        )
-        declaring_majors = frozenset(declaration.major for declaration in declarations) or frozenset(
-            self._service.majors
-        )
+        declared_queue = queue if parsed_name.major is None else parsed_name.base_name
+        declarations = self._declarations_by_queue.get(declared_queue, ())
+        declaring_majors = frozenset(declaration.major for declaration in declarations)
+        if not declaring_majors:
+            declaring_majors = frozenset(self._service.majors)
         weights = self._get_weights(declaring_majors, self._stopped_majors)
         if parsed_name.partition is not None:
             # Each sidecar detects stopped versions by itself. If that moved the partitions of running versions too, two
             # sidecars could leave a partition to each other forever.
-            draw = (2 * parsed_name.partition + 1) * RANDOM_DRAW_RANGE // (2 * topology.PARTITION_COUNT)
-            owner_major = WeightedPicker(self._get_weights(declaring_majors, frozenset())).pick_by_draw(draw)
+            picker = WeightedPicker(self._get_weights(declaring_majors, stopped_majors=frozenset()))
+            owner_major = picker.pick_by_draw(_get_partition_draw(parsed_name.partition))
             return {owner_major if owner_major in weights else primary_major(weights): 1}
         if parsed_name.major is not None and parsed_name.major in weights:
             return {parsed_name.major: 1}
@@ -99,11 +99,11 @@ class EventRoutes:
         return self.consumers(queue).keys() - self._majors_with_instances
 
     def _get_weights(self, declaring_majors: frozenset[int], stopped_majors: frozenset[int]) -> Weights:
-        if (weights := self._weights_cache.get((declaring_majors, stopped_majors))) is None:
-            weights = self._weights_cache[declaring_majors, stopped_majors] = dict(
-                sorted(self._select_weights(declaring_majors, stopped_majors).items())
-            )
-        return weights
+        key = (declaring_majors, stopped_majors)
+        if key not in self._weights_cache:
+            weights = self._with_fallback(self._select_weights(declaring_majors, stopped_majors), declaring_majors)
+            self._weights_cache[key] = dict(sorted(weights.items()))
+        return self._weights_cache[key]
 
     def _select_weights(self, declaring_majors: frozenset[int], stopped_majors: frozenset[int]) -> Weights:
         service = self._service
@@ -115,28 +115,25 @@ class EventRoutes:
             if instance.state not in UNAVAILABLE_STATES
             for major in instance.majors
         }
-        running_majors = (
-            declaring_majors - {*stopped_majors, *serving_major_by_major}
-            | declaring_majors & self._majors_with_instances
-        )
-        if policy_weights := {
+        inactive_majors = stopped_majors.union(serving_major_by_major) - self._majors_with_instances
+        running_majors = declaring_majors - inactive_majors
+
+        policy_weights = {
             major: weight for major, weight in policy.weights.items() if weight and major in declaring_majors
-        }:
+        }
+        if policy_weights:
+            if running_weights := _restrict_weights(policy_weights, running_majors):
+                return running_weights
             # A version without a weight gets nothing even if all others have stopped: it may be a failed canary.
-            successor_weights = _restrict_weights(
-                {serving_major_by_major[major]: 1 for major in policy_weights if major in serving_major_by_major},
-                declaring_majors,
-            )
-            return self._with_fallback(
-                _restrict_weights(policy_weights, running_majors) or successor_weights or policy_weights,
-                declaring_majors,
-            )
+            successors = {serving_major_by_major[major] for major in policy_weights if major in serving_major_by_major}
+            return dict.fromkeys(successors & declaring_majors, 1) or policy_weights
+
         if service.current is not None and service.current.scaled_to_zero:  # the scaling signals time its activation
             running_majors |= declaring_majors & {service.current.major}
         default_weights = _restrict_weights(get_default_weights(service, policy.current), running_majors)
-        return self._with_fallback(
-            default_weights or {highest_major(service, running_majors or declaring_majors): 1}, declaring_majors
-        )
+        if default_weights:
+            return default_weights
+        return {highest_major(service, running_majors or declaring_majors): 1}
 
     def _with_fallback(self, weights: Weights, declaring_majors: frozenset[int]) -> Weights:
         if self._policy.when_absent is not WhenAbsent.FALLBACK:
@@ -146,10 +143,14 @@ class EventRoutes:
         }
         weights_after_fallback: dict[int, int] = defaultdict(int)
         for major, weight in weights.items():
-            weights_after_fallback[
-                next((candidate for candidate in (major, *self._policy.fallback) if candidate in live_majors), major)
-            ] += weight
+            live_candidates = (candidate for candidate in (major, *self._policy.fallback) if candidate in live_majors)
+            weights_after_fallback[next(live_candidates, major)] += weight
         return weights_after_fallback
+
+
+def _get_partition_draw(partition: int) -> int:
+    """Return the middle of the partition's share of the draw range, so that the partitions follow the weights."""
+    return (2 * partition + 1) * RANDOM_DRAW_RANGE // (2 * topology.PARTITION_COUNT)
 
 
 def _restrict_weights(weights: Weights, majors: Collection[int]) -> Weights:
@@ -219,8 +220,9 @@ class EventSplitter:
         weights = self._weights
         if len(weights) < 2:
             return ""
-        if self._sticky_header and (value := get_header(headers, self._sticky_header)):
-            major = WeightedPicker(weights).pick_by_hash(value)
+        sticky_value = get_header(headers, self._sticky_header) if self._sticky_header else None
+        if sticky_value:
+            major = WeightedPicker(weights).pick_by_hash(sticky_value)
         else:
             self._credits = {version: credit + weights[version] for version, credit in self._credits.items()}
             eligible_picker = WeightedPicker(
@@ -234,8 +236,9 @@ class EventSplitter:
 def get_queue_consumers(queue: str, snapshot: Snapshot) -> Weights:
     """Return the major versions that consume a subscription queue, with their weights; empty for an unknown service."""
     parsed_name = topology.parse_subscription_queue(queue)
-    if parsed_name is None or (service := snapshot.services.get(parsed_name.service)) is None:
+    if parsed_name is None or parsed_name.service not in snapshot.services:
         return {}
+    service = snapshot.services[parsed_name.service]
     declarations = tuple(declaration for declaration in service.subscriptions if declaration.name == parsed_name.name)
     return EventRoutes(replace(service, subscriptions=declarations), snapshot.get_policy(service.name)).consumers(queue)
 
@@ -243,16 +246,15 @@ def get_queue_consumers(queue: str, snapshot: Snapshot) -> Weights:
 def queues_to_activate(snapshot: Snapshot, event_topic: str, partition: int) -> Iterator[str]:
     """Yield the subscription queues that receive this event and whose consumer must be scaled up from zero."""
     for name, service in snapshot.services.items():
-        matching_declarations = [
-            item for item in service.subscriptions if matches_binding_pattern(item.source, event_topic)
-        ]
-        if not matching_declarations or {item.major for item in matching_declarations} <= majors_with_instances(
-            service
-        ):
+        declarations = [item for item in service.subscriptions if matches_binding_pattern(item.source, event_topic)]
+        if not declarations or {item.major for item in declarations} <= majors_with_instances(service):
             continue
+        receiving_queues = set()
+        for declaration in declarations:
+            if queues := declaration.queues(name):  # one queue, or one for each partition
+                receiving_queues.add(queues[partition % len(queues)])
         routes = EventRoutes(service, snapshot.get_policy(name))
-        queues = (item.queues(name) for item in matching_declarations if item.mode is not SubscriptionMode.BROADCAST)
-        yield from filter(routes.absent_consumers, {item[partition % len(item)] for item in queues})
+        yield from (queue for queue in receiving_queues if routes.absent_consumers(queue))
 
 
 @lru_cache(maxsize=16384)
