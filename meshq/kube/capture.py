@@ -6,7 +6,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cache, partial
-from itertools import chain
 from operator import itemgetter
 from types import MappingProxyType
 from typing import NamedTuple
@@ -37,8 +36,10 @@ from meshq.kube.sidecar_config import ANNOTATION_PREFIX, SKIPPED_ANNOTATION, get
 from meshq.kube.watch import KubeObject
 from meshq.settings.model import DEFAULT_ADMIN_PORT
 
-MAX_ROWS, MAX_TABLE_BYTES = 1000, MIB
-"""The limits for one namespace's table, which every sidecar holds."""
+MAX_ROWS = 1000
+"""The limit for the ports of one namespace's table, and for its callers."""
+MAX_TABLE_BYTES = MIB
+"""The size limit for one namespace's table, which every sidecar holds."""
 MAX_COMPARISONS = 500_000
 """Limits the time that one namespace takes, to about a second. Pods with the same labels count once."""
 MAX_STARTUP_MS = 600_000
@@ -137,11 +138,10 @@ def _to_template(pod: KubeObject) -> Template:
     if injection.port:
         port = describe_port(containers, injection.port, service_port={})
         is_declared = any(f"{ANNOTATION_PREFIX}app-{name}" in annotations for name in ("port", "grpc-port"))
-        ports[port.number] = port._replace(protocol=port.protocol or (HTTP if is_declared else ""))
+        ports[port.number] = port._replace(protocol=HTTP) if is_declared and not port.protocol else port
     if injection.grpc_port:
-        ports[injection.grpc_port] = describe_port(containers, injection.grpc_port, service_port={})._replace(
-            protocol=GRPC
-        )
+        port = describe_port(containers, injection.grpc_port, service_port={})
+        ports[injection.grpc_port] = port._replace(protocol=GRPC)
     environment = get_sidecar_environment(pod)
     return Template(
         labels,
@@ -156,6 +156,7 @@ def _to_template(pod: KubeObject) -> Template:
 
 
 def _find_start_ms(pod: KubeObject, ready_condition: KubeObject) -> int | None:
+    """Return the value of `Pod.starting_since_ms` for a pod that is not Ready."""
     status = pod.get("status") or {}
     containers = (*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ()))
     states = [container.get("state") or {} for container in containers]
@@ -188,13 +189,15 @@ def get_woken_workload(autoscaler: KubeObject) -> str:
 def find_exposed_ports(template: Template, services: Iterable[KubeObject]) -> set[int]:
     """Return the pod's ports to which the mesh can carry the calls of these Services."""
     labels = dict(template.labels)
-    return {
-        _find_target(template, entry).number
-        for service in services
-        if service["choice"] != "disabled" and (service.get("selector") or {}).items() <= labels.items()
-        for entry in service.get("ports") or ()
-        if not (_check_service(service, entry) or _has_special_routing(service) or _check_target(template, entry))
-    }
+    numbers = set()
+    for service in services:
+        selects_pod = (service.get("selector") or {}).items() <= labels.items()
+        if not selects_pod or service["choice"] == "disabled" or _has_special_routing(service):
+            continue
+        for entry in service.get("ports") or ():
+            if not _check_service(service, entry) and not _check_target(template, entry):
+                numbers.add(_find_target(template, entry).number)
+    return numbers
 
 
 def _get_target_port(entry: KubeObject) -> str:
@@ -204,15 +207,16 @@ def _get_target_port(entry: KubeObject) -> str:
 def _find_target(template: Template, entry: KubeObject) -> Port:
     """Return the pod's port for one of a Service's `ports`. Its number is 0 if the pod has no port of that name."""
     target = _get_target_port(entry)
-    known = next((port for port in template.ports if target in (str(port.number), port.name)), None)
-    return known or (
-        describe_port(containers=[], number=int(target), service_port={})
-        if target.isdecimal()
-        else describe_port(containers=[], number=0, service_port={"name": target})
-    )
+    for port in template.ports:
+        if target in (str(port.number), port.name):
+            return port
+    if target.isdecimal():
+        return describe_port(containers=[], number=int(target), service_port={})
+    return describe_port(containers=[], number=0, service_port={"name": target})
 
 
 def _check_service(service: KubeObject, entry: KubeObject) -> str:
+    """Return the reason if one of a Service's `ports` cannot be captured whatever its pods are, or else ""."""
     if service.get("clusterIP") in (None, "", "None"):
         return "headless"
     if not service.get("selector"):
@@ -272,7 +276,19 @@ class _Replicas:
     """Whether one of the pods is not terminating, and so is or may become a Service's endpoint."""
 
 
+def _group_by_template(pods: Iterable[Pod]) -> list[_Replicas]:
+    groups: dict[Template, _Replicas] = {}
+    for pod in pods:
+        group = groups.setdefault(pod.template, _Replicas(pod.template, dict(pod.template.labels)))
+        group.pods.append(pod)
+        if not pod.is_terminating:
+            group.has_endpoints = True
+    return list(groups.values())
+
+
 class _TableBuilder:
+    """The steps of `build_table`. Each `_check` method returns a key of `capture.REASONS`, or ""."""
+
     def __init__(self, namespace: Namespace, snapshot: Snapshot, previous: CaptureTable, now_ms: int) -> None:
         self._namespace = namespace
         self._snapshot = snapshot
@@ -282,26 +298,22 @@ class _TableBuilder:
         self._policy_services = previous.policy_services if policy_services is None else policy_services
         self._policies = [policy["spec"] for policy in namespace.policies if not is_managed(policy)]
         self._find_restrictions = cache(partial(_find_restrictions, self._policies))
-        groups: dict[Template, _Replicas] = {}
-        for pod in namespace.pods:
-            group = groups.setdefault(pod.template, _Replicas(pod.template, dict(pod.template.labels)))
-            group.pods.append(pod)
-            group.has_endpoints |= not pod.is_terminating
-        self._groups = list(groups.values())
+        self._groups = _group_by_template(namespace.pods)
 
     def build(self) -> CaptureTable:
+        if self._estimate_comparisons() > MAX_COMPARISONS:
+            callers = self._list_callers(reason="too-large")
+            return CaptureTable(ports=(), callers=callers, policy_services=self._policy_services)
+        callers = self._list_callers(self._namespace.reason)
+        return CaptureTable(ports=self._list_ports(), callers=callers, policy_services=self._policy_services)
+
+    def _estimate_comparisons(self) -> int:
+        """Return the cost of matching each template, real or recalled, with each port and NetworkPolicy term."""
         services = self._namespace.services
-        port_count = sum(len(service.get("ports") or [None]) for service in services)
-        term_count = sum(1 + sum(map(len, (policy.get("podSelector") or {}).values())) for policy in self._policies)
-        if (len(self._groups) + len(services)) * (port_count + term_count) > MAX_COMPARISONS:
-            return CaptureTable(
-                ports=(), callers=self._list_callers("too-large"), policy_services=self._policy_services
-            )
-        return CaptureTable(
-            ports=self._list_ports(),
-            callers=self._list_callers(self._namespace.reason),
-            policy_services=self._policy_services,
-        )
+        port_count = sum(max(1, len(service.get("ports") or ())) for service in services)
+        selectors = [policy.get("podSelector") or {} for policy in self._policies]
+        term_count = len(selectors) + sum(len(terms) for selector in selectors for terms in selector.values())
+        return (len(self._groups) + len(services)) * (port_count + term_count)
 
     def _list_callers(self, reason: str) -> tuple[CaptureCaller, ...]:
         callees = {**self._namespace.access.callees, **dict.fromkeys(self._policy_services, ())}
@@ -347,21 +359,35 @@ class _TableBuilder:
             return port
         last = self._last_ports.get((port.name, port.port), port)
         templates = [group.template for group in selected if group.has_endpoints] or _recall(last, service, entry)
-        meshed = sorted(template for template in templates if template.service)
-        addresses = tuple(service.get("clusterIPs") or [service["clusterIP"]])
-        is_strict = self._namespace.is_strict or service["choice"] == "strict"
         if not templates:
-            is_opted_out = service["choice"] == "disabled" or self._namespace.reason == "opted-out"
-            if is_opted_out or _check_target(Template(labels=()), entry):
-                return replace(port, reason="no-pods")
-            # Strict calls must not reach its first pod directly if that starts while the controller is down.
-            return replace(port, reason="no-pods", addresses=addresses, is_strict=is_strict)
-        if not meshed and all(template.choice == "disabled" for template in templates):
-            return replace(port, reason="opted-out")
-        # Only the labels of a pod without a sidecar are known, so the others decide about the protocol.
-        if reason := next(filter(None, (_check_target(template, entry) for template in meshed or templates)), ""):
-            return replace(port, reason=_refine_reason(service, reason))
+            return self._describe_without_pods(port, service, entry)
+        if reason := _check_targets(service, entry, templates):
+            return replace(port, reason=reason)
+        port = self._add_service_fields(port, service, entry)
+        port = self._add_pod_fields(port, service, selected, templates)
+        return replace(port, last_ready_ms=self._find_last_ready_ms(port, last))
 
+    def _describe_without_pods(self, port: ServicePort, service: KubeObject, entry: KubeObject) -> ServicePort:
+        is_opted_out = service["choice"] == "disabled" or self._namespace.reason == "opted-out"
+        if is_opted_out or _check_target(Template(labels=()), entry):
+            return replace(port, reason="no-pods")
+        # Strict calls must not reach its first pod directly if that starts while the controller is down.
+        return replace(port, reason="no-pods", addresses=_get_addresses(service), is_strict=self._is_strict(service))
+
+    def _add_service_fields(self, port: ServicePort, service: KubeObject, entry: KubeObject) -> ServicePort:
+        return replace(
+            port,
+            addresses=_get_addresses(service),
+            target_port=_get_target_port(entry),
+            has_affinity=service.get("sessionAffinity") == "ClientIP",
+            is_public=service.get("type") in ("NodePort", "LoadBalancer") or bool(service.get("externalIPs")),
+            is_strict=self._is_strict(service),
+        )
+
+    def _add_pod_fields(
+        self, port: ServicePort, service: KubeObject, selected: list[_Replicas], templates: list[Template]
+    ) -> ServicePort:
+        meshed = sorted(template for template in templates if template.service)
         target = meshed[0] if meshed else Template(labels=())
         policy = self._snapshot.get_policy(target.service)
         # The backends of an HTTPRoute replace the selector of its parent, which Flagger points at the primary alone.
@@ -369,27 +395,29 @@ class _TableBuilder:
         is_parent = has_route and split_namespace(policy.service)[0] == port.name
         if is_parent:
             selected = [group for group in self._groups if group.template.service == target.service]
-            templates += [group.template for group in selected if group.has_endpoints]
+            templates = templates + [group.template for group in selected if group.has_endpoints]
         pods = [pod for group in selected if group.template.service for pod in group.pods]
         ready = frozenset(pod.instance for pod in pods if pod.is_ready)
         return replace(
             port,
             reason=self._namespace.reason or self._check_pods(service, templates, has_allow=policy.allow is not None),
             service=target.service,
-            addresses=addresses,
             selector=() if is_parent else tuple(sorted(service["selector"].items())),
-            target_port=_get_target_port(entry),
-            has_affinity=service.get("sessionAffinity") == "ClientIP",
-            is_public=service.get("type") in ("NodePort", "LoadBalancer") or bool(service.get("externalIPs")),
-            is_strict=is_strict,
             mesh_only=self._find_mesh_only_reason(target.service, meshed),
             ready=ready,
             unready=frozenset(pod.instance for pod in pods) - ready,
             is_pod_coming=not ready and self._is_pod_coming(target, pods),
-            last_ready_ms=0 if ready else self._now_ms if last.ready else last.last_ready_ms,
             pod_labels=_get_stable_labels(target.labels),
             workload=target.workload,
         )
+
+    def _is_strict(self, service: KubeObject) -> bool:
+        return self._namespace.is_strict or service["choice"] == "strict"
+
+    def _find_last_ready_ms(self, port: ServicePort, last: ServicePort) -> int:
+        if port.ready:
+            return 0
+        return self._now_ms if last.ready else last.last_ready_ms
 
     def _check_pods(self, service: KubeObject, templates: Sequence[Template], *, has_allow: bool) -> str:
         meshed = [template for template in templates if template.service]
@@ -419,6 +447,22 @@ class _TableBuilder:
         return any(self._now_ms < start_ms + MAX_STARTUP_MS for start_ms in starts_ms)
 
 
+def _get_addresses(service: KubeObject) -> tuple[str, ...]:
+    return tuple(service.get("clusterIPs") or [service["clusterIP"]])
+
+
+def _check_targets(service: KubeObject, entry: KubeObject, templates: Sequence[Template]) -> str:
+    """Return the reason if the Service's pods cannot take calls to one of its `ports` from the mesh, or else ""."""
+    meshed = sorted(template for template in templates if template.service)
+    if not meshed and all(template.choice == "disabled" for template in templates):
+        return "opted-out"
+    # Only the labels of a pod without a sidecar are known, so the others decide about the protocol.
+    for template in meshed or templates:
+        if reason := _check_target(template, entry):
+            return _refine_reason(service, reason)
+    return ""
+
+
 def _refine_reason(service: KubeObject, reason: str) -> str:
     """Replace a result of `_check_target` if its advice does not apply to the Service."""
     if service["choice"] == "disabled":
@@ -430,7 +474,7 @@ def _refine_reason(service: KubeObject, reason: str) -> str:
 
 def _recall(last: ServicePort, service: KubeObject, entry: KubeObject) -> list[Template]:
     """Return a stand-in for the pods that a Service had, unless its selector or its target port has changed since."""
-    is_selected = {*_get_stable_labels(service["selector"].items())} <= {*last.pod_labels}
+    is_selected = set(_get_stable_labels(service["selector"].items())) <= set(last.pod_labels)
     if not (last.service and is_selected and last.target_port == _get_target_port(entry)):
         return []
     port = Port(last.port, last.target_port, HTTP, is_internal=False)
@@ -454,7 +498,8 @@ def _find_restrictions(policies: Sequence[KubeObject], labels: Labels) -> frozen
 
 def _has_many_labels(labels: Labels) -> bool:
     """Return whether a sidecar cannot register all these labels, so that a selector might not match it."""
-    return len(labels) > MAX_METADATA_ENTRIES or len("".join(chain(*labels))) > MAX_METADATA_BYTES
+    size = sum(len(name) + len(value) for name, value in labels)
+    return len(labels) > MAX_METADATA_ENTRIES or size > MAX_METADATA_BYTES
 
 
 def _get_stable_labels(labels: Iterable[tuple[str, str]]) -> Labels:

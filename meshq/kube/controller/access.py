@@ -24,8 +24,10 @@ def get_accepted_access(cluster: Cluster, service: KubeObject) -> str:
     spec = service.get("spec") or {}
     if not isinstance(cluster.get_spec(service), Condition):
         return json.dumps({key: spec[key] for key in ("access", "share") if key in spec})
+    if last_accepted := (service.get("status") or {}).get("acceptedAccess"):
+        return str(last_accepted)
     is_unrestricted = "spec" in service and spec.keys() <= {"route", "scale", "share"}
-    return (service.get("status") or {}).get("acceptedAccess") or ("{}" if is_unrestricted else '{"access": {}}')
+    return "{}" if is_unrestricted else '{"access": {}}'
 
 
 class AccessRules:
@@ -41,13 +43,15 @@ class AccessRules:
         for obj in sorted(cluster.list_services(), key=lambda obj: obj["metadata"]["creationTimestamp"]):
             service = get_service_id(obj)
             namespace = obj["metadata"]["namespace"]
-            if isinstance(spec := cluster.get_spec(obj), Condition):
+            spec = cluster.get_spec(obj)
+            if isinstance(spec, Condition):
                 spec = _parse(get_accepted_access(cluster, obj))
             if spec.access is not None:
                 is_withdrawn = spec.access.list_privileged_keys() and not cluster.is_privileged(namespace)
                 self._access[service] = DENY_ALL if is_withdrawn else spec.access
-            for subscriber, patterns in (spec.share or {}).items() if cluster.is_enabled(namespace) else ():
-                self._share(service, self.shared[subscriber][namespace], subscriber, patterns)
+            if spec.share and cluster.is_enabled(namespace):
+                for subscriber, patterns in spec.share.items():
+                    self._share(service, self.shared[subscriber][namespace], subscriber, patterns)
 
     def _share(self, service: str, shared: list[str], subscriber: str, patterns: Sequence[str]) -> None:
         if len({*shared, *patterns}) <= MAX_SHARED_EVENTS:
@@ -79,7 +83,9 @@ class AccessRules:
         event = re.search(r"(^|\.)_", key)
         if owner is None or event is None:
             return False
-        return not re.match(build_namespace_regex(owner[1], self.shared.get(owner[1], {})), key[event.end(1) :])
+        namespace = owner[1]
+        qualified_event = key[event.end(1) :]  # from its namespace label, such as `_shop`, on
+        return not re.match(build_namespace_regex(namespace, self.shared.get(namespace, {})), qualified_event)
 
 
 def _parse(text: str) -> MeshServiceSpec:

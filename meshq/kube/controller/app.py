@@ -36,6 +36,7 @@ DEBOUNCE_SECONDS = 0.1
 """Time to wait for further changes before reconciling."""
 LIST_POLL_INTERVAL_SECONDS = 0.5
 MISSING_OBJECTS_WARNING_SECONDS = 10.0
+SHUTDOWN_TIMEOUT_SECONDS = 0.5
 
 
 class Controller:
@@ -47,7 +48,8 @@ class Controller:
 
     def __init__(self, environment: Mapping[str, str], account: ServiceAccount, options: ControllerOptions) -> None:
         control_settings = load_control_settings(environment)
-        self.settings = settings = control_settings.server
+        settings = control_settings.server
+        self.settings = settings
         self._account = account
         self._options = options
         self._clock = SystemClock()
@@ -64,7 +66,7 @@ class Controller:
         if errors:
             raise InvalidSettingsError(errors)
         passwords = PasswordDeriver(control_settings.secrets) if control_settings.secrets else None
-        self._users = ServerUsers(settings, broker, redis, passwords, tls_files[0])
+        self._users = ServerUsers(settings, broker, redis, passwords, ca=tls_files[0])
 
     async def run(self) -> None:
         """Take part in the leader election, and reconcile while this replica is the leader, until cancelled."""
@@ -79,7 +81,10 @@ class Controller:
 
     async def _lead(self, api: KubernetesClient, metadata_api: KubernetesClient) -> None:
         """Reconcile until cancelled. Each term lists all objects afresh, so it sees the previous leader's writes."""
-        provisioning_due, services_due, network_due, capture_due = (asyncio.Event() for _ in range(4))
+        provisioning_due = asyncio.Event()
+        services_due = asyncio.Event()
+        network_due = asyncio.Event()
+        capture_due = asyncio.Event()
 
         def on_network_change(_: object) -> None:
             network_due.set()
@@ -165,4 +170,4 @@ async def run(account: ServiceAccount, options: ControllerOptions, listen_addres
     tasks.start(controller.run(), "run the controller").add_done_callback(lambda _: shutdown_event.set())
     await shutdown_event.wait()
     await tasks.close()
-    await health_server.close(0.5)
+    await health_server.close(SHUTDOWN_TIMEOUT_SECONDS)

@@ -9,12 +9,12 @@ from meshq.core.names import get_namespace
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable
 from meshq.interfaces import Clock, Registry, RegistryUnavailableError
 from meshq.kube.capture import Access, Namespace, Pod, build_table, get_woken_workload, to_pod
-from meshq.kube.controller.cluster import Cluster, ErrorLog, get_service_id, join_service
+from meshq.kube.controller.cluster import Cluster, ErrorLog, get_service_id, group_by_namespace, join_service
 from meshq.kube.controller.network_policies import NetworkPolicyReconciler
 from meshq.kube.controller.provisioner import Provisioner
 from meshq.kube.network_policy import restricts_callers
 from meshq.kube.sidecar_config import SERVICE_METADATA_KEY
-from meshq.kube.watch import KubeObject, ObjectCache, ObjectSource
+from meshq.kube.watch import ObjectCache, ObjectSource
 
 RESYNC_INTERVAL_SECONDS = 2.0
 """Interval between checks for route policies that have changed, and for tables that the registry has lost."""
@@ -86,24 +86,26 @@ class CaptureReconciler:
                 self._tables[key] = build_table(namespace, snapshot, previous.get(key), self._clock.mesh_ms())
             await asyncio.sleep(0)  # the leader must renew its lease meanwhile
         for key in stored.keys() | self._tables.keys():
-            if (table := self._tables.get(key)) != stored.get(key):
+            table = self._tables.get(key)
+            if table != stored.get(key):
                 await self._registry.put_capture_table(key, table)
 
     def _list_namespaces(self, with_table: set[str]) -> dict[str, Namespace]:
-        services = defaultdict[str, list[KubeObject]](list)
-        policies = defaultdict[str, list[KubeObject]](list)
+        """Return the namespaces that need a table. `with_table` names those that have had one so far."""
+        services = group_by_namespace(self._services)
+        policies = group_by_namespace(self._policies)
         pods = defaultdict[str, list[Pod]](list)
-        for cache, by_namespace in ((self._services, services), (self._policies, policies)):
-            for (name, _), obj in cache.objects.items():
-                by_namespace[name].append(obj)
         for cache in self._pod_caches:
             for (name, _), obj in cache.objects.items():
-                pods[name] += filter(None, [obj["capture"]])
+                namespace_pods = pods[name]  # a namespace whose pods have all finished still gets a table
+                if obj["capture"] is not None:
+                    namespace_pods.append(obj["capture"])
         # A pod or a policy that exceeds the namespace's quota is unknown, and might forbid capture.
         reasons = {name: "too-large" for cache in (self._policies, *self._pod_caches) for name, _ in cache.rejected}
         autoscaled = defaultdict[str, set[str]](set)
         for (name, _), obj in self._autoscalers.objects.items():
-            autoscaled[name] |= {obj["workload"]} - {""}
+            if obj["workload"]:
+                autoscaled[name].add(obj["workload"])
         # Removing the label leaves the sidecars running, and their calls must still obey `allow` and wake services.
         leaving = {name for name in with_table if any(pod.template.service for pod in pods.get(name, ()))}
         names = [
@@ -114,9 +116,9 @@ class CaptureReconciler:
         access = self._read_access(names)
         return {
             name: Namespace(
-                services[name],
-                pods[name],
-                policies[name],
+                services=services[name],
+                pods=pods[name],
+                policies=policies[name],
                 reason="opted-out" if self._cluster.get_capture_choice(name) == "disabled" else reasons.get(name, ""),
                 is_strict=self._cluster.get_capture_choice(name) == "strict",
                 access=access[name],

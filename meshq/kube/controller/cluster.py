@@ -1,7 +1,7 @@
 """The Kubernetes objects that the controller watches, and status conditions."""
 
 import logging
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -167,7 +167,8 @@ class Cluster:
 
     def is_active(self, namespace: str) -> bool:
         """Return whether the namespace exists and is not being deleted."""
-        return bool(metadata := self._get_namespace(namespace)) and "deletionTimestamp" not in metadata
+        metadata = self._get_namespace(namespace)
+        return bool(metadata) and "deletionTimestamp" not in metadata
 
     def is_enabled(self, namespace: str) -> bool:
         """Return whether the namespace's services get credentials. Only a cluster operator can label a namespace."""
@@ -176,18 +177,23 @@ class Cluster:
     def check_quota(self, namespace: str, name: str) -> Condition | None:
         """Return the reason if the namespace has too many services, and this is not among the oldest."""
         if self._excess_services is None:
-            uses = [(pod.created, (pod.namespace, pod.service)) for pod in self.list_pods()]
-            uses += [(obj["metadata"]["creationTimestamp"], get_namespaced_name(obj)) for obj in self.list_services()]
-            self._excess_services = set()
-            counts = Counter[str]()
-            for key in dict.fromkeys(key for _, key in sorted(uses)):
-                counts[key[0]] += 1
-                if counts[key[0]] > MAX_SERVICES_PER_NAMESPACE:
-                    self._excess_services.add(key)
+            self._excess_services = self._find_excess_services()
         if (namespace, name) not in self._excess_services:
             return None
         message = f"a namespace can have {MAX_SERVICES_PER_NAMESPACE} services: move some to another namespace"
         return Condition(is_true=False, reason="TooManyServices", message=message)
+
+    def _find_excess_services(self) -> set[tuple[str, str]]:
+        uses = [(pod.created, (pod.namespace, pod.service)) for pod in self.list_pods()]
+        uses += [(obj["metadata"]["creationTimestamp"], get_namespaced_name(obj)) for obj in self.list_services()]
+        oldest_first = dict.fromkeys(service for _, service in sorted(uses))
+        counts = Counter[str]()
+        excess = set()
+        for namespace, name in oldest_first:
+            counts[namespace] += 1
+            if counts[namespace] > MAX_SERVICES_PER_NAMESPACE:
+                excess.add((namespace, name))
+        return excess
 
     def is_disabled(self, namespace: str) -> bool:
         """Return whether the namespace's services lose their credentials. Merely removing the label does not do that."""
@@ -208,7 +214,7 @@ class Cluster:
 
     def get_spec(self, service: KubeObject) -> MeshServiceSpec | Condition:
         """Return the spec of a MeshService, or the reason why it is not accepted."""
-        (namespace, name) = get_namespaced_name(service)
+        namespace, name = get_namespaced_name(service)
         revision = get_revision(service)
         if rejected := self._services.rejected.get((namespace, name)):
             return Condition(
@@ -255,6 +261,13 @@ def describe_disabled_namespace(namespace: str) -> Condition:
     )
 
 
+def group_by_namespace(cache: ObjectCache) -> defaultdict[str, list[KubeObject]]:
+    groups = defaultdict[str, list[KubeObject]](list)
+    for (namespace, _), obj in cache.objects.items():
+        groups[namespace].append(obj)
+    return groups
+
+
 def join_service(name: str, namespace: str) -> str:
     """Return the identifier for a name that is not validated yet. Whatever the name, it is in `namespace`."""
     return f"{name}_{namespace}"
@@ -275,9 +288,15 @@ def _select_pod_fields(obj: KubeObject) -> KubeObject:
     annotations = metadata.get("annotations") or {}
     if f"{ANNOTATION_PREFIX}secret" in annotations or "deletionTimestamp" in metadata:
         return {"pod": None}
-    identity = (metadata[key] for key in ("namespace", "name", "uid", "creationTimestamp"))
-    service = (metadata.get("labels") or {}).get(SERVICE_METADATA_KEY, "")
-    return {"pod": Pod._make((*identity, service, annotations.get(CREDENTIALS_ANNOTATION, "")))}
+    pod = Pod(
+        namespace=metadata["namespace"],
+        name=metadata["name"],
+        uid=metadata["uid"],
+        created=metadata["creationTimestamp"],
+        service=(metadata.get("labels") or {}).get(SERVICE_METADATA_KEY, ""),
+        credentials=annotations.get(CREDENTIALS_ANNOTATION, ""),
+    )
+    return {"pod": pod}
 
 
 def _parse_spec(service: KubeObject) -> MeshServiceSpec | Condition:
@@ -301,13 +320,14 @@ def _build_condition(kind: str, condition: Condition, generation: int, old: Kube
     if condition.is_transient and (old.get("status"), old.get("observedGeneration")) == ("True", generation):
         return old
     status = str(condition.is_true)
+    unchanged_since = old.get("lastTransitionTime") if old.get("status") == status else None
     return {
         "type": kind,
         "status": status,
         "reason": condition.reason,
         "message": condition.message[:MAX_MESSAGE_CHARS],
         "observedGeneration": generation,
-        "lastTransitionTime": (old.get("status") == status and old.get("lastTransitionTime")) or format_now(),
+        "lastTransitionTime": unchanged_since or format_now(),
     }
 
 

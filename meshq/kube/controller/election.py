@@ -48,18 +48,22 @@ class LeaderElection:
                 tasks = BackgroundTasks()
                 leader_task = tasks.start(lead(), "run the controller")
                 try:
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout_at(attempted_at + RENEW_DEADLINE_SECONDS) as deadline:
-                            while not leader_task.done():
-                                await asyncio.sleep(RENEW_INTERVAL_SECONDS)
-                                attempted_at = now()
-                                if await self._try_acquire():
-                                    deadline.reschedule(attempted_at + RENEW_DEADLINE_SECONDS)
+                    await self._keep_renewing(leader_task, acquired_at=attempted_at)
                     logger.warning("this replica is no longer the leader")
                 finally:
                     await tasks.close()
                     await run_with_timeout(self._release(), RELEASE_TIMEOUT_SECONDS)
             await asyncio.sleep(RENEW_INTERVAL_SECONDS)
+
+    async def _keep_renewing(self, leader_task: asyncio.Task[None], acquired_at: float) -> None:
+        """Return when the task has ended, or no renewal has succeeded for `RENEW_DEADLINE_SECONDS`."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(acquired_at + RENEW_DEADLINE_SECONDS) as deadline:
+                while not leader_task.done():
+                    await asyncio.sleep(RENEW_INTERVAL_SECONDS)
+                    attempted_at = asyncio.get_running_loop().time()
+                    if await self._try_acquire():
+                        deadline.reschedule(attempted_at + RENEW_DEADLINE_SECONDS)
 
     async def _try_acquire(self) -> bool:
         """Acquire or renew the lease, and return whether this replica holds it."""
@@ -72,7 +76,9 @@ class LeaderElection:
             lease = await self._api.send("GET", self._path, ignored_statuses={404})
             if lease is None:
                 new_lease = {"metadata": {"name": LEASE_NAME}, "spec": spec}
-                return await self._api.send("POST", self._collection_path, new_lease, {409}) is not None
+                return (
+                    await self._api.send("POST", self._collection_path, new_lease, ignored_statuses={409}) is not None
+                )
             now = asyncio.get_running_loop().time()
             if lease.get("spec") != self._observed_spec:
                 self._observed_spec = lease.get("spec")
@@ -80,7 +86,7 @@ class LeaderElection:
             holder = lease.get("spec", {}).get("holderIdentity")
             if holder and holder != self._identity and now < self._observed_at + LEASE_DURATION_SECONDS:
                 return False
-            return await self._api.send("PUT", self._path, lease | {"spec": spec}, {409}) is not None
+            return await self._api.send("PUT", self._path, lease | {"spec": spec}, ignored_statuses={409}) is not None
         except KubernetesApiError as error:
             self._errors.add(f"leader election failed: {error}")
             return False

@@ -9,7 +9,7 @@ from meshq.core.names import split_namespace
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.interfaces import Registry, RegistryUnavailableError
 from meshq.kube.capture import Template, find_exposed_ports, select_service, to_pod
-from meshq.kube.controller.cluster import Cluster, ErrorLog, join_service
+from meshq.kube.controller.cluster import Cluster, ErrorLog, group_by_namespace, join_service
 from meshq.kube.network_policy import (
     MANAGED_BY_LABEL,
     NAME_PREFIX,
@@ -65,12 +65,12 @@ class NetworkPolicyReconciler:
             snapshot = await self._registry.snapshot()
         except RegistryUnavailableError:
             snapshot = EMPTY_SNAPSHOT
-        policies = defaultdict[str, list[KubeObject]](list)
-        existing: dict[NamespacedName, KubeObject] = {}
-        for (namespace, name), policy in self.policies.objects.items():
-            policies[namespace].append(policy)
-            if is_managed(policy):
-                existing[namespace, name.removeprefix(NAME_PREFIX)] = policy
+        policies = group_by_namespace(self.policies)
+        existing = {
+            (namespace, name.removeprefix(NAME_PREFIX)): policy
+            for (namespace, name), policy in self.policies.objects.items()
+            if is_managed(policy)
+        }
         restricted = _list_restricted_services(snapshot)
         # Neither an outage nor a data loss may open a port.
         restricted |= {key for key in existing if not _is_route_policy_known(snapshot, key)}
@@ -79,8 +79,8 @@ class NetworkPolicyReconciler:
         unread_policies = {namespace: [name] for namespace, name in self.policies.rejected}
 
         for key in restricted | existing.keys():
-            namespace = key[0]
-            subject = f"the NetworkPolicy of {key[1]} in {key[0]}"
+            namespace, name = key
+            subject = f"the NetworkPolicy of {name} in {namespace}"
             others = unread_policies.get(namespace) or find_other_policies(pods[key], policies[namespace])
             with self._errors.isolate(subject):
                 if key in restricted and others:
@@ -89,7 +89,8 @@ class NetworkPolicyReconciler:
                     )
                 if key not in restricted or others:
                     if key in existing:
-                        await self._api.send("DELETE", f"{_get_path(namespace)}/{NAME_PREFIX}{key[1]}", None, {404})
+                        path = f"{_get_path(namespace)}/{NAME_PREFIX}{name}"
+                        await self._api.send("DELETE", path, ignored_statuses={404})
                         logger.info("removed %s", subject)
                 elif pods[key]:  # without pods, the policy stays, and protects the next one from its start
                     await self._write(pods[key], existing.get(key))
@@ -98,9 +99,7 @@ class NetworkPolicyReconciler:
 
     def _list_pods(self, restricted: set[NamespacedName]) -> defaultdict[NamespacedName, list[AppPod]]:
         """Return the pods of these services, each with all ports to which the mesh delivers calls."""
-        services = defaultdict[str, list[KubeObject]](list)
-        for (namespace, _), service in self.services.objects.items():
-            services[namespace].append(service)
+        services = group_by_namespace(self.services)
 
         @cache
         def list_ports(namespace: str, template: Template) -> set[int]:
@@ -122,10 +121,12 @@ class NetworkPolicyReconciler:
             role = await self._api.send("GET", OWNER_PATH)
             owner = OWNER | {"uid": role["metadata"]["uid"]}
             metadata = {"name": name, "labels": MANAGED_BY_LABEL, "ownerReferences": [owner]}
-            if await self._api.send("POST", path, {"metadata": metadata, "spec": spec}, {409}):
+            if await self._api.send("POST", path, {"metadata": metadata, "spec": spec}, ignored_statuses={409}):
                 logger.info("created the NetworkPolicy %s/%s", pods[0].namespace, name)
         elif existing["spec"] != spec:
-            await self._api.send("PUT", f"{path}/{name}", {"metadata": existing["metadata"], "spec": spec}, {404, 409})
+            await self._api.send(
+                "PUT", f"{path}/{name}", {"metadata": existing["metadata"], "spec": spec}, ignored_statuses={404, 409}
+            )
 
 
 def _list_restricted_services(snapshot: Snapshot) -> set[NamespacedName]:

@@ -75,6 +75,12 @@ class ControllerOptions(NamedTuple):
     """Whether to provision the chart's gateway."""
 
 
+class _RecentCall(NamedTuple):
+    called_at: float
+    state: object
+    result: Any
+
+
 class Provisioner:
     """Reconciles users and Secrets."""
 
@@ -87,8 +93,8 @@ class Provisioner:
         self._errors = ErrorLog()
         self._results: dict[object, Condition] = {}
         """The result for each MeshService, by the revision that it reflects."""
-        self._recent_calls: dict[Hashable, tuple[float, object, Any]] = {}
-        """The time, input and result of recent Kubernetes API calls, oldest first. See `_call_once`."""
+        self._recent_calls: dict[Hashable, _RecentCall] = {}
+        """Recent Kubernetes API calls, oldest first. See `_call_once`."""
         self._denial: PermissionError | None = None
         self._denial_delay = RETRY_DELAY_SECONDS
         self._denied_until = 0.0
@@ -113,26 +119,28 @@ class Provisioner:
         access = self.read_access_rules()
         revisions = {get_service_id(obj): get_revision(obj) for obj in self._cluster.list_services()}
         uids, results = self._admit(requests)
-        unavailable = unavailable or await self._write_users(uids)
+        if not unavailable:
+            unavailable = await self._write_users(uids)
 
         # The access policy lists the callers of its services, and they cannot reply to any other.
         policy_services = self._users.list_policy_services()
         existing = self._users.list_own_services()
-        for service in sorted(uids, key=existing.__contains__):  # new services first
+        for service in sorted(uids, key=lambda service: service in existing):  # new services first
+            if unavailable:
+                results[service] = unavailable
+                continue
             with self._errors.isolate(f"the service {format_service(service)}"):
                 try:
-                    if not unavailable:
-                        permissions = access.build_permissions(service, policy_services)
-                        await self._users.put_broker_user(service, uids[service], permissions)
-                    pods = requests.get(service, ())
-                    results[service] = unavailable or await self._provide_secret(service, uids[service], pods)
+                    permissions = access.build_permissions(service, policy_services)
+                    await self._users.put_broker_user(service, uids[service], permissions)
+                    results[service] = await self._provide_secret(service, uids[service], requests.get(service, ()))
                 except (OSError, KubernetesApiError) as error:
                     self._errors.add(f"cannot provision {format_service(service)}: {error}; retrying")
                     # If the server has gone, do not wait for a timeout for each remaining service.
-                    unavailable = await self._read_users() if isinstance(error, OSError) else None
-                    results[service] = unavailable or Condition(
-                        is_true=False, reason="ProvisioningFailed", message=str(error)
-                    )
+                    if isinstance(error, OSError):
+                        unavailable = await self._read_users()
+                    failure = Condition(is_true=False, reason="ProvisioningFailed", message=str(error))
+                    results[service] = unavailable or failure
         if not unavailable:
             with self._errors.isolate("the bindings to shared events"):
                 await self._call_once("unbind", access.shared, partial(self._users.remove_bindings, access.is_unshared))
@@ -172,10 +180,7 @@ class Provisioner:
             uid = self._cluster.get_namespace_uid(namespace)
             is_kept = own_services.get(service) == uid and not self._cluster.is_disabled(namespace)
             if service in requests and uid:
-                rejection = self._cluster.check_quota(namespace, name)
-                if not is_kept:
-                    rejection = check_name(name) or self._check_namespace(name, namespace) or rejection
-                    rejection = rejection or self._check_users(service)
+                rejection = self._cluster.check_quota(namespace, name) if is_kept else self._check_new(name, namespace)
                 if rejection:
                     rejections[service] = rejection
                     continue
@@ -185,10 +190,16 @@ class Provisioner:
             counts[namespace] += 1
         return uids, rejections
 
-    def _check_namespace(self, name: str, namespace: str) -> Condition | None:
-        if self._cluster.is_enabled(namespace) or (name, namespace) == (GATEWAY_NAME, self._options.namespace):
-            return None
-        return describe_disabled_namespace(namespace)
+    def _check_new(self, name: str, namespace: str) -> Condition | None:
+        """Return the reason why a service that has no users yet gets none, if there is one."""
+        if invalid_name := check_name(name):
+            return invalid_name
+        is_gateway = name == GATEWAY_NAME and namespace == self._options.namespace
+        if not is_gateway and not self._cluster.is_enabled(namespace):
+            return describe_disabled_namespace(namespace)
+        if excess := self._cluster.check_quota(namespace, name):
+            return excess
+        return self._check_users(join_service(name, namespace))
 
     # --- Users --------------------------------------------------------------------------------------------------------
 
@@ -272,7 +283,7 @@ class Provisioner:
             if pod.created <= secret["creationTimestamp"] and pod.credentials != secret["uid"]:
                 with self._errors.isolate(f"Pod {namespace}/{pod.name}"):
                     await self._api.send(
-                        "PATCH", f"/api/v1/namespaces/{namespace}/pods/{pod.name}/status", patch, {404}
+                        "PATCH", f"/api/v1/namespaces/{namespace}/pods/{pod.name}/status", patch, ignored_statuses={404}
                     )
         return PROVISIONED
 
@@ -280,15 +291,20 @@ class Provisioner:
         """Update or create the service's Secret, and return its metadata. Return None if another one has its name."""
         secret, path = self._build_secret(service, self._users.build_secret_files(service, uid))
         # Kubernetes rejects a change of the type with 422.
-        written = await self._api.send("PUT", f"{path}/{secret['metadata']['name']}", secret, {404, 422})
-        if written is None and (written := await self._api.send("POST", path, secret, {409})):
+        written = await self._api.send(
+            "PUT", f"{path}/{secret['metadata']['name']}", secret, ignored_statuses={404, 422}
+        )
+        if written is None:
+            written = await self._api.send("POST", path, secret, ignored_statuses={409})
+            if written is None:
+                return None
             logger.info("created the Secret of %s", format_service(service))
-        return written and {key: written["metadata"][key] for key in ("uid", "creationTimestamp")}
+        return {key: written["metadata"][key] for key in ("uid", "creationTimestamp")}
 
     async def _secret_exists(self, service: str) -> bool:
         """Return whether the service's Secret exists, by a dry run of creating it."""
         secret, path = self._build_secret(service, files={})
-        return await self._api.send("POST", f"{path}?dryRun=All", secret, {409}) is None
+        return await self._api.send("POST", f"{path}?dryRun=All", secret, ignored_statuses={409}) is None
 
     def _build_secret(self, service: str, files: dict[str, str]) -> tuple[KubeObject, str]:
         """Return the service's Secret, and the API path of its collection."""
@@ -307,13 +323,12 @@ class Provisioner:
         if not pods or result.is_true or result.is_transient:
             return
         may_have_own_secret = result.reason not in ("InvalidName", _SECRET_CONFLICT)
-        if may_have_own_secret and await self._call_once(
-            ("exists", service), state=None, call=partial(self._secret_exists, service)
-        ):
+        check_secret = partial(self._secret_exists, service)
+        if may_have_own_secret and await self._call_once(("exists", service), state=None, call=check_secret):
             return
         warned_pods = pods[-MAX_WARNED_PODS:]
         await self._call_once(
-            ("warn", service), (warned_pods, result), partial(self._create_events, warned_pods, result)
+            ("warn", service), state=(warned_pods, result), call=partial(self._create_events, warned_pods, result)
         )
 
     async def _create_events(self, pods: Sequence[Pod], result: Condition) -> None:
@@ -337,18 +352,18 @@ class Provisioner:
                 "lastTimestamp": now,
                 "count": 1,
             }
-            await self._api.send("POST", f"/api/v1/namespaces/{pod.namespace}/events", event, {409})
+            await self._api.send("POST", f"/api/v1/namespaces/{pod.namespace}/events", event, ignored_statuses={409})
 
     async def _call_once(self, key: Hashable, state: object, call: Callable[[], Awaitable[_T]]) -> _T:
         """Return the result of `call`, or that of a recent call with the same key and state."""
-        if key not in self._recent_calls or self._recent_calls[key][1] != state:
+        if key not in self._recent_calls or self._recent_calls[key].state != state:
             self._recent_calls.pop(key, None)
             result = await call()
-            self._recent_calls[key] = (self._clock.monotonic(), state, result)
-        recent_result: _T = self._recent_calls[key][2]
+            self._recent_calls[key] = _RecentCall(self._clock.monotonic(), state, result)
+        recent_result: _T = self._recent_calls[key].result
         return recent_result
 
     def _expire_recent_calls(self) -> None:
-        for key, (called_at, _, _) in list(islice(self._recent_calls.items(), MAX_RECHECKS_PER_RUN)):
-            if self._clock.monotonic() - called_at >= RECHECK_AFTER_SECONDS:
+        for key, call in list(islice(self._recent_calls.items(), MAX_RECHECKS_PER_RUN)):
+            if self._clock.monotonic() - call.called_at >= RECHECK_AFTER_SECONDS:
                 del self._recent_calls[key]

@@ -1,7 +1,7 @@
 """Writes the route policies that MeshServices and HTTPRoutes define to the registry, and reports their status."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from meshq.core.names import format_service
@@ -74,28 +74,35 @@ class ServiceReconciler:
         for name in policies.keys() - map(get_service_id, services):
             if self._cluster.owns(policies[name]):
                 policies[name] = None
-        results: list[tuple[KubeObject, Condition, Condition]] = []
+        results = []
         for service in services:
             with self._errors.isolate(_describe(service)):
-                results.append((service, *self._apply(service, policies)))
-        route_statuses = self._splits.apply(policies, snapshot, self._errors)
+                results.append((service, self._apply(service, policies)))
+        route_updates = self._splits.apply(policies, snapshot, self._errors)
 
-        for name, policy in policies.items():
-            stored = snapshot.policies.get(name)
-            if policy is not stored and (policy and encode_policy(policy)) != (stored and encode_policy(stored)):
-                with self._errors.isolate(f"the route policy of {format_service(name)}"):
-                    await self._put_policy(name, policy)
-        for service, accepted, ready in results:
+        await self._write_changed_policies(policies, snapshot.policies)
+        for service, (accepted, ready) in results:
             with self._errors.isolate(_describe(service)):
-                conditions = {"Accepted": accepted, "Ready": (accepted.is_true and self._unavailable) or ready}
-                access = get_accepted_access(self._cluster, service)
-                await self._cluster.set_status(service, conditions, acceptedAccess=access)
+                await self._write_status(service, accepted, ready)
         # An outdated `observedGeneration` shows that the weights are not in effect yet.
-        for path, version, status in () if self._unavailable else route_statuses:
-            with self._errors.isolate(path):
-                await self._cluster.api.set_status(path, version, status)
+        if self._unavailable is None:
+            for update in route_updates:
+                with self._errors.isolate(update.path):
+                    await self._cluster.api.set_status(update.path, update.resource_version, update.status)
         self._errors.flush()
         return RESYNC_INTERVAL_SECONDS
+
+    async def _write_changed_policies(self, desired: Mapping[str, Policy | None], stored: Mapping[str, Policy]) -> None:
+        for name, policy in desired.items():
+            if not _is_same_policy(policy, stored.get(name)):
+                with self._errors.isolate(f"the route policy of {format_service(name)}"):
+                    await self._put_policy(name, policy)
+
+    async def _write_status(self, service: KubeObject, accepted: Condition, ready: Condition) -> None:
+        if accepted.is_true and self._unavailable is not None:
+            ready = self._unavailable
+        access = get_accepted_access(self._cluster, service)
+        await self._cluster.set_status(service, {"Accepted": accepted, "Ready": ready}, acceptedAccess=access)
 
     def _apply(self, service: KubeObject, policies: dict[str, Policy | None]) -> tuple[Condition, Condition]:
         """Set or remove a MeshService's entry in `policies`, and return its `Accepted` and `Ready` conditions."""
@@ -148,6 +155,13 @@ class ServiceReconciler:
             is_true=False, reason="ServerUnavailable", message=f"waiting for the registry: {error}", is_transient=True
         )
         self._errors.add(self._unavailable.message)
+
+
+def _is_same_policy(first: Policy | None, second: Policy | None) -> bool:
+    """Compare the stored forms, because `==` ignores whether a scaling policy's `min` is explicit."""
+    if first is second:
+        return True
+    return first is not None and second is not None and encode_policy(first) == encode_policy(second)
 
 
 def _describe(service: KubeObject) -> str:

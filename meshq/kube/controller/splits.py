@@ -6,6 +6,7 @@ exactly that part out again.
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from typing import NamedTuple
 
 from pydantic import ValidationError
 
@@ -34,6 +35,22 @@ MATCH_ALL = [{"path": {"type": "PathPrefix", "value": "/"}}]
 ACCEPTED = ACCEPTED_CONDITION._replace(message="the weights apply to the service's calls, jobs and events, on any port")
 
 
+class StatusUpdate(NamedTuple):
+    """The new status of the HTTPRoute at the API path `path`."""
+
+    path: str
+    resource_version: str
+    status: KubeObject
+
+
+class _Translation(NamedTuple):
+    """A route's split, which is empty if the route is invalid, and its conditions."""
+
+    split: tuple[Subset, ...]
+    accepted: Condition
+    resolved_refs: Condition
+
+
 class RouteSplits:
     """Applies the HTTPRoutes of Services to route policies. `on_change` is called when an object in `caches` changes."""
 
@@ -53,13 +70,11 @@ class RouteSplits:
         policy = replace(policy, split=(), owners=other_owners)
         return None if policy_as_json(policy) == policy_as_json(Policy(policy.service)) else policy
 
-    def apply(
-        self, policies: dict[str, Policy | None], snapshot: Snapshot, errors: ErrorLog
-    ) -> list[tuple[str, str, KubeObject]]:
-        """Add the splits to `policies`. Return the arguments of `set_status` for each route whose status changes."""
+    def apply(self, policies: dict[str, Policy | None], snapshot: Snapshot, errors: ErrorLog) -> list[StatusUpdate]:
+        """Add the splits to `policies`. Return an update for each route whose status changes."""
         for (namespace, name), rejected in self._routes.rejected.items():
             errors.add(f"HTTPRoute {namespace}/{name} is ignored, because {rejected.reason}")
-        updates: list[tuple[str, str, KubeObject]] = []
+        updates: list[StatusUpdate] = []
         for route in sorted(filter(None, self._routes.objects.values()), key=creation_order_key):
             namespace, name = get_namespaced_name(route)
             with errors.isolate(f"HTTPRoute {namespace}/{name}"):
@@ -68,7 +83,7 @@ class RouteSplits:
                 )
                 if parents != ((route.get("status") or {}).get("parents") or []):
                     path = f"{API_PATH}/namespaces/{namespace}/httproutes/{name}"
-                    updates.append((path, route["metadata"]["resourceVersion"], {"parents": parents}))
+                    updates.append(StatusUpdate(path, route["metadata"]["resourceVersion"], {"parents": parents}))
         return updates
 
     def _attach(
@@ -108,12 +123,13 @@ class RouteSplits:
             return rejected_condition("RouteConflict", f"the service's split is set by {source}: remove one of the two")
         return None
 
-    def _translate(self, route: KubeObject) -> tuple[tuple[Subset, ...], Condition, Condition]:
-        """Return the route's split, which is empty if it is invalid, and its `Accepted` and `ResolvedRefs` conditions."""
+    def _translate(self, route: KubeObject) -> _Translation:
         refs = [ref for rule in route["spec"].get("rules") or () for ref in rule.get("backendRefs") or ()]
         namespace = route["metadata"]["namespace"]
         unresolved = next(filter(None, (self._check_backend(ref, namespace) for ref in refs)), None)
-        errors = [*_check_spec(route["spec"]), *([unresolved.message] if unresolved else ())]
+        errors = list(_check_spec(route["spec"]))
+        if unresolved:
+            errors.append(unresolved.message)
         if not errors:
             selectors = [self._services.objects[namespace, ref["name"]]["selector"] for ref in refs]
             subsets = [
@@ -121,11 +137,12 @@ class RouteSplits:
                 for ref, selector in zip(refs, selectors, strict=True)
             ]
             try:
-                split = RoutePolicy.model_validate({"split": subsets}).to_policy("").split
-                return split, ACCEPTED, RESOLVED_REFS_CONDITION
+                split = RoutePolicy.model_validate({"split": subsets}).to_policy(service="").split
+                return _Translation(split, ACCEPTED, RESOLVED_REFS_CONDITION)
             except ValidationError as error:
                 errors = [f"{'.'.join(map(str, item['loc']))}: {item['msg']}" for item in error.errors()]
-        return (), rejected_condition("UnsupportedValue", "; ".join(errors)), unresolved or RESOLVED_REFS_CONDITION
+        rejection = rejected_condition("UnsupportedValue", "; ".join(errors))
+        return _Translation(split=(), accepted=rejection, resolved_refs=unresolved or RESOLVED_REFS_CONDITION)
 
     def _check_backend(self, ref: KubeObject, namespace: str) -> Condition | None:
         name = ref["name"]

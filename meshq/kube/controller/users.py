@@ -67,7 +67,7 @@ class ServerUsers:
         """Each RabbitMQ user, with its permissions in the mesh's virtual host."""
         self._redis_users: Mapping[str, list[str]] = {}
         """The rules of each Redis user on each server; "" where it is missing."""
-        self._written_rules: dict[str, tuple[tuple[str, ...], list[str] | None]] = {}
+        self._written_rules: dict[str, tuple[tuple[str, ...], list[str]]] = {}
         """The rules last written for each Redis user, and the normalised form in which the servers then listed them."""
         self._users_to_disconnect: set[str] = set()
         """Users whose permissions changed. A busy channel caches the checks that it passed, so it must be closed."""
@@ -121,13 +121,14 @@ class ServerUsers:
         obsolete_users = []
         for user, rules_by_server in self._redis_users.items():
             uids = {self._find_redis_uid(rules) for rules in rules_by_server if rules}
-            if "" not in uids and uids != {namespace_uids.get(user.removeprefix(prefix))}:
+            is_own_user = "" not in uids
+            if is_own_user and uids != {namespace_uids.get(user.removeprefix(prefix))}:
                 obsolete_users.append(user)
         if obsolete_users:
             await self._redis.remove_users(obsolete_users)
         for name in list(self._broker_users):
             if self._find_uid(self._get_broker_tags(name)) not in ("", namespace_uids.get(name)):
-                await run_in_daemon_thread(lambda: self._broker.delete_user(name))  # noqa: B023 - awaited at once
+                await run_in_daemon_thread(partial(self._broker.delete_user, name))
                 del self._broker_users[name]
                 logger.info("removed the users of %s", format_service(name))
 
@@ -146,10 +147,11 @@ class ServerUsers:
         if outdated:
             await self._redis.put_users(outdated)
             self._redis_users = await self._redis.list_users()
-        self._written_rules = {
-            user: (rules, listed if all(listed := self._redis_users.get(user, [""])) else None)
-            for user, rules in desired.items()
-        }
+        self._written_rules = {}
+        for user, written in desired.items():
+            listed = self._redis_users.get(user)
+            if listed and all(listed):  # a user that a server lacks is written again next time
+                self._written_rules[user] = (written, listed)
 
     async def put_broker_user(self, name: str, namespace_uid: str, permissions: UserPermissions) -> None:
         """Create or repair a service's RabbitMQ user."""
@@ -177,17 +179,14 @@ class ServerUsers:
 
         Their owners are disconnected, because a busy channel could otherwise bind again.
         """
-        for exchange in (EVENTS_EXCHANGE, RETURN_EXCHANGE) if self.list_own_services() else ():
+        services = self.list_own_services()
+        if not services:
+            return
+        for exchange in (EVENTS_EXCHANGE, RETURN_EXCHANGE):
             remove = partial(self._broker.remove_bindings, self._vhost, exchange, is_denied)
             for destination in await run_in_daemon_thread(remove):
                 logger.info("unbound %s from events that are no longer shared", destination)
-                self._users_to_disconnect |= {
-                    name
-                    for name in self.list_own_services()
-                    if destination.startswith(
-                        (f"{NAME_PREFIX}{name}.", log_queue(qualify_event(event="", namespace=get_namespace(name))))
-                    )
-                }
+                self._users_to_disconnect |= {name for name in services if _may_own(name, destination)}
 
     def build_secret_files(self, name: str, namespace_uid: str) -> dict[str, str]:
         """Return the files with which the service's sidecars log in: their settings, and the servers' private CA."""
@@ -218,6 +217,12 @@ class ServerUsers:
         """Return the UID of the namespace that this controller's marker names, or "" if there is no such marker."""
         prefix = self._marker_prefix
         return next((marker.removeprefix(prefix) for marker in markers if marker.startswith(prefix)), "")
+
+
+def _may_own(service: str, destination: str) -> bool:
+    """Return whether a binding's destination is one of the service's queues, or an event log of its namespace."""
+    log_prefix = log_queue(qualify_event(event="", namespace=get_namespace(service)))
+    return destination.startswith((f"{NAME_PREFIX}{service}.", log_prefix))
 
 
 def _get_write_permissions(user: Definitions) -> set[tuple[str, str]]:
