@@ -7,6 +7,9 @@ from meshq_sidecar.capture.rules import iter_tcp_sockets, parse_address, send_to
 ADD_MONITOR = b"meshq:m\n"
 IS_VISITED = b"meshq:?\n"
 MAX_MONITORS = 64
+_ANY_PORT = 1
+"""The port for `ADD_MONITOR`, which uses only the address."""
+_LISTENING_REMOTE_PORT = "0000"
 
 
 class DirectTraffic:
@@ -21,17 +24,27 @@ class DirectTraffic:
         self._monitors: set[str] = set()
 
     def is_present(self, app_ports: Collection[int]) -> bool:
-        clients = set[str]()
-        monitors = set[str]()
-        peers_by_port = {f"{port:04X}": clients for port in app_ports} | {self._admin_port: monitors}
-        for local, remote, _ in iter_tcp_sockets():
-            local_host, local_port = local.split(":")
-            remote_host, remote_port = remote.split(":")
-            if local_port in peers_by_port and remote_port != "0000" and remote_host != local_host:
-                peers_by_port[local_port].add(remote_host)
-        for address in set(map(parse_address, monitors)) - self._monitors:
+        clients, monitors = self._list_peers(app_ports)
+        for address in monitors - self._monitors:
             if len(self._monitors) < MAX_MONITORS:
                 self._monitors.add(address)
-                send_to_rules(ADD_MONITOR, (address, 1))
-        has_clients = not self._monitors.issuperset(map(parse_address, clients))
-        return has_clients or any(send_to_rules(IS_VISITED, ("127.0.0.1", port)) for port in app_ports)
+                send_to_rules(ADD_MONITOR, (address, _ANY_PORT))
+        if clients - self._monitors:
+            return True
+        return any(send_to_rules(IS_VISITED, ("127.0.0.1", port)) for port in app_ports)
+
+    def _list_peers(self, app_ports: Collection[int]) -> tuple[set[str], set[str]]:
+        """Return the addresses of the other hosts that are connected to the app, and of those on the admin port."""
+        hex_app_ports = {f"{port:04X}" for port in app_ports}
+        clients = set[str]()
+        monitors = set[str]()
+        for tcp_socket in iter_tcp_sockets():
+            local_host, local_port = tcp_socket.local.split(":")
+            remote_host, remote_port = tcp_socket.remote.split(":")
+            if remote_port == _LISTENING_REMOTE_PORT or remote_host == local_host:
+                continue
+            if local_port == self._admin_port:
+                monitors.add(remote_host)
+            elif local_port in hex_app_ports:
+                clients.add(remote_host)
+        return set(map(parse_address, clients)), set(map(parse_address, monitors))

@@ -67,8 +67,9 @@ class Capture:
         self._lacks_rules = not rules.send_to_rules(rules.REMOVE, ("127.0.0.1", CAPTURE_PORT))
         if self._lacks_rules:
             return
+        hosts = ["127.0.0.1", "::1"] if has_ipv6_loopback() else ["127.0.0.1"]
         try:
-            for host in ("127.0.0.1", "::1") if has_ipv6_loopback() else ("127.0.0.1",):
+            for host in hosts:
                 await self._server.listen_with_pipes(host, CAPTURE_PORT, self._accept)
         except OSError as error:
             logger.warning("not capturing calls: cannot listen on port %d: %s", CAPTURE_PORT, error)

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from contextlib import closing, suppress
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -15,6 +16,13 @@ logger = logging.getLogger(__name__)
 
 CHECK_INTERVAL_SECONDS = 30.0
 BYPASS_CHECK_TIMEOUT_SECONDS = 2.0
+
+
+class _Probe(NamedTuple):
+    """The sidecar's own test connection, which must arrive at its capture port."""
+
+    endpoint: Endpoint
+    arrived: asyncio.Event
 
 
 class Redirects:
@@ -34,27 +42,32 @@ class Redirects:
         self._has_redirected = asyncio.Event()
         self._early_sockets: set[rules.TcpSocket] = set()
         """The connections that were already open when their destination was added."""
-        self._probe: tuple[Endpoint, asyncio.Event] | None = None
+        self._probe: _Probe | None = None
         self._is_bypassed = False
         self._is_closed = False
 
     @property
     def problem(self) -> str:
         """A key of `REASONS` if connections escape capture."""
-        return "bypassed" if self._is_bypassed else "early-connections" if self._early_sockets else ""
+        if self._is_bypassed:
+            return "bypassed"
+        return "early-connections" if self._early_sockets else ""
 
     def get_destination(self, endpoint: Endpoint) -> Destination:
         """Return a connection's destination, even if the tables no longer list it."""
         if (destination := self._destinations.get(endpoint)) is not None:
             return destination
-        # Without a snapshot, the entry is from an earlier process, which may have known of a restriction.
-        mesh_only = "strict" if self._is_strict else "" if self._has_snapshot else "policy-unknown"
+        mesh_only = ""
+        if self._is_strict:
+            mesh_only = "strict"
+        elif not self._has_snapshot:  # the entry is from an earlier process, which may have known of a restriction
+            mesh_only = "policy-unknown"
         address, port = endpoint
         return Destination(ServicePort(name=address, port=port), obstacle="released", mesh_only=mesh_only)
 
     def on_connection(self, endpoint: Endpoint) -> None:
-        if self._probe is not None and endpoint == self._probe[0]:
-            self._probe[1].set()
+        if self._probe is not None and endpoint == self._probe.endpoint:
+            self._probe.arrived.set()
         if endpoint not in self._redirected and not self.get_destination(endpoint).is_redirected:
             rules.send_to_rules(rules.REMOVE, endpoint)  # an earlier process has left it, and the set cannot be listed
 
@@ -99,7 +112,7 @@ class Redirects:
     async def _check_bypass(self, endpoint: Endpoint) -> None:
         """Connect to a captured destination. A socket-level load balancer replaces it before the rules can see it."""
         arrived = asyncio.Event()
-        self._probe = (endpoint, arrived)
+        self._probe = _Probe(endpoint, arrived)
         with suppress(OSError):
             async with asyncio.timeout(BYPASS_CHECK_TIMEOUT_SECONDS):
                 transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, *endpoint)

@@ -126,10 +126,8 @@ class CapturedRequests:
             else:
                 self.activate(destination.port)
                 if path is Path.PASSTHROUGH:
-                    outcome = await upstream.send(call, None if timeout is None else remaining)
-                    is_refused = isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.CONNECTION_REFUSED
-                    if destination.obstacle or not is_refused:
-                        response = _to_response(destination.port, outcome)
+                    response = await _pass_through(upstream, destination, call, None if timeout is None else remaining)
+                    if response is not None:
                         self._stats.record_passthrough(endpoint, reason, response, started_at)
                         return response
                 if not is_new:
@@ -140,7 +138,8 @@ class CapturedRequests:
     def _get_timeout(self, call: Call) -> float | None:
         """Return the seconds that the caller or the route policy allows for the call, or None if neither sets a limit."""
         policy = self._sender.snapshots.snapshot.policies.get(call.address.service)
-        timeout_ms = call.timeout_ms or (None if policy is None else policy.timeout_ms)
+        policy_timeout_ms = None if policy is None else policy.timeout_ms
+        timeout_ms = call.timeout_ms or policy_timeout_ms
         if call.deadline_ms is not None:
             timeout_ms = min(timeout_ms or DEFAULT_TIMEOUT_MS, call.deadline_ms - self._clock.mesh_ms())
         return None if timeout_ms is None else timeout_ms / 1000
@@ -219,6 +218,17 @@ def _parse_call(request: HttpRequest, port: ServicePort) -> Call:
         transparent=True,
         accepts_stream=True,
     )
+
+
+async def _pass_through(
+    upstream: Upstream, destination: Destination, call: Call, timeout: float | None
+) -> HttpResponse | None:
+    """Send the call to its original destination. Return None if that refused it, and the mesh may still take it."""
+    outcome = await upstream.send(call, timeout)
+    is_refused = isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.CONNECTION_REFUSED
+    if is_refused and not destination.obstacle:
+        return None
+    return _to_response(destination.port, outcome)
 
 
 def _format_port(port: ServicePort) -> str:

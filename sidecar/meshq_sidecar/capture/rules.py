@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
-from struct import pack
+from struct import iter_unpack, pack
 from typing import Any, NamedTuple
 
 from meshq.core.registry.capture import CAPTURE_PORT, Endpoint
@@ -72,7 +72,8 @@ def iter_tcp_sockets() -> Iterator[TcpSocket]:
         with suppress(OSError), table.open() as lines:
             next(lines, "")  # the column names
             for line in lines:
-                yield TcpSocket(*line.split(None, 4)[1:4])
+                _, local, remote, state, *_ = line.split(maxsplit=4)
+                yield TcpSocket(local, remote, state)
 
 
 def parse_endpoint(text: str) -> Endpoint:
@@ -83,7 +84,8 @@ def parse_endpoint(text: str) -> Endpoint:
 
 def parse_address(host: str) -> str:
     """Parse a hexadecimal address, which consists of 32-bit words in the host's byte order."""
-    address = ip_address(b"".join([pack("=I", int(host[start : start + 8], 16)) for start in range(0, len(host), 8)]))
+    words = iter_unpack(">I", bytes.fromhex(host))
+    address = ip_address(b"".join(pack("=I", word) for (word,) in words))
     return str(getattr(address, "ipv4_mapped", None) or address)
 
 

@@ -101,9 +101,9 @@ class AppHealthMonitor:
             return UNHEALTHY_PROBE_INTERVAL_SECONDS
         if not self.is_healthy or self._consecutive_failures:
             return interval or UNHEALTHY_PROBE_INTERVAL_SECONDS
-        return (
-            THROTTLED_PROBE_INTERVAL_SECONDS if self._is_app_throttled else interval or HEALTHY_PROBE_INTERVAL_SECONDS
-        )
+        if self._is_app_throttled:
+            return THROTTLED_PROBE_INTERVAL_SECONDS
+        return interval or HEALTHY_PROBE_INTERVAL_SECONDS
 
     def _on_probe_result(self, result: HealthCheckResult) -> None:
         if self._is_suspended:

@@ -35,9 +35,11 @@ class LabelFile:
                 logger.warning("failed to read MESHQ_LABELS: %s; keeping the previous labels", error)
             self._error = str(error)
             return
-        metadata = merge_metadata(self._registration.instance.metadata, dict.fromkeys(self._labels.keys() - labels))
+        removals = dict.fromkeys(self._labels.keys() - labels.keys())
+        metadata = merge_metadata(self._registration.instance.metadata, removals)
+        changed_labels = labels.items() - self._labels.items()
         # The shortest come first, so that a few long labels do not displace those that selectors use.
-        for name, value in sorted(labels.items() - self._labels.items(), key=lambda item: (len("".join(item)), item)):
+        for name, value in sorted(changed_labels, key=lambda item: (len("".join(item)), item)):
             try:
                 metadata = merge_metadata(metadata, {name: value})
             except ValueError as error:

@@ -62,7 +62,7 @@ class Membership:
         clock: Source of monotonic time and mesh time.
         snapshot_cache: On-disk cache of the snapshot, if any.
         set_stop_reason: Receives why the instance must not consume messages, or NONE, whenever that changes.
-        drain: Called when an operator requests a drain.
+        begin_drain: Called when an operator requests a drain.
         get_load: Returns the current load, which is sent with each heartbeat.
         build_load_report: Returns the load report, which is sent with each heartbeat.
     """
@@ -136,7 +136,8 @@ class Membership:
         endpoints = {} if port is None else {"http": format_host_port(address, port)}
         endpoints[ADMIN_ENDPOINT] = format_host_port(address, self._settings.admin_port)
         self.registration.set_address(format_host_port(address, self._settings.port), endpoints)
-        if isinstance(labels := self._settings.labels, Path):
+        labels = self._settings.labels
+        if isinstance(labels, Path):
             label_file = LabelFile(labels, self.registration)
             label_file.refresh()
             tasks.start(label_file.run(), "follow the labels")
@@ -161,7 +162,8 @@ class Membership:
         if self.policy_unknown.is_set():
             logger.warning("%s; querying the other instances and the control plane", POLICY_UNKNOWN_MESSAGE)
         while self.policy_unknown.is_set():
-            if (snapshot := await look_up()) is not None and self.policy_unknown.is_set():
+            snapshot = await look_up()
+            if snapshot is not None and self.policy_unknown.is_set():
                 logger.info("using the route policy from a route lookup until the registry provides one")
                 self.watcher.remember(snapshot)
                 if not self.watcher.has_snapshot:
@@ -202,7 +204,10 @@ class Membership:
             self._settings.service in snapshot.policies, is_lost=self.watcher.holds_lost_policy
         )
         is_unknown = snapshot.is_policy_unknown(self._settings.service)
-        (self.policy_unknown.set if is_unknown else self.policy_unknown.clear)()
+        if is_unknown:
+            self.policy_unknown.set()
+        else:
+            self.policy_unknown.clear()
         self.state_machine.update(policy_unknown=is_unknown)
 
     def _apply_commands(self, own_record: Instance, stale: bool) -> None:
@@ -314,11 +319,10 @@ class InstanceStateMachine:
             self._set_stop_reason(reason)
 
     def _get_stop_reason(self) -> AdmissionReason:
-        if self.status.state in _STOP_REASONS:
-            return _STOP_REASONS[self.status.state]
+        if self.status.state is InstanceState.DRAINING:
+            return AdmissionReason.DRAINING
+        if self.status.state is InstanceState.PAUSED:
+            return AdmissionReason.PAUSED
         if self.readiness_inputs.serves and self.readiness_inputs.policy_unknown:
             return AdmissionReason.POLICY_UNKNOWN
         return AdmissionReason.NONE if self.status.should_consume else AdmissionReason.NOT_READY
-
-
-_STOP_REASONS = {InstanceState.DRAINING: AdmissionReason.DRAINING, InstanceState.PAUSED: AdmissionReason.PAUSED}

@@ -40,9 +40,8 @@ async def _resolve_hosts(hosts: Sequence[str]) -> list[str]:
         async with asyncio.timeout(RESOLVE_TIMEOUT_SECONDS):
             for host in hosts:
                 with suppress(OSError, UnicodeError):
-                    addresses += [
-                        str(info[4][0]) for info in await loop.getaddrinfo(host, None, type=socket.SOCK_DGRAM)
-                    ]
+                    results = await loop.getaddrinfo(host, None, type=socket.SOCK_DGRAM)
+                    addresses += [str(socket_address[0]) for *_, socket_address in results]
     return addresses
 
 

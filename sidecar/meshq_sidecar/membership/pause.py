@@ -35,9 +35,8 @@ class PauseState:
 
     def begin(self, reason: str, duration_ms: int | None) -> None:
         """Start a pause, replacing any current one. If `duration_ms` is None, it does not expire."""
-        self._set_pause(
-            ActivePause(reason, None if duration_ms is None else self._clock.monotonic() + duration_ms / 1000)
-        )
+        ends_at = None if duration_ms is None else self._clock.monotonic() + duration_ms / 1000
+        self._set_pause(ActivePause(reason, ends_at))
 
     def resume(self) -> None:
         self._set_pause(None)

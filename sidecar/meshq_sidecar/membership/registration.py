@@ -10,6 +10,7 @@ import logging
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from meshq.core.registry.instances import (
     HEARTBEAT_INTERVAL_SECONDS,
@@ -30,13 +31,21 @@ from meshq_sidecar.membership.throttle import TokenBucket
 
 logger = logging.getLogger(__name__)
 
-MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.5, 4.0
-"""Bounds of the exponential backoff while the registry is unavailable, before a jitter of 50 % in each direction.
-
-The maximum is below the heartbeat interval, so that every instance re-registers within two heartbeats.
-"""
-REGISTRATIONS_PER_SECOND, REGISTRATION_BURST = 1.0, 2
+MIN_BACKOFF_SECONDS = 0.5
+"""The first delay while the registry is unavailable. It doubles, and has a jitter of 50 % in each direction."""
+MAX_BACKOFF_SECONDS = 4.0
+"""Below the heartbeat interval, so that every instance re-registers within two heartbeats."""
+REGISTRATIONS_PER_SECOND = 1.0
 """Rate limit on registration requests, in case the registry repeatedly loses this instance's record."""
+REGISTRATION_BURST = 2
+
+
+class _ReportedValues(NamedTuple):
+    """The values that can change without a new registration, as the registry last received them."""
+
+    state: InstanceState
+    pause: ActivePause | None
+    metadata: Mapping[str, str]
 
 
 @dataclass(eq=False)
@@ -74,13 +83,8 @@ class Registration:
         self.state_changed_at = self.clock.monotonic()
         """Monotonic time at which `instance.state` last changed, in seconds."""
         self._pause: ActivePause | None = None
-        initial_record = self.instance
-        self._last_reported_values: tuple[InstanceState, ActivePause | None, Mapping[str, str]] = (
-            initial_record.state,
-            None,
-            initial_record.metadata,
-        )
-        self._registered_record = initial_record
+        self._reported = _ReportedValues(self.instance.state, pause=None, metadata=self.instance.metadata)
+        self._registered_record = self.instance
         self._is_policy_lost = False
         self._changed_event = asyncio.Event()
         self._request_lock = asyncio.Lock()
@@ -206,31 +210,31 @@ class Registration:
         pause = self._pause
         # The registry's clock determines when the pause expires, so `_push_changes` sends the remaining duration.
         record = replace(desired_record, load=self.get_load(), pause=None if pause is None else Pause(pause.reason))
-        generation = self.generation = await self.registry.register(record)
+        generation = await self.registry.register(record)
+        self.generation = generation
         self._registered_record = desired_record
         self.was_registered = True
         indefinite_pause = None if pause is None else ActivePause(pause.reason, ends_at=None)
-        self._last_reported_values = (desired_record.state, indefinite_pause, desired_record.metadata)
+        self._reported = _ReportedValues(desired_record.state, indefinite_pause, desired_record.metadata)
         return generation
 
     async def _push_changes(self, generation: int) -> None:
         registry = self.registry
         desired_record = self.instance
         pause = self._pause
-        (state, reported_pause, metadata) = self._last_reported_values
-        if state is not desired_record.state:
+        if self._reported.state is not desired_record.state:
             await registry.set_state(desired_record.service, desired_record.id, generation, desired_record.state)
-        if reported_pause != pause:
+        if self._reported.pause != pause:
             if pause is None:
                 await registry.resume(desired_record.service, desired_record.id, generation)
             else:
-                remaining_ms = (
-                    None if pause.ends_at is None else max(1, round((pause.ends_at - self.clock.monotonic()) * 1000))
-                )
+                remaining_ms = None
+                if pause.ends_at is not None:
+                    remaining_ms = max(1, round((pause.ends_at - self.clock.monotonic()) * 1000))
                 await registry.pause(desired_record.service, desired_record.id, pause.reason, remaining_ms, generation)
-        if metadata != desired_record.metadata:
+        if self._reported.metadata != desired_record.metadata:
             await registry.set_metadata(desired_record.service, desired_record.id, generation, desired_record.metadata)
-        self._last_reported_values = (desired_record.state, pause, desired_record.metadata)
+        self._reported = _ReportedValues(desired_record.state, pause, desired_record.metadata)
 
     def _set_error(self, error: str) -> None:
         if error and error != self.error:

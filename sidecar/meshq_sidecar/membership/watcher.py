@@ -22,13 +22,16 @@ from meshq_sidecar.membership.throttle import TokenBucket
 
 logger = logging.getLogger(__name__)
 
-MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.5, 4.0
-"""Bounds of the exponential backoff while the registry is unavailable, before a jitter of 50 % in each direction."""
+MIN_BACKOFF_SECONDS = 0.5
+"""The first delay while the registry is unavailable. It doubles, and has a jitter of 50 % in each direction."""
+MAX_BACKOFF_SECONDS = 4.0
 LONG_POLL_TIMEOUT_SECONDS = 5.0
 RESYNC_INTERVAL_SECONDS = 60.0
 """Interval at which the full snapshot is read again, even without a change notification."""
-SNAPSHOTS_PER_SECOND, SNAPSHOT_BURST = 4.0, 2
-"""Rate limit on reading registry snapshots. The burst lets two changes in quick succession be read immediately."""
+SNAPSHOTS_PER_SECOND = 4.0
+"""Rate limit on reading registry snapshots."""
+SNAPSHOT_BURST = 2
+"""Lets two changes in quick succession be read immediately."""
 SAVE_INTERVAL_SECONDS = 5.0
 """Minimum interval between writes of the snapshot to disk."""
 SAVE_DELAY_SECONDS_PER_INSTANCE = 0.02
@@ -61,8 +64,10 @@ class RegistryWatcher:
         self.snapshot: Snapshot = EMPTY_SNAPSHOT
         self.error = "no connection to the registry yet"
         """The registry error because of which the snapshot may be out of date; "" if the snapshot is current."""
-        self.available_event, self.unavailable_event = asyncio.Event(), asyncio.Event()
-        """Exactly one of these is set, depending on whether the registry can provide this service's route policy."""
+        self.available_event = asyncio.Event()
+        """Set while the registry can provide this service's route policy."""
+        self.unavailable_event = asyncio.Event()
+        """Set while `available_event` is not."""
         self.unavailable_event.set()
         self.is_snapshot_from_disk = False
         self.first_read_attempted = asyncio.Event()
@@ -115,9 +120,10 @@ class RegistryWatcher:
             self._set_error(self.error)
 
     async def watch(self) -> None:
-        if self._cache is not None and (cached_snapshot := await asyncio.to_thread(self._cache.load)) is not None:
-            self._cached_snapshot = cached_snapshot
-            self._recovery.seed(cached_snapshot.snapshot)
+        if self._cache is not None:
+            self._cached_snapshot = await asyncio.to_thread(self._cache.load)
+        if self._cached_snapshot is not None:
+            self._recovery.seed(self._cached_snapshot.snapshot)
         backoff_seconds = MIN_BACKOFF_SECONDS
         while True:
             try:
@@ -125,13 +131,7 @@ class RegistryWatcher:
                 self._on_snapshot(await self._registry.snapshot())
                 self.first_read_attempted.set()
                 backoff_seconds = MIN_BACKOFF_SECONDS
-                await self._restorer.restore(
-                    {
-                        service: lost_data
-                        for service, lost_data in self._recovery.lost_data.items()
-                        if service == self._own_service
-                    }
-                )
+                await self._restore_own_service()
                 await self._wait_for_change()
             except Exception as error:  # noqa: BLE001 - no error may stop the watch loop
                 self._set_error(describe_registry_error(error, self.error))
@@ -139,6 +139,10 @@ class RegistryWatcher:
                 self.first_read_attempted.set()
                 await asyncio.sleep(backoff_seconds * random.uniform(0.5, 1.5))
                 backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
+
+    async def _restore_own_service(self) -> None:
+        lost_data = self._recovery.lost_data.get(self._own_service)
+        await self._restorer.restore({} if lost_data is None else {self._own_service: lost_data})
 
     async def run_save_loop(self) -> None:
         while self._cache is not None:
@@ -211,6 +215,9 @@ class RegistryWatcher:
         elif self.error and not error:
             logger.info("the registry is available (%d services)", len(self.snapshot.services))
         self.error = error
-        is_unavailable = error or self.holds_lost_policy
-        (self.unavailable_event if is_unavailable else self.available_event).set()
-        (self.available_event if is_unavailable else self.unavailable_event).clear()
+        if error or self.holds_lost_policy:
+            self.unavailable_event.set()
+            self.available_event.clear()
+        else:
+            self.available_event.set()
+            self.unavailable_event.clear()
