@@ -191,19 +191,23 @@ class CachingServiceDecoder(ServiceDecoder):
         """Maps (service, id of the previous state, instances read) to (decode time, previous state, result)."""
 
     def decode(
-        self, name: str, packed_reply: bytes, old: ServiceSnapshot | None, instance_ids: Sequence[str] | None
+        self,
+        name: str,
+        packed_reply: bytes,
+        previous_snapshot: ServiceSnapshot | None,
+        instance_ids: Sequence[str] | None,
     ) -> ServiceSnapshot:
         now, cache_key = (
             time.monotonic(),
-            (name, 0 if instance_ids is None else id(old), instance_ids and tuple(instance_ids)),
+            (name, 0 if instance_ids is None else id(previous_snapshot), instance_ids and tuple(instance_ids)),
         )
         cached = self._decoded.get(cache_key)
         if cached is not None and now < cached[0] + DECODE_CACHE_TTL_SECONDS:
             return cached[2]
         if len(self._decoded) >= MAX_DECODE_CACHE_ENTRIES:
             self._decoded.clear()
-        part = super().decode(name, packed_reply, old, instance_ids)
-        self._decoded[cache_key] = now, old, part
+        part = super().decode(name, packed_reply, previous_snapshot, instance_ids)
+        self._decoded[cache_key] = now, previous_snapshot, part
         return part
 
 

@@ -15,6 +15,7 @@ from meshq.core.registry.instances import (
     InstanceLoad,
     InstanceState,
     Pause,
+    drop_if_expired,
     eviction_limit,
     eviction_time_ms,
     should_self_preserve,
@@ -69,9 +70,8 @@ class Lease:
 
     def clear_expired_pauses(self, now_ms: int) -> bool:
         """Remove the pauses that have expired. Return whether there were any."""
-        own_pause, operator_pause = (
-            pause if pause is None or pause.is_active(now_ms) else None for pause in self.pauses
-        )
+        own_pause = drop_if_expired(self.record.pause, now_ms)
+        operator_pause = drop_if_expired(self.record.commands.pause, now_ms)
         if (own_pause, operator_pause) == self.pauses:
             return False
         self.record = replace(
@@ -177,9 +177,9 @@ class LeaseTable:
         del self._leases_by_service[record.service][record.id]
         if record.commands.pause is not None:
             self._retained_operator_pauses = {
-                key: retained_pause
-                for key, retained_pause in self._retained_operator_pauses.items()
-                if now_ms < retained_pause[1]
+                key: (pause, expires_at_ms)
+                for key, (pause, expires_at_ms) in self._retained_operator_pauses.items()
+                if now_ms < expires_at_ms
             }
             self._retained_operator_pauses[record.service, record.id] = (
                 record.commands.pause,
@@ -257,9 +257,8 @@ class LeaseTable:
             for lease in expired_leases
             if now_ms >= lease.get_eviction_time(in_self_preservation, self._grace_until_ms)
         ]
-        evicted_leases = self._rng.sample(
-            due_leases, min(self._remaining_eviction_budget(len(active_leases), now_ms), len(due_leases))
-        )
+        budget = self._remaining_eviction_budget(len(active_leases), now_ms)
+        evicted_leases = self._rng.sample(due_leases, min(budget, len(due_leases)))
         for lease in evicted_leases:
             lease.evicted_at_ms = now_ms
             lease.report = None

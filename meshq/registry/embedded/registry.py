@@ -171,8 +171,10 @@ class EmbeddedRegistry:
         now = self._apply_due_changes()
         records = {record.selector: record for record in self._pauses.get(service, ())}
         stored_ms = records[selector].updated_ms if selector in records else 0
-        if (updated_ms := updated_ms or max(now, stored_ms + 1)) > stored_ms:
-            self._pauses[service] = tuple({**records, selector: ServicePause(selector, pause, updated_ms)}.values())
+        updated_ms = updated_ms or max(now, stored_ms + 1)
+        if updated_ms > stored_ms:
+            records[selector] = ServicePause(selector, pause, updated_ms)
+            self._pauses[service] = tuple(records.values())
             self._note_change()
 
     @property
@@ -207,13 +209,17 @@ class EmbeddedRegistry:
     async def wait_for_change(self, revision: int, timeout: float) -> int:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                while self._apply_due_changes() and self._revision == revision:
-                    next_change_ms = min(self._leases.next_change_ms, self._next_pause_end_ms)
-                    await wait_for_event(
-                        self._changed,
-                        None if next_change_ms == NEVER_MS else max(1, next_change_ms - self._clock.mesh_ms()) / 1000,
-                    )
+                self._apply_due_changes()
+                while self._revision == revision:
+                    await wait_for_event(self._changed, self._get_seconds_to_next_expiry())
+                    self._apply_due_changes()
         return self._revision
+
+    def _get_seconds_to_next_expiry(self) -> float | None:
+        next_change_ms = min(self._leases.next_change_ms, self._next_pause_end_ms)
+        if next_change_ms == NEVER_MS:
+            return None
+        return max(1, next_change_ms - self._clock.mesh_ms()) / 1000
 
     def tick(self) -> None:
         """Make `wait_for_change` and `read_broadcasts` check again. Tests call this after advancing the clock."""
@@ -259,8 +265,11 @@ class EmbeddedRegistry:
             self._note_change()
 
     async def record_calls(self, caller: str, topics: Sequence[str]) -> None:
+        now = self._apply_due_changes()
         for service, major in map(parse_topic, topics):
-            self._callers[service] = {**await self.get_callers(service), (major, caller): self._apply_due_changes()}
+            callers = dict(await self.get_callers(service))
+            callers[major, caller] = now
+            self._callers[service] = callers
 
     async def get_callers(self, service: str) -> Mapping[tuple[int, str], int]:
         now = self._apply_due_changes()

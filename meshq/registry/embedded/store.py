@@ -240,15 +240,9 @@ class EmbeddedStore:
         name, existing_entry = self._find_key(key)
         if existing_entry is None or existing_entry == _IdempotencyEntry(key.digest, owner):
             quota = response_quota(len(response), self._retention.max_bytes)
-            stored_response = (
-                response if is_storable(response) and self._has_quota_for(response, key.service, quota) else None
-            )
-            self._put(
-                name,
-                _IdempotencyEntry(key.digest, owner="", status=status, response=stored_response),
-                ttl_seconds,
-                on_disk=True,
-            )
+            has_space = is_storable(response) and self._has_quota_for(response, key.service, quota)
+            entry = _IdempotencyEntry(key.digest, owner="", status=status, response=response if has_space else None)
+            self._put(name, entry, ttl_seconds, on_disk=True)
         await self._sync()
 
     async def release_key(self, key: IdempotencyKey, owner: str, retry_state: str = "") -> None:
@@ -268,11 +262,10 @@ class EmbeddedStore:
         if existing_entry := self._get(per_digest_name, _IdempotencyEntry):
             return per_digest_name, existing_entry
         existing_entry = self._get(name, _IdempotencyEntry)
-        return (
-            (per_digest_name, None)
-            if key.is_scoped_by_digest and (existing_entry is None or existing_entry.digest != key.digest)
-            else (name, existing_entry)
-        )
+        has_same_digest = existing_entry is not None and existing_entry.digest == key.digest
+        if key.is_scoped_by_digest and not has_same_digest:
+            return per_digest_name, None
+        return name, existing_entry
 
     async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
         for message_id in message_ids:
@@ -296,9 +289,8 @@ class EmbeddedStore:
         result_ttl = ttl_seconds or retention.result_ttl
         existing_entry = self._get_unexpired_call(name)
         if existing_entry is None or not is_completed(existing_entry.status):
-            if is_storable(result) and self._has_quota_for(
-                result, caller, int(retention.max_bytes * (quota_factor or 1))
-            ):
+            quota = int(retention.max_bytes * (quota_factor or 1))
+            if is_storable(result) and self._has_quota_for(result, caller, quota):
                 self._put(f"result:{caller}:{message_id}", result, result_ttl, on_disk=True)
             elif quota_factor:
                 raise StoreFullError("the storage quota is used up: lower MESHQ_RESULT_TTL")
@@ -464,11 +456,12 @@ class EmbeddedStore:
     def _drop(self, name: str) -> None:
         entry = self._get_entry(name)
         if entry is not None:
-            self._update_usage(name, entry, -1)
+            self._update_usage(name, entry, sign=-1)
             if self._entries.pop(name, None) is None and self._file is not None:
                 self._file.put(name, None)
 
     def _update_usage(self, name: str, entry: _Entry | None, sign: int) -> None:
+        """Account for an entry that is added (`sign` is 1) or removed (-1), in the quotas and the job index."""
         match entry:
             case _Entry(_IdempotencyEntry(response=bytes() as data)) | _Entry(bytes(data)):
                 service = name.split(":", 2)[1]
@@ -495,7 +488,7 @@ class EmbeddedStore:
         if self._file is not None and now >= self._next_sweep_ms:
             expired_entries = self._file.find_expired(now)
             for name, entry in expired_entries.items():
-                self._update_usage(name, entry, -1)
+                self._update_usage(name, entry, sign=-1)
                 self._file.put(name, None)
             self._next_sweep_ms = now if expired_entries else now + SWEEP_INTERVAL_MS
 

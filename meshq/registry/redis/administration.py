@@ -86,9 +86,8 @@ class RedisUserAdmin:
             async with self._create_client(master) as client:
                 server_info: dict[str, Any] = await client.info()
             anonymous_url = replace(self._url, user="", password="", db=0)
-            async with Redis.from_pool(
-                create_pool(master, anonymous_url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context)
-            ) as anonymous_client:
+            anonymous_pool = create_pool(master, anonymous_url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context)
+            async with Redis.from_pool(anonymous_pool) as anonymous_client:
                 try:
                     await anonymous_client.ping()
                 except (AuthenticationError, ResponseError):
@@ -125,9 +124,8 @@ class RedisUserAdmin:
         except REDIS_ERRORS as error:
             # Managed servers hide the ACL command altogether.
             is_denied = isinstance(error, NoPermissionError) or "unknown command" in str(error).lower()
-            raise (PermissionError if is_denied else OSError)(
-                describe_error(error, self._url, OPERATION_TIMEOUT_SECONDS)
-            ) from error
+            error_type = PermissionError if is_denied else OSError
+            raise error_type(describe_error(error, self._url, OPERATION_TIMEOUT_SECONDS)) from error
 
     def _create_client(self, address: Address) -> Redis:
         return Redis.from_pool(create_pool(address, self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context))
@@ -138,13 +136,12 @@ class RedisUserAdmin:
             return await self._discover_cluster_nodes()
         master = self._url.hosts[0]
         if self._url.kind is RedisKind.SENTINEL:
-            master = await SentinelClient(self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context).discover_master(
-                self._url.master
-            )
+            sentinels = SentinelClient(self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context)
+            master = await sentinels.discover_master(self._url.master)
         async with self._create_client(master) as client:
             replication_info = (await _execute(client, "INFO", "replication")).items()
         replicas = [value for name, value in replication_info if name.startswith("slave") and isinstance(value, dict)]
-        return [master, *((replica["ip"], int(replica["port"])) for replica in replicas)]
+        return [master] + [(replica["ip"], int(replica["port"])) for replica in replicas]
 
     async def _discover_cluster_nodes(self) -> list[Address]:
         """Return the addresses of all cluster nodes, as listed by the first host in the URL."""
@@ -155,9 +152,8 @@ class RedisUserAdmin:
             slot_ranges = await connection.get_slot_ranges()
         finally:
             await connection.close()
-        return list(
-            dict.fromkeys((server[0].decode(), int(server[1])) for _, _, *servers in slot_ranges for server in servers)
-        )
+        nodes = [node for _first_slot, _last_slot, *owners in slot_ranges for node in owners]
+        return list(dict.fromkeys((host.decode(), int(port)) for host, port, *_ in nodes))
 
 
 async def _diff_server_users(
@@ -185,7 +181,7 @@ async def _diff_server_users(
         for user, rules in actual_users.items()
         if user.startswith(prefix) and user not in desired_users and CONTROLLER_MARKER_PREFIX not in rules
     )
-    return [*changes, *(UserDifference("remove", server, user) for user in obsolete_users)]
+    return changes + [UserDifference("remove", server, user) for user in obsolete_users]
 
 
 async def _list_server_users(client: Redis) -> dict[str, str]:

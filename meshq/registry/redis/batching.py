@@ -15,10 +15,10 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any
 
 import msgpack
+from msgspec import Struct
 from redis.exceptions import OutOfMemoryError
 
 from meshq.interfaces import StoreFullError, StoreUnavailableError
@@ -37,15 +37,15 @@ MAX_ITEMS_PER_CALL = 1000
 
 A function blocks all other Redis clients while it runs. 1,000 items take about 5 ms.
 """
-MIN_PING_INTERVAL_SECONDS, MAX_PING_INTERVAL_SECONDS = 0.1, 1.0
-"""Bounds of the exponential backoff between health checks while Redis is unavailable."""
+MIN_PING_INTERVAL_SECONDS = 0.1
+"""The first delay between health checks while Redis is unavailable. It then doubles."""
+MAX_PING_INTERVAL_SECONDS = 1.0
 CLOSED_MESSAGE = "the store is closed"
 ESTIMATED_KEY_BYTES = 100
 """Estimated size of one key together with its small arguments."""
 
 
-@dataclass(slots=True, eq=False)
-class _PendingCall:
+class _PendingCall(Struct, kw_only=True, eq=False):
     script: str
     hash_tag: str
     item_count: int
@@ -108,13 +108,13 @@ class RedisBatcher:
         await self._connection.close()
 
     def call(
-        self, script: str, slot: str, keys: Sequence[str], args: Sequence[Any] = (), item_count: int = 1
+        self, script: str, hash_tag: str, keys: Sequence[str], args: Sequence[Any] = (), item_count: int = 1
     ) -> asyncio.Future[list[Any]]:
         """Queue a function call for the next batch.
 
         Args:
             script: Name of a script in lua/store/, without the extension.
-            slot: The hash tag that all `keys` share.
+            hash_tag: The hash tag that all `keys` share.
             keys: The keys of all items, concatenated.
             args: The arguments of all items, concatenated.
             item_count: Number of items in the call.
@@ -127,15 +127,17 @@ class RedisBatcher:
         """
         reply: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
         self._enqueue(
-            _PendingCall(script=script, hash_tag=slot, item_count=item_count, keys=keys, args=args, reply_future=reply)
+            _PendingCall(
+                script=script, hash_tag=hash_tag, item_count=item_count, keys=keys, args=args, reply_future=reply
+            )
         )
         return reply
 
-    def call_nowait(self, script: str, slot: str, keys: Sequence[str], args: Sequence[Any]) -> None:
+    def call_nowait(self, script: str, hash_tag: str, keys: Sequence[str], args: Sequence[Any]) -> None:
         """Queue a best-effort call with one item, ignoring its reply and any error."""
         with suppress(StoreUnavailableError):
             self._enqueue(
-                _PendingCall(script=script, hash_tag=slot, item_count=1, keys=keys, args=args, reply_future=None)
+                _PendingCall(script=script, hash_tag=hash_tag, item_count=1, keys=keys, args=args, reply_future=None)
             )
 
     def _enqueue(self, call: _PendingCall) -> None:
@@ -244,10 +246,11 @@ def _group_calls(calls: list[_PendingCall]) -> list[list[_PendingCall]]:
     last_group_by_key: dict[str, int] = {}
     """Maps each Redis key to the index of the latest group that uses it."""
     for call in calls:
+        # A missing group counts as a full one.
         group_index, item_count = last_group_by_script.get((call.script, call.hash_tag), (-1, MAX_ITEMS_PER_CALL))
-        if item_count + call.item_count > MAX_ITEMS_PER_CALL or (
-            group_index < len(groups) - 1 and any(last_group_by_key.get(key, -1) > group_index for key in call.keys)
-        ):
+        is_full = item_count + call.item_count > MAX_ITEMS_PER_CALL
+        is_last = group_index == len(groups) - 1
+        if is_full or (not is_last and any(last_group_by_key.get(key, -1) > group_index for key in call.keys)):
             group_index = len(groups)
             item_count = 0
             groups.append([])

@@ -63,11 +63,9 @@ def format_subjects(service: str, instances: Sequence[str]) -> list[str]:
 
     An instance ID of "" means the whole service.
     """
-    return (
-        [service]
-        if len(instances) > MAX_INSTANCES_PER_ENTRY or "" in instances
-        else [format_subject(service, instance_id) for instance_id in instances]
-    )
+    if len(instances) > MAX_INSTANCES_PER_ENTRY or "" in instances:
+        return [service]
+    return [format_subject(service, instance_id) for instance_id in instances]
 
 
 def format_subject(service: str, instance: str) -> str:
@@ -93,6 +91,12 @@ class LogCursor(NamedTuple):
     """Whether to list all services, regardless of what has changed."""
 
 
+# Special values of read_changes.lua.
+_NO_SUBJECTS = LogCursor(change_id="-")
+_LISTS_CHANGES = 0
+_LISTS_SOME_SERVICES = 2
+
+
 class ChangeLog:
     """Reads and appends to the mesh-wide change log, using the scripts in lua/mesh/."""
 
@@ -111,35 +115,34 @@ class ChangeLog:
         """
         if self._unlogged_changes:
             await self.append_change("again")
-        cursor_args = ("-", "", 1) if since is None else (since.change_id, since.epoch, int(since.full_read))
-        args = (SWEEP_TIMEOUT_MS, service, cursor_args[0], self._keys.acl_test_lease_key, *cursor_args[1:])
-        (
-            now,
-            change_id,
-            epoch,
-            self_preservation,
-            next_sweep_in_ms,
-            listing_mode,
-            subjects,
-            can_sweep,
-        ) = await self._run_script("read_changes", *args)
+        cursor = _NO_SUBJECTS if since is None else since
+        args = (
+            SWEEP_TIMEOUT_MS,
+            service,
+            cursor.change_id,
+            self._keys.acl_test_lease_key,
+            cursor.epoch,
+            int(cursor.full_read),
+        )
+        reply = await self._run_script("read_changes", *args)
+        now, change_id, epoch, self_preservation, next_sweep_in_ms, listing_mode, subjects, can_sweep = reply
         return MeshState(
             change_id=change_id.decode(),
             epoch=epoch.decode(errors="replace"),
             self_preservation=bool(self_preservation),
             now_ms=now,
             next_sweep_in_ms=None if next_sweep_in_ms < 0 else next_sweep_in_ms,
-            lists_all_services=bool(listing_mode),
+            lists_all_services=listing_mode != _LISTS_CHANGES,
             subjects=tuple(self._script_runner.filter_valid_subjects(subjects, self._keys.service_list_key)),
             can_evict_instances=bool(can_sweep),
-            is_service_list_truncated=listing_mode == 2,
+            is_service_list_truncated=listing_mode == _LISTS_SOME_SERVICES,
         )
 
     async def poll_revision(self, previous_state: MeshState) -> MeshState:
         """Return `previous_state` with the current change ID and registry epoch: the cheapest check for a change."""
         if self._unlogged_changes:
             await self.append_change("again")
-        state_key = self._keys.mesh_keys[0]
+        state_key = self._keys.state_key
         change_id, epoch = await self._script_runner.execute(
             RedisCommand(state_key, ("HMGET", state_key, "rev", "epoch"))
         )
@@ -206,6 +209,5 @@ class ChangeLog:
 
     async def _run_script(self, name: str, *args: object) -> Any:
         epoch = f"{random.getrandbits(64):016x}"  # used if Redis has no registry epoch yet, or to start a new one
-        return await self._script_runner.run(
-            f"mesh/{name}", self._keys.mesh_keys, (epoch, random.getrandbits(31), *args)
-        )
+        change_id_suffix = random.getrandbits(31)
+        return await self._script_runner.run(f"mesh/{name}", self._keys.mesh_keys, (epoch, change_id_suffix, *args))

@@ -38,6 +38,7 @@ from redis.exceptions import (
 )
 
 from meshq.registry.redis.errors import CONNECTION_ERRORS, REDIS_ERRORS, NotAClusterError, is_generic_error
+from meshq.registry.redis.records import pairs_to_dict
 from meshq.registry.redis.url import Address, Password, RedisKind, RedisUrl
 from meshq.runtime import tcp
 
@@ -225,20 +226,20 @@ class RotatingCredentialProvider(CredentialProvider):
 
 
 def _build_pool_options(url: RedisUrl, timeout: float, tls: TlsContextFactory | None) -> dict[str, Any]:
-    static_credentials = {"username": url.user or None, "password": url.password or None}
+    credentials: dict[str, Any]
+    if callable(url.password):
+        credentials = {"credential_provider": RotatingCredentialProvider(url.user, url.password)}
+    else:
+        credentials = {"username": url.user or None, "password": url.password or None}
     return {
-        **(
-            {"credential_provider": RotatingCredentialProvider(url.user, url.password)}
-            if callable(url.password)
-            else static_credentials
-        ),
+        **credentials,
         "tls": (tls or ssl.create_default_context) if url.tls else None,
         "db": url.db,
         "protocol": 2,
         "parser_class": BoundedParser,
         "socket_timeout": None,
         "socket_connect_timeout": timeout,
-        "retry": Retry(NoBackoff(), 0),
+        "retry": Retry(NoBackoff(), retries=0),
         "driver_info": None,  # avoids an extra command per connection that reports the library name
     }
 
@@ -319,9 +320,8 @@ class ClusterConnection:
 
     async def _execute_with_redirects(self, commands: Sequence[RedisCommand]) -> list[Any]:
         slot_owners = await self._get_slot_map()
-        pending_commands = routed_commands = [
-            _RoutedCommand(command, _find_server(slot_owners, command)) for command in commands
-        ]
+        routed_commands = [_RoutedCommand(command, _find_server(slot_owners, command)) for command in commands]
+        pending_commands = routed_commands
         for _ in range(MAX_REDIRECTS):
             batches: dict[Address, list[_RoutedCommand]] = {}
             for item in pending_commands:
@@ -337,11 +337,11 @@ class ClusterConnection:
         return [item.reply for item in routed_commands]
 
     async def _execute_on_server(self, address: Address, batch: list[_RoutedCommand]) -> None:
-        commands = [
-            command
-            for item in batch
-            for command in ((_ASKING_COMMAND, item.command) if item.needs_asking_command else (item.command,))
-        ]
+        commands = []
+        for item in batch:
+            if item.needs_asking_command:
+                commands.append(_ASKING_COMMAND)
+            commands.append(item.command)
         replies = iter(await self._get_server(address).execute(commands))
         for item in batch:
             if item.needs_asking_command:
@@ -379,9 +379,8 @@ class ClusterConnection:
         async with self._slot_map_lock:
             if not self._slot_owners:
                 addresses = dict.fromkeys((*self._url.hosts, *self._servers))
-                self._slot_owners = (
-                    await gather_fastest_results(map(self._fetch_slot_map, addresses), grace_seconds=0)
-                )[0]
+                slot_maps = await gather_fastest_results(map(self._fetch_slot_map, addresses), grace_seconds=0)
+                self._slot_owners = slot_maps[0]
                 for address in self._servers.keys() - {*self._url.hosts, *self._slot_owners}:
                     await self._servers.pop(address).close()
             return self._slot_owners
@@ -389,7 +388,8 @@ class ClusterConnection:
     async def _fetch_slot_map(self, address: Address) -> list[Address | None]:
         slot_ranges = await self._get_server(address).get_slot_ranges()
         slot_owners: list[Address | None] = [None] * CLUSTER_SLOTS
-        for first_slot, last_slot, (host, port, *_), *_ in slot_ranges:
+        for first_slot, last_slot, master, *_replicas in slot_ranges:
+            host, port, *_ = master
             hostname = host.decode() if host else ""
             owner = (hostname if hostname not in ("", "?") else address[0], int(port))
             slot_owners[first_slot : last_slot + 1] = [owner] * (last_slot + 1 - first_slot)
@@ -494,6 +494,6 @@ class SentinelClient:
             raise
         finally:
             await connection.disconnect()
-        state = dict(zip(reply[::2], reply[1::2], strict=True))
+        state = pairs_to_dict(reply)
         flags = state[b"flags"].split(b",")
         return None if b"s_down" in flags or b"o_down" in flags else state

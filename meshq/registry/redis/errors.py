@@ -8,6 +8,7 @@ from redis import exceptions
 from meshq.registry.redis.url import RedisUrl
 
 URL_ENV_VAR = "MESHQ_REGISTRY_URL"
+MAX_CAUSE_DEPTH = 5
 
 
 CONNECTION_ERRORS = (
@@ -102,7 +103,7 @@ def is_data_error(reply: object) -> bool:
 
 def _get_root_cause(error: BaseException) -> BaseException:
     """Unwrap redis-py's `ConnectionError` to find the underlying error."""
-    for _ in range(5):
+    for _ in range(MAX_CAUSE_DEPTH):
         cause = error.__cause__ or error.__context__
         if type(error) is not exceptions.ConnectionError or not isinstance(cause, OSError | exceptions.RedisError):
             break

@@ -15,9 +15,10 @@ class RegistryKeys:
 
     def __init__(self, mesh: str) -> None:
         self._mesh_name = mesh
-        self.mesh_keys = [f"mq:{{{mesh}}}:{name}" for name in ("state", "log", "services")]
-        self.change_log_key = self.mesh_keys[1]
-        self.service_list_key = self.mesh_keys[2]
+        self.state_key = f"mq:{{{mesh}}}:state"
+        self.change_log_key = f"mq:{{{mesh}}}:log"
+        self.service_list_key = f"mq:{{{mesh}}}:services"
+        self.mesh_keys = [self.state_key, self.change_log_key, self.service_list_key]
         self.acl_test_lease_key = f"mq:{{{mesh}:}}:lease"
         """A dummy lease key. read_changes.lua checks write access to it to find out if the user can write all leases.
         """

@@ -9,6 +9,7 @@ that are restricted to one service's keys (core/acl/permissions.py) never sweep.
 """
 
 import random
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -52,6 +53,20 @@ class EvictionCandidate(NamedTuple):
         )
 
 
+class _SweepReply(NamedTuple):
+    """The reply of lua/service/sweep.lua, which describes the fields."""
+
+    changed_ids: list[bytes]
+    lease_count: int
+    expired_count: int
+    next_sweep_ms: int
+    is_guarded: int
+    candidates: list[tuple[bytes, int, int]]
+    recovered_at_ms: int
+    now_ms: int
+    has_data: int
+
+
 class LeaseSweeper:
     """Scans all services for expired leases and pauses, and evicts instances, when it is this process's turn."""
 
@@ -73,61 +88,63 @@ class LeaseSweeper:
         return state
 
     async def sweep(self, now_ms: int) -> None:
-        services = (await self.change_log.read_changes(since=LogCursor())).subjects
-        args = (self.eviction_grace_ms, DOWN_RETENTION_MS, PAUSE_RETENTION_MS)
-        calls = {
-            name: FunctionCall("service/sweep", self._keys.service_and_policy_keys(name), args) for name in services
-        }
-        raw_replies = await read_within_quota(self._script_runner, calls)
-        replies_by_service = {name: msgpack.unpackb(reply, raw=True) for name, reply in raw_replies.items()}
-        replies = replies_by_service.values()
-        changed_ids_by_service = {
-            name: set(map(_decode_instance_id, reply[0])) for name, reply in replies_by_service.items()
-        }
-        lease_count, expired_count = (sum(reply[n] for reply in replies) for n in (1, 2))
-        is_self_preserving = should_self_preserve(lease_count, expired_count)
-        recovered_at_ms = max((reply[6] for reply in replies if reply[6] <= reply[7]), default=0)
-        grace_until_ms = recovered_at_ms + self.eviction_grace_ms if recovered_at_ms else 0
+        replies = await self._scan_services()
+        lease_count = sum(reply.lease_count for reply in replies.values())
+        expired_count = sum(reply.expired_count for reply in replies.values())
+        grace_until_ms = self._find_grace_end_ms(replies.values())
         candidates = [
-            EvictionCandidate(name, _decode_instance_id(instance_id), deadline, ttl)
-            for name, reply in replies_by_service.items()
-            for instance_id, deadline, ttl in zip(*(iter(reply[5]),) * 3, strict=True)
+            EvictionCandidate(name, _decode_instance_id(instance_id), lease_expiry_ms, ttl_ms)
+            for name, reply in replies.items()
+            for instance_id, lease_expiry_ms, ttl_ms in reply.candidates
         ]
+
+        is_self_preserving = should_self_preserve(lease_count, expired_count)
         due_candidates = [
             candidate
             for candidate in candidates
             if now_ms >= candidate.get_eviction_time_ms(is_self_preserving, grace_until_ms)
         ]
-        evicted_instances, eviction_ms_by_service = await self._evict(due_candidates, lease_count)
-        for candidate in evicted_instances:
-            changed_ids_by_service[candidate.service].add(candidate.instance_id)
-        is_in_grace_period = any(reply[4] for reply in replies) or (bool(candidates) and now_ms < grace_until_ms)
-        self_preservation = is_in_grace_period or should_self_preserve(
-            lease_count - len(evicted_instances), expired_count - len(evicted_instances)
-        )
-        subjects = [
-            subject
-            for name, instance_ids in changed_ids_by_service.items()
-            if instance_ids
-            for subject in format_subjects(name, sorted(instance_ids))
-        ]
-        empty_services = [name for name, reply in replies_by_service.items() if not reply[8]]
-        due_times_ms = [reply[3] for reply in replies]
-        if len(evicted_instances) < len(candidates) or empty_services:
+        evicted, eviction_ms_by_service = await self._evict(due_candidates, lease_count)
+
+        is_guarded = any(reply.is_guarded for reply in replies.values())
+        is_in_grace_period = bool(candidates) and now_ms < grace_until_ms
+        are_too_many_expired = should_self_preserve(lease_count - len(evicted), expired_count - len(evicted))
+        empty_services = [name for name, reply in replies.items() if not reply.has_data]
+        due_times_ms = [reply.next_sweep_ms for reply in replies.values()]
+        if len(evicted) < len(candidates) or empty_services:
             # Sweep again soon, to handle the remaining candidates and any further empty services.
             due_times_ms.append(now_ms + SECOND_MS)
-        await self.change_log.finish_sweep(subjects, get_earliest_ms(due_times_ms), self_preservation, empty_services)
-        logged_until_ms_by_service = {
-            name: reply[7] for name, reply in replies_by_service.items()
-        } | eviction_ms_by_service
+
+        changed_ids = _list_changed_ids(replies, evicted)
+        await self.change_log.finish_sweep(
+            changed_subjects=[subject for name, ids in changed_ids.items() for subject in format_subjects(name, ids)],
+            due_ms=get_earliest_ms(due_times_ms),
+            self_preservation=is_guarded or is_in_grace_period or are_too_many_expired,
+            empty_services=empty_services,
+        )
+        scan_ms_by_service = {name: reply.now_ms for name, reply in replies.items()}
+        await self._mark_logged(changed_ids, until_ms=scan_ms_by_service | eviction_ms_by_service)
+
+    async def _scan_services(self) -> dict[str, _SweepReply]:
+        services = (await self.change_log.read_changes(since=LogCursor())).subjects
+        args = (self.eviction_grace_ms, DOWN_RETENTION_MS, PAUSE_RETENTION_MS)
+        calls = {
+            name: FunctionCall("service/sweep", self._keys.service_and_policy_keys(name), args) for name in services
+        }
+        replies = await read_within_quota(self._script_runner, calls)
+        return {name: _SweepReply._make(msgpack.unpackb(reply, raw=True)) for name, reply in replies.items()}
+
+    def _find_grace_end_ms(self, replies: Iterable[_SweepReply]) -> int:
+        """Return the end of the grace period after the latest renewal of an expired lease, or 0."""
+        # A time in the future, which any service can write, would block all evictions.
+        renewal_times_ms = [reply.recovered_at_ms for reply in replies if reply.recovered_at_ms <= reply.now_ms]
+        latest_ms = max(renewal_times_ms, default=0)
+        return latest_ms + self.eviction_grace_ms if latest_ms else 0
+
+    async def _mark_logged(self, changed_ids: Mapping[str, list[str]], until_ms: Mapping[str, int]) -> None:
+        calls = [build_mark_logged_call(self._keys, name, until_ms[name], ids) for name, ids in changed_ids.items()]
         with suppress(RegistryUnavailableError):  # on failure, the next sweep retries
-            await self._script_runner.run_skipping_corrupt_data(
-                [
-                    build_mark_logged_call(self._keys, name, logged_until_ms_by_service[name], sorted(instance_ids))
-                    for name, instance_ids in changed_ids_by_service.items()
-                    if instance_ids
-                ]
-            )
+            await self._script_runner.run_skipping_corrupt_data(calls)
 
     async def _evict(
         self, due_candidates: list[EvictionCandidate], lease_count: int
@@ -155,9 +172,16 @@ class LeaseSweeper:
         eviction_ms_by_service = {
             name: time_ms for name, time_ms in zip(ids_by_service, replies, strict=True) if time_ms is not None
         }
-        return [
-            candidate for candidate in chosen_candidates if candidate.service in eviction_ms_by_service
-        ], eviction_ms_by_service
+        evicted = [candidate for candidate in chosen_candidates if candidate.service in eviction_ms_by_service]
+        return evicted, eviction_ms_by_service
+
+
+def _list_changed_ids(replies: Mapping[str, _SweepReply], evicted: Iterable[EvictionCandidate]) -> dict[str, list[str]]:
+    """Return the sorted IDs of the changed instances, for each service that has any."""
+    changed_ids = {name: set(map(_decode_instance_id, reply.changed_ids)) for name, reply in replies.items()}
+    for candidate in evicted:
+        changed_ids[candidate.service].add(candidate.instance_id)
+    return {name: sorted(ids) for name, ids in changed_ids.items() if ids}
 
 
 def _decode_instance_id(instance_id: bytes) -> str:

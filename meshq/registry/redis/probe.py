@@ -58,29 +58,33 @@ async def probe_redis(url: RedisUrl, tls: TlsContextFactory | None, mesh: str) -
         await connection.close()
 
 
+def _build_test_commands(key: str) -> list[RedisCommand]:
+    commands = []
+    for line in TEST_COMMANDS:
+        commands += [RedisCommand(key, text.replace(KEY_PLACEHOLDER, key).split()) for text in line.split(";")]
+        commands.append(RedisCommand(key, ("DEL", key)))
+    return commands
+
+
 class _RedisChecker:
     def __init__(self, connection: RedisConnection, url: RedisUrl, mesh: str) -> None:
         self._connection = connection
         self._url = url
         self._random_name = f"check_{secrets.token_hex(4)}"
+        self._store_key = f"meshq:{mesh}:offset:{{{self._random_name}}}"
         self._test_keys = (
             f"mq:{{{mesh}}}:{self._random_name}",
             f"mq:{{{mesh}:{self._random_name}}}:key",
-            f"meshq:{mesh}:offset:{{{self._random_name}}}",
+            self._store_key,
         )
         """One test key for each of meshq's key prefixes: mesh-wide records, a service's records, and the store."""
 
     async def check_commands(self) -> Finding:
         # Check that the keys can be deleted before writing to them.
         errors = await self._collect_errors([RedisCommand(key, ("DEL", key)) for key in self._test_keys])
-        lines = [line.split() for group in TEST_COMMANDS for line in f"{group}; DEL {KEY_PLACEHOLDER}".split(";")]
-        errors = errors or await self._collect_errors(
-            [
-                RedisCommand(key, [key if arg == KEY_PLACEHOLDER else arg for arg in line])
-                for key in self._test_keys
-                for line in lines
-            ]
-        )
+        if not errors:
+            commands = [command for key in self._test_keys for command in _build_test_commands(key)]
+            errors = await self._collect_errors(commands)
         return self._build_finding("run every command on the mesh's keys", errors)
 
     async def check_functions(self) -> list[Finding]:
@@ -101,15 +105,15 @@ class _RedisChecker:
         if isinstance(delete_reply, NoPermissionError):
             hint = "the functions are not loaded, and this user cannot delete a test copy: run as a Redis administrator"
             return [Finding(CheckStatus.WARNING, "meshq's functions were not tested", hint)]
+        return [await self._check_library_copy()]
+
+    async def _check_library_copy(self) -> Finding:
+        library = build_library().replace(library_name(), self._random_name)
         try:
-            errors = await self._collect_errors(
-                [self._function_command("LOAD", build_library().replace(library_name(), self._random_name))]
-            )
-            return [
-                self._build_finding(
-                    "load and run meshq's functions", errors or await self._call_functions(self._random_name)
-                )
-            ]
+            errors = await self._collect_errors([self._function_command("LOAD", library)])
+            if not errors:
+                errors = await self._call_functions(self._random_name)
+            return self._build_finding("load and run meshq's functions", errors)
         finally:
             await self._execute([self._function_command("DELETE", self._random_name)])
 
@@ -117,20 +121,19 @@ class _RedisChecker:
         """Check that Redis accepts a value as large as a stored response. If not, Redis closes the connection."""
         operation = f"transfer a value of {LARGE_VALUE_BYTES // 2**20} MiB"
         with suppress(*REDIS_ERRORS):
-            if not await self._collect_errors([RedisCommand(self._test_keys[-1], ("PING", bytes(LARGE_VALUE_BYTES)))]):
+            if not await self._collect_errors([RedisCommand(self._store_key, ("PING", bytes(LARGE_VALUE_BYTES)))]):
                 return ok_finding(f"can {operation}")
         hint = "raise proto-max-bulk-len and client-query-buffer-limit in redis.conf, or lower MESHQ_MAX_BODY"
         return Finding(CheckStatus.WARNING, f"cannot {operation}", hint)
 
     def _function_command(self, subcommand: str, argument: str) -> RedisCommand:
         """Build a FUNCTION command that is routed to the same server as `_call_functions`."""
-        return RedisCommand(self._test_keys[-1], ("FUNCTION", subcommand, argument))
+        return RedisCommand(self._store_key, ("FUNCTION", subcommand, argument))
 
     async def _call_functions(self, prefix: str) -> dict[str, RedisError]:
-        key = self._test_keys[-1]
-        write_function, get_function = (
-            function_name(f"store/{name}").replace(library_name(), prefix) for name in ("add_usage", "get")
-        )
+        key = self._store_key
+        write_function = function_name("store/add_usage").replace(library_name(), prefix)
+        get_function = function_name("store/get").replace(library_name(), prefix)
         return await self._collect_errors(
             [
                 RedisCommand(key, ("FCALL", write_function, 1, key, msgpack.packb([60_000]))),

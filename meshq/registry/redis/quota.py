@@ -43,11 +43,12 @@ async def read_within_quota(
         return {name: reply for name, reply in replies if reply is not None}
 
     replies = await run({name: FIRST_READ_BYTES + _add_margin(held_bytes.get(name, 0)) for name in calls})
+    # A function whose reply exceeds its limit returns only the size.
     sizes = {name: reply if isinstance(reply, int) else len(reply) for name, reply in replies.items()}
     used = Counter[str]()
     for name, size in held_bytes.items():
         used[get_tenant(name)] += size
-    for name in sorted(sizes, key=sizes.__getitem__):
+    for name in sorted(sizes, key=lambda name: sizes[name]):
         growth = sizes[name] - (0 if name in incremental else held_bytes.get(name, 0))
         if growth > 0 and used[get_tenant(name)] + growth > max_bytes:
             del replies[name]

@@ -8,7 +8,7 @@ import logging
 import random
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import NamedTuple
 
 import msgpack
 
@@ -63,16 +63,37 @@ MAX_SERVICES = 10_000
 MAX_ENTRIES_PER_STREAM_READ = 1000
 NEW_ENTRIES_STREAM_ID = "$"
 """The stream id that makes XREAD return only new entries."""
-_CHANGE_LOG_OP_BY_SCRIPT = {
-    "set_metadata": "describe",
-    "request_drain": "order_drain",
-    "put_current_version": "keep_current",
-}
-"""Maps a Lua script's name to the `op` value that it stores in the change log, if the two differ."""
+STREAM_NODE_ENTRIES = 100
+"""Approximate trimming removes only whole nodes of this size, so a shorter stream must be trimmed exactly."""
 MAX_BROADCAST_BYTES = 2**20
 """The part of one stream read that is decoded. Every service can write to the stream of activations."""
 MAX_QUEUE_DEPTHS_BYTES = 2**20
 """The size up to which a report of queue depths is read. Another service may have written anything."""
+
+
+class _RegistrationKey(NamedTuple):
+    service: str
+    instance: str
+    generation: int
+
+
+class _UpdateReply(NamedTuple):
+    """The reply of `update_instance` in lua/service/common.lua."""
+
+    ownership: bytes
+    now_ms: int
+    has_unlogged_change: int
+    write_count: int
+    next_expiry_ms: int
+
+
+class _SubscriptionsReply(NamedTuple):
+    """The reply of lua/service/subscriptions.lua."""
+
+    now_ms: int
+    was_removed: int
+    fields_and_values: list[bytes]
+    has_unlogged_change: int
 
 
 class RedisRegistry:
@@ -110,8 +131,8 @@ class RedisRegistry:
         self._sweeper = LeaseSweeper(self._script_runner, self._keys, self._change_log, ttl_ms)
         self._snapshot_reader = SnapshotReader(self._script_runner, self._blocking_runner, self._keys, self._sweeper)
         self._report_error_deduplicator = LogDeduplicator()
-        self._write_counts: dict[tuple[str, str, int], int] = {}
-        """Write counts of this process's instances, keyed by (service, instance ID, registration generation).
+        self._write_counts: dict[_RegistrationKey, int] = {}
+        """Write counts of this process's instances.
 
         A lower count in Redis means that writes were lost in a failover or crash.
         """
@@ -144,7 +165,7 @@ class RedisRegistry:
     async def heartbeat(
         self, service: str, instance: str, generation: int, load: InstanceLoad, report: LoadReport | None = None
     ) -> HeartbeatAck | None:
-        registration_key = (service, instance, generation)
+        registration_key = _RegistrationKey(service, instance, generation)
         args = (
             instance,
             self._owner_token(generation),
@@ -154,19 +175,17 @@ class RedisRegistry:
             b"" if report is None else encode_report(report),
         )
         keys = self._keys.service_keys(service)
-        ownership_status, now, has_unlogged_change, write_count, next_expiry_ms = await self._script_runner.run(
-            "service/heartbeat", keys, args
-        )
-        if ownership_status != b"ok":
+        reply = _UpdateReply._make(await self._script_runner.run("service/heartbeat", keys, args))
+        if reply.ownership != b"ok":
             self._write_counts.pop(registration_key, None)
-            self._raise_if_fenced(ownership_status, service, instance)
+            self._raise_if_fenced(reply.ownership, service, instance)
             return None
-        self._record_write_count(registration_key, write_count)
-        if has_unlogged_change:
-            revision = await self._change_log.append_change("renew", format_subject(service, instance), next_expiry_ms)
-            await self._mark_change_logged(service, now, instance)
-            return HeartbeatAck(now, revision)
-        return HeartbeatAck(now, (await self._sweeper.read_changes(service)).revision)
+        self._record_write_count(registration_key, reply.write_count)
+        if reply.has_unlogged_change:
+            revision = await self._log_instance_change("heartbeat", service, instance, reply)
+        else:
+            revision = (await self._sweeper.read_changes(service)).revision
+        return HeartbeatAck(reply.now_ms, revision)
 
     async def set_state(self, service: str, instance: str, generation: int, state: InstanceState) -> None:
         await self._update_instance("set_state", service, instance, generation, state.value)
@@ -217,18 +236,20 @@ class RedisRegistry:
         """
         script_args = (instance, self._owner_token(generation), *args)
         keys = self._keys.service_keys(service)
-        ownership_status, now, has_unlogged_change, write_count, next_expiry_ms = await self._script_runner.run(
-            f"service/{script}", keys, script_args
-        )
-        self._raise_if_fenced(ownership_status, service, instance)
-        if generation is not None and ownership_status == b"ok":
-            self._record_write_count((service, instance, generation), write_count)
-        if has_unlogged_change:
-            await self._change_log.append_change(
-                _CHANGE_LOG_OP_BY_SCRIPT.get(script, script), format_subject(service, instance), next_expiry_ms
-            )
-            await self._mark_change_logged(service, now, instance)
-        return bool(ownership_status == b"ok")
+        reply = _UpdateReply._make(await self._script_runner.run(f"service/{script}", keys, script_args))
+        self._raise_if_fenced(reply.ownership, service, instance)
+        is_registered = reply.ownership == b"ok"
+        if is_registered and generation is not None:
+            self._record_write_count(_RegistrationKey(service, instance, generation), reply.write_count)
+        if reply.has_unlogged_change:
+            await self._log_instance_change(script, service, instance, reply)
+        return is_registered
+
+    async def _log_instance_change(self, script: str, service: str, instance: str, reply: _UpdateReply) -> int:
+        """Append a change to the change log, and return the new revision."""
+        revision = await self._change_log.append_change(script, format_subject(service, instance), reply.next_expiry_ms)
+        await self._mark_change_logged(service, reply.now_ms, instance)
+        return revision
 
     def _owner_token(self, generation: int | None) -> str:
         return "" if generation is None else f"{generation} {self._process_id}"
@@ -241,16 +262,15 @@ class RedisRegistry:
         if ownership_status == b"fenced":
             raise FencedError(f"instance {instance!r} of {service!r} was registered again by another process")
 
-    def _record_write_count(self, registration_key: tuple[str, str, int], write_count: int) -> None:
+    def _record_write_count(self, registration_key: _RegistrationKey, write_count: int) -> None:
         self._write_counts[registration_key] = max(write_count, self._write_counts.pop(registration_key, 0))
         if len(self._write_counts) > MAX_TRACKED_INSTANCES:
             del self._write_counts[next(iter(self._write_counts))]
 
     def _clear_write_counts(self, service: str, instance: str) -> None:
-        for registration_key in [
-            registration_key for registration_key in self._write_counts if registration_key[:2] == (service, instance)
-        ]:
-            del self._write_counts[registration_key]
+        for key in list(self._write_counts):
+            if key.service == service and key.instance == instance:
+                del self._write_counts[key]
 
     async def snapshot(self) -> Snapshot:
         return await self._snapshot_reader.read_snapshot()
@@ -289,7 +309,7 @@ class RedisRegistry:
         """Run a script that updates service-level data, and log the change and any expiry time that it returns."""
         now, has_unlogged_change, *due_ms = await self._script_runner.run(f"service/{script}", keys, args)
         if has_unlogged_change:
-            await self._change_log.append_change(_CHANGE_LOG_OP_BY_SCRIPT.get(script, script), f"{service}/", *due_ms)
+            await self._change_log.append_change(script, f"{service}/", *due_ms)
             await self._mark_change_logged(service, now)
 
     async def record_calls(self, caller: str, topics: Sequence[str]) -> None:
@@ -317,8 +337,8 @@ class RedisRegistry:
         self, service: str, reported: Sequence[SubscriptionRecord] = ()
     ) -> Sequence[SubscriptionRecord]:
         args = [part for record in reported for part in (record.record_key, records.encode_subscription(record))]
-        now, _, stored_subscriptions = await self._update_subscriptions(service, "", *args)
-        return list(records.decode_subscriptions(stored_subscriptions, now))
+        reply = await self._update_subscriptions(service, reported=args)
+        return list(records.decode_subscriptions(reply.fields_and_values, reply.now_ms))
 
     async def list_subscriptions(self, services: Sequence[str]) -> Sequence[Sequence[SubscriptionRecord]]:
         calls = {
@@ -330,18 +350,19 @@ class RedisRegistry:
         return [list(records.decode_subscriptions(stored_subscriptions, now)) for now, stored_subscriptions in contents]
 
     async def remove_subscription(self, service: str, record: SubscriptionRecord) -> bool:
-        _, removed, _ = await self._update_subscriptions(service, record.record_key)
-        return bool(removed)
+        reply = await self._update_subscriptions(service, removed_key=record.record_key)
+        return bool(reply.was_removed)
 
-    async def _update_subscriptions(self, service: str, *args: str) -> Any:
+    async def _update_subscriptions(
+        self, service: str, *, removed_key: str = "", reported: Sequence[str] = ()
+    ) -> _SubscriptionsReply:
         keys = self._keys.subscription_keys(service)
-        now, removed, stored_subscriptions, has_unlogged_change = await self._script_runner.run(
-            "service/subscriptions", keys, args
-        )
-        if has_unlogged_change:
+        args = (removed_key, *reported)
+        reply = _SubscriptionsReply._make(await self._script_runner.run("service/subscriptions", keys, args))
+        if reply.has_unlogged_change:
             await self._change_log.append_change("subscriptions", f"{service}/")
-            await self._mark_change_logged(service, now)
-        return now, removed, stored_subscriptions
+            await self._mark_change_logged(service, reply.now_ms)
+        return reply
 
     async def retire(self, service: str, major: int) -> bool:
         keys = self._keys.service_and_policy_keys(service)
@@ -402,7 +423,7 @@ class RedisRegistry:
         """
         key = self._keys.broadcast_keys[channel]
         max_entries = MAX_RETAINED_BROADCASTS[channel]
-        trim_args = ("MAXLEN", "=" if max_entries < 100 else "~", max_entries)
+        trim_args = ("MAXLEN", "=" if max_entries < STREAM_NODE_ENTRIES else "~", max_entries)
         await self._script_runner.execute(
             RedisCommand(key, ("XADD", key, *trim_args, "*", "topics", " ".join(messages)))
         )

@@ -36,9 +36,15 @@ PRELUDE_FILES = {"mesh": "common", "service": "common", "store": "common"}
 """Maps each Lua script directory to the shared file that is prepended to its scripts."""
 READ_ONLY_FUNCTIONS = frozenset(
     (
-        *("service/snapshot", "service/read_instances", "service/read_policy"),
-        *("service/reports", "service/read_subscriptions"),
-        *("store/get_request", "store/get", "store/list_histories", "store/scan_jobs"),
+        "service/snapshot",
+        "service/read_instances",
+        "service/read_policy",
+        "service/reports",
+        "service/read_subscriptions",
+        "store/get_request",
+        "store/get",
+        "store/list_histories",
+        "store/scan_jobs",
     ),
 )
 """Functions flagged `no-writes`, which read-only users can call."""
@@ -80,7 +86,9 @@ def function_name(name: str) -> str:
 
 
 def _get_flags(name: str) -> str:
-    return "'no-writes'" if name in READ_ONLY_FUNCTIONS else "" if name in DENY_OOM_FUNCTIONS else "'allow-oom'"
+    if name in READ_ONLY_FUNCTIONS:
+        return "'no-writes'"
+    return "" if name in DENY_OOM_FUNCTIONS else "'allow-oom'"
 
 
 @cache
@@ -119,9 +127,8 @@ async def call_functions(connection: RedisConnection, calls: Sequence[FunctionCa
     if is_missing and can_load:
         await connection.execute_on_masters(("FUNCTION", "LOAD", build_library()))
     # Retry even if this process did not load the library: another process may just have loaded it.
-    for n, reply in zip(
-        unexecuted_indexes, await connection.execute([commands[n] for n in unexecuted_indexes]), strict=True
-    ):
+    retry_replies = await connection.execute([commands[n] for n in unexecuted_indexes])
+    for n, reply in zip(unexecuted_indexes, retry_replies, strict=True):
         replies[n] = FunctionMissingError(str(reply)) if is_missing and is_generic_error(reply) else reply
     return replies
 
@@ -134,10 +141,11 @@ async def _check_library(connection: RedisConnection, keys: set[str]) -> tuple[b
     """
     no_op_args = ("FCALL_RO", function_name("store/get"), 0, msgpack.packb([]))
     load_command = RedisCommand(next(iter(keys)), ("FUNCTION", "LOAD", ""))
-    *call_replies, load_reply = await connection.execute(
-        [*(RedisCommand(key, no_op_args) for key in keys), load_command]
-    )
-    return any(isinstance(reply, RedisError) for reply in call_replies), not isinstance(load_reply, NoPermissionError)
+    no_op_commands = [RedisCommand(key, no_op_args) for key in keys]
+    *call_replies, load_reply = await connection.execute([*no_op_commands, load_command])
+    is_missing = any(isinstance(reply, RedisError) for reply in call_replies)
+    can_load = not isinstance(load_reply, NoPermissionError)
+    return is_missing, can_load
 
 
 def _build_fcall(call: FunctionCall) -> RedisCommand:
@@ -201,9 +209,9 @@ class ScriptRunner:
 
     async def run_all(self, calls: Sequence[FunctionCall]) -> list[Any]:
         """Run all functions in one round trip."""
-        return (
-            await self._run_with_timeout(CALL_TIMEOUT_SECONDS, call_functions(self.connection, calls)) if calls else []
-        )
+        if not calls:
+            return []
+        return await self._run_with_timeout(CALL_TIMEOUT_SECONDS, call_functions(self.connection, calls))
 
     async def run_skipping_corrupt_data(self, calls: Sequence[FunctionCall]) -> list[Any]:
         """Run the functions, and return None for each one that failed because its keys hold invalid data.
@@ -269,9 +277,8 @@ class ScriptRunner:
                 if isinstance(reply, RedisError):
                     raise reply
         except REDIS_ERRORS as error:
-            raise _REGISTRY_ERROR_BY_REDIS_ERROR.get(type(error), RegistryUnavailableError)(
-                describe_error(error, self._url, timeout)
-            ) from error
+            error_type = _REGISTRY_ERROR_BY_REDIS_ERROR.get(type(error), RegistryUnavailableError)
+            raise error_type(describe_error(error, self._url, timeout)) from error
         return replies
 
 

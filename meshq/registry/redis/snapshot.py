@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import MappingProxyType
-from typing import NamedTuple, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 import msgpack
 
@@ -87,6 +87,18 @@ class ServiceSnapshot(NamedTuple):
         return bool(self.service.majors or self.service.instances or self.policy_entry.updated_ms or self.pauses)
 
 
+class _ServiceReply(NamedTuple):
+    """The reply of snapshot.lua. In each list, fields and values (or members and scores) alternate."""
+
+    now_ms: int
+    instances: list[bytes]
+    leases: list[bytes]
+    evictions: list[bytes]
+    info: list[bytes]
+    policy: bytes | Literal[False]
+    pauses: list[bytes]
+
+
 class ServiceDecoder:
     """Decodes one service's data from Redis, logging and skipping unreadable records."""
 
@@ -107,36 +119,16 @@ class ServiceDecoder:
             packed_reply: The script's msgpack reply.
             previous_snapshot: The service's previous snapshot, if any.
             instance_ids: For an incremental read, the instances that were requested; the others are copied from
-                `previous`. None for a full read.
+                `previous_snapshot`. None for a full read.
         """
-        now, fields, leases, evicted_entries, service_fields, raw_policy, raw_pauses = msgpack.unpackb(
-            packed_reply, raw=True
-        )
-        instance_data = records.pairs_to_dict(fields)
-        lease_expiries = records.pairs_to_dict(leases)
+        reply = _ServiceReply._make(msgpack.unpackb(packed_reply, raw=True))
         cache = records.RecordCache(None if previous_snapshot is None else previous_snapshot.cache, instance_ids)
-        entries: list[records.InstanceEntry] = []
-        for instance_id in (*lease_expiries, *evicted_entries[::2]):
-            try:
-                entries.append(
-                    records.decode_instance(
-                        service=name,
-                        instance_id=instance_id,
-                        fields=instance_data,
-                        lease_expiries=lease_expiries,
-                        now_ms=now,
-                        cache=cache,
-                    )
-                )
-            except Exception as error:  # noqa: BLE001 - an invalid record must not hide the others
-                self._warn_unreadable(
-                    name, instance_id.decode(errors="replace"), instance_data.get(instance_id, b""), error
-                )
-        service_data = records.pairs_to_dict(service_fields)
+        entries = list(self._decode_instances(name, reply, cache))
+        service_data = records.pairs_to_dict(reply.info)
         decode_entry = self._decode_capture_table if is_table_name(name) else self._decode_policy
-        policy_entry = decode_entry(name, raw_policy or b"", cache)
+        policy_entry = decode_entry(name, reply.policy or b"", cache)
         majors, current_version = self._decode_majors(name, service_data)
-        pauses = tuple(self._decode_pauses(name, records.pairs_to_dict(raw_pauses), now))
+        pauses = tuple(self._decode_pauses(name, records.pairs_to_dict(reply.pauses), reply.now_ms))
         instances = [entry.instance for entry in entries]
         if previous_snapshot is not None and instance_ids is not None:
             updated_ids = set(instance_ids)
@@ -146,7 +138,7 @@ class ServiceDecoder:
         instances.sort(key=lambda instance: instance.id)
         declarations = tuple(self._decode_declarations(name, service_data))
         service = ServiceRecord(name, MappingProxyType(majors), tuple(instances), current_version, declarations)
-        size_bytes = cache.count_bytes() + INSTANCE_STATUS_BYTES * len(instances) + sum(map(len, service_fields))
+        size_bytes = cache.count_bytes() + INSTANCE_STATUS_BYTES * len(instances) + sum(map(len, reply.info))
         if previous_snapshot is not None and instance_ids is not None:
             created_at = service_data.get(b"created", b"")
             return previous_snapshot._replace(
@@ -160,16 +152,34 @@ class ServiceDecoder:
         return ServiceSnapshot(
             service=service,
             policy_entry=policy_entry,
-            lease_count=len(lease_expiries),
+            lease_count=len(reply.leases) // 2,
             expired_lease_count=sum(entry.is_expired for entry in entries),
             has_unlogged_expiry=any(entry.has_unlogged_expiry for entry in entries),
             has_evictable_instance=any(entry.is_evictable for entry in entries),
             created_at=service_data.get(b"created", b""),
-            lease_recovered_at_ms=_parse_lease_recovery_time(service_data.get(b"returned", b""), now),
+            lease_recovered_at_ms=_parse_lease_recovery_time(service_data.get(b"returned", b""), reply.now_ms),
             cache=cache,
             pauses=pauses,
             size_bytes=size_bytes,
         )
+
+    def _decode_instances(
+        self, name: str, reply: _ServiceReply, cache: records.RecordCache
+    ) -> Iterator[records.InstanceEntry]:
+        fields = records.pairs_to_dict(reply.instances)
+        lease_expiries = records.pairs_to_dict(reply.leases)
+        for instance_id in (*lease_expiries, *records.pairs_to_dict(reply.evictions)):
+            try:
+                yield records.decode_instance(
+                    service=name,
+                    instance_id=instance_id,
+                    fields=fields,
+                    lease_expiries=lease_expiries,
+                    now_ms=reply.now_ms,
+                    cache=cache,
+                )
+            except Exception as error:  # noqa: BLE001 - an invalid record must not hide the others
+                self._warn_unreadable(name, instance_id.decode(errors="replace"), fields.get(instance_id, b""), error)
 
     def _decode_capture_table(self, name: str, raw_table: bytes, cache: records.RecordCache) -> PolicyEntry:
         raw_time, _, packed = raw_table.partition(b" ")
@@ -228,7 +238,7 @@ class ServiceDecoder:
     def _decode_declarations(self, name: str, fields: dict[bytes, bytes]) -> Iterator[SubscriptionDeclaration]:
         for field in sorted(field for field in fields if field.startswith(b"on ")):
             try:
-                yield SubscriptionDeclaration.parse(field[3:].decode())
+                yield SubscriptionDeclaration.parse(field.removeprefix(b"on ").decode())
             except ValueError as error:
                 self._warn_unreadable(name, "subscription", field, error)
 
@@ -249,8 +259,11 @@ def _parse_lease_recovery_time(text: bytes, now_ms: int) -> int:
 
     A future time would block all evictions.
     """
-    is_valid = text.isdigit() and len(text) < MAX_LOGGED_NAME_CHARS
-    return recovered_at_ms if is_valid and (recovered_at_ms := int(text)) <= now_ms else 0
+    try:
+        recovered_at_ms = int(text or b"0")
+    except ValueError:
+        return 0
+    return recovered_at_ms if 0 <= recovered_at_ms <= now_ms else 0
 
 
 MAX_INSTANCE_READS_PER_SECOND = 40_000
@@ -334,9 +347,8 @@ class SnapshotReader:
             state = await self._wait_for_next_state(state, remaining_seconds)
         await asyncio.sleep(max(0.0, min(self._next_notify_at, deadline) - clock()))
         self._has_seen_change = True
-        self._next_notify_at = clock() + max(
-            MIN_NOTIFY_INTERVAL_SECONDS, min(NOTIFY_DELAY_FACTOR * self._read_duration, MAX_NOTIFY_DELAY_SECONDS)
-        )
+        delay = min(NOTIFY_DELAY_FACTOR * self._read_duration, MAX_NOTIFY_DELAY_SECONDS)
+        self._next_notify_at = clock() + max(delay, MIN_NOTIFY_INTERVAL_SECONDS)
         return state.revision
 
     async def _wait_for_next_state(self, state: MeshState, remaining_seconds: float) -> MeshState:
@@ -353,8 +365,9 @@ class SnapshotReader:
                 key, state.change_id, max_entries=2, timeout=remaining_seconds
             )
             # Usually there is exactly one new change. Its ID then saves every watcher a call.
-            if len(entries) == 1 and parse_revision(change_id := entries[0][0].decode()) == state.revision + 1:
-                return state._replace(change_id=change_id)
+            change_ids = [entry_id.decode() for entry_id, _ in entries]
+            if len(change_ids) == 1 and parse_revision(change_ids[0]) == state.revision + 1:
+                return state._replace(change_id=change_ids[0])
         return await self._sweeper.read_changes()
 
     async def read_snapshot(self) -> Snapshot:
@@ -364,23 +377,21 @@ class SnapshotReader:
             2 * MAX_FULL_READ_INTERVAL_SECONDS if self._has_seen_change else get_full_read_interval(self._snapshot)
         )
         can_read_incrementally = self._is_watching and started_at - self._last_full_read_at < full_read_interval
-        previous_services, previous_snapshot = self._services, self._snapshot  # a concurrent read may replace them
+        # A concurrent read may replace these two.
+        previous_services = self._services
+        previous_snapshot = self._snapshot
         state, services = await self._read_services(full_read=not can_read_incrementally)
         if state.can_evict_instances and _is_sweep_needed(state, services, self._sweeper.eviction_grace_ms):
             await self._sweeper.sweep(state.now_ms)
             state, services = await self._read_services(full_read=True)
-        if (
-            self._last_state is not None
-            and self._last_state.epoch == state.epoch
-            and _has_lost_data(self._services, services, is_full_read=state.lists_all_services)
-        ):
+        is_same_epoch = self._last_state is not None and self._last_state.epoch == state.epoch
+        if is_same_epoch and _has_lost_data(self._services, services, is_full_read=state.lists_all_services):
             await self._sweeper.change_log.new_epoch(state.epoch)
             state, services = await self._read_services(full_read=True)
-        if state.lists_all_services:
-            self._last_full_read_at = started_at
         self._is_watching = False
         self._has_seen_change = False
         if state.lists_all_services:
+            self._last_full_read_at = started_at
             previous_services = {}
             previous_snapshot = EMPTY_SNAPSHOT
         self._last_state = state
@@ -394,7 +405,9 @@ class SnapshotReader:
 
     async def read_pauses(self, service: str) -> Sequence[ServicePause]:
         (reply,) = await self._script_runner.run_skipping_corrupt_data([self._build_policy_call(service)])
-        return () if reply is None else self._decoder.decode(service, reply, None, []).pauses
+        if reply is None:
+            return ()
+        return self._decoder.decode(service, reply, previous_snapshot=None, instance_ids=[]).pauses
 
     async def _read_services(self, *, full_read: bool) -> tuple[MeshState, Mapping[str, ServiceSnapshot]]:
         """Return the mesh-wide state and the services that have changed, or all services if the state lists all."""
@@ -416,17 +429,27 @@ class SnapshotReader:
             name: self._decoder.decode(name, reply, previous_services.get(name), ids_by_service[name])
             for name, reply in replies.items()
         }
-        # A service must not be able to lift its own route policy, or another's, by making the data unreadable.
         unread = [name for name in ids_by_service if name not in replies]
+        services |= await self._read_policies_only(unread, previous_services)
+        return state, services
+
+    async def _read_policies_only(
+        self, unread: Sequence[str], previous_services: Mapping[str, ServiceSnapshot]
+    ) -> dict[str, ServiceSnapshot]:
+        """Update the policies and pauses of the services whose own data is invalid or exceeds the quota.
+
+        A service must not be able to lift its own route policy, or another's, by making the data unreadable.
+        """
+        services = {}
         policy_replies = await self._script_runner.run_skipping_corrupt_data(list(map(self._build_policy_call, unread)))
         for name, reply in zip(unread, policy_replies, strict=True):
             entry = previous_services.get(name)
             if reply is not None:
-                new = self._decoder.decode(name, reply, None, None)
+                new = self._decoder.decode(name, reply, previous_snapshot=None, instance_ids=None)
                 entry = (entry or new)._replace(policy_entry=new.policy_entry, pauses=new.pauses)
             if entry is not None:
                 services[name] = entry._replace(is_current=False)
-        return state, services
+        return services
 
     def _build_policy_call(self, name: str) -> FunctionCall:
         return FunctionCall("service/read_policy", self._keys.service_and_policy_keys(name), args=())
@@ -452,7 +475,9 @@ def _group_by_service(
         name, separator, instance_id = subject.partition("/")
         if not separator or name not in known_services or not known_services[name].is_current:
             ids_by_service[name] = None
-        elif (instance_ids := ids_by_service.setdefault(name, [])) is not None and instance_id:
+            continue
+        instance_ids = ids_by_service.setdefault(name, [])
+        if instance_ids is not None and instance_id:
             instance_ids.append(instance_id)
     return ids_by_service
 

@@ -33,6 +33,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 from uuid import uuid4
 
+from msgspec import Struct
+
 from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.idempotency import (
     KEY_TTL_SECONDS,
@@ -64,12 +66,24 @@ LARGE_VALUE_TIMEOUT_FACTOR = 10
 LARGE_RESPONSE_REF_PREFIX = b"@"
 """Marks a stored value as a reference to a large response. Inline responses start with a hex digit instead."""
 BYTES_QUOTA_KIND = "bytes"
+PENDING_QUOTA_KIND = "pending"
+TOMBSTONE_QUOTA_KIND = "tombstones"
 FULL_MESSAGE = "Redis is full and rejects writes: raise its maxmemory"
 QUOTA_MESSAGE = "the storage quota in Redis is used up: raise its maxmemory"
 KEYS_EVICTED_MESSAGE = (
     "Redis was full and evicted keys, so meshq cannot determine whether this call is a duplicate: set the server's "
     "maxmemory-policy to noeviction"
 )
+
+
+class _Reservation(Struct, frozen=True, kw_only=True):
+    """An amount of one kind of storage quota, for data that is stored for `ttl_seconds`."""
+
+    kind: str
+    amount: int
+    ttl_seconds: float
+    limit: int = 0
+    """The mesh's quota. Releasing a reservation does not need it."""
 
 
 class RedisStore:
@@ -131,15 +145,7 @@ class RedisStore:
             raise StoreFullError(FULL_MESSAGE)
         match ClaimState(state.decode()):
             case ClaimState.DONE if details[0].startswith(LARGE_RESPONSE_REF_PREFIX):
-                status, _, response_id = details[0].removeprefix(LARGE_RESPONSE_REF_PREFIX).decode().partition(":")
-                (response,) = await self._call_for_large_value(
-                    "get", key.service, [self._response_key(key, response_id)], args=()
-                )
-                return (
-                    IdempotencyClaim(ClaimState.DONE, response)
-                    if response
-                    else IdempotencyClaim(ClaimState.NOT_STORED, status=int(status))
-                )
+                return await self._read_large_response(key, reference=details[0])
             case ClaimState.DONE:
                 return IdempotencyClaim(ClaimState.DONE, response=details[0])
             case ClaimState.NOT_STORED:
@@ -155,9 +161,11 @@ class RedisStore:
         self, key: IdempotencyKey, owner: str, response: bytes, status: int, ttl_seconds: float
     ) -> None:
         quota = response_quota(len(response), self._retention_limits.max_bytes)
-        quota_requests = [(BYTES_QUOTA_KIND, len(response), ttl_seconds, quota)] if is_storable(response) else []
-        quota_grants = await self._reserve_quota(quota_requests, key.service)
-        payload = response if quota_grants == [True] else b""
+        granted = []
+        if is_storable(response):
+            space = _Reservation(kind=BYTES_QUOTA_KIND, amount=len(response), ttl_seconds=ttl_seconds, limit=quota)
+            granted = await self._reserve_quota([space], key.service)
+        payload = response if granted else b""
         response_id = ""
         if len(payload) > LARGE_RESPONSE_BYTES:
             response_id = uuid4().hex
@@ -175,9 +183,17 @@ class RedisStore:
         args = (key.digest, key.is_scoped_by_digest, owner, status, payload, _to_ms(ttl_seconds))
         (is_stored,) = await self._batcher.call("complete_key", key.service, self._idempotency_keys(key), args)
         if not (is_stored and payload):
-            self._release_quota(quota_requests, quota_grants, key.service)
+            self._release_quota(granted, key.service)
             if response_id:  # the large response is unreferenced, so expire it immediately
                 self._batcher.call_nowait("put", key.service, [self._response_key(key, response_id)], (b"", 1))
+
+    async def _read_large_response(self, key: IdempotencyKey, reference: bytes) -> IdempotencyClaim:
+        status, _, response_id = reference.removeprefix(LARGE_RESPONSE_REF_PREFIX).decode().partition(":")
+        keys = [self._response_key(key, response_id)]
+        (response,) = await self._call_for_large_value("get", key.service, keys, args=())
+        if not response:
+            return IdempotencyClaim(ClaimState.NOT_STORED, status=int(status))
+        return IdempotencyClaim(ClaimState.DONE, response)
 
     async def _call_for_large_value(
         self, script: str, hash_tag: str, keys: Sequence[str], args: Sequence[Any]
@@ -193,10 +209,12 @@ class RedisStore:
         await self._batcher.call("release_key", key.service, self._idempotency_keys(key), args)
 
     async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
-        if not (count := len(message_ids)):
+        count = len(message_ids)
+        if not count:
             return
         limit = self._retention_limits.max_pending_calls
-        if await self._reserve_quota([("pending", count, ttl_seconds, limit)], caller) != [True]:
+        pending = _Reservation(kind=PENDING_QUOTA_KIND, amount=count, ttl_seconds=ttl_seconds, limit=limit)
+        if not await self._reserve_quota([pending], caller):
             raise StoreFullError(QUOTA_MESSAGE)
         keys = [f"{self._key_prefix}:req:{{{caller}}}:{message_id}" for message_id in message_ids]
         args = [callee, _to_ms(ttl_seconds)] * count
@@ -204,7 +222,9 @@ class RedisStore:
         try:
             new_count = sum(await self._batcher.call("record_accepted", caller, keys, args, count))
         finally:
-            self._release_quota([("pending", count - new_count, ttl_seconds, 0)], [new_count < count], caller)
+            if new_count < count:
+                unused = _Reservation(kind=PENDING_QUOTA_KIND, amount=count - new_count, ttl_seconds=ttl_seconds)
+                self._release_quota([unused], caller)
 
     async def put_result(
         self,
@@ -219,30 +239,31 @@ class RedisStore:
         retention = self._retention_limits
         result_ttl = ttl_seconds or retention.result_ttl
         tombstone_ttl = result_ttl + retention.tombstone_ttl
-        quota_requests = [("tombstones", 1, tombstone_ttl, retention.max_tombstones)]
-        if is_storable(result):
-            quota_requests.append(
-                (BYTES_QUOTA_KIND, len(result), result_ttl, int(retention.max_bytes * (quota_factor or 1)))
-            )
-        quota_grants = await self._reserve_quota(quota_requests, caller)
-        payload = result if quota_grants[1:] == [True] else b""
+        quota = int(retention.max_bytes * (quota_factor or 1))
+        space = _Reservation(kind=BYTES_QUOTA_KIND, amount=len(result), ttl_seconds=result_ttl, limit=quota)
+        tombstone = _Reservation(
+            kind=TOMBSTONE_QUOTA_KIND, amount=1, ttl_seconds=tombstone_ttl, limit=retention.max_tombstones
+        )
+        granted = await self._reserve_quota([tombstone, space] if is_storable(result) else [tombstone], caller)
+        payload = result if space in granted else b""
         if quota_factor and not payload:
-            self._release_quota(quota_requests, quota_grants, caller)
+            self._release_quota(granted, caller)
             raise StoreFullError(QUOTA_MESSAGE)
         args = (
             callee,
             status,
             payload,
             _to_ms(result_ttl),
-            _to_ms(tombstone_ttl if quota_grants[0] else result_ttl),
+            _to_ms(tombstone_ttl if tombstone in granted else result_ttl),
             int(is_completed(status)),
         )
         call = self._call_for_large_value if len(payload) > LARGE_RESPONSE_BYTES else self._batcher.call
         ((outcome, pending_ms),) = await call("put_result", caller, self._request_keys(caller, message_id), args)
         if pending_ms > 0:
-            self._release_quota([("pending", 1, pending_ms / 1000, 0)], [True], caller)
+            pending = _Reservation(kind=PENDING_QUOTA_KIND, amount=1, ttl_seconds=pending_ms / 1000)
+            self._release_quota([pending], caller)
         if outcome != b"stored":
-            self._release_quota(quota_requests, quota_grants, caller)
+            self._release_quota(granted, caller)
         if outcome == b"full":
             raise StoreFullError(FULL_MESSAGE)
 
@@ -306,34 +327,27 @@ class RedisStore:
     ) -> Turn | None:
         keys = [f"{self._key_prefix}:rate:{{{service}}}:jobs:{name}" for name in ("buckets", "idle")]
         limit = self._retention_limits.max_limit_buckets
-        args = (action.value, [allowance[:3] for allowance in allowances], permit, *(turn or ("", 0)), limit)
+        rows = [(allowance.name, allowance.interval_ms, allowance.concurrency) for allowance in allowances]
+        turn_name, turn_ms = turn or ("", 0)
+        args = (action.value, rows, permit, turn_name, turn_ms, limit)
         (next_turn,) = await self._batcher.call("use_allowances", service, keys, args)
         return Turn(next_turn[0].decode(), next_turn[1]) if next_turn else None
 
-    async def _reserve_quota(self, quota_requests: list[tuple[str, int, float, int]], service: str) -> list[Any]:
-        """Reserve storage quota, and return whether each request was granted.
+    async def _reserve_quota(self, reservations: Sequence[_Reservation], service: str) -> list[_Reservation]:
+        """Charge the reservations to the service's share, and return those that were granted."""
+        keys: list[str] = []
+        args: list[int] = []
+        for reservation in reservations:
+            keys += self._quota_keys(reservation.kind, service)
+            args += (reservation.amount, _to_ms(reservation.ttl_seconds), reservation.limit)
+        grants = await self._batcher.call("reserve_quota", QUOTA_HASH_TAG, keys, args, len(reservations))
+        return [reservation for reservation, is_granted in zip(reservations, grants, strict=True) if is_granted]
 
-        Args:
-            quota_requests: Tuples of (kind, amount, TTL in seconds, limit).
-            service: The service whose share is charged.
-        """
-        if not quota_requests:
-            return []
-        args = [arg for _, amount, ttl_seconds, limit in quota_requests for arg in (amount, _to_ms(ttl_seconds), limit)]
-        keys = [key for kind, *_ in quota_requests for key in self._quota_keys(kind, service)]
-        return await self._batcher.call("reserve_quota", QUOTA_HASH_TAG, keys, args, len(quota_requests))
-
-    def _release_quota(
-        self, quota_requests: list[tuple[str, int, float, int]], quota_grants: list[Any], service: str
-    ) -> None:
-        for (kind, amount, ttl_seconds, limit), is_granted in zip(quota_requests, quota_grants, strict=True):
-            if is_granted:
-                self._batcher.call_nowait(
-                    "reserve_quota",
-                    QUOTA_HASH_TAG,
-                    self._quota_keys(kind, service),
-                    (-amount, _to_ms(ttl_seconds), limit),
-                )
+    def _release_quota(self, reservations: Sequence[_Reservation], service: str) -> None:
+        for reservation in reservations:
+            keys = self._quota_keys(reservation.kind, service)
+            args = (-reservation.amount, _to_ms(reservation.ttl_seconds), reservation.limit)
+            self._batcher.call_nowait("reserve_quota", QUOTA_HASH_TAG, keys, args)
 
     def _quota_keys(self, kind: str, service: str) -> list[str]:
         """Return the keys of the mesh-wide and per-service quota counters.

@@ -3,12 +3,13 @@
 -- ARGV: candidate epoch, random suffix for the change ID, operation name, changed subjects, time of their next lease or
 --   pause expiry (-1 for none), service to remove from the list of services ('' for none).
 -- Returns: the ID of the change.
-ensure_epoch(ARGV[1])
-local id = append_change(ARGV[3], ARGV[4], ARGV[2])
-if tonumber(ARGV[5]) >= 0 then
-  schedule_sweep(tonumber(ARGV[5]))
+local candidate_epoch, suffix, op, subjects, due_ms, removed_service = unpack(ARGV)
+ensure_epoch(candidate_epoch)
+local id = append_change(op, subjects, suffix)
+if tonumber(due_ms) >= 0 then
+  schedule_sweep(tonumber(due_ms))
 end
-if ARGV[6] ~= '' then
-  redis.call('SREM', SERVICES, ARGV[6])
+if removed_service ~= '' then
+  redis.call('SREM', SERVICES, removed_service)
 end
 return id

@@ -17,7 +17,9 @@
 -- A revision is a timestamp in milliseconds, so that none is reused after data loss. Every service can write to these
 -- keys, so invalid values are treated as missing.
 
-local STATE, LOG, SERVICES = KEYS[1], KEYS[2], KEYS[3]
+local STATE = KEYS[1]
+local LOG = KEYS[2]
+local SERVICES = KEYS[3]
 local MAX_LOG_ENTRIES = 10000 -- approximate: Redis may retain a few more
 local MAX_ID_BYTES = 40 -- for an epoch or a change ID
 local MAX_SWEEP_INTERVAL_MS = 60000 -- sweep even if nothing is due: clocks can jump and data can be lost
@@ -31,7 +33,8 @@ end
 local function get_last_change_id()
   local id = redis.call('HGET', STATE, 'rev') or ''
   local revision = #id <= MAX_ID_BYTES and tonumber(string.match(id, '^(%d+)%-%d+$'))
-  return revision and revision < 2 ^ 53 and id or '0-0'
+  local is_valid = revision and revision < 2 ^ 53
+  return is_valid and id or '0-0'
 end
 
 local function get_number(field)
@@ -51,7 +54,7 @@ local function ensure_epoch(epoch)
   end
 end
 
--- Appends an entry to the change log and returns its ID. `subjects` has the format of the log's `what` field.
+-- Appends an entry to the change log and returns its ID. `subjects` has the format of the log's field of that name.
 local function append_change(op, subjects, random)
   local revision = math.max((tonumber(string.match(get_last_change_id(), '^%d+')) or 0) + 1, NOW)
   local id = format_int(revision) .. '-' .. random

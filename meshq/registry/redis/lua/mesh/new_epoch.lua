@@ -2,8 +2,9 @@
 -- KEYS: see common.lua.
 -- ARGV: candidate epoch, random suffix for the change ID, epoch of the reader's snapshot.
 -- Returns: the latest change ID.
-ensure_epoch(ARGV[1])
-if redis.call('HGET', STATE, 'epoch') == ARGV[3] then -- otherwise another reader has already reported the loss
-  start_new_epoch(ARGV[1], ARGV[2])
+local candidate_epoch, suffix, reader_epoch = unpack(ARGV)
+ensure_epoch(candidate_epoch)
+if redis.call('HGET', STATE, 'epoch') == reader_epoch then -- otherwise another reader has already reported the loss
+  start_new_epoch(candidate_epoch, suffix)
 end
 return get_last_change_id()

@@ -16,67 +16,104 @@
 --   ms until the next sweep: 0 if the caller must sweep now; -1 if none is scheduled, or one is due but the caller
 --     cannot run it.
 --   listing mode: 0 for changed subjects only, 1 for all services, 2 for a truncated list of services.
-ensure_epoch(ARGV[1])
-if ARGV[4] ~= '' and redis.call('SISMEMBER', SERVICES, ARGV[4]) == 0 then
-  append_change('found', ARGV[4], ARGV[2])
-  schedule_sweep(NOW)
-end
-
-local sweep_at_ms = get_number('sweep')
-if sweep_at_ms and sweep_at_ms > NOW + MAX_SWEEP_INTERVAL_MS
-  or not sweep_at_ms and redis.call('EXISTS', SERVICES) == 1 then
-  sweep_at_ms = NOW
-end
-local sweep_in_ms = sweep_at_ms and math.max(0, sweep_at_ms - NOW) or -1
-local can_sweep = redis.acl_check_cmd('ZADD', ARGV[6], 0, '') and 1 or 0
-if sweep_in_ms == 0 and can_sweep == 0 then
-  sweep_in_ms = -1
-elseif sweep_in_ms == 0 then -- the caller gets a lease on the sweep; if it expires, another caller takes over
-  redis.call('HSET', STATE, 'sweep', format_int(NOW + ARGV[3]))
-  redis.call('HDEL', STATE, 'lowered')
-end
-
+local candidate_epoch, suffix, sweep_timeout_ms, service, cursor, test_lease_key, reader_epoch = unpack(ARGV)
+local is_full_read = ARGV[8] ~= '0'
 local MAX_CHANGES = 1000 -- with this many changes or more, the reader does a full read
 local MAX_SUBJECTS = 10000 -- per reply; also limits the services in a full read
 local MAX_SUBJECT_BYTES = 200 -- length of <service>/<id>
-local cursor, listing_mode, subjects = ARGV[5], 1, {}
-if cursor ~= '-' then
-  local count = ARGV[8] == '0' and MAX_CHANGES or 1
-  local changes = cursor ~= '' and redis.call('XRANGE', LOG, cursor, '+', 'COUNT', count) or {}
-  local has_cursor = changes[1] and changes[1][1] == cursor
-  local is_same_epoch = redis.call('HGET', STATE, 'epoch') == ARGV[7]
-  if is_same_epoch and not has_cursor and cursor ~= '' then
-    local oldest = redis.call('XRANGE', LOG, '-', '+', 'COUNT', 1)[1]
-    if oldest and tonumber(string.match(oldest[1], '^%d+')) <= tonumber(string.match(cursor, '^%d+')) then
-      start_new_epoch(ARGV[1], ARGV[2])
-    end
+local LISTS_CHANGES = 0
+local LISTS_ALL_SERVICES = 1
+local LISTS_SOME_SERVICES = 2
+
+-- Returns the ms until the next sweep. If that is 0, the caller has a lease on the sweep, after which another takes over.
+local function claim_sweep_if_due(can_sweep)
+  local sweep_at_ms = get_number('sweep')
+  if not sweep_at_ms and redis.call('EXISTS', SERVICES) == 0 then
+    return -1
   end
-  if has_cursor and is_same_epoch and ARGV[8] == '0' and #changes < MAX_CHANGES then
-    listing_mode = 0
-    local seen = {}
-    for i = 2, #changes do
-      for name in string.gmatch(changes[i][2][4] or '', '%S+') do
-        if #subjects == MAX_SUBJECTS then
-          break
-        elseif not seen[name] and #name <= MAX_SUBJECT_BYTES then
-          seen[name] = true
-          subjects[#subjects + 1] = name
-        end
-      end
-    end
+  if sweep_at_ms and NOW < sweep_at_ms and sweep_at_ms <= NOW + MAX_SWEEP_INTERVAL_MS then
+    return sweep_at_ms - NOW
   end
-  if listing_mode > 0 or #subjects == MAX_SUBJECTS then
-    local names = redis.call('SRANDMEMBER', SERVICES, MAX_SUBJECTS)
-    listing_mode, subjects = #names < MAX_SUBJECTS and 1 or 2, {}
-    for _, name in ipairs(names) do
-      if #name <= MAX_SUBJECT_BYTES then
+  if not can_sweep then
+    return -1
+  end
+  redis.call('HSET', STATE, 'sweep', format_int(NOW + sweep_timeout_ms))
+  redis.call('HDEL', STATE, 'lowered')
+  return 0
+end
+
+local function get_revision(change_id)
+  return tonumber(string.match(change_id, '^%d+'))
+end
+
+-- Returns the log's entries from the cursor on, or nil if the log no longer has the cursor.
+local function read_log()
+  if cursor == '' or redis.call('HGET', STATE, 'epoch') ~= reader_epoch then
+    return nil
+  end
+  local entries = redis.call('XRANGE', LOG, cursor, '+', 'COUNT', is_full_read and 1 or MAX_CHANGES)
+  if entries[1] and entries[1][1] == cursor then
+    return entries
+  end
+  local oldest = redis.call('XRANGE', LOG, '-', '+', 'COUNT', 1)[1]
+  if oldest and get_revision(oldest[1]) <= get_revision(cursor) then
+    start_new_epoch(candidate_epoch, suffix)
+  end
+  return nil
+end
+
+-- Returns the subjects that have changed since the cursor, or nil if the reader must read all services.
+local function list_changed_subjects()
+  local entries = read_log()
+  if not entries or is_full_read or #entries >= MAX_CHANGES then
+    return nil
+  end
+  local subjects = {}
+  local seen = {}
+  for i = 2, #entries do
+    local fields = entries[i][2] -- 'op', its value, 'subjects', its value
+    for name in string.gmatch(fields[4] or '', '%S+') do
+      if not seen[name] and #name <= MAX_SUBJECT_BYTES then
+        seen[name] = true
         subjects[#subjects + 1] = name
       end
+      if #subjects == MAX_SUBJECTS then
+        return nil
+      end
     end
   end
+  return subjects
 end
+
+-- Returns the listing mode and the subjects.
+local function list_subjects()
+  if cursor == '-' then
+    return LISTS_ALL_SERVICES, {}
+  end
+  local changed = list_changed_subjects()
+  if changed then
+    return LISTS_CHANGES, changed
+  end
+  local names = redis.call('SRANDMEMBER', SERVICES, MAX_SUBJECTS)
+  local services = {}
+  for _, name in ipairs(names) do
+    if #name <= MAX_SUBJECT_BYTES then
+      services[#services + 1] = name
+    end
+  end
+  return #names < MAX_SUBJECTS and LISTS_ALL_SERVICES or LISTS_SOME_SERVICES, services
+end
+
+ensure_epoch(candidate_epoch)
+if service ~= '' and redis.call('SISMEMBER', SERVICES, service) == 0 then
+  append_change('found', service, suffix)
+  schedule_sweep(NOW)
+end
+local can_sweep = redis.acl_check_cmd('ZADD', test_lease_key, 0, '')
+local sweep_in_ms = claim_sweep_if_due(can_sweep)
+local listing_mode, subjects = list_subjects()
 local self_preservation = redis.call('HEXISTS', STATE, 'preserving')
 return {
   NOW, get_last_change_id(), redis.call('HGET', STATE, 'epoch'), self_preservation,
-  sweep_in_ms, listing_mode, subjects, can_sweep,
+  sweep_in_ms, listing_mode, subjects, can_sweep and 1 or 0,
 }

@@ -36,11 +36,21 @@
 -- All times are in milliseconds and come from this server's clock. Format numbers with format_int(): tostring() would
 -- round a timestamp.
 
-local INSTANCES, LEASES, EVICTED, READY = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local PAUSE_EXPIRIES, SERVICE_INFO, UNREPORTED, REPORTS, RETAINED_PAUSES = KEYS[5], KEYS[6], KEYS[7], KEYS[8], KEYS[9]
+local INSTANCES = KEYS[1]
+local LEASES = KEYS[2]
+local EVICTED = KEYS[3]
+local READY = KEYS[4]
+local PAUSE_EXPIRIES = KEYS[5]
+local SERVICE_INFO = KEYS[6]
+local UNREPORTED = KEYS[7]
+local REPORTS = KEYS[8]
+local RETAINED_PAUSES = KEYS[9]
+local POLICY = KEYS[10] -- only in the scripts whose header says so
+local SERVICE_PAUSES = KEYS[11] -- likewise
 local TIME = redis.call('TIME')
 local NOW = TIME[1] * 1000 + math.floor(TIME[2] / 1000)
 local MAX_ENTRIES = 10000 -- per service: instances, or other entries of one key
+local FIELDS_PER_INSTANCE = 5 -- in the hash `inst`
 local RUN_ID_CACHE_MS = 5000 -- how long the server's run ID is cached, except before an eviction
 
 local function format_int(number)
@@ -50,7 +60,10 @@ end
 -- Decodes a msgpack table. Returns an empty table if `text` is missing or invalid.
 local function unpack_table(text)
   local is_valid, content = pcall(cmsgpack.unpack, text or '')
-  return is_valid and type(content) == 'table' and content or {}
+  if is_valid and type(content) == 'table' then
+    return content
+  end
+  return {}
 end
 
 -- Returns all fields and values of a hash, or raises an error if it has more than `max_fields`. The service's user can
@@ -153,7 +166,8 @@ end
 -- Adds the instance to the ready index of each of its major versions, or removes it. Returns its record, if valid.
 local function set_ready(id, is_ready)
   local record = unpack_table(redis.call('HGET', INSTANCES, id))
-  local majors, is_valid = record.majors, type(record.order) == 'string' and type(record.version) == 'string'
+  local majors = record.majors
+  local is_valid = type(record.order) == 'string' and type(record.version) == 'string'
   if type(majors) ~= 'table' or not is_valid then
     return -- not written by this version of meshq
   end
@@ -194,13 +208,15 @@ local function refresh_readiness(id, status)
   local commands = read_commands(id)
   local is_live = status.expiry_marker == 0 and tonumber(redis.call('ZSCORE', LEASES, id) or 0) > NOW
   local is_paused = is_pause_active(commands.own) or is_pause_active(commands.operator)
-  update_ready_index(id, is_live and status.state == 'ready' and not is_paused, status.expiry_marker <= 1)
+  local is_evicted = status.expiry_marker > 1
+  update_ready_index(id, is_live and status.state == 'ready' and not is_paused, not is_evicted)
 end
 
 -- Returns the retained operator pause of a deleted instance, or nil.
 local function get_retained_pause(id)
   local pause = unpack_table(redis.call('HGET', RETAINED_PAUSES, id))
-  return pause.reason and type(pause.kept) == 'number' and NOW < pause.kept and pause or nil
+  local is_retained = pause.reason and type(pause.kept) == 'number' and NOW < pause.kept
+  return is_retained and pause or nil
 end
 
 -- Retains the instance's operator pause for `retention_ms`, so that it applies again if the same ID registers.
@@ -244,7 +260,8 @@ local function check_ownership(id, owner)
     return 'unknown'
   end
   if owner_generation and owner_generation < status.generation then
-    return unpack_table(redis.call('HGET', INSTANCES, id)).process == process and 'unknown' or 'fenced', status
+    local is_same_process = unpack_table(redis.call('HGET', INSTANCES, id)).process == process
+    return is_same_process and 'unknown' or 'fenced', status
   end
   return 'ok', status
 end
@@ -276,13 +293,15 @@ end
 -- check costs as much as a heartbeat, so its result is cached unless `skip_cache` is set. If the user cannot run INFO,
 -- restarts go undetected and there is no guard period.
 local function get_guard_end(guard_ms, skip_cache)
-  local stored = redis.call('HMGET', SERVICE_INFO, 'run', 'run:at', 'run:since')
-  local restarted_ms = tonumber(stored[3]) or 0
-  if skip_cache or not stored[2] or NOW >= tonumber(stored[2]) + RUN_ID_CACHE_MS or NOW < tonumber(stored[2]) then
+  local last_run_id, checked_at, changed_at = unpack(redis.call('HMGET', SERVICE_INFO, 'run', 'run:at', 'run:since'))
+  local checked_ms = tonumber(checked_at) or 0
+  local restarted_ms = tonumber(changed_at) or 0
+  local is_cached = checked_ms <= NOW and NOW < checked_ms + RUN_ID_CACHE_MS
+  if skip_cache or not is_cached then
     local info = redis.pcall('INFO', 'server')
     local run_id = type(info) == 'string' and string.match(info, 'run_id:(%x+)')
     if run_id then
-      if stored[1] and stored[1] ~= run_id then
+      if last_run_id and last_run_id ~= run_id then
         restarted_ms = NOW
       end
       redis.call('HSET', SERVICE_INFO, 'run', run_id, 'run:at', format_int(NOW), 'run:since', format_int(restarted_ms))

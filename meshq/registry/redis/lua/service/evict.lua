@@ -3,7 +3,8 @@
 -- KEYS: see common.lua.
 -- ARGV: eviction guard period in ms, then instance IDs.
 -- Returns: now.
-if NOW < get_guard_end(tonumber(ARGV[1]), true) then
+local guard_ms = ARGV[1]
+if NOW < get_guard_end(tonumber(guard_ms), true) then
   return NOW
 end
 for i = 2, #ARGV do

@@ -4,29 +4,35 @@
 -- KEYS: see common.lua.
 -- ARGV: instance ID, owner, load, expected write count, eviction guard period in ms, load report ('' for none).
 -- Returns: see update_instance() in common.lua.
-local expected_writes = tonumber(ARGV[4])
-local function renew(id, status)
+local id, owner, load, expected_writes, guard_ms, report = unpack(ARGV)
+local GRACE_PERIOD_SPACING_FACTOR = 4 -- as in core/registry/instances.py
+
+local function renew(_, status)
   local deadline = tonumber(redis.call('ZSCORE', LEASES, id) or 0)
   local was_expired = status.expiry_marker > 0 or deadline <= NOW
   redis.call('ZADD', LEASES, format_int(NOW + status.ttl), id)
-  status.load, status.expiry_marker = ARGV[3], 0
+  status.load = load
+  status.expiry_marker = 0
   redis.call('ZREM', EVICTED, id)
   write_status(id, status)
-  if ARGV[6] ~= '' then
-    redis.call('HSET', REPORTS, id, format_int(NOW) .. ' ' .. ARGV[6])
+  if report ~= '' then
+    redis.call('HSET', REPORTS, id, format_int(NOW) .. ' ' .. report)
   end
-  get_guard_end(tonumber(ARGV[5]), false)
-  -- Renewing an expired lease suspends evictions for one guard period. This happens at most once in 4 periods
-  -- (GRACE_SPACING_FACTOR in core/registry/instances.py), so that a flapping instance cannot block all evictions.
-  if was_expired and NOW >= (tonumber(redis.call('HGET', SERVICE_INFO, 'returned')) or 0) + 4 * tonumber(ARGV[5]) then
-    redis.call('HSET', SERVICE_INFO, 'returned', format_int(NOW))
+  get_guard_end(tonumber(guard_ms), false)
+  -- Renewing an expired lease suspends evictions for one guard period. These periods are spaced out, so that a flapping
+  -- instance cannot block all evictions.
+  if was_expired then
+    local last_returned_ms = tonumber(redis.call('HGET', SERVICE_INFO, 'returned')) or 0
+    if NOW >= last_returned_ms + GRACE_PERIOD_SPACING_FACTOR * tonumber(guard_ms) then
+      redis.call('HSET', SERVICE_INFO, 'returned', format_int(NOW))
+    end
   end
   return was_expired, NOW + status.ttl -- no sweep is scheduled for a lease that had expired
 end
 
-local ownership, status = check_ownership(ARGV[1], ARGV[2])
-if status and ownership == 'ok' and status.writes < expected_writes then
-  redis.call('HSET', INSTANCES, ARGV[1] .. ':lost', 1)
+local ownership, status = check_ownership(id, owner)
+if status and ownership == 'ok' and status.writes < tonumber(expected_writes) then
+  redis.call('HSET', INSTANCES, id .. ':lost', 1)
   return {'unknown', NOW, 0, 0, -1}
 end
 return update_instance(renew)

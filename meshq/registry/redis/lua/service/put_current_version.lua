@@ -2,12 +2,13 @@
 -- KEYS: see common.lua.
 -- ARGV: the encoded record, which starts with its revision.
 -- Returns: {now, whether the change must be logged}.
+local new_record = ARGV[1]
 local function parse_revision(record)
   return tonumber(string.match(record or '', '^%d+')) or 0
 end
 
-if parse_revision(redis.call('HGET', SERVICE_INFO, 'current')) < parse_revision(ARGV[1]) then
-  redis.call('HSET', SERVICE_INFO, 'current', ARGV[1])
+if parse_revision(redis.call('HGET', SERVICE_INFO, 'current')) < parse_revision(new_record) then
+  redis.call('HSET', SERVICE_INFO, 'current', new_record)
   mark_unreported('')
 end
 return {NOW, is_unreported('')}

@@ -4,16 +4,17 @@
 -- ARGV: the selector or 'all'; the pause as msgpack ('' to end it); its duration in ms ('' to use the pause's own
 --   `until`); its timestamp ('' for now, the original time when restoring).
 -- Returns: {now, whether the change must be logged, time at which the pause expires or -1}.
-local scope, pause = ARGV[1], unpack_table(ARGV[2])
-local stored_ms = tonumber(unpack_table(redis.call('HGET', KEYS[11], scope)).updated) or 0
-pause.updated = tonumber(ARGV[4]) or math.max(NOW, stored_ms + 1)
+local scope, packed_pause, duration_ms, restored_ms = unpack(ARGV)
+local pause = unpack_table(packed_pause)
+local stored_ms = tonumber(unpack_table(redis.call('HGET', SERVICE_PAUSES, scope)).updated) or 0
+pause.updated = tonumber(restored_ms) or math.max(NOW, stored_ms + 1)
 if pause.updated <= stored_ms then
   return {NOW, is_unreported(''), -1}
 end
-if ARGV[3] ~= '' then
-  pause['until'] = NOW + tonumber(ARGV[3])
+if duration_ms ~= '' then
+  pause['until'] = NOW + tonumber(duration_ms)
 end
-redis.call('HSET', KEYS[11], scope, cmsgpack.pack(pause))
+redis.call('HSET', SERVICE_PAUSES, scope, cmsgpack.pack(pause))
 if pause['until'] then
   redis.call('ZADD', PAUSE_EXPIRIES, format_int(pause['until']), '/' .. scope)
 else

@@ -4,10 +4,11 @@
 -- ARGV: the policy as JSON ('' to remove it); its timestamp ('' for now, the original time when restoring, 0 to leave
 --   the policy unchanged); then pairs of major version and full version to restore.
 -- Returns: {now, whether the change must be logged}.
-local stored_ms = tonumber(string.match(redis.call('GET', KEYS[10]) or '', '^%d+')) or 0
-local updated_ms = tonumber(ARGV[2]) or math.max(NOW, stored_ms + 1)
+local policy, restored_ms = unpack(ARGV, 1, 2)
+local stored_ms = tonumber(string.match(redis.call('GET', POLICY) or '', '^%d+')) or 0
+local updated_ms = tonumber(restored_ms) or math.max(NOW, stored_ms + 1)
 if updated_ms > stored_ms then
-  redis.call('SET', KEYS[10], format_int(updated_ms) .. ' ' .. ARGV[1])
+  redis.call('SET', POLICY, format_int(updated_ms) .. ' ' .. policy)
   mark_unreported('')
 end
 for i = 3, #ARGV, 2 do

@@ -2,9 +2,10 @@
 -- KEYS: see common.lua.
 -- ARGV: the subscription's queue, the encoded progress report ('' to delete it).
 -- Returns: 0.
-if ARGV[2] == '' then
-  redis.call('HDEL', REPORTS, ':' .. ARGV[1])
+local queue, progress = unpack(ARGV)
+if progress == '' then
+  redis.call('HDEL', REPORTS, ':' .. queue)
 else
-  redis.call('HSET', REPORTS, ':' .. ARGV[1], format_int(NOW) .. ' ' .. ARGV[2])
+  redis.call('HSET', REPORTS, ':' .. queue, format_int(NOW) .. ' ' .. progress)
 end
 return 0

@@ -2,23 +2,27 @@
 -- KEYS: see common.lua; KEYS[10] is the route policy, and KEYS[11] the service's pauses.
 -- ARGV: instance IDs, size limit of the reply.
 -- Returns: the same format as snapshot.lua.
-local fields, leases, evicted = {}, {}, {}
+local fields = {}
+local leases = {}
+local evicted = {}
 for i = 1, #ARGV - 1 do
   local id = ARGV[i]
   local names = {id, id .. ':status', id .. ':meta', id .. ':commands'}
   for n, content in ipairs(redis.call('HMGET', INSTANCES, unpack(names))) do
     if content then
-      fields[#fields + 1], fields[#fields + 2] = names[n], content
+      fields[#fields + 1] = names[n]
+      fields[#fields + 1] = content
     end
   end
   for key, scores in pairs({[LEASES] = leases, [EVICTED] = evicted}) do
     local time = redis.call('ZSCORE', key, id)
     if time then
-      scores[#scores + 1], scores[#scores + 2] = id, time
+      scores[#scores + 1] = id
+      scores[#scores + 1] = time
     end
   end
 end
 return pack_reply({
-  NOW, fields, leases, evicted, read_bounded_hash(SERVICE_INFO, MAX_ENTRIES), redis.call('GET', KEYS[10]),
-  read_bounded_hash(KEYS[11], MAX_ENTRIES),
+  NOW, fields, leases, evicted, read_bounded_hash(SERVICE_INFO, MAX_ENTRIES), redis.call('GET', POLICY),
+  read_bounded_hash(SERVICE_PAUSES, MAX_ENTRIES),
 })

@@ -2,4 +2,4 @@
 -- KEYS: see common.lua; KEYS[10] is the route policy, and KEYS[11] the service's pauses.
 -- ARGV: none.
 -- Returns: the same format as snapshot.lua.
-return cmsgpack.pack({NOW, {}, {}, {}, {}, redis.call('GET', KEYS[10]), read_bounded_hash(KEYS[11], MAX_ENTRIES)})
+return cmsgpack.pack({NOW, {}, {}, {}, {}, redis.call('GET', POLICY), read_bounded_hash(SERVICE_PAUSES, MAX_ENTRIES)})

@@ -4,7 +4,7 @@
 -- ARGV: instance ID, record, metadata, state, load, lease TTL in ms, own pause, operator pause, eviction guard period
 --   in ms. The record, metadata and pauses are msgpack; absent metadata and pauses are ''.
 -- Returns: {generation, time of the next lease or pause expiry}.
-local id = ARGV[1]
+local id, record, metadata, state, load, ttl_ms, own_pause, operator_pause, guard_ms = unpack(ARGV)
 local generation = TIME[1] * 1000000 + TIME[2]
 local previous = read_status(id)
 local operator
@@ -12,30 +12,30 @@ if previous then
   generation = math.max(generation, previous.generation + 1)
   operator = read_commands(id).operator
   if redis.call('HEXISTS', INSTANCES, id .. ':lost') == 1 then
-    operator = unpack_table(ARGV[8])
+    operator = unpack_table(operator_pause)
   end
 else
-  operator = get_retained_pause(id) or unpack_table(ARGV[8])
+  operator = get_retained_pause(id) or unpack_table(operator_pause)
 end
 delete_instance(id)
 redis.call('HDEL', RETAINED_PAUSES, id)
 
 local status = {
-  generation = generation, state = ARGV[4], writes = 0, load = ARGV[5], ttl = tonumber(ARGV[6]), expiry_marker = 0,
+  generation = generation, state = state, writes = 0, load = load, ttl = tonumber(ttl_ms), expiry_marker = 0,
 }
 local due_ms = NOW + status.ttl
-redis.call('HSET', INSTANCES, id, ARGV[2])
-if ARGV[3] ~= '' then
-  redis.call('HSET', INSTANCES, id .. ':meta', ARGV[3])
+redis.call('HSET', INSTANCES, id, record)
+if metadata ~= '' then
+  redis.call('HSET', INSTANCES, id .. ':meta', metadata)
 end
 write_status(id, status)
 redis.call('HSETNX', SERVICE_INFO, 'created', format_int(NOW))
 redis.call('ZADD', LEASES, format_int(due_ms), id)
-local own = unpack_table(ARGV[7])
+local own = unpack_table(own_pause)
 local pause_end_ms = write_commands(id, {
   own = own.reason and own,
   operator = operator and operator.reason and operator,
 })
 refresh_readiness(id, status)
-get_guard_end(tonumber(ARGV[9]), false)
+get_guard_end(tonumber(guard_ms), false)
 return {generation, pause_end_ms < 0 and due_ms or math.min(due_ms, pause_end_ms)}

@@ -2,7 +2,8 @@
 -- KEYS: see common.lua.
 -- ARGV: instance ID, owner ('' for an operator).
 -- Returns: see update_instance() in common.lua.
-local requester = ARGV[2] == '' and 'operator' or 'own'
+local owner = ARGV[2]
+local requester = owner == '' and 'operator' or 'own'
 return update_instance(function(id)
   local commands = read_commands(id)
   local changed = commands[requester] ~= nil

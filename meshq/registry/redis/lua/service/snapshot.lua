@@ -5,10 +5,10 @@
 --   hash `pauses`}.
 return pack_reply({
   NOW,
-  read_bounded_hash(INSTANCES, 5 * MAX_ENTRIES),
+  read_bounded_hash(INSTANCES, FIELDS_PER_INSTANCE * MAX_ENTRIES),
   redis.call('ZRANGE', LEASES, 0, MAX_ENTRIES - 1, 'WITHSCORES'),
   redis.call('ZRANGE', EVICTED, 0, MAX_ENTRIES - 1, 'WITHSCORES'),
   read_bounded_hash(SERVICE_INFO, MAX_ENTRIES),
-  redis.call('GET', KEYS[10]),
-  read_bounded_hash(KEYS[11], MAX_ENTRIES),
+  redis.call('GET', POLICY),
+  read_bounded_hash(SERVICE_PAUSES, MAX_ENTRIES),
 })

@@ -2,11 +2,12 @@
 -- KEYS: see common.lua; KEYS[10] is the hash `subscriptions`.
 -- ARGV: the field of a record to remove, or ''; then the field and JSON of each subscription that an instance has now.
 -- Returns: {now, whether the record was removed, all fields and values of the hash, whether the change must be logged}.
+local removed_field = ARGV[1]
 local SUBSCRIPTIONS = KEYS[10]
 local removed = 0
-if ARGV[1] ~= '' then
-  removed = redis.call('HDEL', SUBSCRIPTIONS, ARGV[1])
-  if redis.call('HDEL', SERVICE_INFO, 'on ' .. ARGV[1]) == 1 then
+if removed_field ~= '' then
+  removed = redis.call('HDEL', SUBSCRIPTIONS, removed_field)
+  if redis.call('HDEL', SERVICE_INFO, 'on ' .. removed_field) == 1 then
     mark_unreported('')
   end
 end

@@ -9,12 +9,14 @@
 --   3  number of expired leases
 --   4  time at which the next sweep is needed, or -1
 --   5  1 if the guard period after a Redis restart is blocking an eviction, else 0
---   6  eviction candidates, as a flat list of ID, lease expiry time, TTL
+--   6  eviction candidates, as a list of {ID, lease expiry time, TTL}
 --   7  time at which an expired lease was last renewed, or 0
 --   8  now
 --   9  nonzero if the service has any data
 local MAX_LISTED_INSTANCES = 1000 -- changed instances, or eviction candidates, per reply
-local guard_ms, retention_ms = tonumber(ARGV[1]), tonumber(ARGV[2])
+local guard_ms = tonumber(ARGV[1])
+local retention_ms = tonumber(ARGV[2])
+local pause_retention_ms = tonumber(ARGV[3])
 local due_ms
 
 local function schedule(time)
@@ -31,7 +33,7 @@ local function get_due_ids(key, time)
 end
 
 for _, id in ipairs(get_due_ids(EVICTED, NOW - retention_ms)) do
-  retain_pause(id, tonumber(ARGV[3]))
+  retain_pause(id, pause_retention_ms)
   delete_instance(id)
   mark_unreported(id)
 end
@@ -40,7 +42,8 @@ local expired = redis.call('ZRANGEBYSCORE', LEASES, '-inf', format_int(NOW), 'WI
 local candidates = {}
 local newly_expired = {}
 for i = 1, #expired, 2 do
-  local id, deadline = expired[i], tonumber(expired[i + 1])
+  local id = expired[i]
+  local deadline = tonumber(expired[i + 1])
   local status = read_status(id)
   if not status then -- written by another meshq version, or an orphaned lease
     if NOW >= deadline + retention_ms then
@@ -56,8 +59,8 @@ for i = 1, #expired, 2 do
     end
     if NOW < deadline + status.ttl then
       schedule(deadline + status.ttl)
-    elseif #candidates < 3 * MAX_LISTED_INSTANCES then
-      candidates[#candidates + 1], candidates[#candidates + 2], candidates[#candidates + 3] = id, deadline, status.ttl
+    elseif #candidates < MAX_LISTED_INSTANCES then
+      candidates[#candidates + 1] = {id, deadline, status.ttl}
     end
   end
 end
@@ -79,7 +82,8 @@ if #candidates > 0 then
   local guard_end_ms = get_guard_end(guard_ms, true)
   if NOW < guard_end_ms then
     schedule(guard_end_ms)
-    candidates, is_guarded = {}, 1
+    candidates = {}
+    is_guarded = 1
   end
 end
 for _, key in ipairs({LEASES, PAUSE_EXPIRIES}) do
@@ -96,5 +100,5 @@ local changed = redis.call('ZRANGEBYSCORE', UNREPORTED, '-inf', '+inf', 'LIMIT',
 local recovered_ms = tonumber(redis.call('HGET', SERVICE_INFO, 'returned')) or 0
 return pack_reply({
   changed, redis.call('ZCARD', LEASES), #expired / 2, due_ms or -1, is_guarded, candidates, recovered_ms, NOW,
-  redis.call('EXISTS', INSTANCES, SERVICE_INFO, RETAINED_PAUSES, KEYS[10], KEYS[11]),
+  redis.call('EXISTS', INSTANCES, SERVICE_INFO, RETAINED_PAUSES, POLICY, SERVICE_PAUSES),
 })

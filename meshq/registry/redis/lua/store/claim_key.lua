@@ -23,24 +23,24 @@ local function has_evicted_keys()
 end
 
 return for_each_item(3, 6, function(key_offset, arg_offset)
-  local key, digest, owner, rest = find_claim(key_offset, arg_offset)
-  if digest and digest ~= ARGS[arg_offset + 1] then
-    return {'reused'}
-  end
-  if digest and not owner then
-    return #rest > 3 and {'done', rest:sub(4)} or {'not stored', tonumber(rest)}
-  end
-  if owner and owner ~= ARGS[arg_offset + 3] and rest ~= ARGS[arg_offset + 5] then
-    return {'running', rest}
-  end
-  if not digest and has_evicted_keys() then
+  local retry_state_key = KEYS[key_offset + 3]
+  local digest, _, owner, ttl_ms, abandoned_expiry_ms, is_full = unpack(ARGS, arg_offset + 1, arg_offset + 6)
+  local key, claim = find_claim(key_offset, arg_offset)
+  if claim then
+    if claim.digest ~= digest then
+      return {'reused'}
+    elseif claim.response == '' then
+      return {'not stored', claim.status}
+    elseif claim.response then
+      return {'done', claim.response}
+    elseif claim.owner ~= owner and claim.expires_ms ~= abandoned_expiry_ms then
+      return {'running', claim.expires_ms}
+    end
+  elseif has_evicted_keys() then
     return {'evicted'}
-  end
-  if not digest and ARGS[arg_offset + 6] then
+  elseif is_full then
     return {'full'}
   end
-  local expires_ms = now_ms() + ARGS[arg_offset + 4]
-  local claim = ARGS[arg_offset + 1] .. ' ' .. ARGS[arg_offset + 3] .. ' ' .. format_int(expires_ms)
-  redis.call('SET', key, claim, 'PX', ARGS[arg_offset + 4])
-  return {'new', redis.call('GET', KEYS[key_offset + 3]) or ''}
+  redis.call('SET', key, digest .. ' ' .. owner .. ' ' .. format_int(now_ms() + ttl_ms), 'PX', ttl_ms)
+  return {'new', redis.call('GET', retry_state_key) or ''}
 end)

@@ -38,8 +38,12 @@ end
 
 -- The fractions of maxmemory at which each kind of data stops growing. The history shrinks from HISTORY_FILL on. Results
 -- have more space than the records of waiting jobs, because only a result frees such a record.
-local HISTORY_FILL, RECORDS_FILL, RESULTS_FILL, KEYS_FILL = 0.7, 0.8, 0.9, 1
-local DEFAULT_MAXMEMORY, MIN_MAXMEMORY = 512 * 2^20, 2^20
+local HISTORY_FILL = 0.7
+local RECORDS_FILL = 0.8
+local RESULTS_FILL = 0.9
+local KEYS_FILL = 1
+local DEFAULT_MAXMEMORY = 512 * 2^20
+local MIN_MAXMEMORY = 2^20
 local memory
 
 -- Returns `fill`, the used fraction of maxmemory (0 if the server evicts keys instead of filling up), and `scale`, the
@@ -51,13 +55,28 @@ local function get_memory()
       local _, name_end = info:find('\n' .. name .. ':', 1, true)
       return tonumber(name_end and info:match('^%d+', name_end + 1) or 0)
     end
-    local max_bytes, used_bytes = get_field('maxmemory'), get_field('used_memory') - get_field('mem_not_counted_for_evict')
-    memory = max_bytes == 0 and {fill = 0, scale = 1} or {
-      fill = info:find('maxmemory_policy:noeviction', 1, true) and used_bytes / max_bytes or 0,
-      scale = math.max(max_bytes, MIN_MAXMEMORY) / DEFAULT_MAXMEMORY,
-    }
+    local max_bytes = get_field('maxmemory')
+    local used_bytes = get_field('used_memory') - get_field('mem_not_counted_for_evict')
+    memory = {fill = 0, scale = 1}
+    if max_bytes > 0 then
+      memory.scale = math.max(max_bytes, MIN_MAXMEMORY) / DEFAULT_MAXMEMORY
+      if info:find('maxmemory_policy:noeviction', 1, true) then
+        memory.fill = used_bytes / max_bytes
+      end
+    end
   end
   return memory
+end
+
+local function parse_claim(value)
+  local digest, owner, expires_ms = value:match('^(%w+) (%S+) (%d+)$')
+  if digest then
+    return {digest = digest, owner = owner, expires_ms = tonumber(expires_ms)}
+  end
+  local completed_digest, status, response = value:match('^(%w+)=(%d%d?%d?)(.*)$')
+  if completed_digest then
+    return {digest = completed_digest, status = tonumber(status), response = response}
+  end
 end
 
 -- Looks up an idempotency key.
@@ -66,27 +85,21 @@ end
 -- KEYS: the Redis key for the whole scope, and the one for this digest only. A per-digest idempotency key is stored
 --   under the second. The same key can be used in both modes, so both are checked.
 -- ARGS: digest, whether the key is per-digest, owner.
--- Returns: the Redis key that holds or would hold the value. If there is a value, also its digest, followed by the
---   owner and the claim expiry (in flight) or by false and "<status><response>" (completed).
+-- Returns: the Redis key that holds or would hold the value, and the value if there is one: {digest, owner, expires_ms}
+--   while the request is in flight, and {digest, status, response} afterwards.
 local function find_claim(key_offset, arg_offset)
-  local key, digest = KEYS[key_offset + 2], ARGS[arg_offset + 1]
-  local value = redis.call('GET', key)
-  if not value then
-    value = redis.call('GET', KEYS[key_offset + 1])
-    if ARGS[arg_offset + 2] and not (value and value:sub(1, #digest) == digest) then
-      return key
-    end
-    key = KEYS[key_offset + 1]
+  local scope_key, digest_key = unpack(KEYS, key_offset + 1, key_offset + 2)
+  local digest, is_per_digest = unpack(ARGS, arg_offset + 1, arg_offset + 2)
+  local value = redis.call('GET', digest_key)
+  if value then
+    return digest_key, parse_claim(value)
   end
-  if not value then
-    return key
+  value = redis.call('GET', scope_key)
+  local claim = value and parse_claim(value)
+  if is_per_digest and not (claim and claim.digest == digest) then
+    return digest_key
   end
-  local claim_digest, owner, expires_ms = value:match('^(%w+) (%S+) (%d+)$')
-  if claim_digest then
-    return key, claim_digest, owner, tonumber(expires_ms)
-  end
-  local completed_digest, rest = value:match('^(%w+)=(.*)$')
-  return key, completed_digest, false, rest
+  return scope_key, claim
 end
 
 -- Deletes a call's record if its result has expired, because a new submission of the job gets a new result.

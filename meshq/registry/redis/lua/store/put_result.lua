@@ -7,25 +7,26 @@
 local SMALL_RESULT_BYTES = 512
 local now = now_ms()
 return for_each_item(2, 6, function(key_offset, arg_offset)
-  remove_tombstone(KEYS[key_offset + 1])
-  local key, result_ttl_ms = KEYS[key_offset + 1], ARGS[arg_offset + 4]
+  local key, result_key = unpack(KEYS, key_offset + 1, key_offset + 2)
+  local callee, status, result, result_ttl_ms, record_ttl_ms, is_success = unpack(ARGS, arg_offset + 1, arg_offset + 6)
+  remove_tombstone(key)
   local succeeded, until_ms = unpack(redis.call('HMGET', key, 'succeeded', 'until'))
   if succeeded == '1' then
     return {'duplicate', 0}
   end
   -- A small result frees memory even in a full Redis, because it shortens the TTL of its call's record.
-  local size = #ARGS[arg_offset + 3]
-  if not (until_ms and 0 < size and size <= SMALL_RESULT_BYTES) and get_memory().fill > RESULTS_FILL then
+  local frees_memory = until_ms and 0 < #result and #result <= SMALL_RESULT_BYTES
+  if not frees_memory and get_memory().fill > RESULTS_FILL then
     return {'full', 0}
   end
   local expires_ms = format_int(now + result_ttl_ms)
-  redis.call('HSET', key, 'called', ARGS[arg_offset + 1], 'status', ARGS[arg_offset + 2], 'until', expires_ms,
-    'succeeded', ARGS[arg_offset + 6])
-  redis.call('PEXPIRE', key, ARGS[arg_offset + 5])
-  if ARGS[arg_offset + 3] ~= '' then
-    redis.call('SET', KEYS[key_offset + 2], ARGS[arg_offset + 3], 'PX', result_ttl_ms)
+  redis.call('HSET', key, 'called', callee, 'status', status, 'until', expires_ms, 'succeeded', is_success)
+  redis.call('PEXPIRE', key, record_ttl_ms)
+  if result ~= '' then
+    redis.call('SET', result_key, result, 'PX', result_ttl_ms)
   elseif succeeded then -- an earlier failure
-    redis.call('DEL', KEYS[key_offset + 2])
+    redis.call('DEL', result_key)
   end
-  return {'stored', until_ms and not succeeded and until_ms - now or 0}
+  local was_waiting = until_ms and not succeeded
+  return {'stored', was_waiting and until_ms - now or 0}
 end)

@@ -8,11 +8,13 @@ if get_memory().fill > RECORDS_FILL then
 end
 local now = now_ms()
 return for_each_item(1, 2, function(key_offset, arg_offset)
-  remove_tombstone(KEYS[key_offset + 1])
-  local is_new = redis.call('HSETNX', KEYS[key_offset + 1], 'called', ARGS[arg_offset + 1]) == 1
+  local key = KEYS[key_offset + 1]
+  local callee, ttl_ms = unpack(ARGS, arg_offset + 1, arg_offset + 2)
+  remove_tombstone(key)
+  local is_new = redis.call('HSETNX', key, 'called', callee) == 1
   if is_new then -- otherwise the result arrived first
-    redis.call('HSET', KEYS[key_offset + 1], 'until', format_int(now + ARGS[arg_offset + 2]))
-    redis.call('PEXPIRE', KEYS[key_offset + 1], ARGS[arg_offset + 2])
+    redis.call('HSET', key, 'until', format_int(now + ttl_ms))
+    redis.call('PEXPIRE', key, ttl_ms)
   end
   return is_new
 end)

@@ -3,13 +3,15 @@
 -- ARGS: those of find_claim(), then the retry state for the next attempt ('' for none) and its TTL.
 -- Returns: whether this owner held the claim.
 return for_each_item(3, 5, function(key_offset, arg_offset)
-  local key, digest, owner = find_claim(key_offset, arg_offset)
-  local is_owner = digest == ARGS[arg_offset + 1] and owner == ARGS[arg_offset + 3]
-  if is_owner then
-    redis.call('DEL', key)
-    if ARGS[arg_offset + 4] ~= '' then
-      redis.call('SET', KEYS[key_offset + 3], ARGS[arg_offset + 4], 'PX', ARGS[arg_offset + 5])
-    end
+  local retry_state_key = KEYS[key_offset + 3]
+  local digest, _, owner, retry_state, ttl_ms = unpack(ARGS, arg_offset + 1, arg_offset + 5)
+  local key, claim = find_claim(key_offset, arg_offset)
+  if not claim or claim.digest ~= digest or claim.owner ~= owner then
+    return false
   end
-  return is_owner
+  redis.call('DEL', key)
+  if retry_state ~= '' then
+    redis.call('SET', retry_state_key, retry_state, 'PX', ttl_ms)
+  end
+  return true
 end)

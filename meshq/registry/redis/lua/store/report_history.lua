@@ -3,9 +3,11 @@
 -- ARGS: the history's name, its number of jobs, its TTL.
 -- Returns: the number of jobs in all other histories, divided by the scale that update_jobs.lua applies to its limit.
 return for_each_item(1, 3, function(key_offset, arg_offset)
-  local key, now = KEYS[key_offset + 1], now_ms()
+  local key = KEYS[key_offset + 1]
+  local now = now_ms()
   local name, size, ttl_ms = unpack(ARGS, arg_offset + 1, arg_offset + 3)
-  local fields, other_jobs = redis.call('HGETALL', key), 0
+  local fields = redis.call('HGETALL', key)
+  local other_jobs = 0
   for i = 1, #fields, 2 do
     local count, expires_ms = fields[i + 1]:match('^(%d+) (%d+)$')
     if not count or tonumber(expires_ms) < now then

@@ -13,7 +13,8 @@ local BUCKET_MS = 600000
 local SHARE_FACTOR = 3
 local started_ms = now_ms()
 -- Each counter is read and written once per call, however many items the call has.
-local totals, additions = {}, {}
+local totals = {}
+local additions = {}
 
 local function prune_expired(key)
   local current = math.floor(started_ms / BUCKET_MS)
@@ -34,7 +35,8 @@ end
 local function get_usage(key)
   if not totals[key] then
     prune_expired(key)
-    totals[key], additions[key] = tonumber(redis.call('HGET', key, 'total') or 0), {}
+    totals[key] = tonumber(redis.call('HGET', key, 'total') or 0)
+    additions[key] = {}
   end
   return totals[key]
 end
@@ -46,15 +48,19 @@ local function add_to_bucket(key, amount, ttl_ms)
 end
 
 local replies = for_each_item(2, 3, function(key_offset, arg_offset)
-  local mesh_key, service_key, amount = KEYS[key_offset + 1], KEYS[key_offset + 2], ARGS[arg_offset + 1]
-  local free = ARGS[arg_offset + 3] * get_memory().scale - get_usage(mesh_key) - amount
-  if amount > 0
-    and (free < 0 or (service_key ~= mesh_key and get_usage(service_key) + amount > SHARE_FACTOR * free)) then
+  local mesh_key, service_key = unpack(KEYS, key_offset + 1, key_offset + 2)
+  local amount, ttl_ms, limit = unpack(ARGS, arg_offset + 1, arg_offset + 3)
+  local free = limit * get_memory().scale - get_usage(mesh_key) - amount
+  local has_shares = service_key ~= mesh_key
+  if amount > 0 and free < 0 then
     return false
   end
-  add_to_bucket(mesh_key, amount, ARGS[arg_offset + 2])
-  if service_key ~= mesh_key then
-    add_to_bucket(service_key, amount, ARGS[arg_offset + 2])
+  if amount > 0 and has_shares and get_usage(service_key) + amount > SHARE_FACTOR * free then
+    return false
+  end
+  add_to_bucket(mesh_key, amount, ttl_ms)
+  if has_shares then
+    add_to_bucket(service_key, amount, ttl_ms)
   end
   return true
 end)

@@ -3,10 +3,26 @@
 -- ARGS: the `AllowanceAction`, a list of {name, interval, concurrency}, the permit, the allowance and the time of the
 --   job's turn ('' and 0 for none), the maximum number of buckets.
 -- Returns: {} if the job may start, and otherwise its `Turn`.
-local NEXT_START, FREE_TURN, RETURNED, SPACING, DURATION, PERMITS = 1, 2, 3, 4, 5, 6
-local PERMIT_LEASE_MS, EARLY_MS, TOLERANCE_MS = 10000, 1000, 500
-local ASSUMED_DURATION_MS, MAX_SPACING_MS, UNUSED_TURNS_MS, UNUSED_IDLE_TURNS_MS = 200, 5000, 30000, 2000
-local WAIT_WHEN_FULL_MS, MAX_REMOVALS = 60000, 100
+
+-- The positions of the fields of a stored bucket, and of one of its permits.
+local NEXT_START = 1
+local FREE_TURN = 2
+local RETURNED = 3
+local SPACING = 4
+local DURATION = 5
+local PERMITS = 6
+local STARTED = 1
+local EXPIRES = 2
+
+local PERMIT_LEASE_MS = 10000
+local EARLY_MS = 1000
+local TOLERANCE_MS = 500
+local ASSUMED_DURATION_MS = 200
+local MAX_SPACING_MS = 5000
+local UNUSED_TURNS_MS = 30000
+local UNUSED_IDLE_TURNS_MS = 2000
+local WAIT_WHEN_FULL_MS = 60000
+local MAX_REMOVALS = 100
 local now = now_ms()
 
 local function remove_idle(hash, index)
@@ -20,12 +36,15 @@ end
 local function load(hash, allowance)
   local value = redis.call('HGET', hash, allowance[1])
   local entry = {name = allowance[1], interval = allowance[2], concurrency = allowance[3], is_new = not value}
-  entry.bucket, entry.count, entry.youngest = value and cmsgpack.unpack(value) or {0, 0, 0, 0, 0, {}}, 0, 0
+  entry.bucket = value and cmsgpack.unpack(value) or {0, 0, 0, 0, 0, {}}
+  entry.count = 0
+  entry.youngest = 0
   for permit, times in pairs(entry.bucket[PERMITS]) do
-    if times[2] <= now then
+    if times[EXPIRES] <= now then
       entry.bucket[PERMITS][permit] = nil
     else
-      entry.count, entry.youngest = entry.count + 1, math.max(entry.youngest, times[1])
+      entry.count = entry.count + 1
+      entry.youngest = math.max(entry.youngest, times[STARTED])
     end
   end
   return entry
@@ -34,7 +53,7 @@ end
 local function save(hash, index, entry)
   local idle_at = math.max(entry.bucket[NEXT_START], entry.bucket[FREE_TURN])
   for _, times in pairs(entry.bucket[PERMITS]) do
-    idle_at = math.max(idle_at, times[2])
+    idle_at = math.max(idle_at, times[EXPIRES])
   end
   if idle_at > now or not entry.is_new then
     redis.call('HSET', hash, entry.name, cmsgpack.pack(entry.bucket))
@@ -45,7 +64,8 @@ end
 local function schedule(entries, turn_name, turn_at)
   local latest, latest_at, latest_spacing
   for _, entry in ipairs(entries) do
-    local bucket, spacing = entry.bucket, entry.interval
+    local bucket = entry.bucket
+    local spacing = entry.interval
     if entry.concurrency > 0 then
       local duration = bucket[DURATION] > 0 and bucket[DURATION] or ASSUMED_DURATION_MS
       duration = math.max(duration, entry.count > 0 and now - entry.youngest or 0)
@@ -58,19 +78,28 @@ local function schedule(entries, turn_name, turn_at)
     local is_idle = entry.count == 0 and bucket[NEXT_START] + EARLY_MS < now
     local is_unused = now - bucket[RETURNED] > (is_idle and UNUSED_IDLE_TURNS_MS or UNUSED_TURNS_MS) + 2 * bucket[SPACING]
     if bucket[FREE_TURN] <= now or is_unused or 4 * spacing < bucket[SPACING] then
-      bucket[FREE_TURN], bucket[RETURNED], bucket[SPACING] = now, now, 0
+      bucket[FREE_TURN] = now
+      bucket[RETURNED] = now
+      bucket[SPACING] = 0
     end
     if now + EARLY_MS < own_turn and own_turn <= bucket[FREE_TURN] then
       return {turn_name, turn_at}
     end
-    local is_free, earliest = entry.count < entry.concurrency, now + spacing
+    local is_free = entry.count < entry.concurrency
+    local earliest = now + spacing
     if entry.concurrency == 0 then
-      local tolerance = turn_name == '' and 0 or math.max(TOLERANCE_MS, own_turn > 0 and spacing / 2 or 0)
-      is_free, earliest = bucket[NEXT_START] - tolerance <= now, bucket[NEXT_START]
+      local tolerance = 0
+      if turn_name ~= '' then
+        tolerance = math.max(TOLERANCE_MS, own_turn > 0 and spacing / 2 or 0)
+      end
+      is_free = bucket[NEXT_START] - tolerance <= now
+      earliest = bucket[NEXT_START]
     end
     local at = math.max(bucket[FREE_TURN], earliest)
     if not is_free and (not latest or at > latest_at) then
-      latest, latest_at, latest_spacing = entry, at, spacing
+      latest = entry
+      latest_at = at
+      latest_spacing = spacing
     end
   end
   if latest then
@@ -88,9 +117,9 @@ local function apply(action, entry, permit)
       bucket[NEXT_START] = math.max(bucket[NEXT_START], now) + entry.interval
     end
   elseif action ~= 'release' then
-    bucket[PERMITS][permit] = {times and times[1] or now, now + PERMIT_LEASE_MS}
+    bucket[PERMITS][permit] = {times and times[STARTED] or now, now + PERMIT_LEASE_MS}
   elseif times then
-    local duration = math.max(1, now - times[1])
+    local duration = math.max(1, now - times[STARTED])
     bucket[DURATION] = (3 * (bucket[DURATION] > 0 and bucket[DURATION] or duration) + duration) / 4
     bucket[PERMITS][permit] = nil
   end
@@ -100,7 +129,8 @@ return for_each_item(2, 6, function(key_offset, arg_offset)
   local hash, index = unpack(KEYS, key_offset + 1, key_offset + 2)
   local action, allowances, permit, turn_name, turn_at, max_buckets = unpack(ARGS, arg_offset + 1, arg_offset + 6)
   remove_idle(hash, index)
-  local entries, room = {}, max_buckets - redis.call('ZCARD', index)
+  local entries = {}
+  local room = max_buckets - redis.call('ZCARD', index)
   for i, allowance in ipairs(allowances) do
     entries[i] = load(hash, allowance)
     room = room - (entries[i].is_new and 1 or 0)
