@@ -1,12 +1,11 @@
 """Encodes and decodes the registry's MessagePack records. msgspec derives each codec from the record's class."""
 
-import sys
 from typing import Annotated, TypeVar
 
 import msgspec
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
-Quantity = Annotated[float, msgspec.Meta(ge=0, le=sys.float_info.max)]
+Quantity = Annotated[float, msgspec.Meta(ge=0, le=1e308)]
 """A duration or a rate. The bounds also exclude infinity and NaN."""
 
 T = TypeVar("T")
