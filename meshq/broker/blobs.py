@@ -102,7 +102,7 @@ class ObjectStore:
             raise
         if error is not None:
             raise error
-        return BlobRef(key, stream.read_bytes, digest.digest())
+        return BlobRef(key=key, size=stream.read_bytes, sha256=digest.digest())
 
     async def _enforce_rate(self, chunks: AsyncIterator[bytes], min_rate: float) -> AsyncIterator[bytes]:
         """Yield `chunks`, but fail if they lag while other uploads are waiting. The store's own time does not count."""

@@ -18,7 +18,8 @@ from meshq.core.labels import split_labels
 from meshq.core.names import format_service, service_as_fields
 from meshq.core.protocol.job_ids import is_job_between
 from meshq.core.protocol.message import ErrorReply, Response
-from meshq.core.protocol.message_codec import DecodeError, decode
+from meshq.core.protocol.message_codec import decode
+from meshq.core.protocol.wire import DecodeError
 from meshq.core.registry.views import format_unix_ms
 from meshq.core.units import pluralize
 from meshq.interfaces import Clock, Store

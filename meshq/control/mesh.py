@@ -40,13 +40,13 @@ from meshq.core.selectors import Address
 from meshq.interfaces import BlobStore, Broker, Clock, Metrics, Publication, QueueStats, Registry, Store, Tracer
 from meshq.messaging.activator import Activator
 from meshq.messaging.blob_sweeper import BlobSweeper
-from meshq.messaging.calls.caller import RequestReplyClient
+from meshq.messaging.caller import Caller
+from meshq.messaging.calls.client import RequestReplyClient
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.durable.events import EventPublisher
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.jobs import JobWriter
 from meshq.messaging.message import Acceptance
-from meshq.messaging.outbound import Caller
 from meshq.messaging.queue_depths import report_all_queues
 from meshq.messaging.sender import Sender
 from meshq.messaging.stacks import build_call_stack, build_event_stack

@@ -14,7 +14,8 @@ from meshq.core import names
 from meshq.core.delivery.claim_check import BlobKey, BlobKind
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import DecodeError, decode
+from meshq.core.protocol.message_codec import decode
+from meshq.core.protocol.wire import DecodeError
 from meshq.core.registry.instances import ServiceRecord
 from meshq.core.subscriptions.model import SubscriptionMode
 from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Delivery, QueueStats, Store, StoreUnavailableError
@@ -131,7 +132,7 @@ class Purge:
         calls = list[Request]()
         for delivery in deliveries:
             requests = list(_decode_requests(delivery))
-            if all((request.accepted_ms or 0) <= self.started_ms for request in requests):
+            if all(request.durable.accepted_ms <= self.started_ms for request in requests if request.is_durable):
                 old_deliveries.append(delivery)
                 calls += (request for request in requests if self._is_genuine(request, delivery))
         await record_purged(self.store, self.service, calls)

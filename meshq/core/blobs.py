@@ -1,8 +1,12 @@
 """References to bodies in the object store (the claim check pattern), and the syntax of MESHQ_BLOB_URL."""
 
 import re
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
+
+from msgspec import Meta, Struct
+
+from meshq.core.protocol.fields import Count
 
 DEFAULT_RETENTION_SECONDS = 21 * 86400.0
 """Covers the longest delay (12 days), the retention of an event log (7 days), and the retries."""
@@ -11,12 +15,12 @@ MAX_BLOB_KEY_LENGTH = 512
 _SEGMENT = r"[a-z0-9_-][a-z0-9._-]{0,199}"  # a file name has at most 255 bytes, including a temporary suffix
 
 
-class BlobRef(NamedTuple):
+class BlobRef(Struct, frozen=True, kw_only=True, array_like=True):
     """Identifies a stored body by its key, its size in bytes and its SHA-256 digest."""
 
     key: str
-    size: int
-    sha256: bytes
+    size: Count
+    sha256: Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 def is_valid_blob_key(key: str) -> bool:

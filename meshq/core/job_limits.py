@@ -178,7 +178,7 @@ def _schedule(buckets: Sequence[tuple[Allowance, Bucket]], turn: Turn | None, no
     turn_ms, spacing_ms, allowance, bucket = latest
     bucket.free_turn_ms = turn_ms + spacing_ms
     bucket.spacing_ms = max(bucket.spacing_ms, spacing_ms)
-    return Turn(allowance.name, ceil(turn_ms))
+    return Turn(allowance=allowance.name, at_ms=ceil(turn_ms))
 
 
 def _get_permit_spacing_ms(allowance: Allowance, bucket: Bucket, now_ms: int) -> float:

@@ -6,6 +6,7 @@ Each job has one `JobRecord` in the store, which the commands in `job_updates` c
 import re
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
+from hashlib import blake2s
 from typing import Annotated, Any, NamedTuple
 
 from msgspec import Meta, Struct
@@ -87,7 +88,7 @@ class JobRecord(Struct, frozen=True, kw_only=True, array_like=True):
     holder: str = ""
     """The process that has the lease. An instance's name can outlive its process."""
     submission: str = ""
-    """The `Request.submission` of the message that was last claimed."""
+    """The `DurableOptions.submission` of the message that was last claimed."""
     is_alone: bool = False
     """Whether no other message could be blamed if the holder died now."""
     next_attempt: int = 0
@@ -171,14 +172,12 @@ def is_same_run(submission: str, other: str) -> bool:
 
 
 def derive_child_submission(parent: Request, submission: str) -> str:
-    """Return the `Request.submission` of a child job with an idempotency key, given its random one.
+    """Return the `DurableOptions.submission` of a child job with an idempotency key, given its random one.
 
     Its first digits are the same in all of the parent's attempts, so a retry gets the child's outcome, even a failure.
     A replay of the parent changes them, and so restarts a failed child.
     """
-    from hashlib import blake2s  # imported late: it loads OpenSSL
-
-    run = blake2s(f"{parent.id} {parent.submission} {parent.replays}".encode()).hexdigest()
+    run = blake2s(f"{parent.id} {parent.durable.submission} {parent.replays}".encode()).hexdigest()
     return run[:RUN_DIGITS] + submission[RUN_DIGITS:]
 
 

@@ -5,6 +5,8 @@ import secrets
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
+from msgspec.structs import replace
+
 from meshq.core.errors import Code, Problem
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, get_error_code, get_header
 from meshq.core.names import get_namespace
@@ -14,7 +16,7 @@ from meshq.core.selectors import Address
 from meshq.core.url_rewriting import PathMount, add_mount_prefix
 from meshq.gateway.config.fields import ServicePort
 from meshq.http.client_pool import ClientPool, Endpoint
-from meshq.messaging.outbound import Caller
+from meshq.messaging.caller import Caller
 from meshq.messaging.sender import Sender
 from meshq.runtime.tasks import noop
 
@@ -54,7 +56,7 @@ class BackendClient:
 
     def should_stream(self, destination: Address | ServicePort, call: Call) -> bool:
         """Return whether a destination from `resolve` can take a small body early, like `Caller.should_stream`."""
-        return isinstance(destination, ServicePort) or self._caller.should_stream(call._replace(address=destination))
+        return isinstance(destination, ServicePort) or self._caller.should_stream(replace(call, address=destination))
 
     def call(
         self, destination: Address | ServicePort, call: Call, on_response: Callable[[HttpResponse], None]
@@ -62,7 +64,7 @@ class BackendClient:
         """Send a call to a destination from `resolve`, like `Caller.call`."""
         if isinstance(destination, Address):
             if call.address is not destination:
-                call = call._replace(address=destination)
+                call = replace(call, address=destination)
             return self._caller.call(call, on_response)
         direct_call = _DirectCall(
             pool=self._pool,
@@ -79,12 +81,12 @@ class BackendClient:
         """Send a copy of a call, and discard its response."""
         destination = self.resolve(backend)
         if isinstance(destination, Address):
-            self._caller.mirror(call._replace(address=destination))
+            self._caller.mirror(replace(call, address=destination))
         elif destination is None or call.stream is not None or self._mirror_count >= MAX_DIRECT_MIRRORS:
             self.sender.metrics.count("mirror_dropped")
         else:
             self._mirror_count += 1
-            self.call(destination, call._replace(accepts_stream=True), self._on_mirror_response)
+            self.call(destination, replace(call, accepts_stream=True), self._on_mirror_response)
 
     def _on_mirror_response(self, response: HttpResponse) -> None:
         self._mirror_count -= 1

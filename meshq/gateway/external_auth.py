@@ -10,7 +10,7 @@ import re
 from collections.abc import Container
 from typing import NamedTuple
 
-from meshq.core.delivery.idempotency import get_jwt_subject
+from meshq.core.delivery.principal import get_jwt_subject
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Headers, HttpResponse, get_error_code, get_header
 from meshq.core.protocol.call import Call

@@ -13,7 +13,7 @@ from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network
 from typing import NamedTuple
 
-from meshq.core.delivery.idempotency import PRINCIPAL_HEADER
+from meshq.core.delivery.principal import PRINCIPAL_HEADER
 from meshq.core.http import Headers
 from meshq.core.ip import parse_ip_address
 

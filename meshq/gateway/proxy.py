@@ -14,8 +14,9 @@ from math import ceil
 from typing import TYPE_CHECKING
 
 import msgspec
+from msgspec.structs import replace
 
-from meshq.core.delivery.idempotency import build_principal_header
+from meshq.core.delivery.principal import build_principal_header
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import (
     Headers,
@@ -31,7 +32,7 @@ from meshq.core.http import (
 )
 from meshq.core.ip import get_client_id
 from meshq.core.names import bare_host
-from meshq.core.protocol.call import DurableOptions, parse_call
+from meshq.core.protocol.call import JobOptions, parse_call
 from meshq.core.selectors import Address
 from meshq.core.streams import HIGH_WATER_BYTES, BodyStream
 from meshq.core.traffic.memory_budget import MemoryBudget
@@ -59,7 +60,7 @@ from meshq.gateway.rules import (
 )
 from meshq.gateway.sanitize import redact_error, strip_internal_headers
 from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter, StreamFilter
-from meshq.messaging.calls.caller import MAX_SHARE_PER_SERVICE
+from meshq.messaging.calls.table import MAX_SHARE_PER_SERVICE
 from meshq.runtime.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
@@ -426,9 +427,9 @@ class GatewayProxy:
         timeout_ms = rule.timeout_ms
         if rule.is_durable:
             deadline_ms = None if timeout_ms is None else clock.mesh_ms() + timeout_ms
-            call = call._replace(durable=DurableOptions(), deadline_ms=deadline_ms)
+            call = replace(call, durable=JobOptions(), deadline_ms=deadline_ms)
         elif timeout_ms is not None:
-            call = call._replace(timeout_ms=timeout_ms)
+            call = replace(call, timeout_ms=timeout_ms)
         for mirror in rule.mirrors:
             if random.random() < mirror.ratio:
                 self._backend_client.mirror(mirror.backend_ref.name, call)

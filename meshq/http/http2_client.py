@@ -24,7 +24,7 @@ from meshq.core.http import (
     are_valid_headers,
     get_header,
 )
-from meshq.core.protocol.message_codec import MAX_HTTP_HEADERS
+from meshq.core.protocol.wire import MAX_HTTP_HEADERS
 from meshq.core.streams import BodyStream
 from meshq.http.address import Connect, HttpAddress
 from meshq.http.http2_session import STREAM_WINDOW_BYTES, ClientSession

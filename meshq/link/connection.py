@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, cast
 
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import BaseHttpExchange, FailureKind, HttpRequest, HttpResponse, RequestFailure
-from meshq.core.protocol.message_codec import DecodeError
+from meshq.core.protocol.wire import DecodeError
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation, ResponseBufferBudget
 from meshq.link import frames

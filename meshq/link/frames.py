@@ -83,11 +83,13 @@ from meshq.core.http import (
     HttpRequest,
     HttpResponse,
     RequestFailure,
+    are_valid_header_names,
     get_header,
+    has_control_chars,
     is_valid_method,
     is_valid_target,
 )
-from meshq.core.protocol.message_codec import MAX_HTTP_HEADERS, DecodeError, decode_headers
+from meshq.core.protocol.wire import MAX_HTTP_HEADERS, DecodeError
 from meshq.core.streams import BodyStream
 
 PROTOCOL = "meshq-link/1"
@@ -452,3 +454,21 @@ def _is_valid_status(value: Any) -> bool:
 
 def _is_uint(value: Any) -> TypeGuard[int]:
     return type(value) is int and 0 <= value < 2**53
+
+
+def decode_headers(names_and_values: Any) -> Headers:
+    """Validate and pair an array of alternating header names and values."""
+    if not isinstance(names_and_values, list) or len(names_and_values) % 2:
+        raise DecodeError("the headers are not an array of names and values")
+    if not names_and_values:
+        return []
+    names = names_and_values[::2]
+    values = names_and_values[1::2]
+    try:
+        if has_control_chars(b"".join(values)):
+            raise DecodeError("the headers contain a control character")
+        if not are_valid_header_names(names):
+            raise DecodeError("the headers contain an invalid name")
+    except TypeError:  # join accepts no msgpack type but bytes
+        raise DecodeError("the headers contain an item that is not bytes") from None
+    return list(zip(names, values))  # noqa: B905 - they are equally long, and the keyword costs time

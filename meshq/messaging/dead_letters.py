@@ -1,7 +1,8 @@
 """Decodes a delivered dead letter."""
 
 from meshq.core.protocol.dead_letters import DeadLetterEntry, parse_dead_letter
-from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError
+from meshq.core.protocol.message_codec import CONTENT_TYPE
+from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import Delivery
 
 

@@ -17,7 +17,7 @@ from meshq.core.job_updates import Accept, Cancel, Claim, JobUpdate, Report
 from meshq.core.jobs import CANCELLED_BY_CALLER, UNFINISHED_STATES, JobQuery, JobRecord, JobState, get_job_path
 from meshq.core.names import SERVICE_ID_PATTERN
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import encode_error_reply
+from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Store, StoreFullError, StoreUnavailableError
 from meshq.messaging.flush_loop import FlushLoop
 
@@ -64,17 +64,17 @@ class JobWriter:
 
     def put_accepted(self, request: Request, callee: str) -> None:
         """Queue the caller's record of a durable call that the broker or the spool has accepted."""
-        created_ms = request.accepted_ms or 0
-        delay_ms = request.delay_seconds * 1000
+        created_ms = request.durable.accepted_ms
+        delay_ms = request.durable.delay_seconds * 1000
         acceptance = Accept(
             created_ms=created_ms,
-            labels=request.labels,
-            submission=request.submission,
+            labels=request.durable.labels,
+            submission=request.durable.submission,
             path=get_job_path(request.target),
             due_ms=created_ms + delay_ms if delay_ms else 0,
         )
-        if request.lineage is not None:
-            acceptance = replace(acceptance, root=request.lineage.root, parent=request.lineage.parent)
+        if request.durable.lineage is not None:
+            acceptance = replace(acceptance, root=request.durable.lineage.root, parent=request.durable.lineage.parent)
         self.put(callee, request.caller, request.id, acceptance)
 
     def get(self, service: str, caller: str, job_id: str) -> JobUpdate | None:
@@ -209,8 +209,8 @@ async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> 
             updates[call.caller][call.id] = Report(
                 state=JobState.CANCELLED,
                 overrides_lease=True,
-                created_ms=call.accepted_ms or 0,
-                submission=call.submission,
+                created_ms=call.durable.accepted_ms,
+                submission=call.durable.submission,
                 replays=call.replays,
                 path=get_job_path(call.target),
             )
@@ -223,4 +223,4 @@ async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> 
 
 async def _put_cancelled_result(store: Store, caller: str, callee: str, job_id: str) -> None:
     with suppress(StoreFullError):  # a full store must not prevent a purge
-        await store.put_result(caller, job_id, callee, encode_error_reply(make_cancelled_result(job_id)), 410)
+        await store.put_result(caller, job_id, callee, encode(make_cancelled_result(job_id)), 410)

@@ -3,10 +3,13 @@
 from enum import Enum
 from typing import NamedTuple
 
+from msgspec import Struct
+from msgspec.structs import replace
+
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import HttpResponse
-from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call
-from meshq.core.protocol.message import Lineage, Request
+from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call, JobOptions
+from meshq.core.protocol.message import CallOptions, DurableOptions, Lineage, Request
 from meshq.core.protocol.topology import Destination
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.routing import Route
@@ -15,7 +18,7 @@ from meshq.messaging.handler import Handler
 DEADLINE_PASSED_PROBLEM = Problem(Code.DEADLINE, "the deadline had passed before the call was sent", retryable=False)
 
 
-class OutboundCall(NamedTuple):
+class OutboundCall(Struct, frozen=True, kw_only=True):
     """A request-reply call or a job that has been routed."""
 
     id: str
@@ -41,39 +44,54 @@ def get_timeout_ms(message: OutboundCall, now_ms: int) -> int:
     return min(timeout_ms, call.deadline_ms - now_ms)
 
 
-def build_request(message: OutboundCall, caller: str, now_ms: int, timeout_ms: int = 0, number: int = 0) -> Request:
-    """Return the record that crosses the mesh. `timeout_ms` and `number` apply only to a request-reply call."""
+def build_call_request(message: OutboundCall, caller: str, now_ms: int, timeout_ms: int, number: int) -> Request:
+    """Return the first copy of a request-reply call, which has the caller's `number`."""
     call = message.call
-    job = message.call.durable
-    headers = message.call.headers
-    if job is not None and job.callback:  # the result becomes a request body, which few servers decompress
-        headers = [header for header in headers if header[0].lower() != b"accept-encoding"]
+    options = CallOptions(
+        needs_grant=True,
+        number=number,
+        sent_ms=now_ms,
+        accepts_stream=call.accepts_stream,
+        target_port="" if call.address.port is None else call.address.port.target_port,
+        protocol=call.protocol,
+    )
+    return replace(_build_request(message, caller, options), deadline_ms=now_ms + timeout_ms, remaining_ms=timeout_ms)
+
+
+def build_job_request(message: OutboundCall, job: JobOptions, caller: str, now_ms: int) -> Request:
+    options = DurableOptions(
+        accepted_ms=now_ms,
+        delay_seconds=job.delay_seconds,
+        key=message.call.key,
+        proof=message.proof,
+        submission=message.submission,
+        callback=job.callback,
+        labels=job.labels,
+        lineage=message.lineage,
+    )
+    request = _build_request(message, caller, options)
+    if not job.callback:
+        return request
+    # The result becomes a request body, which few servers decompress.
+    return replace(request, headers=[header for header in request.headers if header[0].lower() != b"accept-encoding"])
+
+
+def _build_request(message: OutboundCall, caller: str, delivery: CallOptions | DurableOptions) -> Request:
+    call = message.call
     return Request(
         id=message.id,
         method=call.method,
         target=call.target,
-        headers=headers,
+        headers=call.headers,
         body=call.body,
+        delivery=delivery,
         caller=caller,
         selector=message.route.selector,
-        deadline_ms=now_ms + timeout_ms if job is None else call.deadline_ms,
-        remaining_ms=timeout_ms if job is None else None,
-        accepted_ms=None if job is None else now_ms,
-        key=call.key,
-        callback=b"" if job is None else job.callback,
+        unversioned=call.address.selector is None,
         prefix=call.prefix,
+        deadline_ms=call.deadline_ms,
         key_forwarded=call.key_forwarded,
         key_generated=call.key_generated,
-        unversioned=call.address.selector is None,
-        delay_seconds=0 if job is None else job.delay_seconds,
-        number=number,
-        sent_ms=now_ms if job is None and call.accepts_stream else None,
-        submission=message.submission,
-        proof=message.proof,
-        target_port="" if call.address.port is None else call.address.port.target_port,
-        protocol=call.protocol if job is None else "",
-        labels="" if job is None else job.labels,
-        lineage=message.lineage,
     )
 
 

@@ -8,9 +8,11 @@ mirrored after it is sent, with the same deadline. A durable call is mirrored on
 import asyncio
 from collections.abc import Awaitable
 
+from msgspec.structs import replace
+
 from meshq.core.http import HttpResponse
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import encode_request
+from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import call_destination, work_destination
 from meshq.interfaces import Publication, PublishOutcome
 from meshq.messaging.durable.queue_lookup import RequireQueue
@@ -20,7 +22,7 @@ from meshq.messaging.message import (
     OutboundCall,
     SendCall,
     SendDurable,
-    build_request,
+    build_call_request,
     get_timeout_ms,
 )
 from meshq.messaging.sender import Sender
@@ -38,20 +40,19 @@ def send_copy(sender: Sender, message: OutboundCall) -> None:
     """Send a copy of a request-reply call to its `mirror_topic`, after the batch that contains the original."""
     call = message.call
     now_ms = sender.clock.mesh_ms()
-    exchange, routing_key, _ = destination = call_destination(message.mirror_topic, call.key)
+    destination = call_destination(message.mirror_topic)
     is_expired = call.deadline_ms is not None and call.deadline_ms <= now_ms
     # A stream can be read only once.
     if call.stream is not None or is_expired or sender.check_destination(call.address.service, destination):
         _count(sender, is_sent=False)
         return
     timeout_ms = get_timeout_ms(message, now_ms)
-    copy = build_mirror_request(
-        build_request(message, sender.service, now_ms, timeout_ms), sender.random_bytes(16).hex()
-    )
+    request = build_call_request(message, sender.service, now_ms, timeout_ms, number=0)
+    copy = build_mirror_request(request, sender.random_bytes(16).hex())
     publication = Publication(
-        exchange=exchange,
-        routing_key=routing_key,
-        body=encode_request(copy),
+        exchange=destination.exchange,
+        routing_key=destination.key,
+        body=encode(copy),
         message_id=copy.id,
         kind="call",
         reply_to="",
@@ -81,8 +82,8 @@ class MirrorJob:
     async def _copy(self, message: DurableMessage) -> None:
         sender = self._sender
         topic = message.mirror_topic
-        delay = message.request.delay_seconds
-        copy = build_mirror_request(message.request, sender.random_bytes(16).hex(), delay)
+        delay = message.request.durable.delay_seconds
+        copy = build_mirror_request(message.request, sender.random_bytes(16).hex())
         exchange, routing_key, _ = destination = work_destination(topic, copy.key, delay)
         if sender.check_destination(message.service, destination) or (
             delay and not await self._queues.exists(topic, copy.key)
@@ -92,7 +93,7 @@ class MirrorJob:
         publication = Publication(
             exchange=exchange,
             routing_key=routing_key,
-            body=encode_request(copy),
+            body=encode(copy),
             message_id=copy.id,
             kind="call",
             priority=message.priority,
@@ -108,22 +109,19 @@ DURABLE_MIRROR_TTL_MS = 60_000
 """Time to live of the mirrored copy of a durable call that has no deadline."""
 
 
-def build_mirror_request(request: Request, message_id: str, delay: int = 0) -> Request:
-    """Return a copy of `request` for mirroring, without a reply address.
-
-    Args:
-        request: The original request.
-        message_id: The ID of the copy.
-        delay: The delay of a durable call, in seconds. It extends the copy's time to live.
-    """
-    deadline_ms = request.deadline_ms
-    remaining_ms = request.remaining_ms
-    if request.accepted_ms is not None and deadline_ms is None:
-        remaining_ms = delay * 1000 + DURABLE_MIRROR_TTL_MS
-        deadline_ms = request.accepted_ms + remaining_ms
-    return request._replace(
-        id=message_id, selector="", attempt=1, selector_misses=0, crash_count=0, verified_caller="", callback=b"",
-        reply_copy_to="", mirrored=True, unversioned=False, sent_ms=None, submission="", proof="",
-        deadline_ms=deadline_ms, remaining_ms=remaining_ms,
+def build_mirror_request(request: Request, message_id: str) -> Request:
+    """Return a copy of a new request for mirroring, with nothing that leads back to its caller."""
+    copy = replace(
+        request,
+        id=message_id,
+        mirrored=True,
+        selector="",
+        unversioned=False,
         key_generated=False,  # the response is discarded, so a copy is never reprocessed to obtain it
-    )  # fmt: skip
+    )
+    if not request.is_durable:
+        return copy.with_delivery(needs_grant=False, accepts_stream=False)
+    if request.deadline_ms is None:
+        ttl_ms = request.durable.delay_seconds * 1000 + DURABLE_MIRROR_TTL_MS
+        copy = replace(copy, deadline_ms=request.durable.accepted_ms + ttl_ms, remaining_ms=ttl_ms)
+    return copy.with_delivery(callback=b"", reply_copy_to="", submission="", proof="")

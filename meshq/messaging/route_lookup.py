@@ -14,13 +14,13 @@ from contextlib import closing, suppress
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.protocol.declarations import route_lookup_topology
 from meshq.core.protocol.message import Response
-from meshq.core.protocol.message_codec import encode_response
+from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE, parse_reply_service, route_lookup_routing_key
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.registry.snapshot_codec import decode_snapshot, encode_snapshot
 from meshq.core.traffic.routing import RouteTable
 from meshq.interfaces import Delivery, Publication, PublishOutcome
-from meshq.messaging.calls.caller import RequestReplyClient
+from meshq.messaging.calls.client import RequestReplyClient
 from meshq.messaging.sender import Sender
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 
@@ -126,8 +126,10 @@ def _reply(sender: Sender, snapshot: Snapshot, lookup: Delivery) -> None:
     if snapshot is EMPTY_SNAPSHOT or not (caller and is_own_address) or sender.denials.find(REPLIES_EXCHANGE, reply_to):
         return
     body = encode_snapshot(snapshot.select_service(service), sender.clock.mesh_ms())
-    reply = encode_response(
-        Response(lookup.message_id, 200, headers=[], body=body, served_by=f"{sender.service}/{sender.instance}")
+    reply = encode(
+        Response(
+            id=lookup.message_id, status=200, headers=[], body=body, served_by=f"{sender.service}/{sender.instance}"
+        )
     )
     sender.broker.send(
         Publication(

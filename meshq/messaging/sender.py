@@ -84,6 +84,11 @@ class Sender:
         self.random_bytes = BufferedRandom()
         self.stats_recorder = StatsRecorder(self.clock.monotonic())
 
+    @property
+    def has_broker(self) -> bool:
+        """Whether the broker accepts calls, and can deliver their replies."""
+        return self.broker.state.can_publish and bool(self.broker.reply_to)
+
     def check_destination(self, service: str, destination: Destination) -> Problem | None:
         """Return an error if publishing to `destination` is not permitted or its queue is at the backlog limit."""
         denial = self.denials.find(destination.exchange, destination.key)
@@ -101,13 +106,10 @@ class Sender:
             self.metrics.count(route.metric_event)
         return response
 
-    def get_resend_delay(self, key: str, topic: str, started_at: float) -> float | None:
+    def get_resend_delay(self, topic: str, started_at: float) -> float | None:
         """Return the delay before resending an unroutable call, whose queue may not be declared yet.
 
-        A call with an ordering key is never resent, because the next message with that key would overtake it.
-
         Args:
-            key: The call's ordering key.
             topic: The topic that it was sent to.
             started_at: Monotonic time at which the call arrived.
 
@@ -115,7 +117,7 @@ class Sender:
             The delay in seconds, or None if the call should fail instead.
         """
         elapsed_seconds = self.clock.monotonic() - started_at
-        if key or elapsed_seconds >= RESEND_WINDOW_SECONDS or not is_starting(topic, self.snapshots.snapshot):
+        if elapsed_seconds >= RESEND_WINDOW_SECONDS or not is_starting(topic, self.snapshots.snapshot):
             return None
         # Each pending call is resent individually, so back off.
         return max(MIN_RESEND_DELAY_SECONDS, min(elapsed_seconds / 3, RESEND_WINDOW_SECONDS - elapsed_seconds))

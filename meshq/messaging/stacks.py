@@ -3,8 +3,10 @@
 from collections.abc import Awaitable
 from functools import partial
 
+from meshq.core.errors import ProblemError
 from meshq.core.http import HttpResponse
-from meshq.messaging.calls.caller import RequestReplyClient
+from meshq.messaging.calls import problems
+from meshq.messaging.calls.client import RequestReplyClient
 from meshq.messaging.durable.bodies import StoreLargeBody
 from meshq.messaging.durable.layers import ActivateSubscribers, RecordJob, publish, record_job, resend_unroutable
 from meshq.messaging.durable.queue_lookup import RequireQueue
@@ -31,16 +33,21 @@ def build_call_stack(
     """Return the handler for request-reply calls and jobs."""
     require_queue = RequireQueue(get_queue_stats, sender.clock)
     publish_job: SendDurable = stack(
+        # A delayed job cannot be returned as unroutable. First, so that no body is uploaded for a missing queue.
         require_queue,
+        # Above the mirror, whose copy then refers to the same stored body.
         StoreLargeBody(sender) if sender.claim_check.is_enabled else None,
+        # These two act once the job is accepted, so they are above the layer that repeats the attempt.
         MirrorJob(sender, require_queue, tasks),
         None if record is None else partial(record_job, record),
         partial(resend_unroutable, sender),
         to=partial(publish, durable_sender),
     )
     send_job = stack(
+        # First, so that every other layer sees the labels and the lineage that a child inherits.
         adopt_children,
         partial(check_job, sender),
+        # Above `record_demand`: the mesh neither scales nor retires an external worker.
         divert_to_workers,
         sender.record_demand,
         to=JobSubmitter(sender, publish_job, client, tasks).submit,
@@ -48,12 +55,18 @@ def build_call_stack(
     send_call = stack(
         divert_to_workers,
         sender.record_demand,
+        # Last, so that only a call that has been admitted is mirrored.
         partial(mirror_call, sender),
         to=client.call,
     )
 
     def by_kind(message: OutboundCall) -> Awaitable[HttpResponse]:
-        return send_call(message) if message.call.durable is None else send_job(message)
+        if message.call.durable is not None:
+            return send_job(message)
+        # Not in `parse_call`, after which the gateway can make a call a job, and the proxy drops a copied key.
+        if message.call.key:
+            raise ProblemError(problems.ORDERING_NEEDS_JOB)
+        return send_call(message)
 
     return by_kind
 
@@ -62,6 +75,7 @@ def build_event_stack(
     sender: Sender, durable_sender: DurableSender, divert_to_sinks: Layer[DurableMessage, Acceptance] | None = None
 ) -> SendDurable:
     return stack(
+        # First: an event for a sink activates no subscriber, and a sink cannot read the object store.
         divert_to_sinks,
         ActivateSubscribers(sender),
         StoreLargeBody(sender) if sender.claim_check.is_enabled else None,

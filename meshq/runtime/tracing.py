@@ -22,6 +22,7 @@ import threading
 from collections.abc import Hashable, Mapping
 from hashlib import blake2s
 
+from msgspec.structs import replace
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import Span, TracerProvider
@@ -113,7 +114,7 @@ class OtelTracer:
             return (
                 call
                 if isinstance(parent, bytes)
-                else call._replace(headers=self._build_unsampled_headers(call.headers, parent))
+                else replace(call, headers=self._build_unsampled_headers(call.headers, parent))
             )
         operation = "call" if call.durable is None else "send"
         service = call.address.service
@@ -132,7 +133,7 @@ class OtelTracer:
             kind=kind,
             attributes=attributes,
         )
-        return call._replace(headers=headers)
+        return replace(call, headers=headers)
 
     def start_publish(self, headers: Headers, message_id: str, event_topic: str) -> Headers:
         parent = _get_parent(headers, message_id)
@@ -206,15 +207,15 @@ class OtelTracer:
         if not self._is_sampled(parent):
             if isinstance(parent, bytes):
                 return request
-            return request._replace(headers=self._build_unsampled_headers(request.headers, parent))
-        kind = SpanKind.CONSUMER if request.durable else SpanKind.SERVER
+            return replace(request, headers=self._build_unsampled_headers(request.headers, parent))
+        kind = SpanKind.CONSUMER if request.is_durable else SpanKind.SERVER
         now = self._to_mesh_ns(self._clock.monotonic())
         span = self._start_span(parent, f"handle {topic}", kind, _build_attributes(request, topic), now)
         if span is None:
             return request
         self._record_wait_span(parent, request, topic, self._to_mesh_ns(fetched_at), now)
         self._attempt_spans[attempt_key] = span
-        return request._replace(headers=_inject_span(request.headers, parent, span))
+        return replace(request, headers=_inject_span(request.headers, parent, span))
 
     def end_attempt(
         self,

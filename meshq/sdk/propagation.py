@@ -108,7 +108,7 @@ class NestedCalls:
         get_header = self._headers.get
         parts = [get_header("meshq-message-id", "").encode()]
         if "idempotency-key" in self._headers:
-            from meshq.core.delivery.idempotency import get_principal
+            from meshq.core.delivery.principal import get_principal
 
             caller = get_header("meshq-caller") or get_header("meshq-caller-claimed", "")
             parts = [self._headers["idempotency-key"].encode(), caller.encode(), get_principal(self._request.headers)]

@@ -18,8 +18,7 @@ from meshq.core.http import (
     split_headers,
 )
 from meshq.core.labels import parse_labels, split_labels
-from meshq.core.protocol.message import MAX_ORDERING_KEY_LENGTH
-from meshq.core.protocol.message_codec import MAX_HTTP_HEADERS
+from meshq.core.protocol.wire import MAX_HTTP_HEADERS, MAX_ORDERING_KEY_LENGTH
 from meshq.sdk import tracing
 from meshq.sdk.bodies import BINARY_CONTENT_TYPE, encode, select_content_type
 from meshq.sdk.operation import apply_params, parse_operation

@@ -7,17 +7,19 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
 from starlette.routing import compile_path
 
 from meshq.broker.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.core.http import HttpRequest, get_header
 from meshq.core.names import parse_topic
+from meshq.core.protocol import frames
 from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.dead_letters import DeadLetterEntry
-from meshq.core.protocol.message import FrameType, Request, StreamFrame
-from meshq.core.protocol.message_codec import DecodeError
+from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import decode as decode_messages
 from meshq.core.protocol.topology import delayed_event_topic, parse_queue_name, resolve_destination
+from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import Publication, PublishOutcome
 from meshq.sdk.bodies import InvalidBodyError, decode
 from meshq.sdk.operation import parse_operation
@@ -115,7 +117,7 @@ def _build_message(request: Request, target_name: str, major: int, sent_at: floa
         body=_decode_body(request),
         key=request.key,
         idempotency_key=(get_header(request.headers, b"idempotency-key") or b"").decode("latin-1"),
-        durable=request.durable,
+        durable=request.is_durable,
         attempts=attempts,
         at=sent_at,
         headers={name.decode("latin-1").lower(): value.decode("latin-1") for name, value in request.headers},
@@ -201,7 +203,7 @@ class MessageRecorder:
         except DecodeError:  # a message for a native AMQP client
             return
         for message in messages:
-            if isinstance(message, StreamFrame) and message.from_caller:
+            if isinstance(message, frames.Data | frames.End) and message.from_caller:
                 self._record_frame(message)
             elif (
                 topic
@@ -213,17 +215,20 @@ class MessageRecorder:
                 if message.streamed_body is not None:
                     self._uploads[message.id] = _RecordedUpload()
 
-    def _record_frame(self, frame: StreamFrame) -> None:
+    def _record_frame(self, frame: frames.Data | frames.End) -> None:
         upload = self._uploads.get(frame.id)
-        if upload is None or frame.type not in (FrameType.DATA, FrameType.END) or frame.sequence != upload.frame_count:
+        if upload is None or frame.sequence != upload.frame_count:
             return  # a frame may be retransmitted
         upload.frame_count += 1
-        upload.content += frame.payload
-        if frame.error or len(upload.content) > MAX_RECORDED_BODY_BYTES:
+        if isinstance(frame, frames.Data):
+            upload.content += frame.body
+            if len(upload.content) > MAX_RECORDED_BODY_BYTES:
+                del self._uploads[frame.id]
+        elif frame.error:
             del self._uploads[frame.id]
-        elif frame.type is FrameType.END:
+        else:
             sent = self._sent_requests[frame.id]
-            request = sent.request._replace(body=bytes(self._uploads.pop(frame.id).content))
+            request = replace(sent.request, body=bytes(self._uploads.pop(frame.id).content))
             self._sent_requests[frame.id] = sent._replace(request=request)
 
     def record_attempt(self, request: HttpRequest) -> None:

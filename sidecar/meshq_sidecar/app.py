@@ -24,13 +24,13 @@ from meshq.interfaces import Broker, Clock, Registry, Store, Tracer
 from meshq.messaging.activator import Activator
 from meshq.messaging.backlog_limiter import BacklogLimiter
 from meshq.messaging.blob_sweeper import BlobSweeper
-from meshq.messaging.calls.caller import RequestReplyClient
+from meshq.messaging.caller import Caller
+from meshq.messaging.calls.client import RequestReplyClient
 from meshq.messaging.calls.holder import Holder
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.durable.events import EventPublisher
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.interop.workers import DivertToSinks, DivertToWorkers
-from meshq.messaging.outbound import Caller
 from meshq.messaging.queue_depths import QueueDepths
 from meshq.messaging.route_lookup import fetch_snapshot, reply_to_lookups
 from meshq.messaging.sender import Sender

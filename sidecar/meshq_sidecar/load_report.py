@@ -48,7 +48,7 @@ class LoadReporter:
         admission = status.receiver.admission.status
         report = LoadReport(
             inbound_stats={topic: stats for topic, stats in inbound_stats.items() if stats != InboundStats()},
-            outbound_stats=status.request_reply_client.get_stats_by_topic(),
+            outbound_stats=status.request_reply_client.stats.get_by_topic(),
             spooled_counts={}
             if status.spool_forwarder is None
             else status.spool_forwarder.spool_counts.counts_by_topic,
@@ -60,7 +60,7 @@ class LoadReporter:
             request_stats=encode_window(self.stats_recorder.get_window(self.clock.monotonic())),
             max_open=status.settings.app_max_open if slots else 0,
             admission=admission if admission.reason and status.is_serving() else None,
-            ejected=status.request_reply_client.list_ejected(),
+            ejected=status.request_reply_client.balancer.list_ejected(),
             capture_problem=self.get_capture().problem,
             capture_stats=self.get_capture().stats.encode(),
             # Reading the socket tables takes milliseconds, and matters only while the mesh has no work for the app.

@@ -85,15 +85,15 @@ class LocalApp:
         return {*filter(None, (self._settings.app_port, self._grpc_port)), *self._exposed_ports}
 
     def is_port_exposed(self, target_port: str) -> bool:
-        """Return whether a captured call may go to a `Request.target_port`."""
+        """Return whether a captured call may go to a `CallOptions.target_port`."""
         return self._resolve_port(target_port) in self.list_ports()
 
     def select_client(self, request: Request) -> HttpClient:
         """Return the transport for a request. An explicit HTTP/2 request follows gRPC if both are for one port."""
-        if not (request.protocol or request.target_port) or self._grpc_port is None:
+        if request.is_durable or self._grpc_port is None or not (request.protocol or request.call.target_port):
             return self.links
         listener = self._find_listener(request)
-        if not request.target_port:
+        if not request.call.target_port:
             is_http2_port = listener.port == self._grpc_port and self._get_http2_client(listener).has_connected
             return self._get_http2_client(listener) if request.protocol == GRPC or is_http2_port else self.links
         if request.protocol:
@@ -136,8 +136,8 @@ class LocalApp:
         self._exposed_ports = numbers - own_ports - {0, CAPTURE_PORT}
 
     def _find_listener(self, request: Request) -> _Listener:
-        if request.target_port:
-            return _Listener(self._pod_hosts, self._resolve_port(request.target_port))
+        if not request.is_durable and request.call.target_port:
+            return _Listener(self._pod_hosts, self._resolve_port(request.call.target_port))
         return _Listener(self._hosts, (self._grpc_port if request.protocol == GRPC else self._settings.app_port) or 0)
 
     def _get_http1_client(self, listener: _Listener) -> Client:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import pytest
 
-from meshq.messaging.calls.caller import MAX_PENDING_CALLS
+from meshq.messaging.calls.table import MAX_PENDING_CALLS
 from tests.support.http_tools import connected
 from tests.support.processes.pods import WAIT_TIMEOUT_SECONDS, http_request, running_process_mesh
 from tests.support.servers.nginx import running_nginx

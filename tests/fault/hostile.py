@@ -132,12 +132,16 @@ class FuzzRandom(Random):
             "i": self.choice(("evil", f"{self.getrandbits(128):032x}")),
             "m": self.choice(("GET", "POST", "CONNECT")),
             "p": self.choice((b"/evil", b"/evil?x=1", b"//evil", b"http://evil/")),
-            "h": [b"X-Id", b"evil", b"Meshq-Caller", b"shop"],
+            "h": [[b"X-Id", b"evil"], [b"Meshq-Caller", b"shop"]],
             "f": self.choice(SERVICES),
         }
         if kind == "r":
             header["s"] = 200
-        for name in self.sample("kimphefsdwnocaxzlgvbrjutyqe", self.randrange(4)):
+        if kind == "q":
+            options = self.choice(({"k": "c"}, {"k": "d", "a": 1}))
+            names = self.sample([*"kaxlvbrjg", "cn", "sb", "bl"], self.randrange(2))
+            header["do"] = options | {name: self.value() for name in names}
+        for name in self.sample("kimphefsdwnocaxzgbrutyq", self.randrange(4)):
             header[name] = self.value()
         with suppress(OverflowError, ValueError):
             packed = msgpack.packb(header)

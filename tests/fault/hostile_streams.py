@@ -9,19 +9,23 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import Any
 
 import msgpack
 import pika
+from msgspec.structs import replace
 from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import ChannelClosedByBroker
 
 from meshq.core.blobs import BlobRef
-from meshq.core.protocol import topology
-from meshq.core.protocol.message import FrameType, Request, StreamAddress, StreamedBody, StreamFrame
+from meshq.core.protocol import frames, topology
+from meshq.core.protocol.frames import CallAddress, CallFrame
+from meshq.core.protocol.message import CallOptions, DurableOptions, ErrorReply, Request, Response, StreamedBody
 from meshq.core.protocol.message_codec import CONTENT_TYPE, decode, encode
 from tests.fault.hostile import HOSTILE_SERVICE, Fuzzer
+from tests.support.frames import CALL_FRAME_TYPES, build_frame
 from tests.support.processes.held_app import make_block
 
 SERVICE, TOPIC, VICTIM = "files", "files.v1", "shop"
@@ -64,10 +68,10 @@ class StreamAttacker(Fuzzer):
         self._parameters = pika.URLParameters(url)
         self._connection = pika.BlockingConnection(self._parameters)
         self._channel = self._connection.channel()
-        self._latest_address: StreamAddress | None = None
-        self._downloads: deque[StreamFrame] = deque()
-        self._uploads: deque[StreamFrame] = deque()
-        self._opening_calls: dict[str, deque[StreamFrame]] = {}
+        self._latest_address: CallAddress | None = None
+        self._downloads: deque[CallFrame] = deque()
+        self._uploads: deque[CallFrame] = deque()
+        self._opening_calls: dict[str, deque[CallFrame]] = {}
         self._keepalive_at = 0.0
         self._numbers = count(1)
         # Each address counts as a peer of its own.
@@ -93,7 +97,7 @@ class StreamAttacker(Fuzzer):
         if time.monotonic() > self._keepalive_at:
             self._keepalive_at = time.monotonic() + KEEPALIVE_SECONDS
             for opening in self._downloads:
-                self._send_frames(opening, opening._replace(type=FrameType.ACK, size=self._choose_credit(opening)))
+                self._send_frames(opening, _build_own_frame(frames.Ack, opening, size=self._choose_credit(opening)))
 
     def close(self) -> None:
         self._connection.close()
@@ -102,24 +106,30 @@ class StreamAttacker(Fuzzer):
 
     def _forge_frames(self) -> None:
         """Send each type of frame to both sidecars, for its own recent stream numbers."""
-        frames = [self._build_forged_frame(frame_type, age) for frame_type in FrameType for age in range(-2, 20)]
-        self._send_to_both_sidecars(b"".join(map(encode, self.rng.sample(frames, len(frames)))))
+        forged = [self._build_forged_frame(frame_type, age) for frame_type in CALL_FRAME_TYPES for age in range(-2, 20)]
+        inbox = forged[0].address.inbox
+        forged += [frames.Waiting(count=HUGE_CREDIT), frames.Room(service=SERVICE, inbox=inbox, count=HUGE_CREDIT)]
+        forged += [frames.Ping(), frames.Pong(service=SERVICE, inbox=inbox)]
+        self._send_to_both_sidecars(b"".join(map(encode, self.rng.sample(forged, len(forged)))))
 
     def _send_malformed_frame(self) -> None:
         rng = self.rng
-        record = encode(self._build_forged_frame(rng.choice(list(FrameType)), rng.randrange(5)))
+        record = encode(self._build_forged_frame(rng.choice(CALL_FRAME_TYPES), rng.randrange(5)))
         header_size = int.from_bytes(record[1:5])
         header = msgpack.unpackb(record[9 : 9 + header_size])
-        header |= {name: rng.value() for name in rng.sample("asnzthci", rng.randint(1, 2))}
+        header |= {name: rng.value() for name in rng.sample([*header, "error", "trailers"], rng.randint(1, 2))}
         packed, payload = msgpack.packb(header), record[9 + header_size :]
         self._send_to_both_sidecars(struct.pack(">BII", 1, len(packed), len(payload)) + packed + payload)
 
-    def _build_forged_frame(self, frame_type: FrameType, age: int) -> StreamFrame:
+    def _build_forged_frame(self, frame_type: type[CallFrame], age: int) -> CallFrame:
         assert self._latest_address is not None
         rng, call_id = self.rng, self.rng.choice(self._victim_ids)
-        address = self._latest_address._replace(number=max(0, self._latest_address.number - age))
-        sequence, size = rng.choice((0, 1, rng.randrange(50))), rng.choice((None, 0, HUGE_CREDIT))
-        return StreamFrame(call_id, frame_type, address, rng.random() < 0.5, sequence, size, b"forged")
+        address = replace(self._latest_address, number=max(0, self._latest_address.number - age))
+        sequence, size = rng.choice((0, 1, rng.randrange(50))), rng.choice((0, HUGE_CREDIT))
+        from_caller = rng.random() < 0.5
+        return build_frame(
+            frame_type, call_id, address, from_caller=from_caller, number=sequence, size=size, body=b"forged"
+        )
 
     def _send_to_both_sidecars(self, body: bytes) -> None:
         assert self._latest_address is not None
@@ -130,12 +140,12 @@ class StreamAttacker(Fuzzer):
 
     def _call_as_victim(self) -> None:
         """Try to have the receiver, whom the victim trusts, send frames or an error to the victim."""
-        request = self._build_request(STOLEN_PATH)._replace(id=self.rng.choice(self._victim_ids), caller=VICTIM)
-        self._call(encode(request._replace(verified_caller=VICTIM)), self._victim_key)
+        request = replace(self._build_request(STOLEN_PATH), id=self.rng.choice(self._victim_ids), caller=VICTIM)
+        self._call(encode(replace(request, verified_caller=VICTIM)), self._victim_key)
 
     def _forward_replies(self) -> None:
         request = self._build_request(self.rng.choice(("/", "/download/100")))
-        self._call(encode(request._replace(id=self.rng.choice(self._victim_ids))), self._forwarding_key)
+        self._call(encode(replace(request, id=self.rng.choice(self._victim_ids))), self._forwarding_key)
 
     def _read_foreign_queue(self) -> None:
         assert self._latest_address is not None
@@ -162,14 +172,13 @@ class StreamAttacker(Fuzzer):
         rng, blob = self.rng, self._blob
         call_id = blob.key.rpartition("/")[2].partition(".")[0]
         key = rng.choice((blob.key, blob.key, blob.key.replace(VICTIM, HOSTILE_SERVICE), f"evil/../{blob.key}"))
-        request = self._build_request(STOLEN_PATH)._replace(
+        request = replace(
+            self._build_request(STOLEN_PATH),
             id=call_id,
             caller=rng.choice((VICTIM, HOSTILE_SERVICE)),
             verified_caller=rng.choice((VICTIM, "")),
-            accepted_ms=int(time.time() * 1000),
-            sent_ms=None,
             mirrored=rng.random() < 0.2,
-            blob=blob._replace(key=key),
+            delivery=DurableOptions(accepted_ms=int(time.time() * 1000), blob=replace(blob, key=key)),
         )
         work_key, results_key = topology.work_routing_key(TOPIC), topology.results_routing_key(HOSTILE_SERVICE)
         self._publish(topology.CALLS_EXCHANGE, work_key, encode(request), results_key)
@@ -185,28 +194,25 @@ class StreamAttacker(Fuzzer):
     def _abuse_upload(self) -> None:
         if len(self._uploads) >= MAX_OPEN_UPLOADS:
             self._reset(self._uploads.popleft())
-        self._open(self._build_request("/upload")._replace(streamed_body=StreamedBody(None)), self._uploads)
+        self._open(self._build_request("/upload").with_delivery(streamed_body=StreamedBody(length=None)), self._uploads)
 
-    def _on_upload_opened(self, opening: StreamFrame) -> None:
-        rng, data = self.rng, opening._replace(type=FrameType.DATA, size=None)
-        frames = rng.choice(
-            (
-                [data._replace(payload=bytes(2**17))] * 8,  # more than the credit
-                [data._replace(payload=b"xx")] * 500,
-                [data._replace(type=FrameType.END, trailers=FORGED_HEADERS)],
-                [
-                    data._replace(type=each, size=rng.choice((None, HUGE_CREDIT)))
-                    for each in rng.sample([*FrameType], 4)
-                ],
-            )
-        )
-        self._send_frames(opening, *(frame._replace(sequence=number) for number, frame in enumerate(frames)))
+    def _on_upload_opened(self, opening: CallFrame) -> None:
+        rng = self.rng
+        build = partial(_build_own_frame, opening=opening)
+        beyond_credit = [build(frames.Data, number=number, body=bytes(2**17)) for number in range(8)]
+        tiny = [build(frames.Data, number=number, body=b"xx") for number in range(500)]
+        forged_trailers = [replace(build(frames.End), trailers=FORGED_HEADERS)]
+        arbitrary = [
+            build(frame_type, number=number, size=rng.choice((0, HUGE_CREDIT)))
+            for number, frame_type in enumerate(rng.sample(CALL_FRAME_TYPES, 4))
+        ]
+        self._send_frames(opening, *rng.choice((beyond_credit, tiny, forged_trailers, arbitrary)))
 
     def _smuggle_request(self) -> None:
-        record = encode(self._build_request("/")._replace(streamed_body=StreamedBody(0)))
+        record = encode(self._build_request("/").with_delivery(streamed_body=StreamedBody(length=0)))
         self._call(record[:5] + len(SMUGGLED_REQUEST).to_bytes(4) + record[9:] + SMUGGLED_REQUEST, self._own_keys[0])
 
-    def _open(self, request: Request, streams: deque[StreamFrame]) -> None:
+    def _open(self, request: Request, streams: deque[CallFrame]) -> None:
         if len(self._opening_calls) < MAX_OPEN_UPLOADS:
             self._opening_calls[request.id] = streams
             self._call(encode(request), self._get_own_key(request.id))
@@ -215,30 +221,31 @@ class StreamAttacker(Fuzzer):
         if properties.user_id != SERVICE:
             return
         for record in decode(body):
-            if not isinstance(record, StreamFrame):
-                self._opening_calls.pop(record.id, None)  # type: ignore[union-attr]
+            if isinstance(record, Response | ErrorReply):
+                self._opening_calls.pop(record.id, None)
+            if not isinstance(record, CallFrame):
                 continue
-            self.received[record.type.value] += 1
-            if record.type is FrameType.DATA and record.id in self._victim_ids and len(record.payload) >= 128:
+            self.received[type(record).__name__] += 1
+            if isinstance(record, frames.Data) and record.id in self._victim_ids and len(record.body) >= 128:
                 # Its own calls use these IDs too, so only the content shows whose data this is.
-                assert any(pattern in record.payload[:128] for pattern in OWN_PATTERNS), "received the victim's data"
-            if record.type is FrameType.CLAIM:
-                self._send_frames(record, record._replace(type=FrameType.GRANT, sequence=record.address.number))
+                assert any(pattern in record.body[:128] for pattern in OWN_PATTERNS), "received the victim's data"
+            if isinstance(record, frames.Claim):
+                self._send_frames(record, _build_own_frame(frames.Grant, record, copy=record.address.number))
             elif (
-                record.type is not FrameType.RUNNING
+                not isinstance(record, frames.Running)
                 and (streams := self._opening_calls.pop(record.id, None)) is not None
             ):
                 self._latest_address = record.address
-                streams.append(opening := record._replace(payload=b""))
+                streams.append(record)
                 if streams is self._uploads:
-                    self._on_upload_opened(opening)
+                    self._on_upload_opened(record)
 
-    def _choose_credit(self, opening: StreamFrame) -> int:
+    def _choose_credit(self, opening: CallFrame) -> int:
         """Leave half of the downloads unread in the sidecar, and the others unacknowledged."""
         return opening.address.number % 2 * HUGE_CREDIT
 
-    def _reset(self, opening: StreamFrame) -> None:
-        self._send_frames(opening, opening._replace(type=FrameType.RESET), opening._replace(type=FrameType.ACK))
+    def _reset(self, opening: CallFrame) -> None:
+        self._send_frames(opening, _build_own_frame(frames.Reset, opening), _build_own_frame(frames.Ack, opening))
 
     # --- publishing ---
 
@@ -255,16 +262,28 @@ class StreamAttacker(Fuzzer):
     def _build_request(self, path: str) -> Request:
         call_id, now_ms = f"{self.rng.getrandbits(128):032x}", int(time.time() * 1000)
         number = next(self._numbers)
-        return Request(call_id, "POST", path.encode(), HEADERS, None, HOSTILE_SERVICE, sent_ms=now_ms, number=number)
+        return Request(
+            id=call_id,
+            method="POST",
+            target=path.encode(),
+            headers=HEADERS,
+            caller=HOSTILE_SERVICE,
+            delivery=CallOptions(needs_grant=True, accepts_stream=True, sent_ms=now_ms, number=number),
+        )
 
     def _call(self, body: bytes, reply_to: str) -> None:
         self._publish(topology.CALLS_EXCHANGE, topology.call_routing_key(TOPIC), body, reply_to)
 
-    def _send_frames(self, opening: StreamFrame, *frames: StreamFrame) -> None:
-        body = b"".join(encode(frame._replace(from_caller=True)) for frame in frames)
+    def _send_frames(self, opening: CallFrame, *own_frames: CallFrame) -> None:
+        body = b"".join(map(encode, own_frames))
         key = topology.inbox_routing_key(SERVICE, opening.address.inbox)
         self._publish(topology.CALLS_EXCHANGE, key, body, self._get_own_key(opening.id))
 
     def _publish(self, exchange: str, key: str, body: bytes, reply_to: str, user: str | None = HOSTILE_SERVICE) -> None:
         properties = pika.BasicProperties(content_type=CONTENT_TYPE, reply_to=reply_to, user_id=user)
         self._channel.basic_publish(exchange, key, body, properties)
+
+
+def _build_own_frame(frame_type: type[CallFrame], opening: CallFrame, **values: Any) -> CallFrame:
+    """Return a frame from the caller of the call that `opening` is about."""
+    return build_frame(frame_type, opening.id, opening.address, from_caller=True, **values)

@@ -127,7 +127,7 @@ def store_body(pod: ProcessPod, store: Path) -> BlobRef:
     body = os.urandom(2 * MAX_BODY_BYTES)
     assert pod.sidecar.call("files", "/", "POST", {"Prefer": "respond-async", "Meshq-Delay": "24h"}, body).status == 202
     (path,) = (path for path in store.rglob("*") if path.is_file())
-    return BlobRef(path.relative_to(store).as_posix(), len(body), hashlib.sha256(body).digest())
+    return BlobRef(key=path.relative_to(store).as_posix(), size=len(body), sha256=hashlib.sha256(body).digest())
 
 
 @pytest.mark.long

@@ -14,7 +14,7 @@ from tests.simulation.runner import Result, format_failure, run, shrink
 from tests.simulation.scenario import Scenario
 
 INBOUND = "meshq_sidecar.inbound"
-CALLER = "meshq.messaging.calls.caller.RequestReplyClient"
+CALLS = "meshq.messaging.calls"
 
 
 class PlantedBug(NamedTuple):
@@ -73,13 +73,13 @@ PLANTED_BUGS = {
     "outliers are not ejected": PlantedBug(
         invariants.broken_instance_is_ejected,
         Scenario.parse(seed=1, options="calls,failing-instance"),
-        f"{CALLER}._record_outcome",
-        lambda *_: None,
+        f"{CALLS}.balancer.Balancer.record_outcome",
+        lambda *_, **__: None,
     ),
     "abandoned call keeps running": PlantedBug(
         invariants.abandoned_call_is_dropped,
         Scenario.parse(seed=0, options="overload,impatient"),
-        f"{CALLER}._reset_holder",
+        f"{CALLS}.dispatcher.Dispatcher.cancel",
         lambda *_: None,
     ),
     "running job ignores its cancellation": PlantedBug(

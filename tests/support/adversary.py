@@ -6,24 +6,29 @@ from collections import defaultdict
 from collections.abc import Collection
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.errors import Code
-from meshq.core.protocol.message import ErrorReply, FrameType, Message, Request, Response, StreamAddress, StreamFrame
+from meshq.core.protocol import frames
+from meshq.core.protocol.frames import CallAddress, CallFrame
+from meshq.core.protocol.message import ErrorReply, Record, Request, Response
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.protocol.topology import CALLS_EXCHANGE, FAST_PATH_KIND, REPLIES_EXCHANGE, inbox_routing_key
 from meshq.interfaces import Publication, PublishOutcome
+from tests.support.frames import CALLER_FRAME_TYPES, HOLDER_FRAME_TYPES, build_frame
 from tests.support.harness import Harness
 
 DELAYS_SECONDS = (0.001, 0.05, 0.3, 0.6, 1.5, 3.5)
 """They lie on both sides of the probe interval, the claim timeout, and the time after which a holder is replaced."""
 INTRUDER_ADDRESS = "mallory.a.b"
+_RECORDS_WITH_DATA = (Response, ErrorReply, frames.Head, frames.Data)
 
 
 class Adversary:
     """Interferes with every message that a sidecar sends without waiting for a confirm.
 
     It keeps the broker's promises on which the protocol depends: user IDs are true, a returned message was not
-    delivered, the loss of a queued call is reported, and a partition keeps its calls in order.
+    delivered, and the loss of a queued call is reported.
 
     Args:
         faults: Any of `delay`, `drop`, `repeat` and `forge`. Other names are ignored.
@@ -33,7 +38,7 @@ class Adversary:
         self, harness: Harness, monkeypatch: pytest.MonkeyPatch, rng: random.Random, faults: Collection[str]
     ) -> None:
         self.faults = faults
-        self.stolen: list[Message] = []
+        self.stolen: list[Record] = []
         """The responses and stream data that were sent to the intruder."""
         self.timelines = defaultdict[str, list[str]](list)
         """What happened to each call's records, by call ID."""
@@ -45,10 +50,8 @@ class Adversary:
     def _send(self, publication: Publication, user: str) -> PublishOutcome:
         records = decode(publication.body)
         if publication.routing_key == INTRUDER_ADDRESS:
-            self.stolen += [record for record in records if not isinstance(record, StreamFrame) or record.payload]
+            self.stolen += [record for record in records if isinstance(record, _RECORDS_WITH_DATA)]
             return PublishOutcome.CONFIRMED
-        if isinstance(records[0], Request) and records[0].key:
-            return self._deliver(publication, user)
         if self._strikes("forge"):
             self._forge(publication, self._rng.choice(records))
         if self._strikes("drop"):
@@ -81,24 +84,26 @@ class Adversary:
             caller = next(pod for pod in self._harness.pods if pod.service == user)
             asyncio.get_running_loop().call_soon(self._harness.faults.report_lost_sends, caller, publication.message_id)
 
-    def _forge(self, seen: Publication, record: Message) -> None:
+    def _forge(self, seen: Publication, record: Record) -> None:
         """Send each end of the call a record with the right ID and numbers, just before the true one."""
-        if isinstance(record, StreamFrame):
+        if isinstance(record, CallFrame):
             address = record.address
         elif isinstance(record, Request) and seen.kind == FAST_PATH_KIND:
             service, *_, inbox = seen.routing_key.split(".")
-            address = StreamAddress(service, int(inbox), record.number)
+            address = CallAddress(service=service, inbox=int(inbox), number=record.call.number)
         else:
             return
         choose = self._rng.choice
         user = choose(["mallory", ""])  # a publisher may omit its user ID
         caller_address = seen.reply_to or seen.routing_key
-        response = Response(record.id, status=200, headers=[], body=b"forged", served_by="")
-        frame = StreamFrame(record.id, choose(list(FrameType)), address, from_caller=False, payload=encode(response))
+        response = Response(id=record.id, status=200, headers=[], body=b"forged")
+        frame = build_frame(choose(HOLDER_FRAME_TYPES), record.id, address, from_caller=False, body=encode(response))
 
-        error = ErrorReply(record.id, Code.DENIED, detail="forged", retryable=True)
-        own_claim = frame._replace(type=FrameType.CLAIM, address=address._replace(service="mallory", inbox=1))
-        to_caller = choose([response, error, frame, frame._replace(type=FrameType.RELEASE), own_claim])
+        error = ErrorReply(id=record.id, code=Code.DENIED, detail="forged", retryable=True)
+        own_claim = frames.Claim(id=record.id, address=replace(address, service="mallory", inbox=1))
+        release = build_frame(frames.Release, record.id, address, from_caller=False)
+        room = frames.Room(service=address.service, inbox=address.inbox, count=100)
+        to_caller = choose([response, error, frame, release, own_claim, room])
         self._deliver(
             Publication(
                 exchange=REPLIES_EXCHANGE,
@@ -110,8 +115,8 @@ class Adversary:
             user,
         )
 
-        frame_type = choose([FrameType.GRANT, FrameType.RESET, frame.type])
-        to_holder = frame._replace(type=frame_type, from_caller=True, sequence=address.number)
+        frame_type = choose([frames.Grant, frames.Reset, choose(CALLER_FRAME_TYPES)])
+        to_holder = build_frame(frame_type, record.id, address, from_caller=True, copy=address.number, body=b"forged")
         key = inbox_routing_key(address.service, address.inbox)
         reply_to = choose([caller_address, INTRUDER_ADDRESS])
         self._deliver(
@@ -129,12 +134,13 @@ class Adversary:
     def _log(self, outcome: str, publication: Publication, user: str) -> None:
         for record in decode(publication.body):
             line = f"{self._harness.now:.3f} {user!r} to {publication.routing_key}: {_describe(record)}, {outcome}"
-            self.timelines[record.id].append(line)
+            self.timelines[getattr(record, "id", "")].append(line)
 
 
-def _describe(record: Message) -> str:
-    if isinstance(record, StreamFrame):
-        return f"{record.type.value} {record.address.number % 1000} {record.error}".strip()
+def _describe(record: Record) -> str:
+    if isinstance(record, CallFrame):
+        reason = record.reason.value if isinstance(record, frames.Release) else getattr(record, "error", "")
+        return f"{type(record).__name__} {record.address.number % 1000} {reason}".strip()
     if isinstance(record, Request):
-        return f"request {record.number % 1000} for {record.target.decode()}"
+        return f"request {record.call.number % 1000} for {record.target.decode()}"
     return type(record).__name__

@@ -2,11 +2,13 @@
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from meshq.core.names import get_namespace, parse_version
 from meshq.core.protocol import dead_letters, topology
 from meshq.core.protocol.declarations import Topology, service_topology, shared_topology, subscription_topology
-from meshq.core.protocol.message import DeadLetter, Request
-from meshq.core.protocol.message_codec import encode_dead_letter, encode_request
+from meshq.core.protocol.message import DeadLetter, DurableOptions, Request
+from meshq.core.protocol.message_codec import encode
 from meshq.core.registry.instances import Instance, InstanceState, ServiceRecord
 from meshq.core.subscriptions.model import Subscription, build_subscription_topology
 from meshq.core.subscriptions.records import SubscriptionRecord
@@ -72,21 +74,42 @@ async def publish(harness: Harness, key: str, exchange: str = topology.CALLS_EXC
 
 
 async def add_dead_letter(
-    harness: Harness, number: int, reason: str = dead_letters.REJECTED, topic: str = ORDERS, **fields: Any
+    harness: Harness,
+    number: int,
+    reason: str = dead_letters.REJECTED,
+    topic: str = ORDERS,
+    replays: int = 0,
+    **fields: Any,
 ) -> None:
     """Add a dead letter that is `number` minutes old, and has that number in its id and path."""
-    request = Request(f"{number:032x}", "POST", b"/orders/%d" % number, [(b"X-Number", b"1")], b"%d" % number, "shop")
-    request = request._replace(accepted_ms=harness.now_ms, **fields)
+    request = Request(
+        id=f"{number:032x}",
+        method="POST",
+        target=b"/orders/%d" % number,
+        headers=[(b"X-Number", b"1")],
+        body=b"%d" % number,
+        caller="shop",
+    )
+    request = replace(request, delivery=DurableOptions(accepted_ms=harness.now_ms, replays=replays), **fields)
     dead_letter = DeadLetter(
-        request.id, reason, "injected", topology.work_queue(topic), harness.now_ms - number * 60_000,
-        "orders/2.0.0/host-a", encode_request(request), 422, b"no such article", 1, "shop",
-    )  # fmt: skip
+        id=request.id,
+        reason=reason,
+        detail="injected",
+        queue=topology.work_queue(topic),
+        at_ms=harness.now_ms - number * 60_000,
+        instance="orders/2.0.0/host-a",
+        body=encode(request),
+        status=422,
+        excerpt=b"no such article",
+        attempts=1,
+        sender="shop",
+    )
     queue = topology.dead_letter_queue(topic)
     await harness.publish_raw(
         Publication(
             exchange=topology.DEAD_LETTER_EXCHANGE,
             routing_key=queue,
-            body=encode_dead_letter(dead_letter),
+            body=encode(dead_letter),
             message_id=request.id,
             kind="dead",
         ),

@@ -25,8 +25,9 @@ from meshq.broker.embedded.exchange import MessageRouter
 from meshq.broker.embedded.log import EmbeddedStream
 from meshq.broker.embedded.queue import EmbeddedQueue
 from meshq.broker.embedded.scheduler import QueueScheduler
-from meshq.broker.embedded.storage import INSERT_BODY, MessageStore, Statement, build_inserts
+from meshq.broker.embedded.storage import INSERT_BODY, MessageStore, build_inserts
 from meshq.interfaces import Clock, Publication, PublishOutcome
+from meshq.runtime.sqlite import Statement
 from meshq.runtime.tasks import noop
 
 log = logging.getLogger(__name__)

@@ -7,8 +7,8 @@ from pika.spec import BasicProperties
 
 from meshq.broker.rabbitmq import frames
 from meshq.core.protocol.declarations import shared_topology
-from meshq.core.protocol.message_codec import DecodeError
 from meshq.core.protocol.topology import DELAY_EXCHANGE
+from meshq.core.protocol.wire import DecodeError
 
 
 class DeliverySettler(Protocol):

@@ -11,7 +11,7 @@ from meshq.core.jobs import JobState, get_job_path
 from meshq.core.names import OPERATOR_NAME, SERVICE_ID_PATTERN
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import DeadLetterEntry
-from meshq.core.protocol.message import Message, Request
+from meshq.core.protocol.message import Record, Request
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import Store, StoreUnavailableError
 from meshq.messaging.jobs import record_purged
@@ -41,12 +41,12 @@ class DeadLetterJobs:
             return replay
         if record.state in (JobState.SUCCEEDED, JobState.CANCELLED):
             return ReplaySkipped(f"the job's state is now {record.state}, so it would not run: drop the dead letter")
-        return replay._replace(body=encode(job._replace(replays=max(job.replays, record.replays + 1))))
+        return replay._replace(body=encode(job.with_delivery(replays=max(job.replays, record.replays + 1))))
 
     async def record_replay(self, letter: DeadLetterEntry, replay: ReplayMessage) -> None:
         callee = topology.parse_job_service(replay.queue)
         if self.store and callee and replay.reply_to and (job := self._find_job(letter, decode(replay.body))):
-            acceptance = Accept(created_ms=job.accepted_ms or 0, path=get_job_path(job.target), replays=job.replays)
+            acceptance = Accept(created_ms=job.durable.accepted_ms, path=get_job_path(job.target), replays=job.replays)
             with suppress(StoreUnavailableError):  # the receiver's claim reopens the record too
                 await self.store.update_jobs(callee, job.caller, {job.id: acceptance})
 
@@ -57,7 +57,7 @@ class DeadLetterJobs:
         if self.store and callee and job and letter.stored_in == topology.LOST_QUEUE:
             await record_purged(self.store, callee, [job])
 
-    def _find_job(self, letter: DeadLetterEntry, records: Sequence[Message]) -> Request | None:
+    def _find_job(self, letter: DeadLetterEntry, records: Sequence[Record]) -> Request | None:
         """Return the job in `records`, unless its sender may have claimed another caller's name."""
         if letter.request is None or not isinstance(job := records[0], Request) or not job.is_job:
             return None

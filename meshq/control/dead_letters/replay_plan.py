@@ -18,12 +18,14 @@ A native AMQP message can also be returned: the original message is published to
 
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.results import get_serving_service
 from meshq.core.names import OPERATOR_NAME, format_service, format_topic
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import MAX_REPLAYS, REPLAY_LOOP, UNDECODABLE, UNSENDABLE, DeadLetterEntry
 from meshq.core.protocol.message import ErrorReply, Request, Response
-from meshq.core.protocol.message_codec import encode_error_reply, encode_request, encode_response
+from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import parse_partition, parse_queue_name, parse_results_service
 from meshq.core.registry.views import format_unix_ms
 from meshq.core.traffic.routing import Route
@@ -105,6 +107,8 @@ def plan_replay(
 def _plan_request_replay(
     dead_letter: DeadLetterEntry, requests: list[Request], target_route: Route | None, now_ms: int, force: bool
 ) -> ReplayMessage | ReplaySkipped:
+    if any(request.streamed_body for request in requests):
+        return ReplaySkipped("cannot replay: the body was streamed, so it is not stored. You can show or drop it")
     replay_count = max(request.replays for request in requests)
     if replay_count >= MAX_REPLAYS and not force:
         return ReplaySkipped(f"already replayed {replay_count} times: use --force to replay it again", REPLAY_LOOP)
@@ -127,7 +131,7 @@ def _plan_request_replay(
         _describe_deadline_change(request, reset_request)
         for request, reset_request in zip(requests, reset_requests, strict=True)
     )
-    body = b"".join([encode_request(request) for request in reset_requests])
+    body = b"".join([encode(request) for request in reset_requests])
     return ReplayMessage(
         exchange=exchange,
         routing_key=routing_key,
@@ -152,9 +156,7 @@ def _plan_callback_replay(
         return ReplaySkipped(
             f"cannot replay: it may not be a callback that {format_service(service)} created. You can show or drop it"
         )
-    body = encode_request(
-        _reset_request(dead_letter.request, target_route=None, now_ms=now_ms, sender=dead_letter.sender)
-    )
+    body = encode(_reset_request(dead_letter.request, target_route=None, now_ms=now_ms, sender=dead_letter.sender))
     return ReplayMessage(
         exchange=topology.REPLIES_EXCHANGE,
         routing_key=topology.results_routing_key(service),
@@ -197,20 +199,19 @@ def _reset_request(request: Request, target_route: Route | None, now_ms: int, se
     deadline_ms = request.deadline_ms
     if deadline_ms is not None and deadline_ms <= now_ms:
         deadline_ms = None
-    reset_request = request._replace(
+    job = request.to_durable(now_ms).with_delivery(
+        deferrals=0, first_deferred_ms=0, replays=request.replays + 1, reply_copy_to=""
+    )
+    reset_request = replace(
+        job,
         attempt=1,
-        deferrals=0,
-        first_deferred_ms=0,
         crash_count=0,
         selector_misses=0,
-        replays=request.replays + 1,
         verified_caller=sender,
-        reply_copy_to="",
-        accepted_ms=now_ms if request.accepted_ms is None else request.accepted_ms,
         deadline_ms=deadline_ms,
         remaining_ms=None if deadline_ms is None else deadline_ms - now_ms,
     )
-    return reset_request if target_route is None else reset_request._replace(selector=target_route.selector)
+    return reset_request if target_route is None else replace(reset_request, selector=target_route.selector)
 
 
 def _describe_deadline_change(original_request: Request, reset_request: Request) -> str:
@@ -299,9 +300,7 @@ def _plan_reply_replay(
             )
         if not force:
             return ReplaySkipped("the result may not be from the service that it names: use --force to replay it")
-    body = b"".join(
-        [encode_response(reply) if isinstance(reply, Response) else encode_error_reply(reply) for reply in replies]
-    )
+    body = b"".join([encode(reply) for reply in replies])
     return ReplayMessage(
         exchange=topology.REPLIES_EXCHANGE,
         routing_key=topology.results_routing_key(service),

@@ -8,7 +8,7 @@ from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import BODY_DENIED, DeadLetterEntry
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import decode, encode_request
+from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import BlobError
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.runtime.streams import StreamAbortedError
@@ -56,7 +56,7 @@ class DeadLetterBodies:
             copy = await store.put(str(copy_key), await store.open(ref))
         except (BlobError, StreamAbortedError, ValueError) as error:
             return ReplaySkipped(f"cannot copy its stored body for the receiver: {error}")
-        return replay._replace(body=encode_request(request._replace(blob=copy)), has_copied_body=True)
+        return replay._replace(body=encode(request.with_delivery(blob=copy)), has_copied_body=True)
 
     async def delete(self, dead_letter: DeadLetterEntry) -> None:
         """Delete the stored body of a call whose dead letter was removed. Events and results may still be needed."""

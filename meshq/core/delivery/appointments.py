@@ -23,13 +23,13 @@ MAX_REMEMBERED_BLOCKS = 10_000
 # --- the caller -------------------------------------------------------------------------------------------------------
 
 
-class Grant(NamedTuple):
+class Appointment(NamedTuple):
     """The caller's record of the current appointment."""
 
     inbox: int
     number: int
-    copy: int = 0
-    """The number of the queued copy that the instance has claimed; 0 if the call was sent to it directly."""
+    copy: int | None = None
+    """The number of the queued copy that the instance has claimed, unless the call was sent to it directly."""
 
 
 class ClaimDecision(Enum):
@@ -40,11 +40,11 @@ class ClaimDecision(Enum):
     RESET = auto()
 
 
-def decide_claim(grant: Grant | None, oldest_valid_copy: int, inbox: int, copy: int) -> ClaimDecision:
+def decide_claim(current: Appointment | None, oldest_valid_copy: int, inbox: int, copy: int) -> ClaimDecision:
     """Decide on a claim. Copies before `oldest_valid_copy` belong to an earlier attempt."""
-    if grant is None:
+    if current is None:
         return ClaimDecision.APPOINT if copy >= oldest_valid_copy else ClaimDecision.RESET
-    return ClaimDecision.REPEAT_GRANT if (grant.inbox, grant.copy) == (inbox, copy) else ClaimDecision.RESET
+    return ClaimDecision.REPEAT_GRANT if (current.inbox, current.copy) == (inbox, copy) else ClaimDecision.RESET
 
 
 def may_replace_holder(is_idempotent: bool, crash_count: int) -> bool:
@@ -115,7 +115,8 @@ class Ledger:
             caller, _, number = self._ended.popitem(False)[0]
             blocks = self._highest_evicted.get(caller)
             if blocks is None:
-                blocks = self._highest_evicted[caller] = OrderedDict()
+                blocks = OrderedDict()
+                self._highest_evicted[caller] = blocks
             blocks[number >> BLOCK_BITS] = max(number, blocks.pop(number >> BLOCK_BITS, 0))
             if len(blocks) > MAX_REMEMBERED_BLOCKS:
                 blocks.popitem(False)

@@ -9,8 +9,9 @@ docs/concepts/delivery-guarantees.md). Only its caller retries it (see `appointm
 """
 
 from datetime import UTC, datetime
-from enum import Enum
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from meshq.core.delivery.completion import is_completed
 from meshq.core.errors import Code, Problem
@@ -18,6 +19,7 @@ from meshq.core.http import IDEMPOTENT_METHODS, FailureKind, HttpResponse, Reque
 from meshq.core.names import Version
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.cause import Cause, parse_cause
+from meshq.core.protocol.frames import ReleaseReason
 from meshq.core.protocol.message import MAX_RESPONSE_EXCERPT_BYTES, Request, is_valid_retry_state
 from meshq.core.protocol.topology import MAX_DELAY_SECONDS
 from meshq.core.registry.route_policy import RetryPolicy
@@ -29,16 +31,6 @@ MAX_CRASHES_PER_CALL = 2
 
 The first crash may be the instance's own problem. After the second, the call is the likely cause.
 """
-
-
-class ReleaseReason(Enum):
-    """Why an instance returns a request-reply call to its caller."""
-
-    NOT_READY = "not-ready"  # the app has no capacity, or did not accept the call; does not count as an attempt
-    SELECTOR = "selector"  # this instance's version does not match the selector
-    RETRY = "retry"  # the outcome is unknown and the call is idempotent; counts as an attempt
-    LOST = "lost"  # the instance has no copy of the call
-    REQUEUED = "requeued"  # the instance has put its copy back in the queue
 
 
 class Release(NamedTuple):
@@ -254,13 +246,13 @@ def decide_after_durable(
         too_large_problem = Problem(Code.TOO_LARGE, f"{outcome.detail}; {RESULT_LIMITS_HINT}")
         return Completion(too_large_problem) if isinstance(decision, Completion) else decision
     if shared_failure and not request.crash_count and retry_policy.attempts > 1:
-        return RetryAfterDelay(request._replace(crash_count=1), _backoff_seconds(request, retry_policy, jitter))
+        return RetryAfterDelay(replace(request, crash_count=1), _backoff_seconds(request, retry_policy, jitter))
     if request.counted_attempts >= retry_policy.attempts:
         return SendToDeadLetters(
             dead_letters.ATTEMPTS_EXHAUSTED, f"{outcome.detail} (the last of {request.attempt} attempts)"
         )
     return RetryAfterDelay(
-        request._replace(attempt=request.attempt + 1), _backoff_seconds(request, retry_policy, jitter)
+        replace(request, attempt=request.attempt + 1), _backoff_seconds(request, retry_policy, jitter)
     )
 
 
@@ -280,11 +272,12 @@ def _decide_after_response(
         return SendToDeadLetters(
             dead_letters.REJECTED, f"the app rejected the message with status {response.status}", response
         )
-    retry = request._replace(attempt=request.attempt + 1, retry_state=get_retry_state(response) or request.retry_state)
+    retry = replace(request, attempt=request.attempt + 1, retry_state=get_retry_state(response) or request.retry_state)
     delay = _get_retry_after(response, now_ms)
     if is_deferral(request, response, now_ms) and not request.mirrored:
-        retry = retry._replace(
-            deferrals=request.deferrals + 1, first_deferred_ms=request.first_deferred_ms or now_ms, selector_misses=0
+        durable = request.durable
+        retry = replace(retry, selector_misses=0).with_delivery(
+            deferrals=durable.deferrals + 1, first_deferred_ms=durable.first_deferred_ms or now_ms
         )
         return RetryAfterDelay(retry, delay or 1, is_deferral=True)
     if request.counted_attempts >= retry_policy.attempts:
@@ -303,7 +296,7 @@ def is_deferral(request: Request, outcome: HttpResponse | RequestFailure, now_ms
         isinstance(outcome, HttpResponse)
         and outcome.status == 429
         and _get_retry_after(outcome, now_ms) is not None
-        and now_ms - (request.first_deferred_ms or now_ms) < MAX_DEFERRED_MS
+        and now_ms - (request.durable.first_deferred_ms or now_ms) < MAX_DEFERRED_MS
     )
 
 

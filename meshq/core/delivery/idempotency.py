@@ -8,18 +8,15 @@ An SDK-generated key must not make a retry fail, because the app never requested
 is not available, the request is processed again under the key from `derive_retry_key`.
 """
 
-import json
-from base64 import b64decode, urlsafe_b64decode
-from contextlib import suppress
-from hashlib import blake2b
 from typing import NamedTuple
 
-from meshq.core.amqp_fields import header_aliases
 from meshq.core.delivery.completion import is_completed
-from meshq.core.http import Headers, HttpResponse, get_header
+from meshq.core.delivery.principal import DIGEST_HEX_DIGITS, get_principal, hash_credentials, hash_parts
+from meshq.core.http import HttpResponse, get_header
 from meshq.core.names import parse_topic
 from meshq.core.protocol.message import Request, Response
-from meshq.core.protocol.message_codec import DecodeError, decode, encode_response
+from meshq.core.protocol.message_codec import decode, encode
+from meshq.core.protocol.wire import DecodeError
 
 DAY_SECONDS = 24 * 3600.0
 MAX_STORED_BODY_BYTES = 15 * 1024 * 1024
@@ -102,25 +99,7 @@ KEY_TTL_SECONDS = DAY_SECONDS
 """How long an idempotency key is remembered."""
 READ_ONLY_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 """Methods that are never deduplicated, because their response may change."""
-_CREDENTIAL_HEADERS = frozenset(
-    alias
-    for name in (b"authorization", b"cookie", b"x-api-key", b"x-forwarded-user", b"client-cert")
-    for alias in header_aliases(name)
-)
-"""The request headers that carry a client's credentials or identity.
-
-`x-forwarded-user` is included because the gateway replaces an authenticated client's API key with the client's name.
-Each name is also listed with the `amqp-header-` prefix, which it has if it came from a native AMQP message.
-"""
-PRINCIPAL_HEADER = b"x-forwarded-principal"
-"""Set by the gateway to `<hash of the identity that it authenticated>.<hash of the credentials that proved it>`."""
 _CONTENT_DIGEST_HEX_DIGITS = 16
-_DIGEST_HEX_DIGITS = 32
-"""The length of a hash in hex digits (128 bits).
-
-Finding a collision takes 2^64 tries. It would harm only the caller that found it, because the caller's name is part of
-the hashed input.
-"""
 
 
 class IdempotencyKey(NamedTuple):
@@ -166,31 +145,33 @@ def build_key(request: Request, caller: str, topic: str, subscription_id: str = 
     """
     service = parse_topic(topic)[0]
     if request.event:
-        operation = f"{service} {subscription_id} {request.replay_ms} {request.event}"
+        operation = f"{service} {subscription_id} {request.durable.replay_ms} {request.event}"
     else:
         operation = f"{topic if request.mirrored else service} {request.method}"
     if request.key_generated:  # a separate scope, so that the flag gives no access to the record of an app's own key
         operation = f"generated {operation}"
     path, _, query = request.target.partition(b"?")
     value = get_header(request.headers, b"idempotency-key") or b""
-    scope = _digest(caller.encode(), get_principal(request.headers), operation.encode(), path, value)
+    scope = hash_parts(caller.encode(), get_principal(request.headers), operation.encode(), path, value)
     if request.blob is not None:
-        digest = _digest(query, b"", request.blob.sha256)
+        digest = hash_parts(query, b"", request.blob.sha256)
     elif request.streamed_body is not None:
         # A streamed body is read only after the key is claimed, so its declared length has to represent it.
-        digest = _digest(query, f"stream {request.streamed_body.length}".encode())
+        digest = hash_parts(query, f"stream {request.streamed_body.length}".encode())
     else:
-        digest = _digest(query, request.body or b"")
+        digest = hash_parts(query, request.body or b"")
     return IdempotencyKey(service, scope, digest[:_CONTENT_DIGEST_HEX_DIGITS], request.key_forwarded)
 
 
 def derive_job_proof(secret: bytes, request: Request, topic: str) -> str:
-    """Return the `Request.proof`, and thereby the ID, that the submissions of one job share.
+    """Return the `DurableOptions.proof`, and thereby the ID, that the submissions of one job share.
 
     A duplicate with other content or credentials is another job, because it must not get the original's result.
     """
     key = build_key(request, request.caller, topic)
-    return _digest(secret, (key.scope + key.digest + hash_credentials(request.headers)).encode(), request.callback)
+    return hash_parts(
+        secret, (key.scope + key.digest + hash_credentials(request.headers)).encode(), request.durable.callback
+    )
 
 
 def derive_retry_key(key: IdempotencyKey, credentials_digest: str) -> IdempotencyKey:
@@ -198,60 +179,7 @@ def derive_retry_key(key: IdempotencyKey, credentials_digest: str) -> Idempotenc
 
     The record under `key` stays unchanged, so a request with a forged token cannot replace or release it.
     """
-    return key._replace(scope=_digest(key.scope.encode(), credentials_digest.encode()))
-
-
-def build_principal_header(identity: str, credentials: Headers) -> tuple[bytes, bytes]:
-    """Return the `PRINCIPAL_HEADER` for a client that the gateway has authenticated."""
-    credentials_digest = _digest(*(part for pair in credentials for part in pair))
-    return PRINCIPAL_HEADER, f"{_digest(identity.encode())}.{credentials_digest}".encode()
-
-
-def hash_credentials(headers: Headers) -> str:
-    """Return a hash of the request's credentials, including those that the gateway checked, as 32 hex digits."""
-    return _digest(get_header(headers, PRINCIPAL_HEADER) or b"", *_list_credentials(headers))
-
-
-def _list_credentials(headers: Headers) -> list[bytes]:
-    lowercase_headers = [(name.lower(), value) for name, value in headers]
-    return [part for pair in lowercase_headers if pair[0] in _CREDENTIAL_HEADERS for part in pair]
-
-
-def get_principal(headers: Headers) -> bytes:
-    """Return a hash of the user on whose behalf a request is made. A refreshed token yields the same principal.
-
-    It covers the identity that the gateway authenticated, if any, and the one that the request claims: the issuer and
-    subject of a JWT, the Basic user name, or else all credentials.
-    """
-    authorization = get_header(headers, b"authorization") or get_header(headers, b"amqp-header-authorization")
-    scheme, _, token = (authorization or b"").partition(b" ")
-    user = None
-    if scheme.lower() == b"bearer":
-        user = get_jwt_subject(token)
-    elif scheme.lower() == b"basic":
-        with suppress(ValueError):
-            name, colon, _ = b64decode(token).partition(b":")
-            user = name if colon else None
-    gateway_identity = (get_header(headers, PRINCIPAL_HEADER) or b"").partition(b".")[0]
-    claimed_identity = _list_credentials(headers) if user is None else [user]
-    return _digest(gateway_identity, *claimed_identity).encode()
-
-
-def get_jwt_subject(token: bytes) -> bytes | None:
-    """Return the unverified issuer and subject of a JWT, or None if `token` is not a JWT with a subject."""
-    try:
-        claims = json.loads(urlsafe_b64decode(token.split(b".")[1] + b"=="))
-        return json.dumps([claims.get("iss"), claims["sub"]]).encode()
-    except (ValueError, LookupError, AttributeError, RecursionError):
-        return None
-
-
-def _digest(*parts: bytes) -> str:
-    hasher = blake2b(digest_size=_DIGEST_HEX_DIGITS // 2)
-    for part in parts:
-        hasher.update(len(part).to_bytes(8, "big"))
-        hasher.update(part)
-    return hasher.hexdigest()
+    return key._replace(scope=hash_parts(key.scope.encode(), credentials_digest.encode()))
 
 
 def completes_key(status: int, *, durable: bool) -> bool:
@@ -273,7 +201,7 @@ def encode_stored_response(
         attempt=attempt,
         trailers=response.trailers,
     )
-    return credentials_digest.encode() + encode_response(record)
+    return credentials_digest.encode() + encode(record)
 
 
 def decode_stored_response(stored_bytes: bytes, credentials_digest: str) -> Response | None:
@@ -282,7 +210,7 @@ def decode_stored_response(stored_bytes: bytes, credentials_digest: str) -> Resp
     Raises:
         DecodeError: The data is corrupt or has another wire version.
     """
-    message, *extra_records = decode(stored_bytes[_DIGEST_HEX_DIGITS:])
+    message, *extra_records = decode(stored_bytes[DIGEST_HEX_DIGITS:])
     if extra_records or not isinstance(message, Response):
         raise DecodeError("the stored response is corrupt")
-    return message if stored_bytes[:_DIGEST_HEX_DIGITS] == credentials_digest.encode() else None
+    return message if stored_bytes[:DIGEST_HEX_DIGITS] == credentials_digest.encode() else None

@@ -9,14 +9,16 @@ import re
 from hashlib import blake2b
 from hmac import compare_digest
 
+from msgspec.structs import replace
+
 from meshq.core.blobs import BlobRef
 from meshq.core.delivery.decisions import SendToDeadLetters
-from meshq.core.errors import CODE_INFO, Code, Problem
+from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, filter_response_headers, get_error_code, get_header
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.call import as_response
-from meshq.core.protocol.message import ErrorReply, Request, Response, is_valid_trace_list
-from meshq.core.protocol.message_codec import encode_error_reply, encode_response
+from meshq.core.protocol.message import DurableOptions, ErrorReply, Request, Response, is_valid_trace_list
+from meshq.core.protocol.message_codec import encode
 
 _ERROR_CODES_BY_REASON = {
     dead_letters.DEADLINE_EXCEEDED: Code.DEADLINE,
@@ -42,38 +44,39 @@ def encode_result(
 
     `reason` is the dead-letter reason, or "" if there is none. `blob` is the response's body, if that was stored.
     """
-    result_fields = (reason, request.callback, *_trace_headers(request))
+    result: Response | ErrorReply
     if isinstance(response, Problem):
-        retryable = CODE_INFO[response.code].retryable if response.retryable is None else response.retryable
-        return encode_error_reply(
-            ErrorReply(request.id, response.code, response.detail, retryable, served_by, *result_fields)
+        result = ErrorReply.from_problem(request.id, response, served_by)
+    else:
+        keep_content_length = request.method == "HEAD" or response.status == 304
+        result = Response(
+            id=request.id,
+            status=response.status,
+            headers=filter_response_headers(response.headers, keep_content_length),
+            body=response.body,
+            served_by=served_by,
+            attempt=request.attempt,
+            blob=blob,
         )
-    headers = filter_response_headers(response.headers, request.method == "HEAD" or response.status == 304)
-    record = Response(
-        request.id, response.status, headers, response.body, served_by, request.attempt, *result_fields, blob
-    )
-    return encode_response(record)
+    result = replace(result, failure_reason=reason, traceparent=_get_traceparent(request))
+    if callback := request.durable.callback:
+        tracestate = _join_trace_list(request, b"tracestate")
+        result = replace(
+            result, callback=callback, tracestate=tracestate, baggage=_join_trace_list(request, b"baggage")
+        )
+    return encode(result)
 
 
-def _trace_headers(request: Request) -> tuple[str, str, str]:
-    """Return the request's `traceparent`, `tracestate` and `baggage` values, to be included in its result.
-
-    A value is "" if it is missing, too long or not printable. The last two are included only for a call with a
-    callback.
-    """
-
-    def join_values(header_name: bytes) -> str:
-        text = b",".join([value for name, value in request.headers if name.lower() == header_name]).decode("latin-1")
-        return text if is_valid_trace_list(text) else ""
-
+def _get_traceparent(request: Request) -> str:
+    """Return the request's `traceparent`, or "" if a result cannot carry it."""
     traceparent = (get_header(request.headers, b"traceparent") or b"").decode("latin-1")
-    if traceparent and not re.fullmatch("[!-~]{0,200}", traceparent):
-        traceparent = ""
-    return (
-        (traceparent, join_values(b"tracestate"), join_values(b"baggage"))
-        if request.callback
-        else (traceparent, "", "")
-    )
+    return traceparent if traceparent and re.fullmatch("[!-~]{1,200}", traceparent) else ""
+
+
+def _join_trace_list(request: Request, header_name: bytes) -> str:
+    """Return the values of all `tracestate` or `baggage` headers, or "" if a result cannot carry them."""
+    text = b",".join([value for name, value in request.headers if name.lower() == header_name]).decode("latin-1")
+    return text if is_valid_trace_list(text) else ""
 
 
 CANCELLED_REASON = "cancelled"
@@ -83,9 +86,7 @@ CANCELLED_PROBLEM = Problem(Code.UNAVAILABLE, "the job was cancelled", retryable
 
 def make_cancelled_result(call_id: str) -> ErrorReply:
     """Return the result of a cancelled call that no instance has received."""
-    return ErrorReply(
-        call_id, CANCELLED_PROBLEM.code, CANCELLED_PROBLEM.detail, retryable=False, failure_reason=CANCELLED_REASON
-    )
+    return replace(ErrorReply.from_problem(call_id, CANCELLED_PROBLEM), failure_reason=CANCELLED_REASON)
 
 
 _CONTENT_HEADERS = (b"content-type", b"content-encoding")
@@ -118,17 +119,17 @@ def as_callback_request(message: Response | ErrorReply, callee: str, accepted_ms
     # Every delivery has the same id, so that the app can detect duplicates. A failure has another id, because a
     # dead-letter replay may still succeed.
     callback_id = f"{message.id[:55]}-{'failed' if message.failure_reason else 'callback'}"
-    request = Request(
+    blob = get_result_blob(message)
+    may_recur = bool(message.failure_reason)  # a replayed job may fail again in the same way
+    return Request(
         id=callback_id,
         method="POST",
         target=message.callback,
         headers=headers,
-        body=response.body,
+        body=response.body if blob is None else None,
         caller=callee,
-        accepted_ms=accepted_ms,
+        delivery=DurableOptions(accepted_ms=accepted_ms, blob=blob, may_recur=may_recur),
     )
-    blob = get_result_blob(message)
-    return request if blob is None else request._replace(body=None, blob=blob)
 
 
 def get_result_blob(message: Response | ErrorReply) -> BlobRef | None:

@@ -105,10 +105,10 @@ class EventEntry(NamedTuple):
 
 def get_sent_ms(request: Request) -> int | None:
     """Return the mesh time at which the request was first sent, or None if it cannot be derived."""
-    if request.accepted_ms is not None:
-        return request.accepted_ms
+    if request.is_durable:
+        return request.durable.accepted_ms
     if request.deadline_ms is None or request.remaining_ms is None:
-        return request.sent_ms
+        return request.call.sent_ms
     return request.deadline_ms - request.remaining_ms
 
 

@@ -185,7 +185,7 @@ class Tap:
                 payloads = (_make_payload(request.headers, request.body),)
             else:
                 payloads = (Payload(request.headers, body=None, size=request.blob.size, is_stored=True),)
-            if isinstance(outcome, HttpResponse) and outcome.stream is not None and request.durable:
+            if isinstance(outcome, HttpResponse) and outcome.stream is not None and request.is_durable:
                 payloads += (Payload(outcome.headers, body=None, size=outcome.stream.read_bytes, is_stored=True),)
             elif isinstance(outcome, HttpResponse):
                 payloads += (_make_payload(outcome.headers, outcome.body),)

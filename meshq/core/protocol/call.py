@@ -16,6 +16,9 @@ from functools import lru_cache
 from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
 
+from msgspec import Struct
+from msgspec.structs import replace
+
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.grpc import GRPC, parse_timeout_ms
 from meshq.core.http import (
@@ -32,7 +35,8 @@ from meshq.core.http import (
 )
 from meshq.core.labels import parse_labels
 from meshq.core.names import InvalidNameError, split_namespace
-from meshq.core.protocol.message import MAX_ORDERING_KEY_LENGTH, ErrorReply, Response
+from meshq.core.protocol.message import ErrorReply, Response
+from meshq.core.protocol.wire import MAX_ORDERING_KEY_LENGTH
 from meshq.core.selectors import Address, Selector, parse_address, parse_selector
 from meshq.core.streams import BodyStream
 from meshq.core.units import parse_duration_ms
@@ -40,8 +44,8 @@ from meshq.core.units import parse_duration_ms
 PATH_PREFIX = b"/v1/call/"
 
 
-class DurableOptions(NamedTuple):
-    """The options of a durable call."""
+class JobOptions(NamedTuple):
+    """The options that a caller has set for a job."""
 
     delay_seconds: int = 0
     """The delivery delay, in seconds."""
@@ -63,7 +67,7 @@ class CaptureOptions(NamedTuple):
     """Returns whether the call should leave the mesh. It is polled for as long as that is safe."""
 
 
-class Call(NamedTuple):
+class Call(Struct, frozen=True, kw_only=True):
     """An outbound call, parsed from an app's HTTP request."""
 
     address: Address
@@ -72,17 +76,17 @@ class Call(NamedTuple):
     headers: Headers
     """End-to-end headers."""
     body: bytes | None
-    timeout_ms: int | None
+    timeout_ms: int | None = None
     """The timeout from the `Meshq-Timeout` header, or None if the caller set none."""
-    deadline_ms: int | None
+    deadline_ms: int | None = None
     """The caller's own deadline, in mesh time (Unix milliseconds)."""
     route: str = ""
     """The addressing mode by which the call reached the sidecar, as a metric label."""
     key: str = ""
-    """The ordering key, or ""."""
+    """The ordering key of a job, or ""."""
     priority: int | None = None
     """The AMQP priority. None selects the broker's default, which equals `Meshq-Priority: normal`."""
-    durable: DurableOptions | None = None
+    durable: JobOptions | None = None
     """The options of a durable call, or None for a request-reply call."""
     prefix: bytes = b""
     """For a path-based call, the path prefix `/v1/call/<address>` as the caller wrote it; otherwise b""."""
@@ -108,13 +112,7 @@ class Call(NamedTuple):
 
 def without_headers_and_body(call: Call) -> Call:
     """Return a copy without headers and buffered body, to free their memory once the message has been encoded."""
-    return Call(
-        address=call.address, method=call.method, target=call.target, headers=_NO_HEADERS, body=None, timeout_ms=None, deadline_ms=None, route=call.route, key=call.key, priority=call.priority,
-        durable=call.durable, prefix=b"", key_forwarded=False, key_generated=False, stream=call.stream, accepts_stream=call.accepts_stream, client="", protocol=call.protocol, capture=call.capture,
-    )  # fmt: skip
-
-
-_NO_HEADERS: Headers = []
+    return replace(call, headers=[], body=None)
 
 
 def as_response(message: Response | ErrorReply, method: str) -> HttpResponse:
@@ -206,40 +204,36 @@ def parse_call(
     if len(request.method) > MAX_METHOD_LENGTH:
         raise problem_error(Code.BAD_REQUEST, f"the method is longer than {MAX_METHOD_LENGTH} characters")
     headers, control_headers, inspected_headers = presplit_headers or split_headers(request.headers)
-    if (host := control_headers.get(b"meshq-host")) is not None:
-        if not is_valid_host(host):
-            raise problem_error(
-                Code.BAD_HEADER, f"Meshq-Host: {_decode_truncated(host)!r} is not a host name with an optional port"
-            )
-        headers = [(b"Host", host), *(pair for pair in headers if pair[0].lower() != b"host")]
+    if b"meshq-host" in control_headers:
+        headers = _replace_host(headers, control_headers[b"meshq-host"])
     elif b"host" not in inspected_headers:  # HTTP/1.0, or the SDK's link
         headers = [(b"Host", b"localhost"), *headers]
-    selector, timeout_ms, deadline_ms, key, priority = (
-        _parse_call_options(control_headers) if control_headers else (None, None, None, "", None)
-    )
     call = Call(
-        address=address if selector is None else Address(address.service, selector),
+        address=address,
         method=request.method.decode("ascii"),
         target=target,
         headers=headers,
         body=request.body,
-        timeout_ms=timeout_ms,
-        deadline_ms=deadline_ms,
         route=route,
-        key=key,
-        priority=priority,
-        durable=_parse_durable_options([] if transparent else headers, control_headers, request.headers)
-        if control_headers or b"prefer" in inspected_headers
-        else None,
         prefix=prefix,
-        key_forwarded=False,
-        key_generated=parse_key_generated_header(control_headers),
         stream=request.stream,
         accepts_stream=accepts_stream,
         client=client,
         protocol=request.protocol,
     )
+    if control_headers:
+        call = _apply_control_headers(call, control_headers)
+    if control_headers or b"prefer" in inspected_headers:
+        job = _parse_job_options([] if transparent else headers, control_headers, request.headers)
+        call = replace(call, durable=job)
     return _apply_grpc_options(call) if request.protocol == GRPC else call
+
+
+def _replace_host(headers: Headers, host: bytes) -> Headers:
+    if not is_valid_host(host):
+        detail = f"Meshq-Host: {_decode_truncated(host)!r} is not a host name with an optional port"
+        raise problem_error(Code.BAD_HEADER, detail)
+    return [(b"Host", host), *(pair for pair in headers if pair[0].lower() != b"host")]
 
 
 def _apply_grpc_options(call: Call) -> Call:
@@ -248,31 +242,30 @@ def _apply_grpc_options(call: Call) -> Call:
     timeout_ms = parse_timeout_ms(call.headers)
     if timeout_ms is None or timeout_ms > MAX_TIMEOUT_MS:  # the client and the app enforce a longer one themselves
         return call
-    return call._replace(timeout_ms=min(timeout_ms, call.timeout_ms or timeout_ms))
+    return replace(call, timeout_ms=min(timeout_ms, call.timeout_ms or timeout_ms))
 
 
-def _parse_call_options(
-    control_headers: dict[bytes, bytes],
-) -> tuple[Selector | None, int | None, int | None, str, int | None]:
-    timeout_ms = parse_timeout_header(control_headers)
-    deadline_ms = parse_deadline_header(control_headers)
-    return (
-        parse_version_header(control_headers),
-        timeout_ms,
-        deadline_ms,
-        parse_key_header(control_headers),
-        parse_priority_header(control_headers),
+def _apply_control_headers(call: Call, control_headers: dict[bytes, bytes]) -> Call:
+    selector = parse_version_header(control_headers)
+    return replace(
+        call,
+        address=call.address if selector is None else Address(call.address.service, selector),
+        timeout_ms=parse_timeout_header(control_headers),
+        deadline_ms=parse_deadline_header(control_headers),
+        key=parse_key_header(control_headers),
+        priority=parse_priority_header(control_headers),
+        key_generated=parse_key_generated_header(control_headers),
     )
 
 
-def _parse_durable_options(
+def _parse_job_options(
     headers: Headers, control_headers: dict[bytes, bytes], raw_headers: Headers
-) -> DurableOptions | None:
+) -> JobOptions | None:
     preferences = parse_async_header(control_headers) or parse_prefer(
         b",".join([value for name, value in headers if name.lower() == b"prefer"])
     )
     if preferences.respond_async:
-        return DurableOptions(
+        return JobOptions(
             parse_delay_header(control_headers),
             parse_callback_header(control_headers),
             preferences.wait_seconds or 0,

@@ -16,7 +16,7 @@ from urllib.parse import quote, unquote
 
 from meshq.core.errors import Code, problem_error
 from meshq.core.http import Headers
-from meshq.core.protocol.message import MAX_ORDERING_KEY_LENGTH
+from meshq.core.protocol.wire import MAX_ORDERING_KEY_LENGTH
 from meshq.core.units import parse_timestamp
 
 MAX_BATCH_SIZE = 1000

@@ -14,17 +14,28 @@ from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from meshq.core.names import OPERATOR_NAME, format_topic, get_namespace
 from meshq.core.protocol import topology
 from meshq.core.protocol.cause import Cause
-from meshq.core.protocol.message import DeadLetter, Message, NativeMessage, Request, is_valid_message_id
-from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode
+from meshq.core.protocol.message import (
+    DeadLetter,
+    ErrorReply,
+    NativeMessage,
+    Record,
+    Request,
+    Response,
+    is_valid_message_id,
+)
+from meshq.core.protocol.message_codec import CONTENT_TYPE, decode
 from meshq.core.protocol.topology import (
     delayed_event_topic,
     parse_delay_destination,
     parse_queue_name,
     resolve_destination,
 )
+from meshq.core.protocol.wire import DecodeError
 
 REJECTED = "rejected"
 """Dead-letter reason: the app rejected the message as invalid, typically with a 4xx status."""
@@ -87,7 +98,7 @@ class DeadLetterEntry(NamedTuple):
     """The queue that currently holds the message."""
     body: bytes
     """The body of the original broker message."""
-    records: tuple[Message, ...]
+    records: tuple[Record, ...]
     """The records in `body`; empty if it is undecodable."""
     status: int | None = None
     """The status of the app's last response."""
@@ -122,7 +133,7 @@ class DeadLetterEntry(NamedTuple):
         request = self.request
         if request is None or request.native is None:
             return None
-        return request.native._replace(body=request.with_native_body().body or b"")
+        return replace(request.native, body=request.with_native_body().body or b"")
 
     @property
     def instance(self) -> str | None:
@@ -167,7 +178,7 @@ def parse_dead_letter(
     )
 
 
-def _decode_records(body: bytes, content_type: str) -> tuple[tuple[Message, ...], str]:
+def _decode_records(body: bytes, content_type: str) -> tuple[tuple[Record, ...], str]:
     """Decode a message body into (records, error text). On failure there are no records; on success no text."""
     if content_type != CONTENT_TYPE:
         return (), f"not a meshq message: its content type is {content_type[:100] or 'missing'}"
@@ -177,10 +188,15 @@ def _decode_records(body: bytes, content_type: str) -> tuple[tuple[Message, ...]
         return (), str(error)
 
 
-def _choose_entry_id(message_id: str, records: Sequence[Message], body: bytes) -> str:
+def _choose_entry_id(message_id: str, records: Sequence[Record], body: bytes) -> str:
     if is_valid_message_id(message_id) and message_id != UNKNOWN_ID:
         return message_id
-    return records[0].id if records else f"{UNKNOWN_ID}-{sha256(body).hexdigest()[:12]}"
+    record_id = _get_id(records[0]) if records else None
+    return record_id or f"{UNKNOWN_ID}-{sha256(body).hexdigest()[:12]}"
+
+
+def _get_id(record: Record) -> str | None:
+    return record.id if isinstance(record, Request | Response | ErrorReply | DeadLetter) else None
 
 
 def _get_queue_topic(queue: str) -> str | None:
@@ -190,7 +206,7 @@ def _get_queue_topic(queue: str) -> str | None:
 def _entry_from_record(record: DeadLetter, stored_in: str, reply_to: str) -> DeadLetterEntry:
     inner_records, _ = _decode_records(record.body, CONTENT_TYPE)
     # Pick the dead-lettered record out of its batch.
-    records = tuple(message for message in inner_records if message.id == record.id) or inner_records
+    records = tuple(message for message in inner_records if _get_id(message) == record.id) or inner_records
     # A message that never reached a queue records its routing key instead.
     has_routing_key = record.reason == UNSENDABLE and parse_queue_name(record.queue) is None
     return DeadLetterEntry(

@@ -9,9 +9,10 @@ An ID appears in headers, logs and listings, so knowing it must grant nothing. I
 Unlike the publisher's broker user, the proof survives retries and dead-letter replays, and needs no per-service users.
 """
 
+import hashlib
 import re
 
-from meshq.core.protocol.message import is_valid_message_id
+from meshq.core.protocol.fields import MESSAGE_ID_REGEX
 
 _JOB_ID = re.compile("[0-9a-f]{48}")
 
@@ -33,10 +34,8 @@ def may_use_id(message_id: str, proof: str) -> bool:
 
 def is_valid_external_id(text: str) -> bool:
     """Return whether an ID that an external AMQP client has chosen can serve as the message ID."""
-    return is_valid_message_id(text) and not _JOB_ID.fullmatch(text)
+    return MESSAGE_ID_REGEX.fullmatch(text) is not None and not _JOB_ID.fullmatch(text)
 
 
 def _hash(text: str, digits: int) -> str:
-    import hashlib  # the SDK imports the codec, but never needs OpenSSL
-
     return hashlib.blake2b(text.encode(), digest_size=digits // 2).hexdigest()

@@ -1,172 +1,279 @@
-"""The records that cross the mesh: requests, responses, error replies, dead letters and frames.
+"""The records that cross the mesh: requests, responses, error replies and dead letters.
 
-`message_codec` defines their wire format, and documents each field.
+These declarations are the wire format: `message_codec` derives its encoder and decoder from them. To add a field,
+declare it here with a default.
 """
 
 import re
-from collections.abc import Sequence
-from enum import Enum
-from typing import NamedTuple
+from typing import Annotated, Any
 
-from meshq.core.blobs import BlobRef
-from meshq.core.errors import Code, Problem
+from msgspec import Meta, Struct, field
+from msgspec.structs import replace
+
+from meshq.core.blobs import BlobRef, is_valid_blob_key
+from meshq.core.errors import CODE_INFO, Code, Problem
 from meshq.core.grpc import GRPC
-from meshq.core.http import (
-    Headers,
-    get_header,
-)
+from meshq.core.http import are_valid_headers, get_header, is_valid_method, is_valid_path, is_valid_target
+from meshq.core.labels import MAX_LABELS_LENGTH
+from meshq.core.names import MAX_TOPIC_LENGTH
 from meshq.core.protocol.cause import Cause
+from meshq.core.protocol.fields import (
+    MESSAGE_ID_REGEX,
+    VISIBLE_ASCII,
+    AmqpName,
+    CallNumber,
+    Count,
+    HeaderList,
+    InstanceName,
+    MeshTime,
+    MessageId,
+    Payload,
+    PositiveCount,
+    Reason,
+    ServiceId,
+    Token,
+    Trailers,
+    WireStruct,
+)
+from meshq.core.protocol.frames import Frame
+from meshq.core.protocol.job_ids import may_use_id
+from meshq.core.protocol.wire import MAX_ORDERING_KEY_LENGTH, DecodeError
 
 MAX_RESPONSE_EXCERPT_BYTES = 1024
-MAX_ORDERING_KEY_LENGTH = 200
 MAX_RETRY_STATE_LENGTH = 4096
 MAX_TRACE_LIST_LENGTH = 8192
 """The maximum length of a `tracestate` or `baggage` value, from W3C Baggage (section 3.3.2)."""
-MESSAGE_ID_REGEX = re.compile(r"[A-Za-z0-9_-]{1,64}", re.ASCII)
-_VISIBLE_ASCII = re.compile(r"[\x21-\x7e]*", re.ASCII)
-
-
-def is_valid_retry_state(text: str) -> bool:
-    """Return whether `text` is a valid `Meshq-Retry-State` value."""
-    return 0 < len(text) <= MAX_RETRY_STATE_LENGTH and _VISIBLE_ASCII.fullmatch(text) is not None
-
+_TRACE_LIST = re.compile(rf"\A[\t -~]{{0,{MAX_TRACE_LIST_LENGTH}}}\Z")
+TraceList = Annotated[str, Meta(pattern=_TRACE_LIST.pattern)]
 
 AttemptKey = tuple[str, int, int, int]
-"""A request's `id`, `attempt`, `replays` and `replay_ms`, which together identify one attempt."""
+"""A durable request's `id`, `attempt`, `replays` and `replay_ms`, which together identify one attempt."""
 
 
-class NativeMessage(NamedTuple):
+class StreamedBody(Struct, frozen=True, kw_only=True, array_like=True):
+    """Describes a request body that follows in stream frames. The fields are the arguments of `BodyStream`."""
+
+    length: Count | None
+    is_tunnel: bool = False
+    expects_continue: bool = False
+
+
+class CallOptions(WireStruct, frozen=True, kw_only=True, tag="c"):
+    """The fields that only a request-reply call has."""
+
+    needs_grant: bool = field(name="g", default=False)
+    """Whether the caller appoints the call's holder. A mirrored call and an external AMQP client have no such caller."""
+    number: CallNumber = field(name="cn", default=0)
+    """The caller's number for this copy."""
+    sent_ms: MeshTime | None = field(name="sm", default=None)
+    """When the first copy was sent."""
+    accepts_stream: bool = field(name="as", default=False)
+    """Whether the caller accepts stream frames."""
+    streamed_body: StreamedBody | None = field(name="sb", default=None)
+    target_port: Annotated[str, VISIBLE_ASCII, Meta(max_length=16)] = field(name="cp", default="")
+    """For a captured call, the number or the name of the pod's port."""
+    protocol: Annotated[str, VISIBLE_ASCII, Meta(max_length=16)] = field(name="pr", default="")
+    """`grpc`, `h2` for another HTTP/2 request, or "" for HTTP/1.1."""
+
+
+class Lineage(Struct, frozen=True, kw_only=True, array_like=True):
+    """The place of a child job in its tree."""
+
+    parent: MessageId
+    root: MessageId
+    """The ID of the top-level job."""
+    depth: Count
+    """The number of the job's ancestors."""
+
+
+class Turn(Struct, frozen=True, kw_only=True, array_like=True):
+    """When a job that a limit has deferred may start (see `meshq.core.job_limits`)."""
+
+    allowance: Token
+    at_ms: MeshTime
+
+
+class DurableOptions(WireStruct, frozen=True, kw_only=True, tag="d"):
+    """The fields that only a job, an event or a callback has. Such a message is retried, and finally dead-lettered."""
+
+    accepted_ms: MeshTime = field(name="a")
+    delay_seconds: Count = field(name="dl", default=0)
+    """The delay that the sender requested, which does not count as queue wait."""
+    key: Annotated[str, Meta(min_length=1, max_length=MAX_ORDERING_KEY_LENGTH)] = field(name="x", default="")
+    """The ordering key."""
+    blob: BlobRef | None = field(name="bl", default=None)
+    """The body, if it is in the object store (docs/internals/claim-check.md)."""
+    may_recur: bool = field(name="mr", default=False)
+    """Whether an identical message can be new work, and so must not be dropped as a copy."""
+
+    # Events
+    event: Annotated[str, VISIBLE_ASCII, Meta(max_length=MAX_TOPIC_LENGTH)] = field(name="v", default="")
+    """The event's topic."""
+    replay_ms: MeshTime = field(name="l", default=0)
+    """When the stream replay began that has copied the event from an event log."""
+
+    # Jobs
+    proof: Token = field(name="pf", default="")
+    """The secret that entitles the message to its ID (`job_ids`). It must not be shown to apps or logged."""
+    submission: Token = field(name="su", default="")
+    """A random value that tells apart the submissions of a job with an idempotency key."""
+    callback: bytes = field(name="b", default=b"")
+    """The path in the caller's app that receives the result."""
+    reply_copy_to: Annotated[AmqpName, VISIBLE_ASCII] = field(name="r", default="")
+    """The routing key on the replies exchange for a copy of the result, if the caller has set `wait`."""
+    labels: Annotated[str, Meta(max_length=MAX_LABELS_LENGTH + 2)] = field(name="lb", default="")
+    """The labels between two commas, such as `,order=7,tenant=acme,`."""
+    lineage: Lineage | None = field(name="ln", default=None)
+    turn: Turn | None = field(name="tn", default=None)
+
+    # What earlier deliveries have left
+    deferrals: Count = field(name="df", default=0)
+    """How many attempts the app has deferred."""
+    first_deferred_ms: MeshTime = field(name="dt", default=0)
+    hops: Count = field(name="hp", default=0)
+    """How often the message was republished for the same attempt, which distinguishes it from a copy."""
+    replays: Count = field(name="j", default=0)
+    """How often the message was replayed from the dead-letter queue."""
+
+
+class NativeMessage(Struct, frozen=True, kw_only=True, array_like=True):
     """The native AMQP message that a request was converted from.
 
     It is included in every retry and dead letter, because the mapping to HTTP is not reversible.
     """
 
-    queue: str
+    queue: AmqpName
     """The external queue that the message came from; "" if it came from an exchange, a stream or a mesh queue."""
     properties: bytes
-    """The message's AMQP properties, encoded as on the wire (see interop/amqp_properties.py)."""
+    """The message's AMQP properties, encoded as on the wire (see messaging/interop/amqp_properties.py)."""
     error: str = ""
-    """The error from decoding the properties, or "". A request with such an error must not reach the app."""
-    body: bytes | None = None
+    """The error from decoding the properties. A request with such an error must not reach the app."""
+    body: Payload | None = None
     """The original message body, or None if it is identical to the request's body."""
 
 
-class StreamedBody(NamedTuple):
-    """Describes a request body that follows in stream frames. The fields are the arguments of `BodyStream`."""
+class Request(WireStruct, frozen=True, kw_only=True, tag="q"):
+    """A call, a job, an event or a callback as it crosses the mesh."""
 
-    length: int | None
-    is_tunnel: bool = False
-    expects_continue: bool = False
+    id: MessageId = field(name="i")
+    method: str = field(name="m")
+    target: bytes = field(name="p")
+    """The path and query as the caller wrote them. An event gets its path from the receiver's subscription instead."""
+    headers: HeaderList = field(name="h")
+    body: Payload | None = field(name="e", default=None)
+    delivery: CallOptions | DurableOptions = field(name="do", default=CallOptions())
 
-
-class Lineage(NamedTuple):
-    """The place of a child job in its tree."""
-
-    parent: str
-    root: str
-    """The ID of the top-level job."""
-    depth: int
-    """The number of the job's ancestors."""
-
-
-class Turn(NamedTuple):
-    """When a deferred job may start, in mesh time (see `meshq.core.job_limits`)."""
-
-    allowance: str
-    at_ms: int
-
-
-class Request(NamedTuple):
-    """A call or an event as it crosses the mesh. `message_codec` documents the fields."""
-
-    id: str
-    method: str
-    target: bytes
-    headers: Headers
-    body: bytes | None
-    caller: str
-    selector: str = ""
-    deadline_ms: int | None = None
-    remaining_ms: int | None = None
-    attempt: int = 1
-    selector_misses: int = 0
-    verified_caller: str = ""
-    accepted_ms: int | None = None
-    key: str = ""
-    event: str = ""
-    callback: bytes = b""
-    reply_copy_to: str = ""
-    replays: int = 0
-    mirrored: bool = False
-    """Whether this is a mirrored copy of a call, for another version. The app sees `Meshq-Mirror: 1`.
-
-    Its response is discarded, and it is dropped on failure, so it has no `reply_to`, `callback` or `reply_copy_to`.
-    """
-    replay_ms: int = 0
-    """For an event that a `replay` subscription read from an event log, the mesh time when that replay began.
-
-    0 for any other message.
-    """
-    key_forwarded: bool = False
+    caller: ServiceId = field(name="f", default="")
+    """The calling service, unverified."""
+    verified_caller: ServiceId = field(name="c", default="")
+    """The authenticated caller. It is trusted only if the receiving service or an operator published the message."""
+    selector: Annotated[str, Meta(max_length=100)] = field(name="s", default="")
+    """The version selector that the receiver must satisfy, unless any instance of the topic will do."""
+    unversioned: bool = field(name="q", default=False)
+    """Whether the caller named no version, so that the topic is the current major version or its fallback."""
+    prefix: bytes = field(name="u", default=b"")
+    """The path prefix under which the caller sees the app. The app sees only the rest of the path."""
+    deadline_ms: MeshTime | None = field(name="d", default=None)
+    remaining_ms: Count | None = field(name="w", default=None)
+    """The time that was left until the deadline when the message was sent."""
+    key_forwarded: bool = field(name="g", default=False)
     """Whether the caller forwarded an idempotency key that it received with another request."""
-    prefix: bytes = b""
-    crash_count: int = 0
-    """How often an instance crashed while handling this message.
-
-    Every crash counts for a request-reply call. For a durable message, only a crash that also failed other messages
-    counts.
-    """
-    unversioned: bool = False
-    retry_state: str = ""
-    """The app's `Meshq-Retry-State` header from the last attempt, which is passed to the next attempt.
-
-    Only durable messages use this field. A request-reply call keeps the value in the store, under its idempotency key.
-    """
-    key_generated: bool = False
+    key_generated: bool = field(name="gk", default=False)
     """Whether the caller's SDK generated the idempotency key, in which case the key is hidden from the app."""
-    native: NativeMessage | None = None
-    delay_seconds: int = 0
-    """The delay that the sender of a durable message requested, which does not count as queue wait."""
-    number: int = 0
-    """The caller's number for this copy of a request-reply call (see core/delivery/appointments.py).
+    mirrored: bool = field(name="z", default=False)
+    """Whether this is a copy for another version. Its response is discarded, and it is dropped on failure."""
+    native: NativeMessage | None = field(name="am", default=None)
 
-    It is 0 if there is no caller to ask, as for a mirrored call or an external AMQP client.
-    """
-    sent_ms: int | None = None
-    """When a request-reply call was first sent, in mesh time; None if its caller does not accept stream frames."""
-    streamed_body: StreamedBody | None = None
-    blob: BlobRef | None = None
-    """The body of a durable message, if it is in the object store. `body` is then None."""
-    submission: str = ""
-    """A random value that tells apart the submissions of a job with an idempotency key; "" for any other message."""
-    hops: int = 0
-    """How often a durable message was republished for the same attempt, which distinguishes it from a copy."""
-    proof: str = ""
-    """The secret that entitles a job's message to its ID (`job_ids`). It must not be shown to apps or logged."""
-    deferrals: int = 0
-    """How many earlier attempts the app has deferred."""
-    first_deferred_ms: int = 0
-    target_port: str = ""
-    """For a captured call, the number or the name of the pod's port. Its `Idempotency-Key` is then for the app."""
-    protocol: str = ""
-    """The `HttpRequest.protocol` of a request-reply call."""
-    labels: str = ""
-    """A job's labels, as returned by `meshq.core.labels.parse_labels`."""
-    lineage: Lineage | None = None
-    turn: Turn | None = None
+    attempt: PositiveCount = field(name="n", default=1)
+    selector_misses: Count = field(name="o", default=0)
+    """How often an instance has passed the request on, because it does not satisfy the selector."""
+    crash_count: Count = field(name="t", default=0)
+    """How many crashes or losses of an instance the request is suspected of having caused."""
+    retry_state: Annotated[str, VISIBLE_ASCII, Meta(max_length=MAX_RETRY_STATE_LENGTH)] = field(name="y", default="")
+    """The app's `Meshq-Retry-State` header from the last attempt. A call gets it from the store, never from the wire."""
+
+    @property
+    def is_durable(self) -> bool:
+        return isinstance(self.delivery, DurableOptions)
+
+    @property
+    def durable(self) -> DurableOptions:
+        """The `delivery` of a request that is known to be durable, such as any in the layers of a durable queue."""
+        assert isinstance(self.delivery, DurableOptions)
+        return self.delivery
+
+    @property
+    def call(self) -> CallOptions:
+        """The `delivery` of a request that is known to be a request-reply call."""
+        assert isinstance(self.delivery, CallOptions)
+        return self.delivery
+
+    # Code that handles both kinds of request reads these options, which are empty for the other kind.
+
+    @property
+    def event(self) -> str:
+        return self.delivery.event if isinstance(self.delivery, DurableOptions) else ""
+
+    @property
+    def key(self) -> str:
+        return self.delivery.key if isinstance(self.delivery, DurableOptions) else ""
+
+    @property
+    def blob(self) -> BlobRef | None:
+        return self.delivery.blob if isinstance(self.delivery, DurableOptions) else None
+
+    @property
+    def replays(self) -> int:
+        return self.delivery.replays if isinstance(self.delivery, DurableOptions) else 0
+
+    @property
+    def protocol(self) -> str:
+        return self.delivery.protocol if isinstance(self.delivery, CallOptions) else ""
+
+    @property
+    def streamed_body(self) -> StreamedBody | None:
+        return self.delivery.streamed_body if isinstance(self.delivery, CallOptions) else None
+
+    @property
+    def is_job(self) -> bool:
+        return isinstance(self.delivery, DurableOptions) and not (self.delivery.event or self.mirrored)
 
     @property
     def is_open_ended(self) -> bool:
         """Whether only configured timeouts apply once the call has started, because nobody has chosen the defaults."""
-        return (bool(self.target_port) or self.protocol == GRPC) and not self.mirrored
+        if isinstance(self.delivery, DurableOptions) or self.mirrored:
+            return False
+        return self.delivery.target_port != "" or self.delivery.protocol == GRPC
 
     @property
     def has_idempotency_key(self) -> bool:
-        return not self.target_port and get_header(self.headers, b"idempotency-key") is not None
+        """Whether the request has an `Idempotency-Key` for the mesh. That of a captured call is for the app."""
+        is_captured = isinstance(self.delivery, CallOptions) and self.delivery.target_port != ""
+        return not is_captured and get_header(self.headers, b"idempotency-key") is not None
 
     @property
-    def is_job(self) -> bool:
-        return self.durable and not (self.event or self.mirrored)
+    def counted_attempts(self) -> int:
+        """The number of a durable request's attempts that count against the retry limit, including this one."""
+        return max(1, self.attempt - self.durable.deferrals)
+
+    @property
+    def attempt_key(self) -> AttemptKey:
+        durable = self.durable
+        return self.id, self.attempt, durable.replays, durable.replay_ms
+
+    def with_delivery(self, **changes: Any) -> "Request":
+        """Return a copy in which these fields of `delivery` are changed."""
+        return replace(self, delivery=replace(self.delivery, **changes))
+
+    def to_durable(self, now_ms: int) -> "Request":
+        """Return a durable request unchanged, and any other as one that is accepted at the mesh time `now_ms`."""
+        return self if self.is_durable else replace(self, delivery=DurableOptions(accepted_ms=now_ms))
+
+    def with_native_body(self) -> "Request":
+        """Return the request with the original body of its native AMQP message, such as a whole Celery task."""
+        if self.native is None or self.native.body is None:
+            return self
+        return replace(self, body=self.native.body, native=replace(self.native, body=None))
 
     def republished_by(self, user: str, verified_caller: str) -> "Request":
         """Return the request as the broker user `user` republishes it, with its authenticated sender or "".
@@ -174,141 +281,151 @@ class Request(NamedTuple):
         An unauthenticated claim to be `user` is removed, because the broker would now seem to confirm it.
         """
         caller = "" if self.caller == user and not verified_caller else self.caller
-        return self._replace(caller=caller, verified_caller=verified_caller)
+        return replace(self, caller=caller, verified_caller=verified_caller)
 
-    @property
-    def counted_attempts(self) -> int:
-        """The number of attempts that count against the retry limit, including this one."""
-        return max(1, self.attempt - self.deferrals)
+    def validate(self) -> None:
+        method = self.method.encode()
+        if not is_valid_method(method):
+            raise DecodeError("the request has an invalid HTTP method")
+        if not is_valid_target(self.target, method) or (self.prefix and not is_valid_path(self.prefix)):
+            raise DecodeError("the request has an invalid path")
+        if not are_valid_headers(self.headers):
+            raise DecodeError("a request header has an invalid name or a control character")
+        if isinstance(self.delivery, DurableOptions):
+            self._validate_durable(self.delivery)
+        else:
+            self._validate_call(self.delivery)
 
-    @property
-    def durable(self) -> bool:
-        return self.accepted_ms is not None
+    def _validate_call(self, call: CallOptions) -> None:
+        if not may_use_id(self.id, proof=""):
+            raise DecodeError("the request-reply call has the ID of a job: it may be forged")
+        if not self.target.isascii() and not call.target_port:
+            raise DecodeError("the path has non-ASCII bytes, which only a captured call may have")
+        if self.retry_state:
+            raise DecodeError("the request-reply call has a retry state, which only its receiver may set")
+        if call.streamed_body is None:
+            return
+        if not call.accepts_stream:
+            raise DecodeError("the request has a streamed body, but its caller accepts no stream frames")
+        if self.body or self.native:  # the app would read a second body as the next request
+            raise DecodeError("the request has both a streamed body and a payload")
+        if call.streamed_body.is_tunnel and self.method != "GET":
+            raise DecodeError("the request opens a WebSocket tunnel, but its method is not GET")
 
-    @property
-    def attempt_key(self) -> AttemptKey:
-        return self.id, self.attempt, self.replays, self.replay_ms
-
-    def with_native_body(self) -> "Request":
-        """Return the request with the original body of its native AMQP message, such as a whole Celery task."""
-        if self.native is None or self.native.body is None:
-            return self
-        return self._replace(body=self.native.body, native=self.native._replace(body=None))
-
-
-class Response(NamedTuple):
-    """An app's response as it crosses the mesh.
-
-    `failure_reason`, `callback` and the trace fields are set only in the result of a durable call.
-    """
-
-    id: str
-    status: int
-    headers: Headers
-    body: bytes
-    served_by: str
-    attempt: int = 1
-    failure_reason: str = ""
-    callback: bytes = b""
-    traceparent: str = ""
-    tracestate: str = ""
-    baggage: str = ""
-    blob: BlobRef | None = None
-    """The body of a result, if it is in the object store. `body` is then empty."""
-    trailers: Sequence[tuple[bytes, bytes]] = ()
+    def _validate_durable(self, durable: DurableOptions) -> None:
+        if not may_use_id(self.id, durable.proof):
+            raise DecodeError("the request has the ID of a job, but not its proof: it may be forged")
+        if not self.target.isascii():
+            raise DecodeError("the path has non-ASCII bytes, which only a captured call may have")
+        if not durable.key.isprintable():
+            raise DecodeError("the ordering key has an unprintable character")
+        if durable.callback and not is_valid_path(durable.callback):
+            raise DecodeError("the callback is not a valid path")
+        if durable.blob is not None:
+            _validate_blob(durable.blob, has_payload=bool(self.body or self.native))
 
 
-class ErrorReply(NamedTuple):
+class _Reply(WireStruct, frozen=True, kw_only=True):
+    """The fields that a response and an error reply share."""
+
+    id: MessageId = field(name="i")
+    """The ID of the request."""
+    served_by: InstanceName = field(name="y", default="")
+
+    # The result of a job
+    failure_reason: Reason = field(name="f", default="")
+    """The job's dead-letter reason."""
+    callback: bytes = field(name="b", default=b"")
+    """The job's callback path, which the ID authenticates (`meshq.core.delivery.results`)."""
+    traceparent: Annotated[str, VISIBLE_ASCII, Meta(max_length=200)] = field(name="p", default="")
+    tracestate: TraceList = field(name="g", default="")
+    baggage: TraceList = field(name="a", default="")
+
+    def validate(self) -> None:
+        if self.callback and not is_valid_path(self.callback):
+            raise DecodeError("the callback is not a valid path")
+
+
+class Response(_Reply, frozen=True, kw_only=True, tag="r"):
+    """An app's response as it crosses the mesh."""
+
+    status: Annotated[int, Meta(ge=200, le=999)] = field(name="s")
+    headers: HeaderList = field(name="h")
+    body: Payload = field(name="e", default=b"")
+    trailers: Trailers = field(name="tr", default=())
+    attempt: PositiveCount = field(name="n", default=1)
+    blob: BlobRef | None = field(name="bl", default=None)
+    """The body of a job's result, if it is in the object store."""
+
+    def validate(self) -> None:
+        super().validate()
+        if not are_valid_headers([*self.headers, *self.trailers]):
+            raise DecodeError("a response header has an invalid name or a control character")
+        if self.blob is not None:
+            _validate_blob(self.blob, has_payload=bool(self.body))
+
+
+class ErrorReply(_Reply, frozen=True, kw_only=True, tag="f"):
     """A reply that carries one of meshq's own errors instead of an app's response."""
 
-    id: str
-    code: Code
-    detail: str
-    retryable: bool
-    served_by: str = ""
-    failure_reason: str = ""
-    callback: bytes = b""
-    traceparent: str = ""
-    tracestate: str = ""
-    baggage: str = ""
+    code: Reason = field(name="c")
+    """A `Code`, possibly of a newer version of meshq."""
+    detail: str = field(name="t", default="")
+    retryable: bool | None = field(name="r", default=None)
+
+    @classmethod
+    def from_problem(cls, message_id: str, problem: Problem, served_by: str = "") -> "ErrorReply":
+        retryable = CODE_INFO[problem.code].retryable if problem.retryable is None else problem.retryable
+        return cls(id=message_id, code=problem.code, detail=problem.detail, retryable=retryable, served_by=served_by)
 
     def as_problem(self) -> Problem:
-        return Problem(self.code, self.detail, self.retryable)
+        code = Code(self.code) if self.code in CODE_INFO else Code.BAD_GATEWAY
+        return Problem(code, self.detail, self.retryable)
 
 
-class DeadLetter(NamedTuple):
-    """The record that a sidecar publishes to a dead-letter queue. `body` is the failed broker message."""
+class DeadLetter(WireStruct, frozen=True, kw_only=True, tag="x"):
+    """The record that a sidecar publishes to a dead-letter queue."""
 
-    id: str
-    reason: str
-    detail: str
-    queue: str
-    at_ms: int
-    instance: str
-    body: bytes
-    status: int | None = None
-    excerpt: bytes = b""
-    attempts: int = 0
-    sender: str = ""
-    original_size: int = 0
-    """The original size of `body` if it was truncated to fit the broker's message size limit; otherwise 0."""
-    cause: Cause | None = None
-
-
-class FrameType(Enum):
-    """The meaning of a `StreamFrame` (docs/internals/calls.md and streaming.md)."""
-
-    # numbered frames, which are acknowledged and retransmitted
-    HEAD = "head"  # the payload is a response without its body, or an error reply
-    UPGRADE = "upgrade"  # the same for a 101 response. The status in the payload is ignored
-    DATA = "data"
-    END = "end"  # the sender's body is complete, or truncated if `error` is set
-    # other frames, which may be lost
-    ACK = "ack"  # acknowledges frames, grants credit, and shows that the sender is alive
-    RESET = "reset"  # the sender has ended the call
-    CLAIM = "claim"  # to the caller: the instance has a queued copy. The caller sends `GRANT` or `RESET`
-    GRANT = "grant"  # to the instance: it is the holder. The caller repeats this as a probe
-    RUNNING = "running"  # to the caller: the holder still has the call
-    RELEASE = "release"  # to the caller: the holder returns the call, and will not start it under this number
-    WAITING = "waiting"  # to the instance: `size` calls wait at the caller. This also ends the instance's last offer
-    ROOM = "room"  # to the caller: the instance holds room for `size` calls
+    id: MessageId = field(name="i")
+    reason: Reason = field(name="c")
+    """One of the reasons in `meshq.core.protocol.dead_letters`."""
+    detail: str = field(name="t", default="")
+    queue: AmqpName = field(name="q", default="")
+    at_ms: MeshTime = field(name="a", default=0)
+    instance: InstanceName = field(name="y", default="")
+    sender: ServiceId = field(name="u", default="")
+    """The message's sender, if the broker or the receiving service has authenticated it."""
+    body: Payload = field(name="b", default=b"")
+    """The body of the broker message that has failed."""
+    original_size: Count = field(name="g", default=0)
+    """The original size of `body`, if it was truncated to fit the broker's message size limit."""
+    attempts: Count = field(name="n", default=0)
+    status: Count | None = field(name="s", default=None)
+    """The status of the app's last response."""
+    excerpt: Annotated[bytes, Meta(max_length=MAX_RESPONSE_EXCERPT_BYTES)] = field(name="e", default=b"")
+    """The beginning of that response's body."""
+    cause: Cause | None = field(name="x", default=None)
 
 
-class StreamAddress(NamedTuple):
-    """Identifies an instance, and the caller's number for its appointment or, in a claim, for its copy of the call."""
-
-    service: str
-    inbox: int
-    number: int
+Record = Request | Response | ErrorReply | DeadLetter | Frame
 
 
-class StreamFrame(NamedTuple):
-    """A record that the two sidecars of the request-reply call `id` exchange."""
-
-    id: str
-    type: FrameType
-    address: StreamAddress
-    from_caller: bool
-    sequence: int = 0
-    """The number of earlier numbered frames from the sender; in an `ACK`, the number of those it has received.
-
-    In a `GRANT`, it is the number of the claimed copy, and in a `RELEASE` the call's crash count.
-    """
-    size: int | None = None
-    """In a head, the length of the body if it is known. In an `ACK`, the credit: the total bytes that may be sent."""
-    payload: bytes = b""
-    error: str = ""
-    """What went wrong. In a `RELEASE`, it is a `ReleaseReason`."""
-    trailers: Sequence[tuple[bytes, bytes]] = ()
-
-
-Message = Request | Response | ErrorReply | DeadLetter | StreamFrame
+def _validate_blob(blob: BlobRef, *, has_payload: bool) -> None:
+    if has_payload:
+        raise DecodeError("the record has both a stored body and a payload")
+    if not is_valid_blob_key(blob.key):
+        raise DecodeError("the stored body has an invalid key")
 
 
 def is_valid_message_id(text: str) -> bool:
     return MESSAGE_ID_REGEX.fullmatch(text) is not None
 
 
+def is_valid_retry_state(text: str) -> bool:
+    """Return whether `text` is a valid `Meshq-Retry-State` value."""
+    return len(text) <= MAX_RETRY_STATE_LENGTH and re.fullmatch("[!-~]+", text) is not None
+
+
 def is_valid_trace_list(text: str) -> bool:
     """Return whether a `tracestate` or `baggage` value is printable ASCII and short enough to send in a result."""
-    return len(text) <= MAX_TRACE_LIST_LENGTH and text.isascii() and text.replace("\t", "").isprintable()
+    return _TRACE_LIST.match(text) is not None

@@ -218,11 +218,9 @@ class Destination(NamedTuple):
 
 
 @lru_cache(maxsize=1024)
-def call_destination(topic: str, ordering_key: str) -> Destination:
-    """Return the destination of a request-reply call. `ordering_key` may be ""."""
-    return _calls_exchange_destination(
-        partition_routing_key(topic, get_partition(ordering_key)) if ordering_key else call_routing_key(topic)
-    )
+def call_destination(topic: str) -> Destination:
+    """Return the destination of a request-reply call."""
+    return _calls_exchange_destination(call_routing_key(topic))
 
 
 def work_destination(topic: str, ordering_key: str, delay: int = 0) -> Destination:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from enum import Enum
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from meshq.core.amqp_fields import header_aliases
 from meshq.core.names import parse_major, qualify_event, topic_name
@@ -23,8 +23,10 @@ from meshq.core.protocol.declarations import (
     event_bindings,
     subscription_topology,
 )
-from meshq.core.protocol.message import Request
 from meshq.core.units import format_duration_ms
+
+if TYPE_CHECKING:  # the SDK imports this module, and does not have msgspec
+    from meshq.core.protocol.message import Request
 
 MULTI_LABEL_WILDCARDS = ("**", "#")
 """The wildcards that match any number of dot-separated labels in an event name."""
@@ -259,7 +261,7 @@ def build_subscription_topology(subscription: Subscription, service: str, major:
     return combined_topology
 
 
-def compile_filter(subscription: Subscription) -> Callable[[Request], bool] | None:
+def compile_filter(subscription: Subscription) -> "Callable[[Request], bool] | None":
     """Return a predicate that tests an event against the subscription's filter, or None if there is no filter."""
     if not subscription.filter:
         return None
@@ -269,7 +271,7 @@ def compile_filter(subscription: Subscription) -> Callable[[Request], bool] | No
         alias: name for name in accepted_values for alias in (header_aliases(name) if is_native else (name,))
     }
 
-    def matches(event: Request) -> bool:
+    def matches(event: "Request") -> bool:
         matched_names = set()
         for name, value in event.headers:
             filter_name = filter_names_by_alias.get(name.lower(), b"")

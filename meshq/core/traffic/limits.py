@@ -8,9 +8,12 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from meshq.core.errors import Code, Problem
-from meshq.core.protocol.message import DeadLetter, ErrorReply, Message, Request, Response
-from meshq.core.protocol.message_codec import DecodeError, decode, encode
+from meshq.core.protocol.message import DeadLetter, ErrorReply, Record, Request, Response
+from meshq.core.protocol.message_codec import decode, encode
+from meshq.core.protocol.wire import DecodeError
 
 MESSAGE_GROWTH_MARGIN_BYTES = 16 * 1024
 """The space reserved for a durable message to grow when it is retried or dead-lettered."""
@@ -42,22 +45,30 @@ def shrink_to_fit(body: bytes, max_bytes: int) -> bytes:
     return b"".join([encode(_shrink_record(record, len(body), max_bytes)) for record in decode(body)])
 
 
-def _shrink_record(record: Message, size: int, max_bytes: int) -> Message:
+def _shrink_record(record: Record, size: int, max_bytes: int) -> Record:
     match record:
         case Response():
             detail = f"the response ({record.status}) has {size} bytes, but {_describe_limit(max_bytes)}"
-            error_reply = ErrorReply(record.id, Code.BAD_GATEWAY, detail, retryable=False, served_by=record.served_by)
-            error_reply = error_reply._replace(
-                failure_reason=record.failure_reason, callback=record.callback, traceparent=record.traceparent
+            return ErrorReply(
+                id=record.id,
+                code=Code.BAD_GATEWAY,
+                detail=detail,
+                retryable=False,
+                served_by=record.served_by,
+                failure_reason=record.failure_reason,
+                callback=record.callback,
+                traceparent=record.traceparent,
+                tracestate=record.tracestate,
+                baggage=record.baggage,
             )
-            return error_reply._replace(tracestate=record.tracestate, baggage=record.baggage)
         case DeadLetter():
             with suppress(DecodeError):
                 if len(smaller_body := _without_unwrapped_bodies(record.body)) < len(record.body):
-                    return record._replace(body=smaller_body)
+                    return replace(record, body=smaller_body)
             original_size = len(record.body)
             detail = f"{record.detail} (truncated from {original_size} bytes: {_describe_limit(max_bytes)})"
-            return record._replace(
+            return replace(
+                record,
                 detail=detail,
                 body=_truncate_message(record.body, original_size - (size - max_bytes) - MESSAGE_GROWTH_MARGIN_BYTES),
                 original_size=original_size,
@@ -83,7 +94,7 @@ def _truncate_message(message: bytes, max_bytes: int) -> bytes:
     if isinstance(record, Request | Response) and record.body:
         body_budget = max_bytes - (len(message) - len(record.body))
         if body_budget >= 0:
-            return encode(record._replace(body=record.body[:body_budget]))
+            return encode(replace(record, body=record.body[:body_budget]))
     return message[: max(0, max_bytes)]
 
 

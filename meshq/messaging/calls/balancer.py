@@ -234,6 +234,11 @@ class Balancer:
     def find(self, service: str, inbox: int) -> Target | None:
         return self._targets.get((service, inbox))
 
+    def is_silent(self, instance: Instance, now: float) -> bool:
+        """Return whether an instance has stopped responding to this caller."""
+        target = self.find(instance.service, instance.inbox)
+        return target is not None and target.is_silent(now)
+
     def list_pods(self, port: ServicePort) -> list[Target]:
         """Return the instances of a Service's Ready pods, whatever their version and their own state."""
         snapshot = self._snapshots.snapshot

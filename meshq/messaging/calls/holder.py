@@ -8,10 +8,13 @@ from http import HTTPStatus
 from itertools import islice
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.appointments import AppointmentKey, GrantDecision, Ledger, Status, decide_grant
-from meshq.core.delivery.decisions import ReleaseReason
-from meshq.core.protocol.message import ErrorReply, FrameType, Request, Response, StreamAddress, StreamFrame
-from meshq.core.protocol.message_codec import encode, encode_frame
+from meshq.core.protocol import frames
+from meshq.core.protocol.frames import CallAddress, ReleaseReason
+from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import REPLIES_EXCHANGE, parse_reply_service
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.limits import MAX_BATCH_REPLIES
@@ -25,8 +28,8 @@ from meshq.runtime.tasks import BackgroundTasks, noop, resolve_future
 
 CLAIM_TIMEOUT_SECONDS = 0.5
 """How long an instance waits for a caller's grant or reset, before it treats that caller as silent."""
-ORDERED_CLAIM_TIMEOUT_SECONDS = 5.0
-"""It is longer, because a call with an ordering key fails if its copy is dropped."""
+OUTAGE_WAIT_SECONDS = 5.0
+"""How long a copy is kept while its claim cannot be published."""
 MAX_SILENT_CALLERS = 1000
 UNREACHABLE_CALLER_SECONDS = 30.0
 """How long claims are repeated to a reply queue whose node is down. By then, its caller has reconnected to another."""
@@ -116,7 +119,7 @@ class Holder:
 
     def accept(self, origin: Origin, request: Request, on_reset: Callable[[], None]) -> Hold | None:
         """Take a call that was sent directly. Return None if it must not start."""
-        key = origin.service, request.id, request.number
+        key = origin.service, request.id, request.call.number
         if decide_grant(self._ledger.get_status(key), has_copy=True) is not GrantDecision.START:
             return None
         return self._start(key, origin, on_reset)
@@ -130,19 +133,17 @@ class Holder:
         Raises:
             ClaimFailedError: This sidecar cannot publish the claim.
         """
-        key = (origin.service, request.id, request.number)
+        key = (origin.service, request.id, request.call.number)
         loop = asyncio.get_running_loop()
         if (duplicate := self._claims.get(key)) is not None:
             resolve_future(duplicate.hold, result=None)
         claim = self._claims[key] = _Claim(origin.user, on_reset, loop.create_future())
-        record = self._encode(key, FrameType.CLAIM)
+        record = encode(frames.Claim(id=request.id, address=self._get_address(request.call.number)))
         self._sender.metrics.count("call_claimed")
         try:
             if origin.reply_to not in self._silent_addresses:
                 self._send(origin.reply_to, record)
-                await asyncio.wait(
-                    [claim.hold], timeout=ORDERED_CLAIM_TIMEOUT_SECONDS if request.key else CLAIM_TIMEOUT_SECONDS
-                )
+                await asyncio.wait([claim.hold], timeout=CLAIM_TIMEOUT_SECONDS)
             if not claim.hold.done():
                 if len(self._silent_addresses) >= MAX_SILENT_CALLERS:
                     self._silent_addresses.clear()
@@ -168,7 +169,7 @@ class Holder:
         late.records[record] = None
         await asyncio.wait([late.task], timeout=max(0.0, late.overdue_at - now))
         if not self._sender.broker.state.can_publish:
-            await asyncio.wait([late.task], timeout=ORDERED_CLAIM_TIMEOUT_SECONDS)  # requeueing at once would spin
+            await asyncio.wait([late.task], timeout=OUTAGE_WAIT_SECONDS)  # requeueing at once would spin
             return not late.records
         return True
 
@@ -207,15 +208,11 @@ class Holder:
     def release(self, hold: Hold, reason: ReleaseReason, crash_count: int = 0) -> None:
         """Return the call to its caller. This is binding: the appointment will not start."""
         self.end(hold)
-        record = self._encode(hold.key, FrameType.RELEASE, reason.value, crash_count)
-        self._send_and_keep(hold.key, _KeptReply(record, hold.reply_to, repeat_after=0.0))
-
-    async def release_to_queue(self, hold: Hold) -> None:
-        """Release a call whose copy is then requeued. The caller receives this before any new claim for the copy."""
-        self.release(hold, ReleaseReason.REQUEUED)
-        await self._publish_confirmed(
-            hold.reply_to, self._encode(hold.key, FrameType.RELEASE, ReleaseReason.REQUEUED.value)
+        _, call_id, number = hold.key
+        record = encode(
+            frames.Release(id=call_id, address=self._get_address(number), reason=reason, crash_count=crash_count)
         )
+        self._send_and_keep(hold.key, _KeptReply(record, hold.reply_to, repeat_after=0.0))
 
     async def stream(self, hold: Hold, reply: Response | ErrorReply, body: BodyStream) -> None:
         """Send a reply over the call's stream, and return when the caller has all of it or the stream has broken."""
@@ -226,9 +223,9 @@ class Holder:
             return
         stream.on_close = lambda _: resolve_future(closed, result=None)
         if isinstance(reply, Response) and reply.status == HTTPStatus.SWITCHING_PROTOCOLS:
-            stream.send_head(FrameType.UPGRADE, encode(reply._replace(status=200)), body)
+            stream.send_head(encode(replace(reply, status=200)), body, is_upgrade=True)
         else:
-            stream.send_head(FrameType.HEAD, encode(reply), body)
+            stream.send_head(encode(reply), body)
         await closed
 
     def open_stream(self, hold: Hold) -> Stream:
@@ -254,11 +251,15 @@ class Holder:
 
     # --- frames from callers ------------------------------------------------------------------------------------------
 
-    def on_frame(self, frame: StreamFrame, origin: Origin) -> None:
+    def on_ping(self, reply_to: str) -> None:
+        self._silent_addresses.discard(reply_to)
+        self._send(reply_to, encode(frames.Pong(service=self._sender.service, inbox=self._sender.inbox)))
+
+    def on_frame(self, frame: frames.CallFrame, origin: Origin) -> None:
         key = origin.service, frame.id, frame.address.number
         hold = self._holds.get(key)
-        claim_key = (origin.service, frame.id, frame.sequence) if frame.type is FrameType.GRANT else key
-        claim = self._claims.get(claim_key)
+        copy = frame.copy if isinstance(frame, frames.Grant) else frame.address.number
+        claim = None if copy is None else self._claims.get((origin.service, frame.id, copy))
         if frame.address != self._get_address(frame.address.number):
             return
         if not origin.reply_to or any(each and each.user not in (None, origin.user) for each in (hold, claim)):
@@ -270,33 +271,34 @@ class Holder:
             if hold.stream is not None:
                 hold.stream.set_peer((REPLIES_EXCHANGE, hold.reply_to))
                 hold.stream.on_frame(frame)
-            elif frame.type is FrameType.RESET:
+            elif isinstance(frame, frames.Reset):
                 hold.on_reset()
-        if frame.type is FrameType.GRANT:
-            self._on_grant(key, origin, None if claim is None or claim.hold.done() else claim)
-        elif frame.type is FrameType.RESET and claim is not None:
-            resolve_future(claim.hold, result=None)
-        elif frame.type is FrameType.RESET and self._ledger.get_status(key) is Status.UNSEEN:
-            self._ledger.end(key)  # it has overtaken its call
+        match frame:
+            case frames.Grant():
+                self._on_grant(frame, key, origin, None if claim is None or claim.hold.done() else claim)
+            case frames.Reset() if claim is not None:
+                resolve_future(claim.hold, result=None)
+            case frames.Reset() if self._ledger.get_status(key) is Status.UNSEEN:
+                self._ledger.end(key)  # it has overtaken its call
 
-    def _on_grant(self, key: AppointmentKey, origin: Origin, claim: _Claim | None) -> None:
+    def _on_grant(self, grant: frames.Grant, key: AppointmentKey, origin: Origin, claim: _Claim | None) -> None:
         decision = decide_grant(self._ledger.get_status(key), claim is not None)
         if claim is not None:
             claim.hold.set_result(self._start(key, origin, claim.on_reset) if decision is GrantDecision.START else None)
         if decision is GrantDecision.RUNNING:
-            self._send(origin.reply_to, self._encode(key, FrameType.RUNNING))
+            self._send(origin.reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
         elif decision is GrantDecision.RELEASE:
             self.release(self._start(key, origin, noop), ReleaseReason.LOST)
         elif decision is GrantDecision.REPEAT_REPLY:
-            self._repeat_reply(key, origin.reply_to)
+            self._repeat_reply(grant, key, origin.reply_to)
 
-    def _repeat_reply(self, key: AppointmentKey, reply_to: str) -> None:
+    def _repeat_reply(self, grant: frames.Grant, key: AppointmentKey, reply_to: str) -> None:
         kept = self._kept_replies.get(key)
         now = self._clock.monotonic()
         if kept is None or parse_reply_service(kept.reply_to) != parse_reply_service(reply_to):
-            self._send(reply_to, self._encode(key, FrameType.RESET))
+            self._send(reply_to, encode(frames.Reset(id=grant.id, address=grant.address, from_caller=False)))
         elif kept.reply_to == reply_to and now < kept.repeat_after:
-            self._send(reply_to, self._encode(key, FrameType.RUNNING))
+            self._send(reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
         else:
             self._kept_replies[key] = _KeptReply(kept.record, reply_to, kept.repeat_after and now + IN_TRANSIT_SECONDS)
             self._send(reply_to, kept.record)
@@ -304,28 +306,10 @@ class Holder:
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send_room(self, reply_to: str, count: int) -> None:
-        self._send(
-            reply_to,
-            encode_frame(StreamFrame("room", FrameType.ROOM, self._get_address(1), from_caller=False, size=count)),
-        )
+        self._send(reply_to, encode(frames.Room(service=self._sender.service, inbox=self._sender.inbox, count=count)))
 
-    def _get_address(self, number: int) -> StreamAddress:
-        return StreamAddress(self._sender.service, self._sender.inbox, number)
-
-    def _encode(self, key: AppointmentKey, frame_type: FrameType, reason: str = "", crash_count: int = 0) -> bytes:
-        address = self._get_address(key[2])
-        return encode_frame(
-            StreamFrame(
-                id=key[1],
-                type=frame_type,
-                address=address,
-                from_caller=False,
-                sequence=crash_count,
-                size=None,
-                payload=b"",
-                error=reason,
-            )
-        )
+    def _get_address(self, number: int) -> CallAddress:
+        return CallAddress(service=self._sender.service, inbox=self._sender.inbox, number=number)
 
     def _send(self, reply_to: str, record: bytes, owner: object = None) -> None:
         if reply_to:

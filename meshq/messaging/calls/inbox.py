@@ -7,20 +7,26 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from meshq.core.errors import Code, Problem, problem_error
 from meshq.core.names import OPERATOR_NAME
+from meshq.core.protocol import frames
 from meshq.core.protocol.call import as_response
-from meshq.core.protocol.message import ErrorReply, FrameType, Message, Request, Response, StreamAddress, StreamFrame
-from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode, encode_frame
+from meshq.core.protocol.frames import CallAddress
+from meshq.core.protocol.message import DeadLetter, ErrorReply, Record, Request, Response
+from meshq.core.protocol.message_codec import CONTENT_TYPE, decode, encode
 from meshq.core.protocol.topology import CALLS_EXCHANGE, call_routing_key, fast_path_routing_key, inbox_routing_key
+from meshq.core.protocol.wire import DecodeError
 from meshq.core.streams import BodyStream
 from meshq.interfaces import Delivery
 from meshq.messaging.calls.balancer import Balancer, Target
 from meshq.messaging.calls.peers import PeerSender
-from meshq.messaging.calls.pending import PendingCall, Signal
+from meshq.messaging.calls.pending import AwaitedCall, NativeReply, PendingCall, Signal
 from meshq.messaging.calls.streams import CALLER_GONE, Stream, StreamEndpoint
-from meshq.messaging.calls.table import PendingCalls
+from meshq.messaging.calls.table import CallTable
 from meshq.messaging.sender import Sender
+from meshq.runtime.tasks import noop
 
 logger = logging.getLogger(__name__)
 
@@ -29,7 +35,7 @@ MAX_EXPECTED_REPLIES = 10_000
 MAX_CALLED_SERVICES = 10_000
 SWITCHING_PROTOCOLS = 101
 
-Serve = Callable[[list[Message], Delivery], None]
+Serve = Callable[[list[Record], Delivery], None]
 """Receives the calls and frames that callers send to this instance."""
 
 
@@ -48,14 +54,11 @@ def format_return_id(service: str, inbox: int, batch: int = 0) -> str:
 class Inbox:
     """Implements `interfaces.ReplyHandler`. It turns messages and broker failures into the events of pending calls."""
 
-    def __init__(
-        self,
-        sender: Sender,
-        calls: PendingCalls[PendingCall],
-        balancer: Balancer,
-        on_room: Callable[[Target, int], None],
-    ) -> None:
-        self._on_room = on_room
+    def __init__(self, sender: Sender, calls: CallTable[PendingCall], balancer: Balancer) -> None:
+        self.on_room: Callable[[Target, int], None] = noop
+        """Receives an instance's offer of room for a number of calls."""
+        self.external_calls: CallTable[AwaitedCall] = CallTable(sender.clock)
+        """The calls to external AMQP workers."""
         self._sender = sender
         self._metrics = sender.metrics
         self._calls = calls
@@ -110,20 +113,19 @@ class Inbox:
                 self._called_services.clear()
             self._called_services.add(service)
 
-    def send_grant(self, call_id: str, address: StreamAddress, copy: int) -> None:
-        self._send(StreamFrame(call_id, FrameType.GRANT, address, from_caller=True, sequence=copy))
+    def list_calls(self) -> list[AwaitedCall]:
+        return [*self._calls, *self.external_calls]
 
-    def send_reset(self, call_id: str, address: StreamAddress) -> None:
-        self._send(StreamFrame(call_id, FrameType.RESET, address, from_caller=True, error=CALLER_GONE))
+    @property
+    def can_send_frames(self) -> bool:
+        return self._sender.has_broker and not self.peers.is_blocked
 
-    def send_waiting(self, target: Target) -> None:
-        address = StreamAddress(target.service, target.inbox, number=1)
-        self._send(StreamFrame("room", FrameType.WAITING, address, from_caller=True, size=len(target.waiting)))
+    def send_frame(self, to: Target | CallAddress, frame: frames.Frame) -> None:
+        route = CALLS_EXCHANGE, inbox_routing_key(to.service, to.inbox), format_return_id(to.service, to.inbox)
+        self.peers.send(route, encode(frame))
 
-    def _send(self, frame: StreamFrame) -> None:
-        service, inbox, _ = frame.address
-        route = CALLS_EXCHANGE, inbox_routing_key(service, inbox), format_return_id(service, inbox)
-        self.peers.send(route, encode_frame(frame))
+    def send_reset(self, call_id: str, address: CallAddress) -> None:
+        self.send_frame(address, frames.Reset(id=call_id, address=address, from_caller=True, error=CALLER_GONE))
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
@@ -137,39 +139,47 @@ class Inbox:
             self._on_external_reply(correlation_id, delivery)
             return
         try:
-            messages = decode(delivery.body)
+            records = decode(delivery.body)
         except DecodeError as error:
             logger.error("failed to decode a message from the reply queue: %s; dropping it", error)
             self._metrics.count("undecodable")
             return
-        first = messages[0]
-        if isinstance(first, Request) or (isinstance(first, StreamFrame) and first.from_caller):
+        if _is_from_caller(records[0]):
             if self._serve is not None:
-                self._serve(messages, delivery)
+                self._serve(records, delivery)
             return
-        for message in messages:
-            if isinstance(message, Response | ErrorReply):
-                self._on_response(message, delivery.user_id)
-            elif not isinstance(message, StreamFrame) or message.from_caller:
-                self._metrics.count("undecodable")
-            elif self._verifies_sender and delivery.user_id != message.address.service:
-                self._metrics.count("forged_reply")
-            else:
-                self._on_frame(message)
+        for record in records:
+            match record:
+                case Response() | ErrorReply():
+                    self._on_response(record, delivery.user_id)
+                case frames.Room() | frames.Pong():
+                    if self._authenticate(record.service, delivery):
+                        self._on_instance_frame(record)
+                case frames.CallFrame() if not record.from_caller:
+                    if self._authenticate(record.address.service, delivery):
+                        self._on_call_frame(record)
+                case _:
+                    self._metrics.count("undecodable")
+
+    def _authenticate(self, service: str, delivery: Delivery) -> bool:
+        is_forged = self._verifies_sender and delivery.user_id != service
+        if is_forged:
+            self._metrics.count("forged_reply")
+        return not is_forged
 
     def _on_external_reply(self, call_id: str, delivery: Delivery) -> None:
         """The sender is not authenticated, because only a client that received the call can know its random ID."""
-        call = self._calls.get(call_id)
-        if call is None or call.external is None:
+        call = self.external_calls.get(call_id)
+        if call is None:
             self._metrics.count("late_reply")
-        elif (response := call.external.decode_reply(delivery)) is not None:
-            self._calls.pop(call_id)
-            call.post(response)
+        else:
+            call.post(NativeReply(delivery))
 
     def _on_response(self, reply: Response | ErrorReply, user_id: str) -> None:
         call = self._calls.get(reply.id)
-        expected = self._expected_replies.get(reply.id)
-        service = call.call.address.service if call is not None else expected[0] if expected is not None else ""
+        service, queues = self._expected_replies.get(reply.id, ("", ()))
+        if call is not None:
+            service = call.service
         if not service or reply.id in self.streams:
             self._metrics.count("late_reply")
         elif self._verifies_sender and user_id != service and not (call is None and user_id == OPERATOR_NAME):
@@ -180,43 +190,47 @@ class Inbox:
         elif call is not None:
             self._calls.pop(call.id)
             call.post(as_response(reply, call.call.method))
-        elif expected is not None:
-            for replies in expected[1]:
+        else:
+            for replies in queues:
                 replies.put_nowait(reply)
 
-    def _on_frame(self, frame: StreamFrame) -> None:
-        service, inbox, number = frame.address
+    def _on_instance_frame(self, frame: frames.Room | frames.Pong) -> None:
+        target = self._balancer.find(frame.service, frame.inbox)
+        if target is not None:
+            target.on_heard()
+            if isinstance(frame, frames.Room):
+                self.on_room(target, frame.count)
+
+    def _on_call_frame(self, frame: frames.CallFrame) -> None:
+        service = frame.address.service
         stream = self.streams.get(frame.id)
         call = self._calls.get(frame.id)
-        if (target := self._balancer.find(service, inbox)) is not None:
+        if (target := self._balancer.find(service, frame.address.inbox)) is not None:
             target.on_heard()
-            if frame.type is FrameType.ROOM:
-                self._on_room(target, frame.size or 0)
-                return
         if stream is not None and stream.address == frame.address:
             stream.on_frame(frame)
             return
-        if stream is None and call is not None and call.call.address.service == service:
-            is_holder = call.grant is not None and call.grant[:2] == (inbox, number)
-            if is_holder and frame.type in (FrameType.HEAD, FrameType.UPGRADE, FrameType.ACK):
+        if stream is None and call is not None and call.service == service:
+            is_holder = call.is_held_at(frame.address)
+            if is_holder and isinstance(frame, frames.Head | frames.Ack):
                 self._open_stream(call, frame)
                 return
-            if is_holder or frame.type is FrameType.CLAIM:
+            if is_holder or isinstance(frame, frames.Claim):
                 call.post(frame)
                 return
-        if frame.type not in (FrameType.RESET, FrameType.RELEASE) and service in self._called_services:
+        if not isinstance(frame, frames.Reset | frames.Release) and service in self._called_services:
             self.send_reset(frame.id, frame.address)
 
     # --- streams ------------------------------------------------------------------------------------------------------
 
-    def _open_stream(self, call: PendingCall, frame: StreamFrame) -> None:
+    def _open_stream(self, call: PendingCall, frame: frames.Head | frames.Ack) -> None:
         """Open the stream when the holder sends a response head, or asks for the request body."""
         body = call.call.stream
-        (service, inbox, _) = frame.address
-        if not call.call.accepts_stream or (frame.type is FrameType.ACK and body is None):
+        if not call.call.accepts_stream or (isinstance(frame, frames.Ack) and body is None):
             return
-        peer = CALLS_EXCHANGE, inbox_routing_key(service, inbox)
-        stream = self.streams[call.id] = self.endpoint.open(call.id, frame.address, peer)
+        peer = CALLS_EXCHANGE, inbox_routing_key(call.service, frame.address.inbox)
+        stream = self.endpoint.open(call.id, frame.address, peer)
+        self.streams[call.id] = stream
         stream.is_open_ended = call.is_open_ended
         stream.on_head = partial(self._on_head, stream, body)
         stream.on_close = partial(self._on_close, call.id, call.route.topic)
@@ -224,26 +238,26 @@ class Inbox:
             stream.send_body(body)
         stream.on_frame(frame)
 
-    def _on_head(self, stream: Stream, request_body: BodyStream | None, frame: StreamFrame) -> None:
+    def _on_head(self, stream: Stream, request_body: BodyStream | None, frame: frames.Head) -> None:
         tunnel = request_body if request_body is not None and request_body.is_tunnel else None
-        is_upgrade = frame.type is FrameType.UPGRADE
+        is_upgrade = frame.is_upgrade
         try:
-            reply = decode(frame.payload)[0]
+            reply = decode(frame.body)[0]
         except DecodeError:
-            reply = frame
+            reply = None
         if not isinstance(reply, Response | ErrorReply) or reply.id != stream.id or (is_upgrade and tunnel is None):
             stream.reset("the other sidecar sent an invalid response head")
             return
         if (call := self._calls.pop(stream.id)) is None:
             stream.reset(CALLER_GONE)
             return
-        body = BodyStream(frame.size, is_tunnel=is_upgrade)
+        body = BodyStream(frame.length, is_tunnel=is_upgrade)
         body.on_cancel = partial(stream.reset, CALLER_GONE)
         stream.receive_body(body)
-        if isinstance(reply, ErrorReply) or (frame.size == 0 and not is_upgrade):
+        if isinstance(reply, ErrorReply) or (frame.length == 0 and not is_upgrade):
             call.post(as_response(reply, call.call.method))
             return
-        reply = reply._replace(status=SWITCHING_PROTOCOLS if is_upgrade else reply.status, body=b"")
+        reply = replace(reply, status=SWITCHING_PROTOCOLS if is_upgrade else reply.status, body=b"")
         call.post(as_response(reply, call.call.method)._replace(stream=body))
         if is_upgrade and tunnel is not None:
             stream.send_body(tunnel)
@@ -261,13 +275,15 @@ class Inbox:
 
     def on_unroutable(self, message_id: str) -> None:
         if "#" not in message_id:
+            if (external_call := self.external_calls.get(message_id)) is not None:
+                external_call.post(Signal.UNROUTABLE)
             if (call := self._calls.get(message_id)) is not None and call.holder is None:
                 call.post(Signal.UNROUTABLE)
             return
         service, inbox, batch = message_id.split("#")
         for call in self._calls:
             if call.holder is not None and (call.holder.service, call.holder.inbox) == (service, int(inbox)):
-                is_returned = call.batch == int(batch) != 0
+                is_returned = call.batch == int(batch)
                 call.post(Signal.RETURNED if is_returned else Signal.HOLDER_UNREACHABLE)
 
     def on_unconfirmed(self, message_id: str) -> None:
@@ -279,7 +295,7 @@ class Inbox:
             call.post(Signal.MAYBE_LOST)
 
     def on_replies_lost(self) -> None:
-        for call in self._calls:
+        for call in self.list_calls():
             call.post(Signal.DISCONNECTED)
 
     def on_rejected(self, exchange: str, routing_key: str, reason: str) -> None:
@@ -287,6 +303,16 @@ class Inbox:
             if call.holder is not None and routing_key == fast_path_routing_key(call.route.topic, call.holder.inbox):
                 routing_key = call_routing_key(call.route.topic)
         problem = self._sender.denials.add(exchange, routing_key, reason)
-        for call in self._calls:
-            if exchange == call.destination.exchange and routing_key in ("", call.destination.key):
-                call.post(problem)
+        for awaited in self.list_calls():
+            if exchange == awaited.destination.exchange and routing_key in ("", awaited.destination.key):
+                awaited.post(problem)
+
+
+def _is_from_caller(record: Record) -> bool:
+    match record:
+        case Request():
+            return True
+        case Response() | ErrorReply() | DeadLetter():
+            return False
+        case _:
+            return record.from_caller

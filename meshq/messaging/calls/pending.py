@@ -1,21 +1,24 @@
 """A call at its caller, and the events for which its coroutine waits."""
 
 import asyncio
-from collections.abc import Callable
-from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from meshq.core.delivery.appointments import Grant
-from meshq.core.errors import Problem
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from meshq.core.delivery.appointments import Appointment, may_replace_holder
+from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse
+from meshq.core.protocol import frames
 from meshq.core.protocol.call import Call
-from meshq.core.protocol.message import Request, StreamFrame
-from meshq.core.protocol.message_codec import decode, encode_request
+from meshq.core.protocol.frames import CallAddress
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.protocol.topology import Destination
 from meshq.core.traffic.routing import Route
 from meshq.interfaces import Delivery
-from meshq.messaging.calls.balancer import UNRESTRICTED, Restriction, Target
+from meshq.messaging.calls.balancer import Restriction, Target
 from meshq.runtime.tasks import resolve_future
 
 
@@ -33,68 +36,38 @@ class Signal(Enum):
     DISCONNECTED = auto()  # the reply queue is gone, with all that it held
 
 
-Event = HttpResponse | Problem | StreamFrame | Signal
+class NativeReply(NamedTuple):
+    """A message from an external AMQP worker."""
+
+    delivery: Delivery
 
 
-class ExternalCall(NamedTuple):
-    """How a call to an external AMQP client differs from a call within the mesh."""
-
-    properties: dict[str, Any]
-    decode_reply: Callable[[Delivery], HttpResponse | None]
-    """Returns None for an intermediate reply, after which the final one is still to come."""
-    unroutable_problem: Problem
+Event = HttpResponse | Problem | frames.CallFrame | NativeReply | Signal
+DEADLINE_PASSED = Problem(Code.DEADLINE, detail="")
+"""The event of a timeout. The call's coroutine replaces it with an explanation."""
 
 
-@dataclass(slots=True, eq=False)
-class PendingCall:
-    """A request-reply call that awaits its response.
+class AwaitedCall(Struct, kw_only=True, eq=False):
+    """A request-reply call whose coroutine is waiting for events.
 
-    Thousands can be pending, so the headers and body are stored only once, encoded in `encoded_message`.
+    Thousands can be waiting, so the headers and body are stored only once, in `encoded_message`.
     """
 
     id: str
+    service: str
     call: Call
     """The call without its headers and body."""
     route: Route
     destination: Destination
     encoded_message: bytes
     deadline_ms: int
-    """The deadline in mesh time."""
+    """In mesh time."""
     timeout_ms: int
     started_at: float
-    external: ExternalCall | None = None
-    """Set if the target is an external AMQP client. `encoded_message` is then the raw body."""
-    is_idempotent: bool = False
-    number: int = 0
-    """The `Request.number` in `encoded_message`."""
-    is_timeout_extensible: bool = False
-    """Whether the timeout restarts whenever the request's upload makes progress, or while an open-ended call runs."""
-    is_open_ended: bool = False
-    """The `Request.is_open_ended` in `encoded_message`."""
-    restriction: Restriction = UNRESTRICTED
-    holder: Target | None = None
-    grant: Grant | None = None
-    batch: int = 0
-    """The serial number of the message that has carried the call directly to `holder`."""
-    probe_at: float = 0.0
-    crash_count: int = 0
+    """In monotonic seconds."""
     is_sent: bool = False
-    is_waiting_for_room: bool = False
-    """Whether the call waits at its caller instead of in its queue."""
     _events: list[Event] = field(default_factory=list)
     _woken: "asyncio.Future[None] | None" = None
-
-    @property
-    def request(self) -> Request:
-        """The request decoded from `encoded_message`. Not available for an external call."""
-        (request,) = decode(self.encoded_message)
-        assert isinstance(request, Request)
-        return request
-
-    def set_request(self, request: Request) -> None:
-        self.encoded_message = encode_request(request)
-        self.number = request.number
-        self.crash_count = request.crash_count
 
     def post(self, event: Event) -> None:
         self._events.append(event)
@@ -106,3 +79,61 @@ class PendingCall:
             self._woken = asyncio.get_running_loop().create_future()
             await self._woken
         return self._events.pop(0)
+
+
+class PendingCall(AwaitedCall, kw_only=True):
+    """A call to a service in the mesh, with its state in the call protocol."""
+
+    restriction: Restriction
+    is_idempotent: bool
+    is_open_ended: bool
+    """See `Request.is_open_ended`."""
+    is_timeout_extensible: bool
+    """Whether the timeout restarts whenever the request's upload makes progress, or while an open-ended call runs."""
+    number: int
+    """The number of the latest copy."""
+    crash_count: int = 0
+    holder: Target | None = None
+    appointment: Appointment | None = None
+    batch: int | None = None
+    """The serial number of the message that has carried the call directly to `holder`."""
+    probe_at: float = 0.0
+    awaited_targets: list[Target] | None = None
+    """While the call waits at its caller instead of in its queue, the instances that may offer it room."""
+
+    @property
+    def may_retry(self) -> bool:
+        return may_replace_holder(self.is_idempotent, self.crash_count)
+
+    def is_held_at(self, address: CallAddress) -> bool:
+        appointment = self.appointment
+        return appointment is not None and appointment.inbox == address.inbox and appointment.number == address.number
+
+    def dismiss_holder(self) -> None:
+        if self.holder is not None:
+            self.holder.call_count -= 1
+            self.holder = None
+            self.appointment = None
+
+    def wait_for_room(self, targets: list[Target] | None) -> None:
+        """Replace `awaited_targets`. The call keeps its place in line at each instance that remains."""
+        for target in set(self.awaited_targets or ()).difference(targets or ()):
+            target.waiting.pop(self, None)
+        for target in targets or ():
+            target.waiting[self] = None
+        self.awaited_targets = targets
+
+    def decode_request(self) -> Request:
+        (request,) = decode(self.encoded_message)
+        assert isinstance(request, Request)
+        return request
+
+    def count_crash(self, reported_count: int = 0) -> None:
+        """Prepare the next attempt. The holder may have reported more crashes than this one."""
+        self.crash_count = max(reported_count, self.crash_count + 1)
+        request = self.decode_request()
+        self.encoded_message = encode(replace(request, attempt=request.attempt + 1, crash_count=self.crash_count))
+
+    def count_selector_miss(self) -> None:
+        request = self.decode_request()
+        self.encoded_message = encode(replace(request, selector_misses=request.selector_misses + 1))

@@ -16,8 +16,9 @@ from meshq.core.delivery.timeouts import DEFAULT_IDLE_TIMEOUT_SECONDS
 from meshq.core.errors import Problem
 from meshq.core.grpc import find_status
 from meshq.core.http import filter_response_headers
-from meshq.core.protocol.message import FrameType, StreamAddress, StreamFrame
-from meshq.core.protocol.message_codec import MAX_FRAME_ERROR_LENGTH, encode_frame
+from meshq.core.protocol import frames
+from meshq.core.protocol.frames import CallAddress
+from meshq.core.protocol.message_codec import encode
 from meshq.core.streams import CLIENT_DISCONNECTED, BodyStream, StreamOutcome, StreamSummary
 from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
 from meshq.interfaces import Broker, BrokerState, Clock, Metrics, Publication
@@ -73,7 +74,7 @@ class Stream:
     The call is over when the response's last frame is acknowledged, or when either side resets the stream.
 
     Attributes:
-        on_head: On the caller's side, receives the `HEAD` or `UPGRADE` frame.
+        on_head: On the caller's side, receives the start of the response.
         on_close: Called once with the reason for a reset, or with "" if the whole response has been transferred.
         last_progress_at: The monotonic time at which data last moved in either direction.
         summary: How the stream ended. It is set before `on_close` is called.
@@ -81,11 +82,11 @@ class Stream:
 
     summary: StreamSummary
 
-    def __init__(self, endpoint: "StreamEndpoint", call_id: str, address: StreamAddress, peer: Peer) -> None:
+    def __init__(self, endpoint: "StreamEndpoint", call_id: str, address: CallAddress, peer: Peer) -> None:
         self.id = call_id
         self.address = address
         self.peer = peer
-        self.on_head: Callable[[StreamFrame], None] = noop
+        self.on_head: Callable[[frames.Head], None] = noop
         self.on_close: Callable[[str], None] = noop
         self.is_closed = False
         self.has_head = False
@@ -118,11 +119,19 @@ class Stream:
 
     # --- for the owner of the call ------------------------------------------------------------------------------------
 
-    def send_head(self, frame_type: FrameType, encoded_reply: bytes, body: BodyStream) -> None:
+    def send_head(self, encoded_reply: bytes, body: BodyStream, *, is_upgrade: bool = False) -> None:
         """Send the response."""
         self.has_head = True
         self.last_progress_at = self._endpoint.clock.monotonic()
-        self._add_frame(frame_type, size=body.length, payload=encoded_reply)
+        head = frames.Head(
+            id=self.id,
+            address=self.address,
+            sequence=self._next_sequence,
+            body=encoded_reply,
+            length=body.length,
+            is_upgrade=is_upgrade,
+        )
+        self._add_frame(head)
         self.send_body(body)
 
     def send_body(self, body: BodyStream) -> None:
@@ -154,55 +163,65 @@ class Stream:
     def reset(self, reason: str) -> None:
         """End the call on both sides."""
         if not self.is_closed:
-            self._endpoint.send(self.peer, self._build_frame(FrameType.RESET, error=reason[:MAX_FRAME_ERROR_LENGTH]))
+            error = reason[: frames.MAX_ERROR_LENGTH]
+            reset = frames.Reset(id=self.id, address=self.address, from_caller=self._endpoint.is_caller, error=error)
+            self._endpoint.send(self.peer, reset)
             self._close(reason)
 
-    def on_frame(self, frame: StreamFrame) -> None:
+    def on_frame(self, frame: frames.CallFrame) -> None:
         """Handle a frame whose sender has been authenticated as the peer."""
         if self.is_closed:
             return
         self._ticks_since_received = 0
-        if frame.type is FrameType.ACK:
-            self._on_ack(frame.sequence, frame.size or 0)
-        elif frame.type is FrameType.RESET:
-            self._close(frame.error or "the other sidecar ended the call")
-        elif frame.type in (FrameType.DATA, FrameType.END, FrameType.HEAD, FrameType.UPGRADE):
-            self._owes_ack = True
-            if frame.type is FrameType.END or len(frame.payload) >= BULK_FRAME_BYTES - FRAME_OVERHEAD_BYTES:
-                self._ack_now()
-            if frame.sequence == self._received_count:  # otherwise it is a duplicate, or follows a lost frame
-                self._received_count += 1
-                self._on_next_frame(frame)
+        match frame:
+            case frames.Ack():
+                self._on_ack(frame.received_count, frame.credit)
+            case frames.Reset():
+                self._close(frame.error or "the other sidecar ended the call")
+            case frames.Data() | frames.End() | frames.Head():
+                self._owes_ack = True
+                if isinstance(frame, frames.End) or len(frame.body) >= BULK_FRAME_BYTES - FRAME_OVERHEAD_BYTES:
+                    self._ack_now()
+                if frame.sequence == self._received_count:  # otherwise it is a duplicate, or follows a lost frame
+                    self._received_count += 1
+                    self._on_next_frame(frame)
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
-    def _on_next_frame(self, frame: StreamFrame) -> None:
+    def _on_next_frame(self, frame: frames.NumberedFrame) -> None:
         self.last_progress_at = self._endpoint.clock.monotonic()
         body = self._incoming_body
-        if self._endpoint.is_caller and not self.has_head and frame.type in (FrameType.HEAD, FrameType.UPGRADE):
-            self.has_head = True
-            self.on_head(frame)
-        elif body is None or frame.type not in (FrameType.DATA, FrameType.END):
-            self.reset(f"the other sidecar sent an unexpected {frame.type.value} frame")
-        elif frame.type is FrameType.END:
-            if frame.error:
-                body.abort(frame.error)
-            elif self._endpoint.is_caller:
-                body.end(filter_response_headers(list(frame.trailers), keep_content_length=False))
-            else:  # a request's trailers would bypass the header filters, and no sidecar sends any
-                body.end()
-            if self._endpoint.is_caller and not self.is_closed:
-                self._send_ack()
-                self._close(reason="")
-        elif body.written_bytes + len(frame.payload) > self._granted_bytes:
+        match frame:
+            case frames.Data() if body is not None:
+                self._on_data(body, frame.body)
+            case frames.End() if body is not None:
+                self._on_end(body, frame)
+            case frames.Head() if self._endpoint.is_caller and not self.has_head:
+                self.has_head = True
+                self.on_head(frame)
+            case _:
+                self.reset(f"the other sidecar sent an unexpected {type(frame).__name__.lower()} frame")
+
+    def _on_end(self, body: BodyStream, end: frames.End) -> None:
+        if end.error:
+            body.abort(end.error)
+        elif self._endpoint.is_caller:
+            body.end(filter_response_headers(list(end.trailers), keep_content_length=False))
+        else:  # a request's trailers would bypass the header filters, and no sidecar sends any
+            body.end()
+        if self._endpoint.is_caller and not self.is_closed:
+            self._send_ack()
+            self._close(reason="")
+
+    def _on_data(self, body: BodyStream, data: bytes) -> None:
+        total_bytes = body.written_bytes + len(data)
+        if total_bytes > self._granted_bytes:
             self.reset("the other sidecar sent more data than its credit allows")
-        elif (
-            self._max_incoming_bytes is not None and body.written_bytes + len(frame.payload) > self._max_incoming_bytes
-        ):
+        elif self._max_incoming_bytes is not None and total_bytes > self._max_incoming_bytes:
             body.abort(BODY_TOO_LARGE_ERROR)
         else:
-            self._endpoint.byte_counts["received"] += len(frame.payload)
-            body.write(frame.payload)
+            self._endpoint.byte_counts["received"] += len(data)
+            body.write(data)
             self._grant_credit()
 
     def _grant_credit(self) -> None:
@@ -232,7 +251,13 @@ class Stream:
         self._owes_ack = False
         self._must_ack_now = False
         self._ticks_since_sent = 0
-        ack = self._build_frame(FrameType.ACK, self._received_count, self._granted_bytes)
+        ack = frames.Ack(
+            id=self.id,
+            address=self.address,
+            from_caller=self._endpoint.is_caller,
+            received_count=self._received_count,
+            credit=self._granted_bytes,
+        )
         self._endpoint.send(self.peer, ack)
 
     # --- sending ------------------------------------------------------------------------------------------------------
@@ -266,26 +291,31 @@ class Stream:
             self._start_outgoing_body()
         self._wake()
 
-    def _build_frame(
-        self, frame_type: FrameType, sequence: int = 0, size: int | None = None, payload: bytes = b"", error: str = ""
-    ) -> StreamFrame:
-        return StreamFrame(
+    def _add_data(self, data: bytes) -> None:
+        frame = frames.Data(
             id=self.id,
-            type=frame_type,
             address=self.address,
             from_caller=self._endpoint.is_caller,
-            sequence=sequence,
-            size=size,
-            payload=payload,
-            error=error,
+            sequence=self._next_sequence,
+            body=data,
         )
+        self._add_frame(frame)
 
-    def _add_frame(self, frame_type: FrameType, size: int | None = None, payload: bytes = b"", error: str = "") -> None:
-        frame = self._build_frame(frame_type, self._next_sequence, size, payload, error[:MAX_FRAME_ERROR_LENGTH])
-        if frame_type is FrameType.END and self._outgoing_body is not None:
-            frame = frame._replace(trailers=self._outgoing_body.trailers)
+    def _add_end(self, body: BodyStream) -> None:
+        frame = frames.End(
+            id=self.id,
+            address=self.address,
+            from_caller=self._endpoint.is_caller,
+            sequence=self._next_sequence,
+            error=body.error[: frames.MAX_ERROR_LENGTH],
+            trailers=body.trailers,
+        )
+        self._add_frame(frame)
+
+    def _add_frame(self, frame: frames.Head | frames.Data | frames.End) -> None:
         if not self.is_closed:
-            self._unsent_frames.append(encoded_frame := encode_frame(frame))
+            encoded_frame = encode(frame)
+            self._unsent_frames.append(encoded_frame)
             self._add_retained(len(encoded_frame))
             self._next_sequence += 1
             self._wake()
@@ -329,12 +359,12 @@ class Stream:
             if data := body.read(self._get_sendable_bytes(body)):
                 self.last_progress_at = self._endpoint.clock.monotonic()
                 self._endpoint.byte_counts["sent"] += len(data)
-                self._add_frame(FrameType.DATA, payload=data)
+                self._add_data(data)
             elif body.error == CLIENT_DISCONNECTED:
                 self.reset(CALLER_GONE)
             else:
                 self._has_sent_end = True
-                self._add_frame(FrameType.END, error=body.error)
+                self._add_end(body)
         if self._unsent_frames:
             encoded_frame = self._unsent_frames.popleft()
             if len(encoded_frame) > (self._endpoint.broker.max_message_bytes or len(encoded_frame)):
@@ -496,16 +526,16 @@ class StreamEndpoint:
     def __len__(self) -> int:
         return len(self._streams)
 
-    def open(self, call_id: str, address: StreamAddress, peer: Peer) -> Stream:
+    def open(self, call_id: str, address: CallAddress, peer: Peer) -> Stream:
         stream = Stream(self, call_id, address, peer)
         self._streams[stream] = None
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
         return stream
 
-    def send(self, peer: Peer, frame: StreamFrame) -> None:
+    def send(self, peer: Peer, frame: frames.Frame) -> None:
         """Send a frame at the end of this event-loop iteration. It is lost if the broker is unavailable."""
-        self.send_encoded(peer, encode_frame(frame))
+        self.send_encoded(peer, encode(frame))
 
     def reset_all(self, reason: str) -> None:
         """Reset every stream, and hand the resets to the broker connection."""
@@ -571,7 +601,7 @@ class StreamEndpoint:
         self._batcher.flush()
         self._publish_blocked()
 
-    def _enqueue_batch(self, peer: Peer, frames: list[bytes]) -> None:
+    def _enqueue_batch(self, peer: Peer, encoded_frames: list[bytes]) -> None:
         exchange, key = peer
         if self._own_address and self._find_denial(exchange, key) is None:
             reply_to = self._own_address if self.is_caller else ""
@@ -579,7 +609,7 @@ class StreamEndpoint:
                 Publication(
                     exchange=exchange,
                     routing_key=key,
-                    body=b"".join(frames),
+                    body=b"".join(encoded_frames),
                     message_id="",
                     kind="reply",
                     reply_to=reply_to,

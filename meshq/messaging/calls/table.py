@@ -1,14 +1,25 @@
-"""The table of calls that await a reply, and the timer that expires them."""
+"""The calls that await a reply: their limits, and the timer that expires them."""
 
 import asyncio
 import heapq
+import math
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Generic, TypeVar
 
+from meshq.core.errors import Code, Problem
+from meshq.core.traffic.load_shedding import LoadShedder
 from meshq.interfaces import Clock
+from meshq.messaging.calls.pending import DEADLINE_PASSED, AwaitedCall
 
 T = TypeVar("T")
+CallT = TypeVar("CallT", bound=AwaitedCall)
 
+MAX_PENDING_CALLS = 10_000
+MAX_PENDING_BYTES = 128 * 2**20
+"""Maximum total size of the calls that await a reply. Further calls are rejected as `overloaded`."""
+MAX_SHARE_PER_SERVICE = 0.5
+"""The fraction of the pending calls that can be for one service, so that a slow one cannot block calls to all others."""
 _MAX_EXTRA_STALE_HEAP_ENTRIES = 256
 
 
@@ -98,36 +109,71 @@ class PendingCalls(Generic[T]):
         return [(call_id, entry) for call_id, (_, _, entry) in self._calls.items()]
 
 
-class DeadlineTimer(Generic[T]):
-    """Expires the entries of a `PendingCalls` table with a single timer.
+class CallTable(PendingCalls[CallT]):
+    """Admits calls, and expires them with a single timer.
 
-    `schedule` must be called with every new deadline.
-
-    Args:
-        clock: Source of monotonic time.
-        calls: The table from which expired entries are removed.
-        on_expired: Called with each expired entry.
+    Attributes:
+        on_deadline: Called with each call that has expired and left the table.
     """
 
-    def __init__(self, clock: Clock, calls: PendingCalls[T], on_expired: Callable[[T], None]) -> None:
+    def __init__(self, clock: Clock) -> None:
+        super().__init__(MAX_PENDING_CALLS, MAX_PENDING_BYTES)
+        self.on_deadline: Callable[[CallT], None] = lambda call: call.post(DEADLINE_PASSED)
         self._clock = clock
-        self._calls = calls
-        self._on_expired = on_expired
+        self._count_by_service: Counter[str] = Counter()
+        self._load_shedders: dict[str, LoadShedder] | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._deadline = 0.0
+        self._timer_deadline = math.inf
 
-    def schedule(self, deadline: float) -> None:
-        if self._timer is None or deadline < self._deadline:
+    def enable_load_shedding(self) -> None:
+        """Reject the calls that their service is unlikely to complete before their timeout."""
+        if self._load_shedders is None:
+            self._load_shedders = {}
+
+    def admit(self, call: CallT) -> Problem | None:
+        """Add a call, which must be passed to `release` at its end, or return why it is rejected."""
+        service = call.service
+        timeout = call.timeout_ms / 1000
+        pending_count = self._count_by_service[service]
+        if pending_count >= self._max_calls * MAX_SHARE_PER_SERVICE:
+            return Problem(Code.OVERLOADED, f"{pending_count} calls to {service} are already waiting for a reply")
+        if self._load_shedders is not None:
+            if service not in self._load_shedders:
+                self._load_shedders[service] = LoadShedder(call.started_at)
+            if retry_after := self._load_shedders[service].get_retry_after(pending_count, timeout, call.started_at):
+                detail = f"{service} is unlikely to respond in time: {pending_count} calls are already waiting for it"
+                return Problem(Code.OVERLOADED, detail, retry_after=retry_after)
+        try:
+            self.add(call.id, call.started_at + timeout, len(call.encoded_message), call)
+        except CallTableFullError:
+            return Problem(Code.OVERLOADED, f"{len(self)} calls are already waiting for a reply")
+        self._count_by_service[service] = pending_count + 1
+        self._schedule(call.started_at + timeout)
+        return None
+
+    def record_reply(self, call: CallT, now: float) -> None:
+        if self._load_shedders is not None:
+            self._load_shedders[call.service].record_reply(call.started_at, now)
+
+    def release(self, call: CallT) -> None:
+        self.pop(call.id)
+        self._count_by_service[call.service] -= 1
+        if not self._count_by_service[call.service]:
+            del self._count_by_service[call.service]
+
+    def _schedule(self, deadline: float) -> None:
+        if deadline < self._timer_deadline:
             if self._timer is not None:
                 self._timer.cancel()
-            self._deadline = deadline
+            self._timer_deadline = deadline
             delay = max(0.0, deadline - self._clock.monotonic())
             self._timer = asyncio.get_running_loop().call_later(delay, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
-        for call in self._calls.pop_expired(self._clock.monotonic()):
-            self._on_expired(call)
-        next_deadline = self._calls.next_deadline()
+        self._timer_deadline = math.inf
+        for call in self.pop_expired(self._clock.monotonic()):
+            self.on_deadline(call)
+        next_deadline = self.next_deadline()
         if next_deadline is not None:
-            self.schedule(next_deadline)
+            self._schedule(next_deadline)

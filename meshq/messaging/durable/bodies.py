@@ -1,5 +1,7 @@
 """The sender's side of the claim check (docs/internals/claim-check.md)."""
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.claim_check import MIRRORED_SUFFIX, BlobKey, BlobKind, make_call_key
 from meshq.core.errors import ProblemError
 from meshq.core.streams import BodyStream
@@ -34,7 +36,7 @@ class StoreLargeBody:
         if blob is None:
             return await inner(message)
         # The upload does not count as queue wait.
-        request = request._replace(body=None, blob=blob, accepted_ms=self._sender.clock.mesh_ms())
+        request = replace(request, body=None).with_delivery(blob=blob, accepted_ms=self._sender.clock.mesh_ms())
         try:
             acceptance = await inner(message._replace(request=request, stream=None))
         except ProblemError as error:
@@ -49,6 +51,6 @@ class StoreLargeBody:
         if message.request.event:
             return self._claim_check.make_key(BlobKind.EVENT, message.topic, message.request.id)
         key = make_call_key(self._sender.service, self._sender.broker.secret, message.service, message.request.id)
-        if message.request.submission:  # deleting its body must not affect the job's other submissions
-            key = key._replace(token=message.request.submission)
+        if message.request.durable.submission:  # deleting its body must not affect the job's other submissions
+            key = key._replace(token=message.request.durable.submission)
         return key._replace(token=key.token + MIRRORED_SUFFIX) if message.mirror_topic else key

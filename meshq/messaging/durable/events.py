@@ -35,7 +35,7 @@ from meshq.core.protocol.cloudevents import (
     parse_json,
     parse_structured_event,
 )
-from meshq.core.protocol.message import Request
+from meshq.core.protocol.message import DurableOptions, Request
 from meshq.core.streams import BodyStream
 from meshq.interfaces import HttpExchange
 from meshq.messaging.durable.claim_check import WEBSOCKET_PROBLEM
@@ -232,11 +232,10 @@ class EventPublisher:
             body=event.body,
             caller=self._sender.service,
             deadline_ms=context.deadline_ms,
-            accepted_ms=context.now_ms,
-            key=ordering_key,
-            event=context.topic,
             key_forwarded=context.idempotency_key_propagated,
-            delay_seconds=context.delay_seconds,
+            delivery=DurableOptions(
+                accepted_ms=context.now_ms, key=ordering_key, event=context.topic, delay_seconds=context.delay_seconds
+            ),
         )
         partition = topology.get_partition(ordering_key)
         exchange = topology.EVENTS_EXCHANGE

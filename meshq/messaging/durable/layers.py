@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 
 from meshq.core.errors import Code, problem_error
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import encode_request
+from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import get_partition, results_routing_key
 from meshq.core.subscriptions.routing import queues_to_activate
 from meshq.core.traffic.routing import MAX_CACHED_ROUTES
@@ -29,7 +29,8 @@ async def resend_unroutable(sender: Sender, inner: SendDurable, message: Durable
     """Resend a job while the first instance of its version is starting, and may not have declared its queues."""
     started_at = sender.clock.monotonic()
     while (acceptance := await inner(message)) is Acceptance.UNROUTABLE:
-        if (delay := sender.get_resend_delay(message.request.key, message.topic, started_at)) is None:
+        delay = sender.get_resend_delay(message.topic, started_at)
+        if delay is None or message.request.key:  # the next message with that key would overtake it
             sender.metrics.count("unroutable")
             break
         sender.metrics.count("outbound_resent")
@@ -46,7 +47,7 @@ class ActivateSubscribers:
         self._queues_by_routing_key: dict[str, list[str]] = {}
 
     def __call__(self, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
-        if message.request.delay_seconds:
+        if message.request.durable.delay_seconds:
             return inner(message)
         snapshot = self._sender.snapshots.snapshot
         routing_key = message.destination.key
@@ -71,7 +72,7 @@ def publish(durable_sender: DurableSender, message: DurableMessage) -> Awaitable
     request = message.request
     (exchange, routing_key, _) = message.destination
     kind, reply_to = ("event", "") if request.event else ("call", results_routing_key(request.caller))
-    body = encode_request(request)
+    body = encode(request)
     publication = Publication(
         exchange=exchange,
         routing_key=routing_key,

@@ -26,7 +26,7 @@ class RequireQueue:
         """Maps each queue to the monotonic time at which its entry expires, and whether the queue exists."""
 
     def __call__(self, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
-        return self._send_if_queue_exists(inner, message) if message.request.delay_seconds else inner(message)
+        return self._send_if_queue_exists(inner, message) if message.request.durable.delay_seconds else inner(message)
 
     async def _send_if_queue_exists(self, inner: SendDurable, message: DurableMessage) -> Acceptance:
         return await inner(message) if await self.exists(message.topic, message.request.key) else Acceptance.UNROUTABLE

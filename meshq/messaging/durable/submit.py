@@ -8,6 +8,8 @@ import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.results import as_result_response, get_result_blob
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import HttpResponse
@@ -15,7 +17,7 @@ from meshq.core.protocol.call import without_headers_and_body
 from meshq.core.protocol.topology import work_destination
 from meshq.core.traffic.routing import check_destination_known, explain_unroutable
 from meshq.interfaces import BlobError
-from meshq.messaging.calls.caller import RequestReplyClient
+from meshq.messaging.calls.client import RequestReplyClient
 from meshq.messaging.calls.inbox import ExpectedReplies
 from meshq.messaging.durable.claim_check import WEBSOCKET_PROBLEM
 from meshq.messaging.message import (
@@ -26,7 +28,7 @@ from meshq.messaging.message import (
     SendCall,
     SendDurable,
     accepted_response,
-    build_request,
+    build_job_request,
 )
 from meshq.messaging.sender import Sender
 from meshq.runtime.tasks import BackgroundTasks
@@ -77,7 +79,7 @@ class JobSubmitter:
         destination = work_destination(topic, call.key, options.delay_seconds)
         if problem := sender.check_backlog(service, destination.queue):
             raise ProblemError(problem)
-        request = build_request(message, sender.service, sender.clock.mesh_ms())
+        request = build_job_request(message, options, sender.service, sender.clock.mesh_ms())
         job = DurableMessage(
             request=request,
             topic=topic,
@@ -90,10 +92,10 @@ class JobSubmitter:
         if not options.wait_seconds:
             return self._respond_when_accepted(message, job)
         replies = self._client.inbox.expect_replies(message.id, service)
-        job = job._replace(request=request._replace(reply_copy_to=sender.broker.reply_to))
+        job = job._replace(request=request.with_delivery(reply_copy_to=sender.broker.reply_to))
         # The client can cancel its wait, but not the job, which therefore gets a task of its own.
         sending = self._tasks.start(self._accept(message, job), "send a job")
-        message = message._replace(call=without_headers_and_body(call))
+        message = replace(message, call=without_headers_and_body(call))
         seconds = options.wait_seconds if sender.broker.reply_to else 0
         waiting = self._tasks.start(self._wait_for_result(message, sending, replies, seconds), "wait for a result")
         waiting.add_done_callback(lambda _: replies.close())

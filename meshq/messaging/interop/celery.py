@@ -12,6 +12,8 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.completion import is_completed
 from meshq.core.errors import Code, problem_error
 from meshq.core.http import Headers, HttpResponse, get_error_code, get_header
@@ -57,7 +59,7 @@ def unwrap_task(request: Request) -> Request:
     _parse_time_header(headers, b"eta")  # validate now, so that `seconds_until_eta` cannot raise
     args, kwargs, _ = _split_json_items(text)
     body = f'{{"args": {args}, "kwargs": {kwargs}}}'.encode()
-    return request._replace(body=body, deadline_ms=_parse_time_header(headers, b"expires"))
+    return replace(request, body=body, deadline_ms=_parse_time_header(headers, b"expires"))
 
 
 def get_task_id(headers: Headers) -> str:

@@ -5,8 +5,8 @@ from hashlib import sha256
 from meshq.core.http import get_header
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import DeadLetterEntry
-from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import encode_request
+from meshq.core.protocol.message import DurableOptions, Request
+from meshq.core.protocol.message_codec import encode
 from meshq.core.subscriptions.model import ExternalSource
 from meshq.interfaces import Publication
 from meshq.messaging.interop.amqp_mapping import (
@@ -25,7 +25,7 @@ def to_replayable_body(publication: Publication, message_id: str, service: str, 
         return publication.body
     address = {"exchange": publication.exchange, "routing_key": publication.routing_key}
     headers = to_http_headers({**publication.native_properties, **address})
-    return encode_request(
+    return encode(
         Request(
             id=message_id,
             method="POST",
@@ -33,7 +33,7 @@ def to_replayable_body(publication: Publication, message_id: str, service: str, 
             headers=headers,
             body=publication.body,
             caller=service,
-            accepted_ms=now_ms,
+            delivery=DurableOptions(accepted_ms=now_ms),
         )
     )
 

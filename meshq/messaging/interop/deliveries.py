@@ -9,7 +9,8 @@ from typing import Any
 from meshq.core.http import Headers
 from meshq.core.protocol.job_ids import is_valid_external_id
 from meshq.core.protocol.message import NativeMessage, Request
-from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError
+from meshq.core.protocol.message_codec import CONTENT_TYPE
+from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import Delivery
 from meshq.messaging.interop.amqp_mapping import to_http_headers
 from meshq.messaging.interop.amqp_properties import AmqpProperties
@@ -48,7 +49,7 @@ def to_request(delivery: Delivery, external_queue: str = "", error: str = "") ->
         headers=headers,
         body=delivery.body,
         caller="",
-        native=NativeMessage(external_queue, encoded_properties, error),
+        native=NativeMessage(queue=external_queue, properties=encoded_properties, error=error),
     )
 
 

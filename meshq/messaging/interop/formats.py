@@ -1,5 +1,7 @@
 """The formats of messages from external AMQP clients: native AMQP and Celery."""
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.decisions import SendToDeadLetters
 from meshq.core.errors import Code, Problem, problem_error
 from meshq.core.http import HttpResponse, filter_response_headers
@@ -40,7 +42,7 @@ class AmqpFormat:
     def route(self, request: Request) -> Request:
         try:
             target = render_path(self._subscription.path, request.headers)
-            return request._replace(method=self._subscription.method, target=target)
+            return replace(request, method=self._subscription.method, target=target)
         except MissingFieldError as error:
             raise problem_error(Code.BAD_REQUEST, str(error)) from None
 
@@ -123,11 +125,11 @@ class CeleryFormat(AmqpFormat):
         if native is None or native.body is not None:  # an earlier attempt has unwrapped it
             return request, ""
         if is_valid_external_id(task_id := celery.get_task_id(request.headers)):
-            request = request._replace(id=task_id)
+            request = replace(request, id=task_id)
         if native.error:
             return request, native.error
         try:
-            return celery.unwrap_task(request)._replace(native=native._replace(body=request.body)), ""
+            return replace(celery.unwrap_task(request), native=replace(native, body=request.body)), ""
         except (MissingFieldError, RecursionError) as error:
             return request, str(error)
 

@@ -11,7 +11,8 @@ from meshq.core.http import Headers, get_header
 from meshq.core.protocol import topology
 from meshq.core.protocol.cloudevents import EncodedEvent
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import DecodeError, decode
+from meshq.core.protocol.message_codec import decode
+from meshq.core.protocol.wire import DecodeError
 from meshq.core.traffic.sinks import EventSink, ExternalWorker
 from meshq.interfaces import Publication
 from meshq.messaging.interop.amqp_mapping import (

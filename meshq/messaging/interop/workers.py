@@ -1,23 +1,21 @@
 """Sends calls, jobs and events to external AMQP clients (MESHQ_CALL and MESHQ_PUBLISH)."""
 
 from collections.abc import Awaitable, Iterable
-from functools import partial
 from typing import Any
 
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import HttpResponse
-from meshq.core.protocol.call import DurableOptions, without_headers_and_body
+from meshq.core.protocol.call import JobOptions, without_headers_and_body
 from meshq.core.protocol.cloudevents import EncodedEvent
-from meshq.core.protocol.message_codec import DecodeError
 from meshq.core.protocol.topology import Destination
 from meshq.core.traffic.sinks import EventSink, ExternalWorker
-from meshq.interfaces import Delivery, Publication
-from meshq.messaging.calls.caller import STREAMED_BODY_UNSUPPORTED_PROBLEM, RequestReplyClient
-from meshq.messaging.calls.pending import ExternalCall, PendingCall
+from meshq.interfaces import Publication
+from meshq.messaging.calls import problems
+from meshq.messaging.calls.client import RequestReplyClient
+from meshq.messaging.calls.pending import AwaitedCall
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.durable.submit import ASYNC_APPLIED_HEADER
-from meshq.messaging.interop.amqp_mapping import MissingFieldError, to_http_response
-from meshq.messaging.interop.celery import decode_task_result, wrap_task
+from meshq.messaging.interop.celery import wrap_task
 from meshq.messaging.interop.publications import (
     DISCARD_REPLY_TO,
     ORDERING_KEY_HEADER,
@@ -26,6 +24,7 @@ from meshq.messaging.interop.publications import (
     to_native_event,
     to_native_request,
 )
+from meshq.messaging.interop.worker_calls import WorkerClient
 from meshq.messaging.message import (
     Acceptance,
     DurableMessage,
@@ -60,9 +59,8 @@ class DivertToWorkers:
         self, sender: Sender, client: RequestReplyClient, durable_sender: DurableSender, max_reply_bytes: int
     ) -> None:
         self._sender = sender
-        self._client = client
+        self._client = WorkerClient(sender, client.inbox, client.outbox, max_reply_bytes)
         self._durable_sender = durable_sender
-        self._max_reply_bytes = max_reply_bytes
 
     def __call__(self, inner: SendCall, message: OutboundCall) -> Awaitable[HttpResponse]:
         call = message.call
@@ -70,7 +68,7 @@ class DivertToWorkers:
         if worker is None:
             return inner(message)
         if call.stream is not None:
-            raise ProblemError(STREAMED_BODY_UNSUPPORTED_PROBLEM if call.durable is None else BODY_TOO_LARGE_PROBLEM)
+            raise ProblemError(problems.STREAMED_BODY_UNSUPPORTED if call.durable is None else BODY_TOO_LARGE_PROBLEM)
         if call.method != "POST":
             detail = f"{worker.service} is an external AMQP client (MESHQ_CALL), and AMQP has no HTTP methods: use POST"
             raise problem_error(Code.BAD_REQUEST, detail)
@@ -80,27 +78,20 @@ class DivertToWorkers:
         now_ms = self._sender.clock.mesh_ms()
         timeout_ms = get_timeout_ms(message, now_ms)
         destination, properties, body = self._encode(message, worker, now_ms + timeout_ms)
-        properties["correlation_id"] = message.id
-        unroutable = explain_unroutable_worker_call(worker.service, destination.exchange, destination.key)
-        external = ExternalCall(properties, partial(self._decode_reply, worker), unroutable)
-        pending_call = PendingCall(
-            id=message.id, call=without_headers_and_body(message.call), route=message.route, destination=destination, encoded_message=body, deadline_ms=now_ms + timeout_ms,
-            timeout_ms=timeout_ms, started_at=message.started_at, external=external,
-        )  # fmt: skip
-        return self._client.send(pending_call)
+        call = AwaitedCall(
+            id=message.id,
+            service=message.call.address.service,
+            call=without_headers_and_body(message.call),
+            route=message.route,
+            destination=destination,
+            encoded_message=body,
+            deadline_ms=now_ms + timeout_ms,
+            timeout_ms=timeout_ms,
+            started_at=message.started_at,
+        )
+        return self._client.call(call, worker, properties)
 
-    def _decode_reply(self, worker: ExternalWorker, delivery: Delivery) -> HttpResponse | None:
-        reason = f"the reply has {len(delivery.body)} bytes, and the limit is {self._max_reply_bytes} (MESHQ_MAX_BODY)"
-        if len(delivery.body) <= self._max_reply_bytes:
-            try:
-                if worker.celery:
-                    return decode_task_result(delivery.body)
-                return to_http_response(delivery.properties(), delivery.body)
-            except (DecodeError, MissingFieldError) as error:
-                reason = str(error)
-        return Problem(Code.BAD_GATEWAY, f"{worker.service} replied, but {reason}", retryable=False).as_response()
-
-    async def _submit(self, message: OutboundCall, worker: ExternalWorker, options: DurableOptions) -> HttpResponse:
+    async def _submit(self, message: OutboundCall, worker: ExternalWorker, options: JobOptions) -> HttpResponse:
         """Send a job. The worker's reply is discarded, so the job has no result."""
         call = message.call
         topic = message.route.topic
@@ -166,19 +157,19 @@ class DivertToSinks:
             return inner(message)
         if message.stream is not None:
             raise ProblemError(BODY_TOO_LARGE_PROBLEM)
-        if request.delay_seconds and not sink.celery:
+        if request.durable.delay_seconds and not sink.celery:
             raise problem_error(
                 Code.BAD_HEADER,
                 f"Meshq-Delay: {sink.event} goes to {describe_target(sink)}, "
                 "which does not support delays: omit the header",
             )
         event = EncodedEvent(request.headers, request.body, request.key)
-        now_ms = request.accepted_ms or 0
+        now_ms = request.durable.accepted_ms
         routing_key, properties, body = to_native_event(event, sink, request.caller, now_ms)
         message_id = properties.pop("message_id", request.id)
         deadline_ms = request.deadline_ms
         if sink.celery:
-            due_ms = now_ms + 1000 * request.delay_seconds if request.delay_seconds else None
+            due_ms = now_ms + 1000 * request.durable.delay_seconds if request.durable.delay_seconds else None
             body = wrap_task(properties, body, message_id, due_ms, deadline_ms, awaits_result=False)
         if request.key:
             properties["headers"][ORDERING_KEY_HEADER] = request.key

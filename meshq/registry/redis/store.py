@@ -328,10 +328,10 @@ class RedisStore:
         keys = [f"{self._key_prefix}:rate:{{{service}}}:jobs:{name}" for name in ("buckets", "idle")]
         limit = self._retention_limits.max_limit_buckets
         rows = [(allowance.name, allowance.interval_ms, allowance.concurrency) for allowance in allowances]
-        turn_name, turn_ms = turn or ("", 0)
-        args = (action.value, rows, permit, turn_name, turn_ms, limit)
+        turn = turn or Turn(allowance="", at_ms=0)
+        args = (action.value, rows, permit, turn.allowance, turn.at_ms, limit)
         (next_turn,) = await self._batcher.call("use_allowances", service, keys, args)
-        return Turn(next_turn[0].decode(), next_turn[1]) if next_turn else None
+        return Turn(allowance=next_turn[0].decode(), at_ms=next_turn[1]) if next_turn else None
 
     async def _reserve_quota(self, reservations: Sequence[_Reservation], service: str) -> list[_Reservation]:
         """Charge the reservations to the service's share, and return those that were granted."""

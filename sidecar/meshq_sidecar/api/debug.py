@@ -38,7 +38,7 @@ from meshq.interfaces import (
     Registry,
     RegistryUnavailableError,
 )
-from meshq.messaging.calls.caller import RequestReplyClient
+from meshq.messaging.calls.client import RequestReplyClient
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.receiver import Receiver
@@ -107,7 +107,9 @@ class TraceApi:
 
     def _get_current_steps(self, message_id: str, to_mesh_time: MeshTimeConverter) -> Iterator[dict[str, Any]]:
         """Yield a trace step for the message if this sidecar is now processing it or waiting for its reply."""
-        for pending_call in self.request_reply_client.find(message_id):
+        for pending_call in self.request_reply_client.inbox.list_calls():
+            if not matches_id(pending_call.id, message_id):
+                continue
             yield {
                 "id": pending_call.id,
                 "step": "waited-for",

@@ -33,7 +33,8 @@ from meshq.core.http import (
 from meshq.core.job_updates import apply_update
 from meshq.core.jobs import CANCELLED_BY_CALLER, JobRecord, JobState
 from meshq.core.protocol.message import ErrorReply, Request, Response, is_valid_message_id
-from meshq.core.protocol.message_codec import DecodeError, decode
+from meshq.core.protocol.message_codec import decode
+from meshq.core.protocol.wire import DecodeError
 from meshq.core.streams import BodyStream
 from meshq.interfaces import (
     BlobError,
@@ -133,7 +134,7 @@ class RequestsApi:
     def on_accepted(self, request: Request, callee: str) -> None:
         """Record a durable call that the broker or the spool has accepted."""
         self._job_writer.put_accepted(request, callee)
-        self._unrecorded_calls[request.id] = callee, request.accepted_ms or 0
+        self._unrecorded_calls[request.id] = callee, request.durable.accepted_ms
         if len(self._unrecorded_calls) > MAX_UNRECORDED_CALLS:
             self._unrecorded_calls.popitem(last=False)
         self._flush_loop.wake()

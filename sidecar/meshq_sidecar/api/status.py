@@ -15,7 +15,7 @@ from meshq.core.names import format_service
 from meshq.core.registry.instance_updates import merge_metadata, parse_patch, parse_pause
 from meshq.core.registry.instances import InstanceLoad
 from meshq.interfaces import BlobStore, Broker, BrokerState, HttpExchange, Metrics, Spool
-from meshq.messaging.calls.caller import RequestReplyClient
+from meshq.messaging.calls.client import RequestReplyClient
 from meshq.messaging.durable.send import DurableSender
 from meshq.settings import Settings
 from meshq_sidecar.api.services import ServicesApi

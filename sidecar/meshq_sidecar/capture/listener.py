@@ -16,7 +16,7 @@ from meshq.http.request import RequestHead
 from meshq.http.server import Server
 from meshq.http.verbatim import forward_requests, is_http_response, needs_own_connection, starts_with_http
 from meshq.interfaces import HttpExchange
-from meshq.messaging.outbound import Caller
+from meshq.messaging.caller import Caller
 from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
 from meshq.settings import Settings
 from meshq_sidecar.api.listeners import has_ipv6_loopback

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import (
     FailureKind,
@@ -26,8 +28,8 @@ from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.core.traffic.routing import NoInstanceProblem, Route, resolve_route
 from meshq.http.client import CONNECT_TIMEOUT_SECONDS
 from meshq.interfaces import HttpExchange
-from meshq.messaging.calls.caller import CallWithdrawnError
-from meshq.messaging.outbound import Caller
+from meshq.messaging.caller import Caller
+from meshq.messaging.calls.client import CallWithdrawnError
 from meshq.runtime.tasks import BackgroundTasks
 from meshq.settings import Settings
 from meshq_sidecar.capture import rules
@@ -118,7 +120,7 @@ class CapturedRequests:
             path, reason = self._choose_path(destination, waits_anyway=waits_anyway, is_new=is_new)
             if path is Path.MESH:
                 if timeout is not None and not is_new:
-                    call = call._replace(timeout_ms=max(1, round(1000 * remaining)))
+                    call = replace(call, timeout_ms=max(1, round(1000 * remaining)))
                 if response := await self._call(endpoint, destination, call, waits_anyway=waits_anyway):
                     return response
             elif path is Path.FAIL:
@@ -146,12 +148,12 @@ class CapturedRequests:
 
     def _choose_path(self, destination: Destination, *, waits_anyway: bool, is_new: bool) -> Decision:
         snapshot = self._sender.snapshots.snapshot
-        client = self._caller.request_reply_client
+        is_silent = partial(self._caller.request_reply_client.balancer.is_silent, now=self._clock.monotonic())
         return choose_path(
             snapshot,
             destination,
-            find_reach(snapshot, destination.port, client.is_silent),
-            has_broker=client.has_broker,
+            find_reach(snapshot, destination.port, is_silent),
+            has_broker=self._sender.has_broker,
             may_wait=waits_anyway or should_wait_for_pod(snapshot, destination.port, self._clock.mesh_ms()),
             is_new=is_new,
         )
@@ -171,7 +173,7 @@ class CapturedRequests:
         options = CaptureOptions(may_pass_through=not destination.mesh_only, should_withdraw=should_withdraw)
         try:
             response = await self._caller.call_captured(
-                call._replace(address=Address(port.service, port=port), capture=options)
+                replace(call, address=Address(port.service, port=port), capture=options)
             )
         except CallWithdrawnError:
             return None

@@ -207,7 +207,7 @@ class AppClient:
         ]
         if request.deadline_ms is not None:
             mesh_headers.append((b"Meshq-Deadline", b"%d" % request.deadline_ms))
-        if request.accepted_ms is not None:
+        if request.is_durable:
             mesh_headers.append((b"Meshq-Durable", b"1"))
         if request.retry_state:
             mesh_headers.append((b"Meshq-Retry-State", request.retry_state.encode()))

@@ -6,6 +6,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from http import HTTPStatus
 
+from msgspec.structs import replace
+
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import HttpResponse
 from meshq.core.jobs import JobState, derive_child_submission, is_same_run
@@ -40,15 +42,16 @@ class AdoptChildren:
                 "It may have finished, timed out or been cancelled",
             )
         if (parent := receiver.jobs.find_running(options.parent)) is None:  # a call or an event has no children
-            return inner(message._replace(call=message.call._replace(durable=options._replace(parent=""))))
+            return inner(replace(message, call=replace(message.call, durable=options._replace(parent=""))))
         request = parent.message.request
         with as_problem_error(Code.BAD_HEADER, "Meshq-Label, with the parent's labels"):
-            labels = inherit_labels(request.labels, options.labels)
-        _, root, depth = request.lineage or Lineage(parent="", root=request.id, depth=0)
-        child = message._replace(
-            call=message.call._replace(durable=options._replace(labels=labels)),
+            labels = inherit_labels(request.durable.labels, options.labels)
+        lineage = request.durable.lineage or Lineage(parent="", root=request.id, depth=0)
+        child = replace(
+            message,
+            call=replace(message.call, durable=options._replace(labels=labels)),
             submission=message.submission and derive_child_submission(request, message.submission),
-            lineage=Lineage(request.id, root, depth + 1),
+            lineage=Lineage(parent=request.id, root=lineage.root, depth=lineage.depth + 1),
         )
         if options.wait_seconds and child.submission:
             return self._send_unless_failed(inner, child, parent)

@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.decisions import (
     CancelRequest,
     Completion,
@@ -36,7 +38,7 @@ async def consume(
     ):
         del attempt  # frees the response
         await lease.deactivate()  # a pause or a drain may requeue it during the backoff
-        attempt = await make_attempt(message._replace(request=retry.request, backoff_seconds=retry.delay_seconds))
+        attempt = await make_attempt(replace(message, request=retry.request, backoff_seconds=retry.delay_seconds))
 
     lease.activate()  # from here on, a pause or a drain waits for the message instead of requeueing it
     decision = attempt.decision

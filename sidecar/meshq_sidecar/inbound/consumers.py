@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from msgspec.structs import replace
+
 from meshq.core.protocol.declarations import subscription_topology
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.topology import DEAD_LETTER_EXCHANGE
@@ -15,7 +17,6 @@ from meshq_sidecar.inbound.admission.controller import Prefetch
 from meshq_sidecar.inbound.admission.limits import MAX_UNSTARTED_SECONDS
 from meshq_sidecar.inbound.admission.memory import BODY_COPIES_IN_MEMORY, RESULT_COPIES_IN_MEMORY
 from meshq_sidecar.inbound.batch_delivery import share_delivery
-from meshq_sidecar.inbound.calls.receiver import CallReceiver
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.decode import decode_or_settle
 from meshq_sidecar.inbound.lease import Lease, SettledMessages, get_fingerprint
@@ -34,13 +35,11 @@ class QueueConsumer:
     def __init__(
         self,
         context: InboundContext,
-        calls: CallReceiver,
         results: ResultWriter,
         settled: SettledMessages,
         source: QueueSource,
     ) -> None:
         self._context = context
-        self._calls = calls
         self._results = results
         self._settled = settled
         self._source = source
@@ -183,10 +182,10 @@ class QueueConsumer:
 
     def _receive(self, delivery: Delivery, request: Request, selector: Selector | None, is_wanted: bool) -> None:
         context = self._context
-        # External clients may send identical messages, and a replayed job may fail again in the same way.
-        is_unique = request.accepted_ms is not None and request.native is None and not request.id.endswith("-failed")
-        if request.accepted_ms is None and not (request.key and self._source.holds_calls):  # from an external client
-            request = request._replace(id=get_stable_message_id(request), accepted_ms=context.clock.mesh_ms())
+        if not request.is_durable:  # it is from an external client, which may send identical messages
+            request = request.to_durable(context.clock.mesh_ms()).with_delivery(may_recur=True)
+            request = replace(request, id=get_stable_message_id(request))
+        is_unique = not request.durable.may_recur and request.native is None
         fingerprint = get_fingerprint(self._source.queue, delivery, request.attempt_key)
         lease = Lease(
             delivery=delivery,
@@ -220,8 +219,6 @@ class QueueConsumer:
         elif not is_wanted or self._serve is None:
             self._held[lease] = message, None
             self._requeue(message)
-        elif request.accepted_ms is None:
-            self._start(message, self._calls.serve_ordered)
         else:
             self._start(message, self._serve)
 
@@ -232,7 +229,7 @@ class QueueConsumer:
         for message in [message for message, _ in self._held.values() if not message.lease.delivery.can_settle]:
             if not message.lease.was_active:  # it starts afresh when it is redelivered, which keeps the queue's order
                 self._requeue(message)
-            elif not is_resumed and message.request.durable:
+            elif not is_resumed:
                 is_resumed = message.lease.adopt(lease)
         return is_resumed
 
@@ -275,9 +272,7 @@ class QueueConsumer:
         """Return an inactive message to its queue, which does not count as an attempt."""
         self._cancel_task(message)
         self._remove(message.lease)
-        if not message.request.durable:
-            self._calls.requeue(message)
-        elif not self._context.settlement.try_requeue(message):
+        if not self._context.settlement.try_requeue(message):
             message.lease.activate()
             self._start(message, self._republish)
 
@@ -287,17 +282,15 @@ class QueueConsumer:
 
 
 class DurableConsumers:
-    """The consumers of all durable queues. `calls` serves the request-reply calls that have an ordering key."""
+    """The consumers of all durable queues."""
 
     def __init__(
         self,
         context: InboundContext,
-        calls: CallReceiver,
         results: ResultWriter,
         build_stack: Callable[[QueueSource], Serve],
     ) -> None:
         self._context = context
-        self._calls = calls
         self._results = results
         self._build_stack = build_stack
         self._settled = SettledMessages()
@@ -334,9 +327,7 @@ class DurableConsumers:
 
     def _start(self, source: QueueSource) -> None:
         if source.queue not in self._consumers:
-            self._consumers[source.queue] = QueueConsumer(
-                self._context, self._calls, self._results, self._settled, source
-            )
+            self._consumers[source.queue] = QueueConsumer(self._context, self._results, self._settled, source)
         self._consumers[source.queue].start(source, self._build_stack(source))
 
     def remove(self, queue: str) -> None:

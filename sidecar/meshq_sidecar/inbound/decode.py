@@ -4,7 +4,8 @@ import logging
 
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.message import ErrorReply, Request, Response
-from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, UnsupportedWireVersionError
+from meshq.core.protocol.message_codec import CONTENT_TYPE, UnsupportedWireVersionError
+from meshq.core.protocol.wire import DecodeError
 from meshq.core.selectors import Selector
 from meshq.interfaces import Delivery
 from meshq_sidecar.inbound.context import InboundContext
@@ -60,7 +61,7 @@ def _settle_undecodable(
     now_ms = context.clock.mesh_ms()
     since_ms = now_ms if deferred_since_ms is None else min(deferred_since_ms, now_ms)
     if isinstance(error, UnsupportedWireVersionError):
-        if source.holds_calls and (rejection := context.policy.check_publisher(delivery.user_id)):
+        if source.holds_jobs and (rejection := context.policy.check_publisher(delivery.user_id)):
             error = DecodeError(f"{error}; {rejection.detail}")
         elif not source.ordered and now_ms < since_ms + MAX_DEFERRAL_MS:  # later messages would overtake an ordered one
             if deferred_since_ms is None:

@@ -32,12 +32,12 @@ from meshq.core.delivery.idempotency import (
     decode_stored_response,
     derive_retry_key,
     encode_stored_response,
-    hash_credentials,
 )
+from meshq.core.delivery.principal import hash_credentials
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import DecodeError
+from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import ClaimState, Clock, Delivery, IdempotencyClaim, Metrics, Store, StoreUnavailableError
 from meshq.runtime.tasks import BackgroundTasks, resolve_future, run_with_timeout
 
@@ -163,7 +163,7 @@ class IdempotencyGuard:
             owner=next(self._claim_owner_name_generator),
             message_id=request.id,
             attempt=request.attempt,
-            is_durable=request.durable,
+            is_durable=request.is_durable,
             is_long_job=is_long_job,
         )
         reprocess_reason = ""
@@ -311,10 +311,13 @@ class IdempotencyGuard:
                 "this idempotency key was processed, "
                 "but the stored response belongs to other credentials (Authorization, Cookie)"
             )
-        _, status, headers, body, served_by, *_ = original_response
-        return StoredResponse(
-            HttpResponse(status, headers, body, stream=None, trailers=original_response.trailers), served_by
+        response = HttpResponse(
+            original_response.status,
+            original_response.headers,
+            original_response.body,
+            trailers=original_response.trailers,
         )
+        return StoredResponse(response, original_response.served_by)
 
     async def _renew_loop(self) -> None:
         try:

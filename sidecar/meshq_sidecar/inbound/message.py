@@ -1,7 +1,8 @@
 """What passes through the inbound layers: a `Message` on the way to the app, and an `Attempt` on the way back."""
 
 from dataclasses import dataclass
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from meshq.core.blobs import BlobRef
 from meshq.core.delivery.decisions import CallDecision, DurableDecision
@@ -16,7 +17,7 @@ from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 
-class Message(NamedTuple):
+class Message(Struct, frozen=True, kw_only=True):
     """A call, a job, an event or a callback. A layer that changes it passes on a copy."""
 
     request: Request

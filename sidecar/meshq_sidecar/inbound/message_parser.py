@@ -1,15 +1,16 @@
 """Parses AMQP deliveries into requests."""
 
 from meshq.core.names import InvalidNameError
-from meshq.core.protocol.message import Message, Request
-from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode
+from meshq.core.protocol.message import Record, Request
+from meshq.core.protocol.message_codec import CONTENT_TYPE, decode
+from meshq.core.protocol.wire import DecodeError
 from meshq.core.selectors import Selector, parse_selector
 from meshq.interfaces import Delivery
 from meshq.messaging.interop.deliveries import to_request
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 
-def decode_delivery(delivery: Delivery, source: QueueSource) -> list[Message]:
+def decode_delivery(delivery: Delivery, source: QueueSource) -> list[Record]:
     """Decode a delivery into the one or more messages that it contains.
 
     A message from an external AMQP client becomes a single request.
@@ -25,7 +26,7 @@ def decode_delivery(delivery: Delivery, source: QueueSource) -> list[Message]:
     return [request]
 
 
-def parse_request(message: Message, source: QueueSource) -> tuple[Request, Selector | None]:
+def parse_request(message: Record, source: QueueSource) -> tuple[Request, Selector | None]:
     """Check that a decoded message is a request that this queue may hold, and parse its version selector.
 
     Raises:
@@ -41,4 +42,4 @@ def parse_request(message: Message, source: QueueSource) -> tuple[Request, Selec
     try:
         return message, (parse_selector(message.selector) if message.selector else None)
     except InvalidNameError as error:
-        raise DecodeError(f"invalid version selector in field s: {error}") from error
+        raise DecodeError(f"invalid version selector: {error}") from error

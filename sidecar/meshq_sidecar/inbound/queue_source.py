@@ -25,6 +25,8 @@ class QueueSource(NamedTuple):
     """Whether messages with the same key are handled in order."""
     subscriber: str = ""
     """For a subscription queue: the subscriber name, which is the namespace of its idempotency keys."""
+    holds_calls: bool = False
+    """Whether the queue holds request-reply calls."""
     holds_results: bool = False
     """Whether the queue holds the results of this service's own calls, which are consumed even if the app is down."""
     format: Format | None = None
@@ -55,7 +57,7 @@ class QueueSource(NamedTuple):
         if request.is_open_ended:
             return timeouts.find(request.target, MAX_APP_TIMEOUT_SECONDS)
         timeout = self.timeout or timeouts.find(self.path or request.target)
-        return timeout if request.accepted_ms is not None else min(timeout, MAX_CALL_TIMEOUT_SECONDS)
+        return timeout if request.is_durable else min(timeout, MAX_CALL_TIMEOUT_SECONDS)
 
     @property
     def enforces_delivery_limit(self) -> bool:
@@ -76,6 +78,5 @@ class QueueSource(NamedTuple):
         return self.queue if self.retry_queue else ""
 
     @property
-    def holds_calls(self) -> bool:
-        """Whether the queue holds calls, whose senders are checked against this service's route policy."""
-        return self.path is None and self.format is None and not self.holds_results
+    def holds_jobs(self) -> bool:
+        return self.path is None and self.format is None and not (self.holds_calls or self.holds_results)

@@ -51,7 +51,7 @@ class Receiver:
         bodies = StoredBodies(context, claim_check, settings.max_stream_body)
         results = ResultWriter(context, claim_check, settings.result_ttl)
         self.consumers = DurableConsumers(
-            context, self.calls, results, partial(build_stack, context, self.jobs, self._limiter, bodies)
+            context, results, partial(build_stack, context, self.jobs, self._limiter, bodies)
         )
 
     def on_snapshot(self, snapshot: Snapshot) -> None:

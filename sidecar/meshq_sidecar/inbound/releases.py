@@ -9,6 +9,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.decisions import DEFERRAL_SECONDS, Forward, RetryAfterDelay, SendToDeadLetters
 from meshq.core.http import get_header
 from meshq.core.names import parse_topic
@@ -112,10 +114,10 @@ class ReleaseRouter:
         self._metrics.count("message_forwarded")
         # Each instance gets a chance before the message is slowed down.
         delay_seconds = min(request.selector_misses // max(2, len(peers.instances)), DEFERRAL_SECONDS)
-        request = request._replace(selector_misses=request.selector_misses + 1)
+        request = replace(request, selector_misses=request.selector_misses + 1)
         if source.ordered:
             return Attempt(request, RetryAfterDelay(request, delay_seconds))
-        if source.holds_calls:  # the autoscaler would count the job twice
+        if source.holds_jobs:  # the autoscaler would count the job twice
             self._counters.record_requeue(source.topic)
         sides = {get_side(peers.eligibility.split, each) for each in takers if each.state is InstanceState.READY}
         is_for_lighter = LIGHTER in sides and source.split_queue in self.split_queues

@@ -7,6 +7,8 @@ it would count toward the broker's delivery limit. The consumer's prefetch bound
 import asyncio
 import logging
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.results import (
     CANCELLED_REASON,
     as_callback_request,
@@ -47,7 +49,7 @@ class ResultWriter:
         """Store a result that the broker user `user_id` published, and return its callback request, if it has one."""
         async with self._writes:
             callback = await self._store_result(result, user_id)
-        status = str(result.status) if isinstance(result, Response) else result.code.value
+        status = str(result.status) if isinstance(result, Response) else result.code
         if result.failure_reason == CANCELLED_REASON:
             status = CANCELLED_REASON
         self._context.journal.record_event(result.id, self._context.clock.monotonic(), "result", topic, status)
@@ -78,8 +80,8 @@ class ResultWriter:
                     return None
                 if not await self._try_put(stored, callee):
                     assert isinstance(stored, Response)
-                    stored = stored._replace(
-                        body=b"", blob=await self._claim_check.put_result(stored.body or b"", stored.id)
+                    stored = replace(
+                        stored, body=b"", blob=await self._claim_check.put_result(stored.body or b"", stored.id)
                     )
                     continue
             except (StoreUnavailableError, BlobError) as error:
@@ -101,7 +103,7 @@ class ResultWriter:
             )
             return None
         callback_request = as_callback_request(message, callee, self._context.clock.mesh_ms())
-        return callback_request._replace(verified_caller=callee) if is_relayed else callback_request
+        return replace(callback_request, verified_caller=callee) if is_relayed else callback_request
 
     async def _try_put(self, result: Response | ErrorReply, callee: str) -> bool:
         """Write a result to the store. Return False if its body must move to the object store first."""

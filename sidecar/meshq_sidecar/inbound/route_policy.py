@@ -62,7 +62,7 @@ class InboundPolicy:
 
     def check(self, request: Request, sender: SenderIdentity, source: QueueSource) -> Problem | None:
         """Return the error for a message whose sender is not allowed, or whose body is too large."""
-        if source.holds_calls and (problem := self.check_caller(sender)):
+        if (source.holds_calls or source.holds_jobs) and (problem := self.check_caller(sender)):
             return problem
         if source.event_namespace and self._verifies_callers and not _is_in(sender, source.event_namespace):
             # Topic permissions do not apply to a message that its sender's own queue dead-letters to the exchange.
@@ -71,7 +71,7 @@ class InboundPolicy:
                 f"the broker did not authenticate the event's publisher as a service of {source.event_namespace}",
             )
         if request.streamed_body is not None:
-            if not request.number:
+            if not request.call.needs_grant:
                 return Problem(Code.BAD_REQUEST, "the call has a streamed body, but no caller that could send it")
             return self.stream_too_large if (request.streamed_body.length or 0) > self.max_stream_bytes else None
         if request.body is None or len(request.body) <= self.max_body_bytes:

@@ -23,7 +23,8 @@ from meshq.core.http import HttpResponse
 from meshq.core.protocol import dead_letters, topology
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import DeadLetter, Request, is_valid_message_id
-from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, encode_dead_letter, encode_request
+from meshq.core.protocol.message_codec import CONTENT_TYPE, encode
+from meshq.core.protocol.wire import DecodeError
 from meshq.core.traffic.limits import MAX_BATCH_REPLIES, shrink_to_fit
 from meshq.interfaces import Delivery, Publication, PublishOutcome, SpoolOutcome
 from meshq.messaging.batcher import BatchedOperation
@@ -106,13 +107,14 @@ class Settlement:
             delivery = message.lease.delivery
             record = self._build_dead_letter(delivery, request.id, result, decision, request.attempt)
             await self._publish_dead_letter(
-                delivery, message.source, record._replace(queue=message.reply_to), is_reported=True
+                delivery, message.source, replace(record, queue=message.reply_to), is_reported=True
             )
 
     def _send(self, message: Message, result: bytes) -> Awaitable[PublishOutcome]:
         request = message.request
         exchange = topology.REPLIES_EXCHANGE
-        waiting_caller = request.reply_copy_to and message.sender.authorize_reply_to(request.reply_copy_to)
+        copy_to = request.durable.reply_copy_to
+        waiting_caller = message.sender.authorize_reply_to(copy_to) if copy_to else ""
         if waiting_caller and self._publisher.denials.find(exchange, waiting_caller) is None:
             self._broker.send(
                 self._shrink(
@@ -190,9 +192,9 @@ class Settlement:
         delivery = message.lease.delivery
         request = request.republished_by(self._broker.user, message.sender.verified_name)
         if request.attempt_key == message.lease.attempt_key:  # unchanged, it would be dropped as a copy
-            request = request._replace(hops=message.request.hops + 1)
+            request = request.with_delivery(hops=message.request.durable.hops + 1)
         routing_key = topology.delay_routing_key(delay_seconds, queue or delivery.queue)
-        body = encode_request(request)
+        body = encode(request)
         retry = Publication(
             exchange=topology.DELAY_EXCHANGE,
             routing_key=routing_key,
@@ -245,7 +247,7 @@ class Settlement:
             self._metrics.count(f"mirror_failed:{decision.reason}")
             return
         if decision.response is not None:  # keep the retry state for the first attempt after a dead-letter replay
-            request = request._replace(retry_state=get_retry_state(decision.response) or request.retry_state)
+            request = replace(request, retry_state=get_retry_state(decision.response) or request.retry_state)
         has_run = decision.reason in (dead_letters.REJECTED, dead_letters.ATTEMPTS_EXHAUSTED)
         delivery = message.lease.delivery
         source = message.source
@@ -328,7 +330,7 @@ class Settlement:
                 Publication(
                     exchange=exchange,
                     routing_key=key,
-                    body=encode_dead_letter(record),
+                    body=encode(record),
                     message_id=record.id,
                     kind="dead",
                     reply_to=delivery.reply_to,
@@ -397,4 +399,4 @@ def _get_message_id(delivery: Delivery) -> str:
 
 def _get_replayable_body(delivery: Delivery, source: QueueSource, request: Request) -> bytes:
     """Return the delivered body, unless a dead-letter replay could not restore `request` from it."""
-    return encode_request(request) if request.native or request.retry_state or source.holds_results else delivery.body
+    return encode(request) if request.native or request.retry_state or source.holds_results else delivery.body

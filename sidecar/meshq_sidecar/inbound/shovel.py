@@ -13,14 +13,17 @@ from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
 from enum import Enum
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.decisions import get_remaining_ms, is_expired, is_safe_to_retry
 from meshq.core.errors import ProblemError
 from meshq.core.names import format_topic, topic_name
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import DecodeError, encode_request
+from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import work_destination
+from meshq.core.protocol.wire import DecodeError
 from meshq.core.registry.current_version import UNAVAILABLE_STATES, current_major, get_default_weights
 from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import BrokerUnavailableError, Clock, Delivery, Publication
@@ -192,7 +195,9 @@ class StoppedVersionShovel:
         )
         if not near_delivery_limit and not any(request.unversioned for request in requests):
             return _Outcome.KEPT
-        if delivery.redelivered and not all(each.durable or each.number or is_safe_to_retry(each) for each in requests):
+        if delivery.redelivered and not all(
+            each.is_durable or each.call.needs_grant or is_safe_to_retry(each) for each in requests
+        ):
             return _Outcome.KEPT  # an instance may have started one
         shared_delivery = share_delivery(delivery, len(requests))
         for request in requests:
@@ -205,11 +210,11 @@ class StoppedVersionShovel:
         verifies_callers = self._broker.user == self._identity.service
         sender = identify_sender(request, delivery.user_id, self._identity.service, verifies_callers)
         request = request.republished_by(self._broker.user, sender.verified_name)
-        if request.durable:
+        if request.is_durable:
             return await self._republish_durable(request, target_topic, delivery)
         remaining_ms = get_remaining_ms(request, self._clock.mesh_ms(), self._clock.is_synchronized, local_wait_ms=0)
-        exchange, key, _ = topology.call_destination(target_topic, request.key)
-        body = encode_request(request._replace(remaining_ms=remaining_ms))
+        exchange, key, _ = topology.call_destination(target_topic)
+        body = encode(replace(request, remaining_ms=remaining_ms))
         copy = Publication(
             exchange=exchange,
             routing_key=key,
@@ -230,7 +235,7 @@ class StoppedVersionShovel:
         """
         destination = work_destination(target_topic, request.key)
         publication = Publication(
-            exchange=destination.exchange, routing_key=destination.key, body=encode_request(request), message_id=request.id, kind="call", reply_to=delivery.reply_to,
+            exchange=destination.exchange, routing_key=destination.key, body=encode(request), message_id=request.id, kind="call", reply_to=delivery.reply_to,
             priority=delivery.priority,
         )  # fmt: skip
         with suppress(ProblemError):

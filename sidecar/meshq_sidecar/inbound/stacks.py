@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import partial
 
 from meshq.core.protocol.message import Request
-from meshq.messaging.handler import stack
+from meshq.messaging.handler import Layer, stack
 from meshq_sidecar.inbound.calls import layers as calls
 from meshq_sidecar.inbound.calls.deduplicate import DeduplicateCalls
 from meshq_sidecar.inbound.calls.ports import check_port
@@ -19,20 +19,27 @@ from meshq_sidecar.inbound.layers.deduplicate import deduplicate
 from meshq_sidecar.inbound.layers.jobs import JobTracker
 from meshq_sidecar.inbound.layers.limits import JobLimiter
 from meshq_sidecar.inbound.layers.observe import observe, trace
-from meshq_sidecar.inbound.message import Serve
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
+
+_Layers = list[Layer[Message, Attempt] | None]
 
 
 def build_call_stack(context: InboundContext, list_running: Callable[[], list[Request]]) -> Serve:
     return stack(
+        # First, so that the statistics include rejected calls, with their final decision.
         partial(observe, context),
+        # Turns a `ProblemError` into a reply, so it is above every layer that can reject a call.
         partial(calls.decide, context),
-        # The remaining layers can reject a call by raising `ProblemError`.
+        # Above deduplication: a denied caller must neither get a stored response nor occupy a key.
         partial(authorize, context),
+        # These two wait for other calls. They are above `admit`, so that a long wait does not keep a slot.
         DeduplicateCalls(context),
         calls.IsolatePoisonRequests(context, list_running),
         partial(calls.admit, context),
+        # After the waits, because the pod's exposed ports can change during them.
         partial(check_port, context),
+        # Last, so that the span covers only the app's time.
         partial(trace, context.tracer) if context.tracer else None,
         to=context.app_client.deliver,
     )
@@ -41,35 +48,79 @@ def build_call_stack(context: InboundContext, list_running: Callable[[], list[Re
 def build_stack(
     context: InboundContext, jobs: JobTracker, limiter: JobLimiter, bodies: StoredBodies, source: QueueSource
 ) -> Serve:
+    """Return the stack of a durable queue: settle each message, after routing, admitting and running its attempts."""
     return stack(
+        # First, because a message that is redelivered before it is settled still needs its body.
         bodies.delete_when_finished if bodies.is_enabled else None,
-        jobs.hold if source.holds_calls else None,
+        # Above `consume`, because the job's lease must last until its result has been confirmed.
+        jobs.hold if source.holds_jobs else None,
+        # Settles the message. The remaining layers run once per attempt.
         partial(consume, context.settlement, jobs.record_outcome),
-        # The remaining layers run once per attempt.
+        # Above `watch`, which can change an attempt's decision to a cancellation.
         partial(observe, context),
-        jobs.watch if source.holds_calls else None,
-        partial(subscription.split, context, source.event_splitter) if source.event_splitter else None,
-        context.releases.route if source.split_queue else None,
-        partial(external.unwrap, source.format) if source.format else None,
-        subscription.limit_deliveries if source.enforces_delivery_limit else None,
-        partial(subscription.apply_filter, context, source.message_filter) if source.message_filter else None,
-        partial(external.translate, context, source.format) if source.format else None,
-        partial(ordering.resume_attempts, context) if source.ordered else None,
-        context.releases.route if source.ordered and source.holds_calls else None,  # after the backoff
+        # Above every wait, so that a cancellation can interrupt it.
+        jobs.watch if source.holds_jobs else None,
+        *_list_routing_layers(context, source),
+        # Turns a `ProblemError` into a retry or a dead letter, so it is above every layer that can reject a message.
         partial(decide, context),
-        # The remaining layers can reject a message by raising `ProblemError`.
-        None if source.holds_results else partial(authorize, context),
-        limiter.wait_for_turn if source.holds_calls else None,
-        partial(deduplicate, context),
-        partial(admit, context),
-        partial(check_deadline, context),
-        limiter.enforce if source.holds_calls else None,
-        jobs.claim if source.holds_calls else None,
+        *_list_admission_layers(context, jobs, limiter, source),
+        # Above this layer, a pause or a drain requeues the message. Below it, they wait for the attempt.
         commit,
-        partial(ordering.count_attempt, context) if source.ordered else None,
-        partial(trace, context.tracer) if context.tracer else None,
-        bodies.load_body,
-        partial(check_deadline, context) if source.holds_calls or bodies.is_enabled else None,  # a store may be slow
-        bodies.store_response if bodies.is_enabled else None,
+        *_list_running_layers(context, bodies, source),
         to=context.app_client.deliver,
     )
+
+
+def _list_routing_layers(context: InboundContext, source: QueueSource) -> _Layers:
+    """Decide whether the message is for this instance, and what its app receives."""
+    return [
+        # First, because the major version or the subset that gets the message applies its own format and filter.
+        partial(subscription.split, context, source.event_splitter) if source.event_splitter else None,
+        context.releases.route if source.split_queue else None,
+        # Above the filter, which tests the unwrapped headers.
+        partial(external.unwrap, source.format) if source.format else None,
+        # Above everything that a poison message could crash again.
+        subscription.limit_deliveries if source.enforces_delivery_limit else None,
+        # Above `translate`, so that an unwanted message is dropped even if it has no valid path.
+        partial(subscription.apply_filter, context, source.message_filter) if source.message_filter else None,
+        partial(external.translate, context, source.format) if source.format else None,
+        # Waits for an ordered message's backoff. It is above `decide`, whose decisions it amends.
+        partial(ordering.resume_attempts, context) if source.ordered else None,
+        # After that backoff, during which the split can change.
+        context.releases.route if source.ordered and source.holds_jobs else None,
+    ]
+
+
+def _list_admission_layers(
+    context: InboundContext, jobs: JobTracker, limiter: JobLimiter, source: QueueSource
+) -> _Layers:
+    """Decide whether the attempt starts. Each resource is taken as late as possible, so that none is held in a wait."""
+    return [
+        # First, so that a denied sender occupies nothing. A callback was authenticated with its result.
+        None if source.holds_results else partial(authorize, context),
+        # These two can wait, and so come before the slot.
+        limiter.wait_for_turn if source.holds_jobs else None,
+        partial(deduplicate, context),
+        partial(admit, context),
+        # After the wait for the slot, and before an expired job could use up an allowance.
+        partial(check_deadline, context),
+        # After the slot, because all instances share the permits, and a rate limits the starts that the app sees.
+        limiter.enforce if source.holds_jobs else None,
+        # Last, because it records the job as running, and the loss of this instance then counts as a crash.
+        jobs.claim if source.holds_jobs else None,
+    ]
+
+
+def _list_running_layers(context: InboundContext, bodies: StoredBodies, source: QueueSource) -> _Layers:
+    return [
+        # Before the app, so that an attempt that crashes this instance is counted.
+        partial(ordering.count_attempt, context) if source.ordered else None,
+        # Below the waits, which have a span of their own.
+        partial(trace, context.tracer) if context.tracer else None,
+        # After admission, so that only running messages hold a download open.
+        bodies.load_body,
+        # Again, because Redis or the object store may have been slow.
+        partial(check_deadline, context) if source.holds_jobs or bodies.is_enabled else None,
+        # Last, so that every other layer gets a complete response.
+        bodies.store_response if bodies.is_enabled else None,
+    ]

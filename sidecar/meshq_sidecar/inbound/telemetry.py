@@ -5,20 +5,13 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, NamedTuple
 
-from meshq.core.delivery.decisions import (
-    Completion,
-    DropRequest,
-    Release,
-    ReleaseReason,
-    Requeue,
-    RetryAfterDelay,
-    SendToDeadLetters,
-)
+from meshq.core.delivery.decisions import Completion, DropRequest, Release, Requeue, RetryAfterDelay, SendToDeadLetters
 from meshq.core.diagnostics.journal import get_sent_ms
 from meshq.core.errors import Problem
 from meshq.core.grpc import GRPC, find_status
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.protocol.cause import describe_failure
+from meshq.core.protocol.frames import ReleaseReason
 from meshq.core.protocol.message import Request
 from meshq.core.registry.request_stats import add_sample
 from meshq.core.streams import BodyStream, StreamOutcome
@@ -147,7 +140,7 @@ class Telemetry:
         _, request, source, sender, received_at, _, seconds, outcome, decision, _, _ = record
         result = decision.response if isinstance(decision, Completion) else decision
         now_ms = self._clock.mesh_ms()
-        is_durable = request.accepted_ms is not None
+        is_durable = request.is_durable
         stream = None
         has_timed_out = not (is_durable or request.mirrored) and now_ms >= (request.deadline_ms or now_ms + 1)
         if has_timed_out and outcome is not None:
@@ -175,12 +168,14 @@ class Telemetry:
         if failure:
             stats.failures += 1
             stats.last_failure = failure
+        is_replayed = is_durable and (request.replays or request.durable.replay_ms)
+        delay_seconds = request.durable.delay_seconds if is_durable else 0
         # The sending time of a retried or replayed message is that of its first attempt, so its queue wait is unknown.
-        is_first_attempt = request.attempt == 1 and not request.replays and not request.replay_ms
+        is_first_attempt = request.attempt == 1 and not is_replayed
         sent_ms = get_sent_ms(request)
         if outcome is not None and is_first_attempt and sent_ms is not None and self._clock.is_synchronized:
             # The clocks differ slightly, but the message has taken at least as long as it has been in this sidecar.
-            latency_seconds = max((now_ms - sent_ms) / 1000 - request.delay_seconds, now - received_at)
+            latency_seconds = max((now_ms - sent_ms) / 1000 - delay_seconds, now - received_at)
             add_sample(stats.latency, latency_seconds)
             add_sample(stats.queue_wait, latency_seconds - seconds)
 

@@ -30,7 +30,7 @@ async def report_dead_letter(context: InboundContext, delivery: Delivery) -> Non
     try:
         for record in letter.records:
             if callee and isinstance(record, Request) and record.is_job:
-                request = record._replace(verified_caller=letter.sender) if is_own else record
+                request = replace(record, verified_caller=letter.sender) if is_own else record
                 sender = context.identify_sender(request, delivery)
                 if (sender.verified or not context.verifies_callers) and sender.authorize_reply_to(letter.reply_to):
                     while not await _try_report(context, letter, request, callee, sender.name):  # noqa: ASYNC110
@@ -51,9 +51,9 @@ async def _try_report(
     identity = context.identity
     report = Report(
         state=JobState.FAILED,
-        created_ms=request.accepted_ms or 0,
+        created_ms=request.durable.accepted_ms,
         path=get_job_path(request.target),
-        submission=request.submission,
+        submission=request.durable.submission,
         replays=request.replays,
         instance=identity.instance,
         version=str(identity.version),
@@ -72,7 +72,7 @@ async def _try_report(
         served_by = str(identity) if callee == identity.service else callee
         if record and decision is StartDecision.CANCELLED:
             report = replace(report, state=JobState.CANCELLED, reason="")
-            request = request if record.cancelled_by == CANCELLED_BY_OPERATOR else request._replace(callback=b"")
+            request = request if record.cancelled_by == CANCELLED_BY_OPERATOR else request.with_delivery(callback=b"")
             result = results.encode_result(request, results.CANCELLED_PROBLEM, served_by, results.CANCELLED_REASON)
         else:
             result = results.encode_failed_result(request, SendToDeadLetters(letter.reason, letter.detail), served_by)

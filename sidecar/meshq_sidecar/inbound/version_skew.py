@@ -8,7 +8,8 @@ that records the original sender. The envelope is a dead-letter record with the 
 from meshq.core.names import MAX_SERVICE_ID_LENGTH
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import DeadLetter, is_valid_message_id
-from meshq.core.protocol.message_codec import DecodeError, decode, encode_dead_letter
+from meshq.core.protocol.message_codec import decode, encode
+from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import Delivery, Publication
 
 ENVELOPE_REASON = "later-version"
@@ -72,7 +73,7 @@ def wrap_delivery(
         body=delivery.body,
         sender=user[:MAX_SERVICE_ID_LENGTH],
     )
-    return encode_dead_letter(record)
+    return encode(record)
 
 
 def unwrap_delivery(delivery: Delivery) -> int | None:

@@ -10,6 +10,8 @@ from hmac import compare_digest
 from typing import NamedTuple
 from urllib.parse import SplitResult, urlsplit
 
+from msgspec.structs import replace
+
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.grpc import GRPC
 from meshq.core.hosts import (
@@ -25,8 +27,8 @@ from meshq.core.protocol.call import PATH_PREFIX, parse_call, parse_deadline_hea
 from meshq.core.protocol.message import Request
 from meshq.core.selectors import Address
 from meshq.interfaces import HttpExchange
+from meshq.messaging.caller import Caller
 from meshq.messaging.durable.events import PATH_PREFIX as PUBLISH_PREFIX
-from meshq.messaging.outbound import Caller
 from meshq.settings import Settings
 from meshq_sidecar.outbound.passthrough import PassthroughProxy
 
@@ -263,13 +265,13 @@ class OutboundProxy:
         if (
             idempotency_key := parsed_headers.inspected_headers.get(b"idempotency-key")
         ) is not None and self._has_received_idempotency_key(idempotency_key):
-            call = call._replace(key_forwarded=True)
+            call = replace(call, key_forwarded=True)
         if call.durable is None:
-            # Drop a copied ordering key: the inbound request blocks that key while the app is processing it.
+            # An app that forwards all headers has not asked for ordering, which a request-reply call rejects.
             if inbound_request is not None and call.key == inbound_request.key:
-                call = call._replace(key="")
+                call = replace(call, key="")
         elif call.deadline_ms is not None and self._is_propagated_deadline(call.deadline_ms):
-            call = call._replace(deadline_ms=None)
+            call = replace(call, deadline_ms=None)
         exchange.release_request()
         exchange.on_disconnect(self._caller.call(call, exchange.respond))
 

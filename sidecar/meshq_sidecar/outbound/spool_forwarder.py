@@ -33,7 +33,7 @@ from meshq.core.backoff import backoff_seconds
 from meshq.core.names import parse_topic
 from meshq.core.protocol import dead_letters, topology
 from meshq.core.protocol.message import DeadLetter, is_valid_message_id
-from meshq.core.protocol.message_codec import encode_dead_letter
+from meshq.core.protocol.message_codec import encode
 from meshq.core.traffic.limits import shrink_to_fit
 from meshq.interfaces import Clock, Metrics, Publication, PublishOutcome, Spool, SpoolOutcome, SpoolRecord
 from meshq.messaging.durable.send import DEADLINE_PASSED_DETAIL
@@ -374,7 +374,7 @@ class SpoolForwarder:
             body=content,
             sender=self._service,
         )
-        body = encode_dead_letter(letter)
+        body = encode(letter)
         max_bytes = self._publisher.broker.max_message_bytes
         if max_bytes is not None and len(body) > max_bytes:
             body = shrink_to_fit(body, max_bytes)

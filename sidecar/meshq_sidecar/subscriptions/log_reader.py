@@ -7,10 +7,13 @@ from dataclasses import dataclass
 from functools import partial
 from zlib import crc32
 
+from msgspec.structs import replace
+
 from meshq.core.protocol import topology
 from meshq.core.protocol.job_ids import is_valid_external_id
-from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode, encode_request
+from meshq.core.protocol.message import DurableOptions, Request
+from meshq.core.protocol.message_codec import CONTENT_TYPE, decode, encode
+from meshq.core.protocol.wire import DecodeError
 from meshq.core.subscriptions.model import ReplayStart
 from meshq.interfaces import Broker, Clock, Delivery, Publication, PublishOutcome
 from meshq.messaging.interop.deliveries import to_request
@@ -237,14 +240,14 @@ def _build_copy_body(
     sender. Messages from an external stream are never decoded as meshq's wire format.
     """
     if not event_topic or delivery.content_type != CONTENT_TYPE:
-        request = to_request(delivery)._replace(id=message_id, accepted_ms=now_ms, event=event_topic)
-        return encode_request(request._replace(replay_ms=replay_started_ms))
+        durable = DurableOptions(accepted_ms=now_ms, event=event_topic, replay_ms=replay_started_ms)
+        return encode(replace(to_request(delivery), id=message_id, delivery=durable))
     try:
         messages = decode(delivery.body)
     except DecodeError:
         return wrap_delivery(delivery, message_id, now_ms)
     if len(messages) != 1 or not isinstance(messages[0], Request):
         return wrap_delivery(delivery, message_id, now_ms)
-    request = messages[0]
+    request = messages[0].to_durable(now_ms)
     verified_caller = delivery.user_id if delivery.user_id == request.caller else ""
-    return encode_request(request.republished_by(user, verified_caller)._replace(replay_ms=replay_started_ms))
+    return encode(request.republished_by(user, verified_caller).with_delivery(replay_ms=replay_started_ms))

@@ -234,11 +234,10 @@ async def test_expired_durable_message_is_dead_lettered(backend: BrokerBackend) 
     assert bodies(await consume_with_ack(client, topology.work_queue(topic)).wait_for_count(1)) == [b"stays"]
 
 
-@pytest.mark.parametrize("key", ["", "customer-7"])
-async def test_expired_request_reply_call_is_not_dead_lettered(backend: BrokerBackend, key: str) -> None:
-    topic = f"waited{len(key)}.v1"
+async def test_expired_request_reply_call_is_not_dead_lettered(backend: BrokerBackend) -> None:
+    topic = "expiring.v1"
     client = await connect(backend, service_topology(topic, ordered=True))
-    destination = call_destination(topic, key)
+    destination = call_destination(topic)
     await publish_confirmed(
         client,
         Publication(

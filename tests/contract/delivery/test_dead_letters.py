@@ -4,11 +4,12 @@ import asyncio
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import MAX_REPLAYS
 from meshq.core.protocol.declarations import DELIVERY_LIMIT, results_topology
-from meshq.core.protocol.message import DeadLetter, Request, Response
+from meshq.core.protocol.message import DeadLetter, DurableOptions, Request, Response
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import Delivery, Publication, PublishOutcome
 from tests.contract.broker.backends import publish_all
@@ -37,17 +38,34 @@ def hex_id(number: int) -> str:
     return f"{number:032x}"
 
 
-def make_call(number: int, **fields: Any) -> Request:
-    request = Request(hex_id(number), "POST", b"/list?x=1", [(b"Host", b"h")], b"%d" % number, "shop", accepted_ms=1)
-    return request._replace(**fields)
+def make_call(number: int, event: str = "", replays: int = 0, **fields: Any) -> Request:
+    request = Request(
+        id=hex_id(number),
+        method="POST",
+        target=b"/list?x=1",
+        headers=[(b"Host", b"h")],
+        body=b"%d" % number,
+        caller="shop",
+        delivery=DurableOptions(accepted_ms=1, event=event, replays=replays),
+    )
+    return replace(request, **fields)
 
 
 def make_dead_letter(number: int, reason: str = "rejected", queue: str = WORK_QUEUE, **fields: Any) -> Publication:
     """Return a dead letter as a sidecar of `orders` publishes it. This is much faster than failing a call."""
     record = DeadLetter(
-        hex_id(number), reason, "detail", queue, DEAD_LETTERED_AT_MS + number, "orders/1.0.0/host-a", encode(make_call(number, **fields)),
-        422, b"no", 1, "shop",
-    )  # fmt: skip
+        id=hex_id(number),
+        reason=reason,
+        detail="detail",
+        queue=queue,
+        at_ms=DEAD_LETTERED_AT_MS + number,
+        instance="orders/1.0.0/host-a",
+        body=encode(make_call(number, **fields)),
+        status=422,
+        excerpt=b"no",
+        attempts=1,
+        sender="shop",
+    )
     return Publication(
         exchange=topology.DEAD_LETTER_EXCHANGE,
         routing_key="meshq.orders.v1.dead",
@@ -330,7 +348,10 @@ async def test_message_that_exceeds_the_brokers_delivery_limit_can_be_replayed(h
 @all_brokers
 async def test_delayed_result_for_a_missing_queue_can_be_replayed_once_the_queue_exists(harness: Harness) -> None:
     await start_orders(harness)
-    result, queue = Response("r1", 200, [], b"done", "orders/1.0.0/host-b"), topology.results_queue("checkout")
+    result, queue = (
+        Response(id="r1", status=200, headers=[], body=b"done", served_by="orders/1.0.0/host-b"),
+        topology.results_queue("checkout"),
+    )
     await publish(
         harness,
         Publication(

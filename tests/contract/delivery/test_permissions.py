@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import encode_request
+from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import REPLIES_EXCHANGE
 from meshq.interfaces import Publication
 from tests.contract.delivery.brokers import rabbitmq_only, rabbitmq_only_extended
@@ -77,7 +77,7 @@ async def test_fast_path_needs_the_permission_to_call(harness: Harness) -> None:
 
     assert (await stock.call(orders_name, "POST /")).error == "denied"
     assert await stock.metric("meshq_fast_path_sent_total") == 1
-    body = encode_request(Request("forged", "POST", b"/", [], None, stock_name))
+    body = encode(Request(id="forged", method="POST", target=b"/", headers=[], caller=stock_name))
     await harness.publish_raw(
         Publication(
             exchange=REPLIES_EXCHANGE, routing_key=orders.broker.reply_to, body=body, message_id="forged", kind="call"

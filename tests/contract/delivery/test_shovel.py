@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Request
+from meshq.core.protocol.message import DurableOptions, Request
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication, PublishOutcome
 from meshq.interfaces.broker import SMALL_BROWSE_SIZE
@@ -141,7 +141,14 @@ async def test_late_message_for_a_stopped_version_moves_to_the_current_version_w
     await old.terminate()
     await asyncio.sleep(5)
     retry = Request(
-        "m1", "POST", b"/", [(b"Host", b"orders")], b"", "checkout", accepted_ms=harness.now_ms, unversioned=True
+        id="m1",
+        method="POST",
+        target=b"/",
+        headers=[(b"Host", b"orders")],
+        body=b"",
+        caller="checkout",
+        unversioned=True,
+        delivery=DurableOptions(accepted_ms=harness.now_ms),
     )
 
     for body in (b"undecodable", encode(retry)):

@@ -53,7 +53,7 @@ async def list_keys(blobs: BlobStore, prefix: str = "") -> list[str]:
 @pytest.mark.parametrize("size", [0, READ_BYTES, len(BODY)])
 async def test_object_is_returned_until_it_is_deleted(blobs: BlobStore, size: int) -> None:
     ref = await blobs.put(KEY, BodyStream.from_bytes(BODY[:size]))
-    assert ref == (KEY, size, hashlib.sha256(BODY[:size]).digest())
+    assert ref == BlobRef(key=KEY, size=size, sha256=hashlib.sha256(BODY[:size]).digest())
     await blobs.verify(ref)
     stream = await blobs.open(ref)
     assert (stream.length, await read(stream)) == (size, BODY[:size])
@@ -73,7 +73,7 @@ async def test_listing_matches_whole_segments_within_one_mesh(blobs: BlobStore, 
 
 @pytest.mark.parametrize("stored", [BODY[:-1] + b"!", BODY[:-1], BODY + b"!", b""], ids=len)
 async def test_changed_object_never_arrives_in_full(blobs: BlobStore, stored: bytes) -> None:
-    ref = BlobRef(KEY, len(BODY), hashlib.sha256(BODY).digest())
+    ref = BlobRef(key=KEY, size=len(BODY), sha256=hashlib.sha256(BODY).digest())
     await blobs.put(KEY, BodyStream.from_bytes(stored))
     stream = await blobs.open(ref)
     with pytest.raises(StreamAbortedError, match="changed after it was stored"):
@@ -143,7 +143,7 @@ async def test_download_waits_for_its_reader_and_is_aborted_by_close(blobs: Blob
 @pytest.mark.parametrize("key", ["", "/etc/passwd", "../other/1", "a/../../b", "a//b", "a/.b", "a%2fb", "a\n"])
 async def test_key_cannot_leave_the_store(key: str, tmp_path: Path) -> None:
     blobs, stream = create_blob_store(tmp_path.as_uri(), "default"), BodyStream()
-    for operation in (blobs.put(key, stream), blobs.open(BlobRef(key, 0, b"")), blobs.delete(key)):
+    for operation in (blobs.put(key, stream), blobs.open(BlobRef(key=key, size=0, sha256=b"")), blobs.delete(key)):
         with pytest.raises(ValueError, match="not a valid object key"):
             await operation
     assert stream.outcome is StreamOutcome.CANCELLED
@@ -199,5 +199,5 @@ async def test_s3_error_states_its_cause(
         monkeypatch.setenv(name, value)
     blobs = create_blob_store(f"s3://{location.format(port=free_port())}", "default")
     with pytest.raises(BlobUnavailableError, match=cause) as error:
-        await blobs.open(BlobRef(KEY, 1, b""))
+        await blobs.open(BlobRef(key=KEY, size=1, sha256=b""))
     assert "-secret" not in str(error.value)

@@ -1,5 +1,7 @@
 """Contract tests for `Store.use_allowances`. Redis uses real time, so the rates are far slower than a test."""
 
+from msgspec.structs import replace
+
 from meshq.core.job_limits import Allowance, AllowanceAction, JobLimit, find_allowances
 from meshq.core.protocol.message import Turn
 from meshq.interfaces import Store
@@ -23,10 +25,10 @@ async def test_rate_gives_each_waiting_job_its_own_turn(stores: StoreBackend) ->
     first, second = await take(b, acme), await take(a, acme)
 
     assert first is not None
-    assert second == first._replace(at_ms=first.at_ms + HOUR_MS)
+    assert second == replace(first, at_ms=first.at_ms + HOUR_MS)
     assert await take(b, acme, turn=first) == first, "a job that returns early keeps its turn"
-    stale = first._replace(at_ms=first.at_ms + 10 * HOUR_MS)
-    assert await take(b, acme, turn=stale) == first._replace(at_ms=first.at_ms + 2 * HOUR_MS)
+    stale = replace(first, at_ms=first.at_ms + 10 * HOUR_MS)
+    assert await take(b, acme, turn=stale) == replace(first, at_ms=first.at_ms + 2 * HOUR_MS)
     assert await take(a, allowances_of("globex", "1/h")) is None
 
 

@@ -26,12 +26,12 @@ SERVERS = pytest.param("servers", id="servers", marks=[pytest.mark.rabbitmq, pyt
 
 
 class LinkedApp:
-    """A process running linked_app.py. All processes of one sidecar share a journal."""
+    """A process running an app module of this directory. All processes of one sidecar share a journal."""
 
-    def __init__(self, sidecar: SidecarProcess, folder: Path, *options: str) -> None:
+    def __init__(self, sidecar: SidecarProcess, folder: Path, *options: str, module: str) -> None:
         self._journal = folder / "linked.journal"
         self._journal.touch()
-        command = [sys.executable, "-m", "tests.e2e.sdk.linked_app", str(self._journal), *options]
+        command = [sys.executable, "-m", f"tests.e2e.sdk.{module}", str(self._journal), *options]
         env = environment({"MESHQ_URL": f"http://127.0.0.1:{sidecar.port}"})
         self.process = ServerProcess(command, folder / "linked.log", env)
         self.process.start()
@@ -53,8 +53,8 @@ class Pod:
         self.sidecar = processes.sidecar("orders", app_concurrency="32", retry="5:100ms")
         self.apps: list[LinkedApp] = []
 
-    def app(self, *options: str) -> LinkedApp:
-        app = LinkedApp(self.sidecar, self._folder, *options)
+    def app(self, *options: str, module: str = "linked_app") -> LinkedApp:
+        app = LinkedApp(self.sidecar, self._folder, *options, module=module)
         self.apps.append(app)
         return app
 
@@ -154,3 +154,14 @@ def test_link_and_subscriptions_are_restored_after_sidecar_restart(pod: Pod) -> 
     publish(2)
     assert [record.path for record in app.handled()] == ["/counted"] * 2
     assert app.process.running
+
+
+@pytest.mark.parametrize("pod", [EMBEDDED], indirect=True)
+def test_sdk_serves_and_makes_calls_without_msgspec(pod: Pod) -> None:
+    pod.app(module="minimal_install_app")
+    pod.wait_ready()
+
+    # The nested call derives its idempotency key from this one, and from the request's principal.
+    response = pod.sidecar.call("orders", "/order", "POST", {"Idempotency-Key": "k", "Authorization": "Bearer a"})
+
+    assert (response.status, json.loads(response.body)) == (200, "reserved")

@@ -4,6 +4,7 @@ Python runs this file at startup in every process that has this directory on its
 """
 
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import msgpack
@@ -22,7 +23,7 @@ def with_unknown_fields(encode: Callable[..., bytes]) -> Callable[..., bytes]:
     return encoded
 
 
-message_codec._pack = with_unknown_fields(message_codec._pack)
+message_codec._ENCODER = SimpleNamespace(encode=with_unknown_fields(message_codec._ENCODER.encode))
 load_reports.encode_report = with_unknown_fields(load_reports.encode_report)  # before other modules import it
 
 from meshq.registry.redis import records

@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure
-from meshq.core.protocol.message_codec import DecodeError
+from meshq.core.protocol.wire import DecodeError
 from meshq.link import frames as link_frames
 from meshq.link.connection import Link, LinkExchange
 from meshq.link.frames import FrameReader, Hello, Pong

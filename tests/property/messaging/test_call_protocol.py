@@ -41,7 +41,6 @@ class Call:
     target: str
     method: str
     address: str
-    key: str
     timeout: float
     disconnect_after: float | None
     """When the client disconnects, in seconds. The app then takes longer than any cancellation is delayed."""
@@ -75,7 +74,7 @@ class Scenario:
         await self._harness.sync()
 
     async def _start_instance(self, version: str) -> None:
-        pod = self._harness.create("orders", version, MESHQ_APP_CONCURRENCY=str(CONCURRENCY), MESHQ_ORDERED="1")
+        pod = self._harness.create("orders", version, MESHQ_APP_CONCURRENCY=str(CONCURRENCY))
         pod.app.handler = lambda request: self._harness.spawn(self._handle(pod, request))
         await pod.app.start()
         await pod.start()
@@ -106,20 +105,19 @@ class Scenario:
     async def make_call(self) -> None:
         choose = self._rng.choice
         caller = choose(self.callers)
-        # A call for one version waits at its caller, and one with a key in its partition.
-        address, key = choose([("orders", "")] * 4 + [("orders@1.1.0", ""), ("orders", caller.service)])
+        # A call for one version waits at its caller.
+        address = choose(["orders"] * 5 + ["orders@1.1.0"])
         call = Call(
             target=f"/{len(self.calls)}/",
             method=choose(["POST", "POST", "GET"]),
             address=address,
-            key=key,
             timeout=choose([LONG_TIMEOUT_SECONDS] * 6 + [0.2, 1.0]),
             disconnect_after=choose([None] * 14 + [0.02, 0.7]),
             is_streamed=self._rng.random() < 0.15,
             sent_at=self._harness.now,
         )
         self.calls[call.target] = call
-        headers = {"Meshq-Timeout": f"{call.timeout * 1000:.0f}ms"} | ({"Meshq-Key": key} if key else {})
+        headers = {"Meshq-Timeout": f"{call.timeout * 1000:.0f}ms"}
         pending = caller.call(address, f"{call.method} {call.target}", headers=headers)
         try:
             call.response = await asyncio.wait_for(pending, call.disconnect_after or 2 * LONG_TIMEOUT_SECONDS)
@@ -172,8 +170,7 @@ def check_progress(call: Call, faults: set[str]) -> None:
             assert all(start.disconnected for start in call.starts)
     elif call.timeout == LONG_TIMEOUT_SECONDS:
         assert call.ended_at < call.sent_at + call.timeout - 1
-        may_be_overtaken = call.key and faults != {"forge"}
-        if faults.isdisjoint({"kill", "reset", "forget"}) and not may_be_overtaken:
+        if faults.isdisjoint({"kill", "reset", "forget"}):
             assert call.response is not None
             assert call.response.status == 200
 
@@ -221,10 +218,6 @@ async def test_calls_keep_their_guarantees_despite_late_repeated_and_forged_reco
             starts = [f"{start.received_at:.3f} the app starts the call" for start in call.starts]
             error.add_note("\n".join([repr(call), *sorted(lines + starts, key=lambda line: float(line.split()[0]))]))
             raise
-    for caller in scenario.callers:
-        ordered = [call for call in scenario.calls.values() if call.key == caller.service]
-        times = [call.starts[0].received_at for call in ordered if call.starts]
-        assert times == sorted(times)
     assert adversary.stolen == []
     assert scenario.max_in_flight <= CONCURRENCY
     await check_slots_are_free(harness, scenario)

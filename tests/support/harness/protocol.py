@@ -4,20 +4,15 @@ from collections.abc import Iterable, Iterator
 from itertools import product
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.errors import Code
-from meshq.core.protocol import topology
-from meshq.core.protocol.message import (
-    ErrorReply,
-    FrameType,
-    Message,
-    Request,
-    Response,
-    StreamAddress,
-    StreamFrame,
-)
+from meshq.core.protocol import frames, topology
+from meshq.core.protocol.frames import CallAddress, CallFrame
+from meshq.core.protocol.message import ErrorReply, Record, Request, Response
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import Publication
+from tests.support.frames import CALLER_FRAME_TYPES, HOLDER_FRAME_TYPES, build_frame
 from tests.support.harness.pod import Pod
 
 
@@ -35,61 +30,66 @@ class Forger:
 
     async def respond(self) -> None:
         """Send the caller a response and an error."""
-        await self._send_to_caller([self._build_response(), ErrorReply(self._id, Code.DENIED, "forged", False, "")])
+        await self._send_to_caller(
+            [self._build_response(), ErrorReply(id=self._id, code=Code.DENIED, detail="forged", retryable=False)]
+        )
 
     async def stream(self) -> None:
         """Send the caller every type of stream frame."""
-        await self._send_to_caller(self._build_frames(await self._get_inbox(), FrameType, from_caller=False))
+        await self._send_to_caller(self._build_frames(await self._get_inbox(), HOLDER_FRAME_TYPES, from_caller=False))
 
     async def send_head(self, response_id: str | None, *, is_upgrade: bool) -> None:
         """Open the call's stream with a response to the call `response_id`, or with an undecodable one."""
-        payload = encode(self._build_response()._replace(id=response_id)) if response_id else b"garbage"
-        address = StreamAddress(self._service, await self._get_inbox(), self._numbers[-1])
-        frame_type = FrameType.UPGRADE if is_upgrade else FrameType.HEAD
-        await self._send_to_caller([StreamFrame(self._id, frame_type, address, False, size=0, payload=payload)])
+        payload = encode(replace(self._build_response(), id=response_id)) if response_id else b"garbage"
+        address = CallAddress(service=self._service, inbox=await self._get_inbox(), number=self._numbers[-1])
+        head = frames.Head(id=self._id, address=address, sequence=0, length=0, body=payload, is_upgrade=is_upgrade)
+        await self._send_to_caller([head])
 
     async def claim(self) -> None:
         """Ask the caller for permission to start the call."""
-        await self._send_to_caller(self._build_frames(await self._get_inbox(), [FrameType.CLAIM], from_caller=False))
+        await self._send_to_caller(self._build_frames(await self._get_inbox(), [frames.Claim], from_caller=False))
 
     async def release(self) -> None:
         """Report to the caller that the instance has not started the call."""
-        await self._send_to_caller(self._build_frames(await self._get_inbox(), [FrameType.RELEASE], from_caller=False))
+        await self._send_to_caller(self._build_frames(await self._get_inbox(), [frames.Release], from_caller=False))
 
     async def redirect(self, reply_to: str) -> None:
         """Ask the instance for the response, as a caller does that has reconnected and has a new address."""
-        await self._send_to_instance([FrameType.GRANT], reply_to)
+        await self._send_to_instance([frames.Grant], reply_to)
 
     async def control(self, reply_to: str) -> None:
         """Send the instance all that a caller can send, which includes starting and cancelling the call."""
-        await self._send_to_instance(sorted(FrameType, key=lambda each: each is not FrameType.GRANT), reply_to)
+        await self._send_to_instance(CALLER_FRAME_TYPES, reply_to)
 
     async def grant_late(self) -> None:
         """Revoke the instance's permission to start the call, and only then deliver it."""
-        await self._send_to_instance([FrameType.RESET, FrameType.GRANT], self._caller.broker.reply_to)
+        await self._send_to_instance([frames.Reset, frames.Grant], self._caller.broker.reply_to)
 
     async def _get_inbox(self) -> int:
         instances = (await self._harness.registry.snapshot()).services[self._instance.service].instances
         return next(instance.inbox for instance in instances if instance.id == self._instance.instance)
 
     def _build_response(self) -> Response:
-        return Response(self._id, 200, [], b"forged", "", 1)
+        return Response(id=self._id, status=200, headers=[], body=b"forged")
 
-    def _build_frames(self, inbox: int, types: Iterable[FrameType], *, from_caller: bool) -> Iterator[Message]:
+    def _build_frames(self, inbox: int, types: Iterable[type[CallFrame]], *, from_caller: bool) -> Iterator[Record]:
         payload = encode(self._build_response())
-        for frame_type, number, sequence in product(types, self._numbers, (0, 1, 2, *self._numbers)):
-            address = StreamAddress(self._service, inbox, number)
-            yield StreamFrame(self._id, frame_type, address, from_caller, sequence, payload=payload)
+        copies = (None, 1, 2, *self._numbers)
+        for frame_type, number, (sequence, copy) in product(types, self._numbers, enumerate(copies)):
+            address = CallAddress(service=self._service, inbox=inbox, number=number)
+            yield build_frame(
+                frame_type, self._id, address, from_caller=from_caller, number=sequence, copy=copy, body=payload
+            )
 
-    async def _send_to_caller(self, records: Iterable[Message]) -> None:
+    async def _send_to_caller(self, records: Iterable[Record]) -> None:
         await self._send(topology.REPLIES_EXCHANGE, self._caller.broker.reply_to, records, "")
 
-    async def _send_to_instance(self, types: Iterable[FrameType], reply_to: str) -> None:
+    async def _send_to_instance(self, types: Iterable[type[CallFrame]], reply_to: str) -> None:
         inbox = await self._get_inbox()
         records = self._build_frames(inbox, types, from_caller=True)
         await self._send(topology.CALLS_EXCHANGE, topology.inbox_routing_key(self._service, inbox), records, reply_to)
 
-    async def _send(self, exchange: str, key: str, records: Iterable[Message], reply_to: str) -> None:
+    async def _send(self, exchange: str, key: str, records: Iterable[Record], reply_to: str) -> None:
         for record in records:
             await self._harness.publish_raw(
                 Publication(
@@ -113,6 +113,7 @@ def limit_call_history(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
 
 def list_numbers(caller: Pod, call_id: str) -> list[int]:
     """Return the numbers that a caller has used for a call's copies and appointments, in order."""
-    records = [record for each in caller.broker.published for record in decode(each.body) if record.id == call_id]
-    numbers = [each.number for each in records if isinstance(each, Request)]
-    return sorted({*numbers, *(each.address.number for each in records if isinstance(each, StreamFrame))})
+    records = [record for each in caller.broker.published for record in decode(each.body)]
+    records = [each for each in records if isinstance(each, Request | CallFrame) and each.id == call_id]
+    numbers = [each.call.number for each in records if isinstance(each, Request)]
+    return sorted({*numbers, *(each.address.number for each in records if isinstance(each, CallFrame))})

@@ -8,7 +8,7 @@ from meshq.control.tokens import RegistrationTokens
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import service_topology, shared_topology
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import encode_request
+from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
 from tests.support.control import SECRET, add_dead_letter, declare, existing_queues, publish, register
 from tests.support.harness import Harness, Pod
@@ -113,7 +113,7 @@ async def test_mesh_wide_deletions_require_a_choice_of_namespaces(harness: Harne
     await register_both(harness)
     for namespace in NAMESPACES:
         await declare(harness, service_topology(f"gone_{namespace}.v1"))
-        body = encode_request(Request(namespace, "POST", b"/", [], b"", "web"))
+        body = encode(Request(id=namespace, method="POST", target=b"/", headers=[], body=b"", caller="web"))
         key = topology.delay_routing_key(1, topology.work_queue(f"missing_{namespace}.v1"))
         await harness.publish_raw(
             Publication(

@@ -9,7 +9,7 @@ from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.job_updates import Accept, Report
 from meshq.core.jobs import JobState
 from meshq.core.protocol.message import Response
-from meshq.core.protocol.message_codec import encode_response
+from meshq.core.protocol.message_codec import encode
 from meshq.registry.embedded.store import EmbeddedStore
 from tests.support.harness import Harness
 
@@ -114,7 +114,9 @@ async def test_listing_explains_evicted_jobs_and_missed_updates(harness: Harness
 async def test_stale_job_is_marked_unless_its_result_shows_that_it_has_finished(harness: Harness) -> None:
     await add_job(harness, "a", lease_until_ms=1, **RUNNING)
     job_id = await add_job(harness, "b", lease_until_ms=1, **RUNNING)
-    await harness.store.put_result("shop", job_id, "ocr", encode_response(Response(job_id, 201, [], b"", "")), 201)
+    await harness.store.put_result(
+        "shop", job_id, "ocr", encode(Response(id=job_id, status=201, headers=[], body=b"")), 201
+    )
 
     page = (await harness.control("GET /v1/jobs")).json()
 

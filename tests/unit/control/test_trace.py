@@ -7,6 +7,7 @@ from sys import getsizeof
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.errors import UnavailableError
@@ -22,7 +23,7 @@ from meshq.core.diagnostics.journal import (
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, json_response
 from meshq.core.jobs import Job, JobRecord, JobState
 from meshq.core.names import parse_version
-from meshq.core.protocol.message import Request
+from meshq.core.protocol.message import DurableOptions, Request
 from meshq.core.registry.instances import ADMIN_ENDPOINT, Instance, InstanceState, ServiceRecord, Snapshot
 from meshq.interfaces import StoreUnavailableError
 from meshq.runtime.clock import ManualClock
@@ -31,7 +32,15 @@ from meshq_sidecar.api import access_log
 from tests.support.harness import Harness
 
 ID = "0123456789abcdef" * 3
-SENT = Request(ID, "POST", b"/a?secret", [(b"Host", b"orders.mesh")], b"x", "checkout", accepted_ms=1_700_000_000_000)
+SENT = Request(
+    id=ID,
+    method="POST",
+    target=b"/a?secret",
+    headers=[(b"Host", b"orders.mesh")],
+    body=b"x",
+    caller="checkout",
+    delivery=DurableOptions(accepted_ms=1_700_000_000_000),
+)
 
 
 async def test_trace_follows_durable_call_from_queue_through_retry_to_result(harness: Harness) -> None:
@@ -278,7 +287,7 @@ def test_journal_is_bounded_and_keeps_failures_longer_than_successes() -> None:
     path, others = b"/" + b"x" * 60_000, [f"{number:064}" for number in range(2 * MAX_ENTRIES_PER_BUFFER)]
     for message_id in others:
         journal.record_send(message_id, 0.0, 1.0, "orders.v2", "200", "GET", path, None)
-        journal.record_attempt(SENT._replace(id=message_id), "orders.v2", 0.0, 0.0, 1.0, good, good)
+        journal.record_attempt(replace(SENT, id=message_id), "orders.v2", 0.0, 0.0, 1.0, good, good)
     assert [step["code"] for step in journal.find_steps(ID, 0.0, 0)] == ["no-instance", 500]
     entries = [entry for kind in vars(journal).values() if isinstance(kind, deque) for entry in kind]
     assert len(entries) == 2 * MAX_ENTRIES_PER_BUFFER + 2

@@ -91,7 +91,12 @@ async def fetch_status_url(outcome: ResultFetcher) -> HttpResponse:
 async def test_status_url_hides_internal_failure_details() -> None:
     async def outcome(message_id: str, accept: bytes) -> HttpResponse:
         error = ErrorReply(
-            message_id, Code.BAD_GATEWAY, "orders-7d9f broke off", False, "orders/1.0.0/orders-7d9f", "attempts"
+            id=message_id,
+            code=Code.BAD_GATEWAY,
+            detail="orders-7d9f broke off",
+            retryable=False,
+            served_by="orders/1.0.0/orders-7d9f",
+            failure_reason="attempts",
         )
         return as_result_response(error, "GET")
 

@@ -10,7 +10,7 @@ import msgpack
 import pytest
 
 from meshq.core.http import HttpRequest, HttpResponse
-from meshq.core.protocol.message_codec import DecodeError
+from meshq.core.protocol.wire import DecodeError
 from meshq.link import frames
 from meshq.link.frames import MAX_BODY_BYTES, MAX_FRAME_BYTES, FrameReader, FrameTooLargeError, Hello
 from tests.data.vectors.write_link_v1 import VECTORS_FILE, as_json, build_vectors, decode_single_frame, frame, from_json

@@ -34,9 +34,7 @@ def fake_statistics(pod: Pod, depths: dict[str, int | None]) -> list[list[str]]:
     return polls
 
 
-@pytest.mark.parametrize(
-    "headers", [{}, ASYNC, {"Meshq-Key": "a"}, ASYNC | {"Meshq-Key": "a"}], ids=["call", "work", "key", "durable key"]
-)
+@pytest.mark.parametrize("headers", [{}, ASYNC, ASYNC | {"Meshq-Key": "a"}], ids=["call", "work", "ordered"])
 async def test_calls_are_rejected_while_their_queue_is_at_its_backlog_limit(
     harness: Harness, headers: dict[str, str]
 ) -> None:

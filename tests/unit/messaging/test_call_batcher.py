@@ -91,14 +91,30 @@ def test_splitting_into_batches_preserves_order_and_respects_count_and_size_limi
 
 def test_truncating_an_oversized_result_keeps_its_callback_and_trace_context() -> None:
     trace = f"00-{'1' * 32}-{'2' * 16}-01"
-    result = Response("m1", 200, [], b"x" * 2000, "orders/1.0.0/a", callback=b"/done", traceparent=trace)
+    result = Response(
+        id="m1",
+        status=200,
+        headers=[],
+        body=b"x" * 2000,
+        served_by="orders/1.0.0/a",
+        callback=b"/done",
+        traceparent=trace,
+    )
     (error_reply,) = decode(shrink_to_fit(encode(result), 1000))
     assert isinstance(error_reply, ErrorReply)
     assert (error_reply.callback, error_reply.traceparent) == (b"/done", trace)
 
 
 def test_truncating_the_dead_letter_of_an_undecodable_message_keeps_the_start_of_its_body() -> None:
-    dead_letter = DeadLetter("m1", "unsendable", "", "orders.v1.work", 0, "shop/1.0.0/a", b"garbage" * 5000)
+    dead_letter = DeadLetter(
+        id="m1",
+        reason="unsendable",
+        detail="",
+        queue="orders.v1.work",
+        at_ms=0,
+        instance="shop/1.0.0/a",
+        body=b"garbage" * 5000,
+    )
     (truncated,) = decode(shrink_to_fit(encode(dead_letter), 25_000))
     assert isinstance(truncated, DeadLetter)
     assert (truncated.original_size, len(encode(truncated)) <= 25_000) == (35_000, True)

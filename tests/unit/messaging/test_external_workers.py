@@ -62,8 +62,10 @@ async def test_call_to_an_external_worker_keeps_its_ordering_key_priority_deadli
     harness: Harness, mode: dict[str, str]
 ) -> None:
     checkout = await start_caller(harness)
-    headers = {"Meshq-Key": "a", "Meshq-Priority": "high", "Meshq-Deadline": str(harness.now_ms + 5000)}
+    headers = {"Meshq-Priority": "high", "Meshq-Deadline": str(harness.now_ms + 5000)}
     headers["Traceparent"] = f"00-{'1' * 32}-{'2' * 16}-00"
+    if mode:  # only a job can have an ordering key
+        headers["Meshq-Key"] = "a"
 
     checkout.call("thumbnails", "POST /resize", headers=mode | headers, body=b"7")
 
@@ -75,7 +77,8 @@ async def test_call_to_an_external_worker_keeps_its_ordering_key_priority_deadli
         8,
         5000,
     )
-    assert (properties["correlation_id"], properties["headers"]["meshq-key"]) == (sent.message_id, "a")
+    assert properties["correlation_id"] == sent.message_id
+    assert properties["headers"].get("meshq-key") == headers.get("Meshq-Key")
     assert properties["headers"]["traceparent"] == headers["Traceparent"]
     assert (sent.reply_to == topology.reply_queue_from_key(checkout.broker.reply_to)) == (not mode)
 

@@ -5,11 +5,11 @@ import asyncio
 import pytest
 
 from meshq.core.protocol.message import Request, Response
-from meshq.core.protocol.message_codec import decode, encode_request
+from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE
 from meshq.interfaces import Publication
 from meshq.messaging.calls import inbox
-from meshq.messaging.calls.caller import FAILURE_TIMEOUTS
+from meshq.messaging.calls.timers import FAILURE_TIMEOUTS
 from tests.support.harness import Harness, Pod
 
 SHARED_KEY = "orders.v1.call"
@@ -46,10 +46,10 @@ async def test_call_bypasses_the_shared_queue_and_is_counted(harness: Harness, m
     assert "201" in (await harness.cli("trace", response.headers["Meshq-Message-Id"])).out
 
 
-async def test_ordered_and_durable_calls_use_their_queues(harness: Harness) -> None:
+async def test_jobs_use_their_queues(harness: Harness) -> None:
     shop, (orders,) = await start_mesh(harness, MESHQ_ORDERED="1")
     orders.app.respond_with()
-    assert (await shop.call("orders", headers={"Meshq-Key": "a"})).status == 200
+    await shop.send("orders", headers={"Meshq-Key": "a"})
     await shop.send("orders")
     assert await shop.metric("meshq_fast_path_sent_total") == 0
 
@@ -351,7 +351,7 @@ async def test_denied_key_counts_for_all_instances_and_the_shared_queue(harness:
 
 async def test_permission_to_reply_does_not_allow_calls(harness: Harness) -> None:
     _, (orders,) = await start_mesh(harness)
-    body = encode_request(Request("forged", "POST", b"/", [], None, "stock"))
+    body = encode(Request(id="forged", method="POST", target=b"/", headers=[], caller="stock"))
     await harness.publish_raw(
         Publication(
             exchange=REPLIES_EXCHANGE, routing_key=orders.broker.reply_to, body=body, message_id="forged", kind="call"

@@ -16,7 +16,7 @@ from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.interfaces import Publication
-from meshq.messaging.calls import caller
+from meshq.messaging.calls import table
 from meshq_sidecar.app import Sidecar
 from tests.support.harness import Harness, Pod
 
@@ -46,7 +46,9 @@ async def publish_reply(harness: Harness, pod: Pod, message: Any, user: str = "o
 
 
 def reply(call_id: str, status: int = 200, headers: Any = ()) -> Response:
-    return Response(call_id, status, list(headers), b"crafted", "orders/1.0.0/other", 2)
+    return Response(
+        id=call_id, status=status, headers=list(headers), body=b"crafted", served_by="orders/1.0.0/other", attempt=2
+    )
 
 
 async def test_call_returns_the_response_of_the_app(harness: Harness) -> None:
@@ -74,7 +76,7 @@ async def test_calls_and_events_start_and_end_their_tracing_spans(
 ) -> None:
     parent = (b"traceparent", f"00-{'1' * 32}-{'2' * 16}-01".encode())
     tracer = Mock(close=AsyncMock())
-    tracer.start_call = lambda call, call_id: call._replace(headers=[*call.headers, parent])
+    tracer.start_call = lambda call, call_id: replace(call, headers=[*call.headers, parent])
     tracer.start_publish = lambda headers, event_id, topic: [*headers, parent]
     (await harness.start("orders")).app.respond_with(201)
     monkeypatch.setattr("tests.support.harness.pod.Sidecar", partial(Sidecar, tracer=tracer))
@@ -108,15 +110,14 @@ async def test_priority_header_sets_the_message_priority(harness: Harness, mode:
     assert [each.priority for each in checkout.broker.published if each.kind == "call"] == [8, 1, None]
 
 
-async def test_call_with_an_ordering_key_goes_to_its_partition(harness: Harness) -> None:
+async def test_call_with_an_ordering_key_is_rejected_with_a_hint_to_send_a_job(harness: Harness) -> None:
     orders, checkout = await start_pods(harness, MESHQ_ORDERED="1")
 
-    call = checkout.call("orders", headers={"Meshq-Key": "customer-7"})
-    request = await orders.app.next_request()
-    assert await harness.depth(f"meshq.orders.v1.key.{topology.get_partition('customer-7')}") == (0, 1)
-    request.respond(201)
+    response = await checkout.call("orders", headers={"Meshq-Key": "customer-7"})
 
-    assert (await call).status == 201
+    assert (response.status, response.error) == (400, "bad-header")
+    assert "respond-async, wait=" in response.json()["detail"]
+    assert orders.app.requests == []
 
 
 # --- addresses without a queue ----------------------------------------------------------------------------------------
@@ -125,7 +126,8 @@ async def test_call_with_an_ordering_key_goes_to_its_partition(harness: Harness)
 @pytest.mark.parametrize("mode", [{}, ASYNC, ASYNC | {"Meshq-Delay": "5s"}], ids=["call", "durable", "delayed"])
 async def test_unroutable_call_is_rejected_immediately(harness: Harness, mode: dict[str, str]) -> None:
     _, checkout = await start_pods(harness)
-    key, started_at = {"Meshq-Key": "a"}, harness.now
+    key = ASYNC | {"Meshq-Key": "a"}
+    started_at = harness.now
 
     for address, headers, status, error in [
         ("nobody", {}, 404, "unknown-service"),
@@ -163,7 +165,7 @@ async def test_before_the_first_registry_snapshot_only_calls_that_name_a_major_v
     assert (await checkout.call("orders@1", headers=mode)).status == status
     assert (await checkout.call("orders", headers=mode)).error == "unavailable"
     assert (await checkout.call("nobody@1", headers=mode)).error == "unavailable"
-    assert (await checkout.call("orders@1", headers=mode | {"Meshq-Key": "a"})).error == "bad-header"
+    assert (await checkout.call("orders@1", headers=ASYNC | {"Meshq-Key": "a"})).error == "bad-header"
     assert (await checkout.call("nobody@1", headers=ASYNC | {"Meshq-Delay": "5s"})).status == 202
 
 
@@ -180,7 +182,7 @@ async def test_call_waits_up_to_10_s_for_the_queue_of_a_starting_version(
 
     started_at = harness.now
     # A retry would let the next message with this key overtake the call.
-    assert (await checkout.call("orders@1", headers=mode | {"Meshq-Key": "a"})).status == 400
+    assert (await checkout.call("orders@1", headers=ASYNC | {"Meshq-Key": "a"})).status == 400
     assert (await checkout.call("orders@1", headers=mode)).error == "no-such-version"
     assert harness.now - started_at == pytest.approx(10, abs=0.11)
     assert await checkout.metric("meshq_outbound_resent_total") < 20  # with backoff
@@ -264,7 +266,7 @@ async def test_call_stops_counting_as_in_flight_when_its_client_disconnects(harn
 async def test_calls_to_one_service_may_use_at_most_half_of_the_pending_call_limit(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(caller, "MAX_PENDING_CALLS", 4)
+    monkeypatch.setattr(table, "MAX_PENDING_CALLS", 4)
     orders, checkout = await start_pods(harness)
     billing, _ = await harness.start("billing"), await harness.start("stock")
 
@@ -283,7 +285,7 @@ async def test_calls_to_one_service_may_use_at_most_half_of_the_pending_call_lim
 
 
 async def test_total_size_of_pending_calls_is_limited(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(caller, "MAX_PENDING_BYTES", 10_000)
+    monkeypatch.setattr(table, "MAX_PENDING_BYTES", 10_000)
     orders, checkout = await start_pods(harness)
     first = checkout.call("orders", "POST /", body=bytes(6000))
     request = await orders.app.next_request()
@@ -297,7 +299,7 @@ async def test_total_size_of_pending_calls_is_limited(harness: Harness, monkeypa
 
 async def test_load_shedding_rejects_only_calls_that_would_time_out_in_the_queue(harness: Harness) -> None:
     orders, checkout = await start_pods(harness, MESHQ_APP_CONCURRENCY="1")
-    checkout._sidecar.caller.request_reply_client.set_limits(100, 2**20)  # only the gateway enables load shedding
+    checkout._sidecar.caller.request_reply_client.calls.enable_load_shedding()  # as the gateway does
     orders.app.respond_with(200, after=0.1)
     calls = [checkout.call("orders") for _ in range(35)]
     for _ in range(2):  # the rate is known after two periods of ten responses
@@ -328,22 +330,23 @@ async def test_call_whose_headers_exceed_the_broker_limit_gets_413(harness: Harn
 
 
 async def test_broker_denial_blocks_calls_for_5_s_and_only_to_the_denied_queue(harness: Harness) -> None:
-    orders, checkout = await start_pods(harness, MESHQ_ORDERED="1")
+    orders, checkout = await start_pods(harness)
+    (await harness.start("billing")).app.respond_with(200)
+    await harness.set_route("billing", fastPath=False)
     other = checkout.call("orders")
     request = await orders.app.next_request()
     orders.app.respond_with(200)
-    keyed = {"Meshq-Key": "a"}
 
-    with harness.faults.deny(topology.CALLS_EXCHANGE, f"orders.v1.key.{topology.get_partition('a')}"):
-        assert (await checkout.call("orders", headers=keyed)).error == "denied"
+    with harness.faults.deny(topology.CALLS_EXCHANGE, "billing.v1.call"):
+        assert (await checkout.call("billing")).error == "denied"
     request.respond(201)
 
     assert (await other).status == 201
     await asyncio.sleep(4.9)
-    assert (await checkout.call("orders", headers=keyed)).error == "denied"
+    assert (await checkout.call("billing")).error == "denied"
     assert (await checkout.call("orders")).status == 200
     await asyncio.sleep(0.2)
-    assert (await checkout.call("orders", headers=keyed)).status == 200
+    assert (await checkout.call("billing")).status == 200
 
 
 # --- reply authentication ---------------------------------------------------------------------------------------------
@@ -359,7 +362,9 @@ async def test_reply_from_a_broker_user_other_than_the_called_service_is_dropped
 
     for user in ("mallory", "checkout", "orders2", "order", ""):
         await publish_reply(harness, checkout, reply(request.id), user)
-    await publish_reply(harness, checkout, ErrorReply(request.id, Code.DENIED, "forged", False), "mallory")
+    await publish_reply(
+        harness, checkout, ErrorReply(id=request.id, code=Code.DENIED, detail="forged", retryable=False), "mallory"
+    )
     request.respond(201)
 
     assert (await call).status == 201
@@ -420,7 +425,11 @@ async def test_error_reply_from_the_called_sidecar_becomes_a_problem_response(ha
     request = await orders.app.next_request()
 
     await publish_reply(
-        harness, checkout, ErrorReply(request.id, Code.NO_SUCH_VERSION, "none", False, "orders/1.0.0/i")
+        harness,
+        checkout,
+        ErrorReply(
+            id=request.id, code=Code.NO_SUCH_VERSION, detail="none", retryable=False, served_by="orders/1.0.0/i"
+        ),
     )
 
     response = await call
@@ -461,7 +470,9 @@ async def test_queued_call_is_resent_with_its_remaining_time_after_a_reconnect(h
 
     assert ((await call).status, [request.attempt for request in orders.app.requests]) == (201, [1])
     original, resent = sent_requests(checkout)
-    assert resent == original._replace(remaining_ms=pytest.approx(24_000, abs=1), number=resent.number)
+    assert resent == replace(original, remaining_ms=pytest.approx(24_000, abs=1)).with_delivery(
+        number=resent.call.number
+    )
     assert checkout.broker.published[1].expiration_ms == resent.remaining_ms
     assert await checkout.metric("meshq_outbound_resent_total") == 1
     assert await checkout.metric("meshq_broker_reconnects_total") == 1

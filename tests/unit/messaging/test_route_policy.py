@@ -129,7 +129,8 @@ async def test_equal_sticky_header_values_select_the_same_version_on_every_sidec
     *_, checkout = await start_versions(harness, "1.0.0", "2.0.0", MESHQ_ORDERED="1")
     billing = await harness.start_client("billing")
     await harness.set_route("orders", weights={1: 1, 2: 1}, sticky="header:X-User")
-    requests = [{header: f"value-{number}"} for number in range(12)]
+    mode = ASYNC if header == "Meshq-Key" else {}
+    requests = [mode | {header: f"value-{number}"} for number in range(12)]
 
     versions = await route_all(checkout, requests)
 
@@ -334,8 +335,8 @@ async def test_mirrored_durable_call_has_no_result_or_callback(harness: Harness)
     (mirrored,) = decode(published.body)
     assert isinstance(mirrored, Request)
     assert (published.routing_key, published.reply_to, published.priority) == ("orders.v2.work", "", 8)
-    assert (mirrored.callback, mirrored.reply_copy_to, mirrored.unversioned) == (b"", "", False)
-    assert mirrored.deadline_ms == (mirrored.accepted_ms or 0) + 60_000
+    assert (mirrored.durable.callback, mirrored.durable.reply_copy_to, mirrored.unversioned) == (b"", "", False)
+    assert mirrored.deadline_ms == mirrored.durable.accepted_ms + 60_000
 
 
 @both_kinds
@@ -387,8 +388,8 @@ async def test_rejected_mirror_request_does_not_affect_original_call(
     assert (await mirror_counts(checkout), len(v2.app.requests)) == ((0, 1), before)
 
 
-@pytest.mark.parametrize("headers", [{}, ASYNC, ASYNC | {"Meshq-Delay": "1s"}], ids=["call", "durable", "delayed"])
-async def test_call_with_an_ordering_key_is_not_mirrored_to_a_version_without_ordered_queues(
+@pytest.mark.parametrize("headers", [ASYNC, ASYNC | {"Meshq-Delay": "1s"}], ids=["durable", "delayed"])
+async def test_job_with_an_ordering_key_is_not_mirrored_to_a_version_without_ordered_queues(
     harness: Harness, headers: Headers
 ) -> None:
     (await harness.start("orders", "1.0.0", MESHQ_ORDERED="1")).app.respond_with(200)
@@ -399,8 +400,7 @@ async def test_call_with_an_ordering_key_is_not_mirrored_to_a_version_without_or
 
     await asyncio.sleep(2)
     assert not v2.app.requests
-    if headers:  # the copy of a request-reply call has no confirm
-        assert await mirror_counts(checkout) == (0, 1)
+    assert await mirror_counts(checkout) == (0, 1)
 
 
 @pytest.mark.parametrize("key", [{}, {"Meshq-Key": "a"}])

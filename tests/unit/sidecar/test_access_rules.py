@@ -111,7 +111,6 @@ async def send_each_kind(caller: Pod) -> dict[str, str | None]:
     responses = {
         "idempotent call": await caller.call("orders"),
         "call": await caller.call("orders", "POST /"),
-        "ordered call": await caller.call("orders", "POST /", headers=key),
         "streamed upload": await caller.call("orders", "POST /", body=bytes(2000)),
         "job": await caller.call("orders", "POST /", headers=job),
         "ordered job": await caller.call("orders", "POST /", headers=job | key),

@@ -52,8 +52,8 @@ async def test_post_to_a_silent_instance_fails_and_is_not_resent(harness: Harnes
 
 @both_paths
 async def test_running_post_is_not_resent_when_its_caller_reconnects(harness: Harness, fast_path: bool) -> None:
-    shop, orders = await start_shop_and_orders(harness, fast_path, MESHQ_ORDERED="1", MESHQ_APP_TIMEOUT="20s")
-    variants = {"Meshq-Timeout": "15s"}, {"Meshq-Timeout": "1h"}, {"Meshq-Key": "a"}
+    shop, orders = await start_shop_and_orders(harness, fast_path, MESHQ_APP_TIMEOUT="20s")
+    variants = {"Meshq-Timeout": "15s"}, {"Meshq-Timeout": "1h"}
     calls = [shop.call("orders", "POST /", headers=headers) for headers in variants]
     requests = await orders.app.next_requests(len(calls))
 
@@ -63,31 +63,6 @@ async def test_running_post_is_not_resent_when_its_caller_reconnects(harness: Ha
     assert responses[0].error == "deadline"
     assert not any(response.json()["retryable"] for response in responses)
     assert orders.app.requests == requests
-
-
-async def test_lost_ordered_post_is_not_resent_after_its_successor(harness: Harness) -> None:
-    shop, orders = await start_shop_and_orders(harness, True, MESHQ_ORDERED="1")
-    orders.app.respond_with()
-    with harness.faults.lose_messages(shop):
-        first = shop.call("orders", "POST /first", headers={"Meshq-Key": "a"})
-        await harness.settle()
-    await shop.call("orders", "POST /second", headers={"Meshq-Key": "a"})
-
-    reconnect(shop)
-
-    assert ((await first).error, [request.target for request in orders.app.requests]) == ("unavailable", ["/second"])
-
-
-async def test_ordered_get_that_the_broker_has_redelivered_is_not_retried_again(harness: Harness) -> None:
-    shop, orders = await start_shop_and_orders(harness, fast_path=True, MESHQ_ORDERED="1")
-    call = shop.call("orders", headers={"Meshq-Key": "a"})
-    await orders.app.next_request()
-    successor = await harness.start("orders", MESHQ_ORDERED="1")
-    successor.app.handler = lambda request: request.reset()
-
-    await orders.kill()
-
-    assert ((await call).error, len(successor.app.requests)) == ("bad-gateway", 1)
 
 
 @both_paths

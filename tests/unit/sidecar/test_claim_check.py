@@ -9,13 +9,14 @@ from pathlib import Path
 
 import fastapi
 import pytest
+from msgspec.structs import replace
 
 from meshq import Service
 from meshq.broker.blobs import ObjectStore
 from meshq.core.blobs import BlobRef
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Request, Response
-from meshq.core.protocol.message_codec import decode, encode_request, encode_response
+from meshq.core.protocol.message import DurableOptions, Request, Response
+from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.streams import BodyStream
 from meshq.interfaces import Publication, PublishOutcome
 from tests.support.harness import Harness, Pod
@@ -39,7 +40,9 @@ def objects(store: Path) -> list[Path]:
 
 def reference(store: Path, path: Path) -> BlobRef:
     content = path.read_bytes()
-    return BlobRef(str(path.relative_to(store / "default")), len(content), hashlib.sha256(content).digest())
+    return BlobRef(
+        key=str(path.relative_to(store / "default")), size=len(content), sha256=hashlib.sha256(content).digest()
+    )
 
 
 @contextmanager
@@ -417,23 +420,28 @@ async def test_forged_request_cannot_read_or_delete_another_messages_body(harnes
     call_id = await shop.send("orders", headers={"Meshq-Delay": "1h"}, body=BODY)
     (path,) = objects(store)
     # In upper case, the ID needs no proof, and still matches the object's key.
-    stolen = Request(call_id.upper(), "POST", b"/echo", [], None, "shop", accepted_ms=1, blob=reference(store, path))
+    stolen = Request(
+        id=call_id.upper(),
+        method="POST",
+        target=b"/echo",
+        headers=[],
+        caller="shop",
+        delivery=DurableOptions(accepted_ms=1, blob=reference(store, path)),
+    )
     to_orders = topology.CALLS_EXCHANGE, topology.work_routing_key("orders.v1")
     to_mailer = topology.CALLS_EXCHANGE, topology.work_routing_key("mailer.v1")
     as_event = topology.EVENTS_EXCHANGE, topology.event_routing_key("order.placed.v1")
 
     for user, (exchange, key), request in [
         ("evil", to_orders, stolen),
-        ("evil", to_orders, stolen._replace(caller="evil")),
-        ("evil", to_orders, stolen._replace(caller="evil", verified_caller="shop")),
-        ("shop", to_orders, stolen._replace(id="other")),
-        ("mailer", to_mailer, stolen._replace(verified_caller="shop")),
-        ("evil", as_event, stolen._replace(caller="evil", event="order.placed.v1")),
+        ("evil", to_orders, replace(stolen, caller="evil")),
+        ("evil", to_orders, replace(stolen, caller="evil", verified_caller="shop")),
+        ("shop", to_orders, replace(stolen, id="other")),
+        ("mailer", to_mailer, replace(stolen, verified_caller="shop")),
+        ("evil", as_event, replace(stolen, caller="evil").with_delivery(event="order.placed.v1")),
     ]:
         await harness.publish_raw(
-            Publication(
-                exchange=exchange, routing_key=key, body=encode_request(request), message_id=request.id, kind="call"
-            ),
+            Publication(exchange=exchange, routing_key=key, body=encode(request), message_id=request.id, kind="call"),
             user,
         )
 
@@ -450,10 +458,17 @@ async def test_forged_request_cannot_read_or_delete_another_messages_body(harnes
 
 @pytest.mark.parametrize("key", ["../../secret", "/etc/passwd", "http://169.254.169.254/a"])
 def test_reference_cannot_name_a_path_or_url(key: str) -> None:
-    request = Request("1", "POST", b"/", [], None, "evil", accepted_ms=1, blob=BlobRef(key, 1, bytes(32)))
+    request = Request(
+        id="1",
+        method="POST",
+        target=b"/",
+        headers=[],
+        caller="evil",
+        delivery=DurableOptions(accepted_ms=1, blob=BlobRef(key=key, size=1, sha256=bytes(32))),
+    )
 
-    with pytest.raises(ValueError, match="not a reference"):
-        decode(encode_request(request))
+    with pytest.raises(ValueError, match="invalid key"):
+        decode(encode(request))
 
 
 async def test_forged_result_cannot_read_or_delete_another_messages_body(harness: Harness, store: Path) -> None:
@@ -464,14 +479,22 @@ async def test_forged_result_cannot_read_or_delete_another_messages_body(harness
     (path,) = objects(store)
     waiting = shop.call("evil", "POST /", headers={"Prefer": "respond-async, wait=5", "Meshq-Callback": "/done"})
     call_id = (await evil.app.next_request()).id
-    forged = Response(call_id, 200, [], b"", "evil/1.0.0/x", callback=b"/done", blob=reference(store, path))
+    forged = Response(
+        id=call_id,
+        status=200,
+        headers=[],
+        body=b"",
+        served_by="evil/1.0.0/x",
+        callback=b"/done",
+        blob=reference(store, path),
+    )
 
-    for key in (decode(shop.broker.published[-1].body)[0].reply_copy_to, topology.results_routing_key("shop")):  # type: ignore[union-attr]
+    for key in (decode(shop.broker.published[-1].body)[0].durable.reply_copy_to, topology.results_routing_key("shop")):  # type: ignore[union-attr]
         await harness.publish_raw(
             Publication(
                 exchange=topology.REPLIES_EXCHANGE,
                 routing_key=key,
-                body=encode_response(forged),
+                body=encode(forged),
                 message_id=call_id,
                 kind="result",
             ),

@@ -3,10 +3,11 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.job_updates import Accept, Claim, StartDecision, decide_start
 from meshq.core.jobs import JobQuery, JobRecord, JobState
-from meshq.core.protocol.message import Request
+from meshq.core.protocol.message import CallOptions, DurableOptions, Request
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
@@ -104,11 +105,18 @@ async def test_submission_renews_an_expired_result(harness: Harness) -> None:
 async def test_service_that_knows_a_jobs_id_can_neither_affect_nor_hide_the_job(harness: Harness) -> None:
     ocr, shop = await start_pods(harness)
     job_id = await shop.send("ocr", headers={"Meshq-Delay": "60s", "Meshq-Callback": "/done"})
-    job = Request(job_id, "POST", b"/", [], None, "shop", accepted_ms=harness.now_ms, callback=b"/done", proof="guess")
+    job = Request(
+        id=job_id,
+        method="POST",
+        target=b"/",
+        headers=[],
+        caller="shop",
+        delivery=DurableOptions(accepted_ms=harness.now_ms, callback=b"/done", proof="guess"),
+    )
     for queue, forged in (
         ("work", job),
-        ("work", job._replace(caller="evil")),
-        ("call", job._replace(accepted_ms=None)),
+        ("work", replace(job, caller="evil")),
+        ("call", replace(job, delivery=CallOptions())),
     ):
         message = Publication(
             exchange="meshq.calls",

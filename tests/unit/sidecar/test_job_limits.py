@@ -5,6 +5,7 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.protocol.message_codec import decode, encode
 from tests.support.harness import Harness, Pod
@@ -142,7 +143,7 @@ async def test_job_is_claimed_although_a_limit_defers_its_copy_at_the_same_time(
         job_id = await shop.send("orders")
         original = shop.broker.published[-1]
         (request,) = decode(original.body)
-        await harness.publish_raw(original._replace(body=encode(request._replace(hops=1))), user="shop")
+        await harness.publish_raw(replace(original, body=encode(request.with_delivery(hops=1))), user="shop")
         await asyncio.sleep(1)
     await worker.app.next_request()
 

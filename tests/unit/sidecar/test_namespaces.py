@@ -7,7 +7,7 @@ import pytest
 
 from meshq import Service
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import DeadLetter, Request
+from meshq.core.protocol.message import DeadLetter, DurableOptions, Request
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
@@ -106,7 +106,15 @@ async def test_event_that_another_namespace_forged_never_reaches_the_app(
 ) -> None:
     settings = {"MESHQ_SUBSCRIBE": f"settled:payments.settled=/on:{mode}", "MESHQ_LOG_EVENTS": "payments.settled"}
     orders = await start(harness, "orders.shop", **settings)
-    event = Request("e1", "POST", b"/", [], b"", caller, accepted_ms=1, event="_shop.payments.settled.v1")
+    event = Request(
+        id="e1",
+        method="POST",
+        target=b"/",
+        headers=[],
+        body=b"",
+        caller=caller,
+        delivery=DurableOptions(accepted_ms=1, event="_shop.payments.settled.v1"),
+    )
     publication = Publication(
         exchange=topology.EVENTS_EXCHANGE,
         routing_key=f"{event.event}.0",
@@ -127,9 +135,26 @@ async def test_event_that_another_namespace_forged_never_reaches_the_app(
 
 async def test_dead_letter_that_another_namespace_forged_is_not_replayed(harness: Harness) -> None:
     orders = await start(harness, "orders.shop")
-    job = encode(Request("m1", "POST", b"/", [], b"", "web_shop", accepted_ms=1))
+    job = encode(
+        Request(
+            id="m1",
+            method="POST",
+            target=b"/",
+            headers=[],
+            body=b"",
+            caller="web_shop",
+            delivery=DurableOptions(accepted_ms=1),
+        )
+    )
     letter = DeadLetter(
-        "m1", "attempts", "", "meshq.orders_shop.v1.work", 1, "orders_shop/1.0.0/a", job, sender="web_shop"
+        id="m1",
+        reason="attempts",
+        detail="",
+        queue="meshq.orders_shop.v1.work",
+        at_ms=1,
+        instance="orders_shop/1.0.0/a",
+        body=job,
+        sender="web_shop",
     )
     key = topology.dead_letter_queue("orders_shop.v1")
     await harness.publish_raw(

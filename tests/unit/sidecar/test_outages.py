@@ -7,7 +7,7 @@ import pytest
 
 from meshq.core.protocol.declarations import route_lookup_topology
 from meshq.core.protocol.message import Response
-from meshq.core.protocol.message_codec import encode_response
+from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import REPLIES_EXCHANGE
 from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.route_policy import Policy
@@ -178,7 +178,11 @@ async def test_forged_lookup_reply_does_not_outlast_the_outage(harness: Harness)
     with harness.faults.outage("registry"):
         vault = await start_in_outage(harness, "vault")
         (lookup,) = vault.broker.published
-        reply = encode_response(Response(lookup.message_id, 200, [], encode_snapshot(forged, 0), "vault/peer"))
+        reply = encode(
+            Response(
+                id=lookup.message_id, status=200, headers=[], body=encode_snapshot(forged, 0), served_by="vault/peer"
+            )
+        )
         await harness.publish_raw(
             Publication(
                 exchange=REPLIES_EXCHANGE, routing_key=lookup.reply_to, body=reply, message_id="id", kind="reply"

@@ -142,7 +142,7 @@ async def test_ordered_and_exclusive_queues_go_to_the_heavier_subset(harness: Ha
 
     for canary_weight, expected in ((50, [24, 0]), (51, [24, 24])):
         await set_split(harness, canary_weight)
-        for key, kind in enumerate(KINDS * 8):
+        for key, kind in enumerate(["job", "event"] * 12):
             await send(web, kind, 1, headers={"Meshq-Key": str(key)})
         await wait_for_total(harness, pods, sum(expected))
         assert count_requests(pods) == expected

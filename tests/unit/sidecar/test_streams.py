@@ -14,7 +14,9 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from meshq.core.errors import Code
-from meshq.core.protocol.message import ErrorReply, FrameType, Request, StreamedBody, StreamFrame
+from meshq.core.protocol import frames
+from meshq.core.protocol.frames import CallFrame
+from meshq.core.protocol.message import CallOptions, ErrorReply, Request, StreamedBody
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.protocol.topology import (
     CALLS_EXCHANGE,
@@ -34,6 +36,7 @@ from meshq.messaging.calls.streams import (
 from meshq.runtime.tracing import OtelTracer
 from meshq.testing.memory_transport import InMemoryTransport
 from meshq_sidecar.app import Sidecar
+from tests.support.frames import build_frame
 from tests.support.harness import AppRequest, Harness, Pod
 from tests.support.harness.calls import LAST_CHUNK, chunk, stream_head
 from tests.support.harness.faults import InjectedFault
@@ -86,13 +89,13 @@ async def open_stream(
     return client, request
 
 
-def sent_frames(pod: Pod) -> list[tuple[Publication, StreamFrame]]:
+def sent_frames(pod: Pod) -> list[tuple[Publication, CallFrame]]:
     records = ((publication, record) for publication in pod.broker.published for record in decode(publication.body))
-    return [(publication, record) for publication, record in records if isinstance(record, StreamFrame)]
+    return [(publication, record) for publication, record in records if isinstance(record, CallFrame)]
 
 
 def sent_data_bytes(pod: Pod) -> int:
-    return sum(len(frame.payload) for _, frame in sent_frames(pod) if frame.type is FrameType.DATA)
+    return sum(len(frame.body) for _, frame in sent_frames(pod) if isinstance(frame, frames.Data))
 
 
 async def assert_nothing_is_open(harness: Harness, llm: Pod) -> None:
@@ -469,8 +472,9 @@ async def test_third_service_cannot_inject_into_redirect_or_cancel_a_stream(harn
 
     for pod in (llm, web):
         publication, frame = sent_frames(pod)[-1]
-        for frame_type in (FrameType.DATA, FrameType.END, FrameType.ACK, FrameType.RESET):
-            forged = b"".join(encode(frame._replace(type=frame_type, sequence=n, payload=b"forged")) for n in range(4))
+        for frame_type in (frames.Data, frames.End, frames.Ack, frames.Reset):
+            build = partial(build_frame, frame_type, frame.id, frame.address, from_caller=frame.from_caller)
+            forged = b"".join(encode(build(number=number, body=b"forged")) for number in range(4))
             assert attacker.send(replace(publication, body=forged, reply_to="web.intruder.1"))
             assert attacker.send(replace(publication, body=forged))
     await harness.settle()
@@ -564,11 +568,20 @@ async def test_cancelled_call_is_reported_as_cancelled_and_not_as_a_failure(
     assert await get_requests_and_success_rate(harness) == (0, None)
 
 
-async def send_forged_call(harness: Harness, llm: Pod, call_id: str, reply_to: str, **fields: Any) -> None:
+async def send_forged_call(
+    harness: Harness, llm: Pod, call_id: str, reply_to: str, streamed_body: StreamedBody | None = None, **fields: Any
+) -> None:
     """Call llm directly as the broker user `intruder`, under the name in `reply_to`."""
-    request = Request(call_id, "POST", b"/", [(b"Host", b"llm")], None, reply_to.partition(".")[0], sent_ms=2**50)
+    request = Request(
+        id=call_id,
+        method="POST",
+        target=b"/",
+        headers=[(b"Host", b"llm")],
+        caller=reply_to.partition(".")[0],
+        delivery=CallOptions(needs_grant=True, number=1, accepts_stream=True, streamed_body=streamed_body),
+    )
     (instance,) = (await harness.registry.snapshot()).services[llm.service].instances
-    key, body = fast_path_routing_key("llm.v1", instance.inbox), encode(request._replace(number=1, **fields))
+    key, body = fast_path_routing_key("llm.v1", instance.inbox), encode(replace(request, **fields))
     await harness.publish_raw(
         Publication(
             exchange=CALLS_EXCHANGE,
@@ -582,11 +595,13 @@ async def send_forged_call(harness: Harness, llm: Pod, call_id: str, reply_to: s
     )
 
 
-async def send_forged_frame(harness: Harness, llm: Pod, call_id: str, frame_type: FrameType, **fields: Any) -> None:
+async def send_forged_frame(
+    harness: Harness, llm: Pod, call_id: str, frame_type: type[CallFrame], **fields: Any
+) -> None:
     """Send a frame as the caller of a call from `send_forged_call`."""
     await harness.settle()
     publication, frame = next(sent for sent in sent_frames(llm) if sent[1].id == call_id)
-    body = encode(StreamFrame(call_id, frame_type, frame.address, True, **fields))
+    body = encode(replace(build_frame(frame_type, call_id, frame.address, from_caller=True), **fields))
     key = inbox_routing_key("llm", frame.address.inbox)
     await harness.publish_raw(
         Publication(
@@ -631,7 +646,9 @@ async def test_reply_about_a_copy_of_a_call_does_not_end_its_upload(harness: Har
     assert await client.read_status() == 100
     call_id = sent_frames(llm)[0][1].id
 
-    reply = encode(ErrorReply(call_id, Code.UNAVAILABLE, "no capacity for a redelivered copy", True, ""))
+    reply = encode(
+        ErrorReply(id=call_id, code=Code.UNAVAILABLE, detail="no capacity for a redelivered copy", retryable=True)
+    )
     await harness.publish_raw(
         Publication(
             exchange=REPLIES_EXCHANGE, routing_key=web.broker.reply_to, body=reply, message_id=call_id, kind="reply"
@@ -646,7 +663,16 @@ async def test_reply_about_a_copy_of_a_call_does_not_end_its_upload(harness: Har
 async def test_request_cannot_be_smuggled_in_the_payload_of_an_upload(harness: Harness) -> None:
     llm = await harness.start("llm")
     smuggled = b"GET /admin HTTP/1.1\r\nHost: llm\r\nMeshq-Caller: web\r\n\r\n"
-    record = encode(Request("m1", "GET", b"/", [], None, "intruder", sent_ms=1, streamed_body=StreamedBody(0)))
+    record = encode(
+        Request(
+            id="m1",
+            method="GET",
+            target=b"/",
+            headers=[],
+            caller="intruder",
+            delivery=CallOptions(accepts_stream=True, streamed_body=StreamedBody(length=0)),
+        )
+    )
     record = record[:5] + len(smuggled).to_bytes(4) + record[9:] + smuggled
 
     publication = Publication(
@@ -672,8 +698,8 @@ async def test_peer_cannot_send_reserved_trailers(harness: Harness, monkeypatch:
 
     sent_to_app, write = list[bytes](), InMemoryTransport.write
     monkeypatch.setattr(InMemoryTransport, "write", lambda self, data: sent_to_app.append(data) or write(self, data))  # type: ignore[func-returns-value]
-    await send_forged_call(harness, llm, "m1", "intruder.a.1", streamed_body=StreamedBody(None))
-    await send_forged_frame(harness, llm, "m1", FrameType.END, trailers=[(b"Meshq-Caller", b"web")])
+    await send_forged_call(harness, llm, "m1", "intruder.a.1", streamed_body=StreamedBody(length=None))
+    await send_forged_frame(harness, llm, "m1", frames.End, trailers=[(b"Meshq-Caller", b"web")])
     await llm.app.next_request()
     assert LAST_CHUNK in sent_to_app
 
@@ -684,8 +710,8 @@ async def test_frames_for_a_closed_stream_are_ignored(harness: Harness) -> None:
     request = await llm.app.next_request()
     request.transport.write(SSE_HEAD)
 
-    await send_forged_frame(harness, llm, "m1", FrameType.RESET)
-    await send_forged_frame(harness, llm, "m1", FrameType.ACK, sequence=1)
+    await send_forged_frame(harness, llm, "m1", frames.Reset)
+    await send_forged_frame(harness, llm, "m1", frames.Ack, received_count=1)
 
     await harness.settle()
     request.respond_raw(LAST_CHUNK)
@@ -698,7 +724,7 @@ async def test_caller_that_grants_credit_but_acknowledges_nothing_pins_little_me
 
     for number in range(30):  # each address is a peer with its own limit on the data in transit
         await send_forged_call(harness, llm, f"m{number}", f"intruder.a.{number}")
-        await send_forged_frame(harness, llm, f"m{number}", FrameType.ACK, size=2**50)
+        await send_forged_frame(harness, llm, f"m{number}", frames.Ack, credit=2**50)
 
     await harness.settle()
     assert RETRANSMIT_BUDGET_BYTES < sent_data_bytes(llm) < RETRANSMIT_BUDGET_BYTES + 2 * MIB

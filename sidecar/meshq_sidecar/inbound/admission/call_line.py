@@ -39,7 +39,7 @@ class Place:
     def leave(self) -> None:
         self._line.remove(self)
 
-    async def acquire_slot(self, timeout: float | None) -> bool:
+    async def acquire_slot(self, timeout: float) -> bool:
         """Wait for a slot, rejoining the line if necessary. Return False after `timeout` seconds."""
         self._line.add(self)
         if not self.has_slot:

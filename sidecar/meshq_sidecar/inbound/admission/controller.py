@@ -450,4 +450,6 @@ class Admission:
 
 def _get_level(request: Request) -> tuple[int, bool]:
     """Return a job's depth in its tree, and whether it is large. Large parents must not hold up small jobs."""
-    return 0 if request.lineage is None else request.lineage.depth, len(request.body or b"") >= SMALL_BODY_BYTES
+    lineage = request.durable.lineage
+    depth = 0 if lineage is None else lineage.depth
+    return depth, len(request.body or b"") >= SMALL_BODY_BYTES

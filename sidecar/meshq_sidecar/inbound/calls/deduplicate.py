@@ -2,6 +2,8 @@
 
 from collections.abc import Awaitable, Callable
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.idempotency import completes_key, should_deduplicate
 from meshq.core.errors import Problem, ProblemError
 from meshq.core.http import HttpResponse, RequestFailure, get_header
@@ -53,7 +55,7 @@ class DeduplicateCalls:
             message.call.place.leave()
             return await self._repeat(message, claim)
         if claim.retry_state:
-            message = message._replace(request=request._replace(retry_state=claim.retry_state))
+            message = replace(message, request=replace(request, retry_state=claim.retry_state))
         token = claim.token
         delivery = message.lease.delivery
         try:

@@ -2,6 +2,8 @@
 
 import asyncio
 
+from msgspec.structs import replace
+
 from meshq.core.grpc import parse_timeout_ms
 from meshq.core.protocol.call import MAX_TIMEOUT_MS
 from meshq.core.streams import STREAM_DELAY_SECONDS, BodyStream
@@ -20,8 +22,8 @@ async def run_grpc_call(context: InboundContext, inner: Serve, message: Message,
     upload = message.body_stream
     if remaining_ms is not None and 0 < (parse_timeout_ms(request.headers) or 0) <= MAX_TIMEOUT_MS:
         headers = [header for header in request.headers if header[0] != b"grpc-timeout"]
-        message = message._replace(
-            request=request._replace(headers=[*headers, (b"grpc-timeout", b"%dm" % remaining_ms)])
+        message = replace(
+            message, request=replace(request, headers=[*headers, (b"grpc-timeout", b"%dm" % remaining_ms)])
         )
     may_be_watch = context.admission.is_default_call_limit and parse_timeout_ms(request.headers) is None
     if call is None or (upload is None and not may_be_watch):

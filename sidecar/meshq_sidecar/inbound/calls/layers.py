@@ -79,8 +79,7 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
     clock = context.clock
     assert call is not None
     with call.place as place:
-        # No other instance could take an ordered call.
-        if not (place.has_slot or await place.acquire_slot(None if message.source.ordered else MAX_WAIT_SECONDS)):
+        if not (place.has_slot or await place.acquire_slot(MAX_WAIT_SECONDS)):
             return Attempt(request, NOT_READY, outcome=None, started_at=clock.monotonic())
         remaining_ms = context.get_remaining_ms(request, message.received_at)
         decision = decide_before_call(request, message.selector, context.identity.version, remaining_ms)

@@ -13,11 +13,11 @@ TABLE_DELAY_SECONDS = 1.0
 
 
 def check_port(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
-    return _deliver(context, inner, message) if message.request.target_port else inner(message)
+    return _deliver(context, inner, message) if message.request.call.target_port else inner(message)
 
 
 async def _deliver(context: InboundContext, inner: Serve, message: Message) -> Attempt:
-    port = message.request.target_port
+    port = message.request.call.target_port
     assert message.call is not None
     if not context.is_port_exposed(port):
         await asyncio.sleep(TABLE_DELAY_SECONDS)

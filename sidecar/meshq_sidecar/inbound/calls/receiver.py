@@ -6,31 +6,27 @@ from functools import partial
 from types import SimpleNamespace
 from typing import cast
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.decisions import (
     NOT_READY,
     CallDecision,
     CancelRequest,
     DropRequest,
     Release,
-    ReleaseReason,
     SendToDeadLetters,
     is_expired,
     is_safe_to_retry,
 )
 from meshq.core.delivery.idempotency import should_deduplicate
 from meshq.core.diagnostics.journal import get_sent_ms
-from meshq.core.errors import CODE_INFO, Code, Problem
+from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, filter_response_headers
-from meshq.core.protocol import topology
-from meshq.core.protocol.message import ErrorReply, FrameType, Request, Response, StreamFrame, is_valid_message_id
-from meshq.core.protocol.message import Message as Record
-from meshq.core.protocol.message_codec import (
-    DecodeError,
-    UnsupportedWireVersionError,
-    encode,
-    encode_request,
-    encode_response,
-)
+from meshq.core.protocol import frames, topology
+from meshq.core.protocol.frames import ReleaseReason
+from meshq.core.protocol.message import ErrorReply, Record, Request, Response, is_valid_message_id
+from meshq.core.protocol.message_codec import UnsupportedWireVersionError, encode
+from meshq.core.protocol.wire import DecodeError
 from meshq.core.selectors import Selector
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.limits import MESSAGE_GROWTH_MARGIN_BYTES
@@ -63,7 +59,7 @@ _NOT_REQUEUED = Problem(Code.UNAVAILABLE, "an instance could neither start the c
 
 
 class CallReceiver:
-    """Serves the calls to `topics`, whether they are sent directly, taken from a queue, or have an ordering key."""
+    """Serves the calls to `topics`, whether they are sent directly or taken from a queue."""
 
     def __init__(self, context: InboundContext, holder: Holder, topics: tuple[str, ...], serve: Serve) -> None:
         self._context = context
@@ -77,7 +73,7 @@ class CallReceiver:
         self._calls: dict[InboundCall, Message] = {}
         """Only this refers to the message, so that a stream can outlive the request's body."""
         self._tasks = BackgroundTasks()
-        sources = [QueueSource(topology.call_queue(topic), topic) for topic in topics]
+        sources = [QueueSource(topology.call_queue(topic), topic, holds_calls=True) for topic in topics]
         self._direct_sources = {
             (topology.CALLS_EXCHANGE, topology.fast_path_routing_key(source.topic, context.inbox)): source
             for source in sources
@@ -122,26 +118,6 @@ class CallReceiver:
         call.place.leave()
         queue.acknowledge(message.lease.delivery, has_backlog)
 
-    async def serve_ordered(self, durable_message: Message) -> None:
-        """Serve a call with an ordering key. It arrives in a durable queue, which may requeue it until it has a slot."""
-        lease = durable_message.lease
-        call = self._register(durable_message, Place(self._line))
-        with _Registration(self._calls, call):
-            await self._line.reserve(call.place, None)  # in turn with the call queues
-            await call.place.acquire_slot(timeout=None)
-            lease.activate()
-            try:
-                hold = await self._claim(call)
-            except ClaimFailedError:
-                lease.delivery.requeue()
-                return
-            if hold is not None:
-                await self._serve_held(call, hold, lease.delivery)
-                return
-            if not durable_message.request.number:
-                await self._serve_without_caller(self._calls[call])
-            lease.delivery.ack()
-
     async def _serve_direct(self, call: InboundCall, hold: Hold) -> None:
         with _Registration(self._calls, call):
             await self._serve_held(call, hold)
@@ -151,7 +127,7 @@ class CallReceiver:
         message = self._calls[call]
         request = message.request
         delivery = message.lease.delivery
-        if not request.number:
+        if not request.call.needs_grant:
             return None
         if is_expired(self._context.get_remaining_ms(request, message.received_at)):
             self._metrics.count("expired")
@@ -169,21 +145,15 @@ class CallReceiver:
             return await call.place.keep_during(self.holder.claim(origin, request, call.cancel))
         return None
 
-    async def _serve_held(self, call: InboundCall, hold: Hold, ordered: Delivery | None = None) -> CallDecision:
-        """Pass the call to the app, and reply to its caller. `ordered` is then settled, if there is such a delivery."""
+    async def _serve_held(self, call: InboundCall, hold: Hold) -> CallDecision:
+        """Pass the call to the app, and reply to its caller."""
         hold.is_open_ended = self._calls[call].request.is_open_ended
         upload = self._open_upload(self._calls[call].request, hold)
         try:
             if upload is not None:
-                self._calls[call] = self._calls[call]._replace(body_stream=upload)
+                self._calls[call] = replace(self._calls[call], body_stream=upload)
             decision, served_by = self._get_decision(await self._serve(self._calls[call]))
             call.place.leave()
-            if ordered is not None and decision == NOT_READY:  # only its queue can keep it ahead of later calls
-                await self.holder.release_to_queue(hold)
-                ordered.requeue()
-                return decision
-            if ordered is not None:
-                ordered.ack()
             if hold.stream is not None or (isinstance(decision, HttpResponse) and self._needs_stream(call, decision)):
                 await self._stream(call, hold, decision, served_by)
             elif isinstance(decision, Release):
@@ -200,13 +170,13 @@ class CallReceiver:
                 upload.cancel()
 
     async def _stream(self, call: InboundCall, hold: Hold, decision: CallDecision, served_by: str) -> None:
-        request = self._calls[call].request._replace(body=None)
+        request = replace(self._calls[call].request, body=None)
         topic = self._calls[call].source.topic
         call.is_streaming = True
         if isinstance(decision, HttpResponse) and decision.stream is not None:
             # A stream can last for hours, so free the request's body and its share of the memory budget.
             call.lease = Lease(cast(Delivery, _NO_DELIVERY))
-            self._calls[call] = self._calls[call]._replace(request=request, lease=call.lease)
+            self._calls[call] = replace(self._calls[call], request=request, lease=call.lease)
         if isinstance(decision, HttpResponse):
             head: Response | ErrorReply = self._build_response(
                 request, decision._replace(body=b"", trailers=()), served_by
@@ -214,7 +184,7 @@ class CallReceiver:
             body = decision.to_stream()
         else:
             problem = decision if isinstance(decision, Problem) else Problem(Code.UNAVAILABLE, "the call was cancelled")
-            head = self._build_error_reply(request.id, problem)
+            head = ErrorReply.from_problem(request.id, problem, self._served_by)
             body = BodyStream.from_bytes(body=b"")
         await self.holder.stream(hold, head, body)
         if call.app_body is not None:
@@ -256,32 +226,31 @@ class CallReceiver:
 
     def on_records(self, records: list[Record], delivery: Delivery) -> None:
         """Handle the calls or the frames that a caller has sent to this instance's reply queue."""
-        if isinstance(records[0], StreamFrame):
-            claimed = Request(
-                id="",
-                method="",
-                target=b"",
-                headers=[],
-                body=None,
-                caller=topology.parse_reply_service(delivery.reply_to),
-            )
-            sender = self._context.identify_sender(claimed, delivery)
-            origin = Origin(sender.verified_name, delivery.user_id, sender.authorize_reply_to(delivery.reply_to))
-            for frame in records:
-                if not (isinstance(frame, StreamFrame) and frame.from_caller):
-                    continue
-                if frame.type is not FrameType.WAITING:
-                    self.holder.on_frame(frame, origin)
-                elif origin.reply_to and not self._context.policy.check_caller(sender):
-                    self._offers.on_waiting(origin.reply_to, frame.size or 0)
+        if not isinstance(records[0], Request):
+            self._on_frames(records, delivery)
         elif (source := self._direct_sources.get(delivery.published_to)) is None:  # sent with the permission to reply
             self._metrics.count("forged_call")
         else:
             try:
-                self._on_direct_calls(source, [parse_request(record, source) for record in records], delivery)
+                self._on_direct_calls(source, [_parse_call(record, source) for record in records], delivery)
             except DecodeError as error:
                 logger.error("dropping an invalid call from the fast path: %s", error)
                 self._metrics.count("undecodable")
+
+    def _on_frames(self, records: list[Record], delivery: Delivery) -> None:
+        caller = topology.parse_reply_service(delivery.reply_to)
+        sender = self._context.identify_sender(
+            Request(id="", method="", target=b"", headers=[], caller=caller), delivery
+        )
+        origin = Origin(sender.verified_name, delivery.user_id, sender.authorize_reply_to(delivery.reply_to))
+        for frame in records:
+            match frame:
+                case frames.CallFrame() if frame.from_caller:
+                    self.holder.on_frame(frame, origin)
+                case frames.Ping():
+                    self.holder.on_ping(origin.reply_to)
+                case frames.Waiting() if origin.reply_to and not self._context.policy.check_caller(sender):
+                    self._offers.on_waiting(origin.reply_to, frame.count)
 
     def _on_direct_calls(
         self, source: QueueSource, requests: list[tuple[Request, Selector | None]], delivery: Delivery
@@ -309,7 +278,7 @@ class CallReceiver:
             record, *others = decode_delivery(delivery, source)
             if others:
                 raise DecodeError("a message in a call queue must hold only one call")
-            message = self._build_message(source, *parse_request(record, source), delivery, call)
+            message = self._build_message(source, *_parse_call(record, source), delivery, call)
         except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
             call.place.leave()
             self._reject_undecodable(source, delivery, error)
@@ -318,9 +287,9 @@ class CallReceiver:
             self._metrics.count("redelivered")
         if place is None or not self._context.admission.memory.try_reserve(delivery):
             call.place.leave()
-            self.requeue(message)
+            self._requeue(message)
             return
-        sent_ms = message.request.sent_ms or get_sent_ms(message.request)
+        sent_ms = message.request.call.sent_ms or get_sent_ms(message.request)
         self._calls[call] = message
         has_backlog = sent_ms is not None and self._clock.mesh_ms() - sent_ms >= LOOKAHEAD_SECONDS * 1000
         self._tasks.start(self._serve_queued(call, self._queues[source.topic], has_backlog), "serve a call")
@@ -330,37 +299,39 @@ class CallReceiver:
     ) -> Message:
         sender = self._context.identify_sender(request, delivery)
         reply_to = "" if request.mirrored else sender.authorize_reply_to(delivery.reply_to)
-        accepts_stream = request.sent_ms is not None and request.number > 0 and reply_to != ""
+        options = request.call
+        accepts_stream = options.accepts_stream and options.needs_grant and reply_to != ""
         return Message(
-            request=request, selector=selector, sender=sender, source=source, lease=call.lease, received_at=self._clock.monotonic(), reply_to=reply_to, backoff_seconds=0, body_stream=None, accepts_stream=accepts_stream, call=call
-        )  # fmt: skip
-
-    def _register(self, message: Message, place: Place) -> InboundCall:
-        delivery = message.lease.delivery
-        call = InboundCall(place, Lease(delivery))
-        rebuilt = self._build_message(message.source, message.request, message.selector, delivery, call)
-        self._calls[call] = rebuilt._replace(received_at=message.received_at)
-        return call
+            request=request,
+            selector=selector,
+            sender=sender,
+            source=source,
+            lease=call.lease,
+            received_at=self._clock.monotonic(),
+            reply_to=reply_to,
+            accepts_stream=accepts_stream,
+            call=call,
+        )
 
     def _open_upload(self, request: Request, hold: Hold) -> BodyStream | None:
         """Return the call's streamed body, for which the caller is asked when its reader starts."""
-        if request.streamed_body is None:
+        streamed = request.streamed_body
+        if streamed is None:
             return None
-        length, is_tunnel, expects_continue = request.streamed_body
         body_type = HashedBody if should_deduplicate(request) else BodyStream
-        body = body_type(length, is_tunnel=is_tunnel, expects_continue=expects_continue)
-        max_bytes = None if is_tunnel else self._context.policy.max_stream_bytes
+        body = body_type(streamed.length, is_tunnel=streamed.is_tunnel, expects_continue=streamed.expects_continue)
+        max_bytes = None if streamed.is_tunnel else self._context.policy.max_stream_bytes
         body.on_writable = lambda: self.holder.open_stream(hold).receive_body(body, max_bytes)
         return body
 
     # --- calls that this instance does not serve ----------------------------------------------------------------------
 
-    def requeue(self, message: Message) -> None:
+    def _requeue(self, message: Message) -> None:
         """Return an unclaimed call to its queue."""
         delivery = message.lease.delivery
         self._metrics.count("requeued:not-ready")
         # The flag that a requeue sets would suggest that a call without a caller has started.
-        if message.request.number or delivery.redelivered or not self._try_republish(message, NOT_READY):
+        if message.request.call.needs_grant or delivery.redelivered or not self._try_republish(message, NOT_READY):
             delivery.requeue()
         else:
             delivery.ack()
@@ -372,19 +343,20 @@ class CallReceiver:
         remaining_ms = self._context.get_remaining_ms(request, message.received_at)
         if is_expired(remaining_ms):
             return True
-        copy = request.republished_by(self._context.broker.user, message.sender.verified_name)._replace(
+        copy = replace(
+            request.republished_by(self._context.broker.user, message.sender.verified_name),
             remaining_ms=remaining_ms,
             attempt=request.attempt + (release.reason is ReleaseReason.RETRY),
             crash_count=max(request.crash_count, release.crash_count),
             selector_misses=request.selector_misses + (release.reason is ReleaseReason.SELECTOR),
         )
-        exchange, key, _ = topology.call_destination(message.source.topic, request.key)
+        exchange, key, _ = topology.call_destination(message.source.topic)
         self._context.counters.record_requeue(message.source.topic)
         return self._context.broker.send(
             Publication(
                 exchange=exchange,
                 routing_key=key,
-                body=encode_request(copy),
+                body=encode(copy),
                 message_id=request.id,
                 kind="call",
                 reply_to=delivery.reply_to,
@@ -411,7 +383,7 @@ class CallReceiver:
             f"an instance of {self._context.identity.service} runs an older version of meshq that cannot decode this "
             "call: upgrade its sidecar"
         )
-        reply = self._build_error_reply(call_id, Problem(Code.UNAVAILABLE, detail))
+        reply = ErrorReply.from_problem(call_id, Problem(Code.UNAVAILABLE, detail), self._served_by)
         self.holder.peers.send((topology.REPLIES_EXCHANGE, reply_to, ""), encode(reply))
         delivery.ack()
 
@@ -427,24 +399,20 @@ class CallReceiver:
 
     def _encode_reply(self, request: Request, decision: HttpResponse | Problem, served_by: str) -> bytes:
         if isinstance(decision, HttpResponse):
-            return encode_response(self._build_response(request, decision, served_by))
-        return encode(self._build_error_reply(request.id, decision))
+            return encode(self._build_response(request, decision, served_by))
+        return encode(ErrorReply.from_problem(request.id, decision, self._served_by))
 
     def _build_response(self, request: Request, response: HttpResponse, served_by: str) -> Response:
         headers = filter_response_headers(response.headers, request.method == "HEAD" or response.status == 304)
-        reply = Response(
+        return Response(
             id=request.id,
             status=response.status,
             headers=headers,
             body=response.body,
             served_by=served_by or self._served_by,
             attempt=request.attempt,
+            trailers=response.trailers,
         )
-        return reply._replace(trailers=response.trailers) if response.trailers else reply
-
-    def _build_error_reply(self, call_id: str, problem: Problem) -> ErrorReply:
-        retryable = CODE_INFO[problem.code].retryable if problem.retryable is None else problem.retryable
-        return ErrorReply(call_id, problem.code, problem.detail, retryable, self._served_by)
 
     # --- the instance -------------------------------------------------------------------------------------------------
 
@@ -467,7 +435,7 @@ class CallReceiver:
         held = [
             call
             for call, message in self._calls.items()
-            if message.source.topic == topic and not (message.request.key or _is_external(message.request))
+            if message.source.topic == topic and not _is_external(message.request)
         ]
         queue = self._queues.get(topic)
         return sum([call.app_body is None and call.idle_since is None for call in held]) - (
@@ -489,8 +457,15 @@ class CallReceiver:
         await self._tasks.close()
 
 
+def _parse_call(record: Record, source: QueueSource) -> tuple[Request, Selector | None]:
+    request, selector = parse_request(record, source)
+    if request.is_durable:
+        raise DecodeError("unexpected job among request-reply calls")
+    return request, selector
+
+
 def _is_external(request: Request) -> bool:
-    return not (request.number or request.mirrored)
+    return not (request.call.needs_grant or request.mirrored)
 
 
 class _Registration:

@@ -4,6 +4,8 @@ import logging
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import aclosing, suppress
 
+from msgspec.structs import replace
+
 from meshq.core.blobs import BlobRef
 from meshq.core.delivery.claim_check import MIRRORED_SUFFIX, BlobKey, BlobKind
 from meshq.core.delivery.completion import is_completed
@@ -84,7 +86,7 @@ class StoredBodies:
         sender = message.sender.verified_name if self._verifies_callers else message.sender.name
         if message.source.holds_results:  # the id of a callback extends that of its call
             is_own = key.belongs_to(sender, BlobKind.RESULT, self._service, request.id.rpartition("-")[0])
-        elif message.source.holds_calls:  # a mirrored copy has an id of its own
+        elif message.source.holds_jobs:  # a mirrored copy has an id of its own
             call_id = key.message_id if request.mirrored else request.id
             is_own = key.belongs_to(sender, BlobKind.CALL, self._service, call_id)
         else:
@@ -112,7 +114,7 @@ class StoredBodies:
             body = await self._claim_check.store.open(ref)
             self._is_store_unavailable = False
             try:
-                attempt = await inner(message._replace(body_stream=body))
+                attempt = await inner(replace(message, body_stream=body))
             finally:
                 body.cancel()
             if not body.error:
@@ -143,7 +145,7 @@ class StoredBodies:
     # --- the response -------------------------------------------------------------------------------------------------
 
     async def store_response(self, inner: Serve, message: Message) -> Attempt:
-        attempt = await inner(message._replace(accepts_stream=bool(message.reply_to)))
+        attempt = await inner(replace(message, accepts_stream=bool(message.reply_to)))
         if isinstance(response := attempt.outcome, HttpResponse) and response.stream is not None:
             message.lease.abort = response.stream.cancel
             head_at = self._clock.monotonic()

@@ -2,6 +2,8 @@
 
 from collections.abc import Awaitable
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.decisions import Completion
 from meshq.core.delivery.idempotency import should_deduplicate
 from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS
@@ -32,7 +34,7 @@ async def _run_once(context: InboundContext, inner: Serve, message: Message) -> 
         context.admission.memory.reserve_response(message.lease.delivery, claim.response)
         return Attempt(request, Completion(claim.response), served_by=claim.served_by)
     if claim.retry_state:
-        message = message._replace(request=request._replace(retry_state=claim.retry_state))
+        message = replace(message, request=replace(request, retry_state=claim.retry_state))
     try:
         attempt = await inner(message)
     except BaseException:

@@ -1,5 +1,7 @@
 """The layers for messages from external AMQP clients, whose conventions a `Format` describes."""
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.decisions import Completion, Forward, SendToDeadLetters, decide_after_rejection
 from meshq.core.errors import Problem, ProblemError
 from meshq.core.http import HttpResponse
@@ -16,7 +18,7 @@ async def unwrap(message_format: Format, inner: Serve, message: Message) -> Atte
     request, error = message_format.unwrap(message.request)
     if error:
         return Attempt(request, SendToDeadLetters(dead_letters.UNDECODABLE, error))
-    return await inner(message._replace(request=request))
+    return await inner(replace(message, request=request))
 
 
 async def translate(context: InboundContext, message_format: Format, inner: Serve, message: Message) -> Attempt:
@@ -27,7 +29,7 @@ async def translate(context: InboundContext, message_format: Format, inner: Serv
         return Attempt(message.request, decide_after_rejection(message.request, error.problem))
     if delay_seconds := message_format.get_delay_seconds(request, context.clock.mesh_ms()):
         return Attempt(request, Forward(queue="", delay_seconds=delay_seconds))
-    attempt = await inner(message._replace(request=request))
+    attempt = await inner(replace(message, request=request))
     response = attempt.decision.response if isinstance(attempt.decision, Completion) else attempt.outcome
     # Such a client receives error responses too. But some publishers set `reply_to` without consuming replies, so the
     # retry policy's decision stands unless the reply is delivered.

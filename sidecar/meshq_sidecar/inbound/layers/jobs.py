@@ -66,7 +66,7 @@ class HeldJob:
     cancelled_by: str = ""
     is_interrupted: bool = False
     children: dict[tuple[str, str], str] | None = None
-    """The `Request.submission` of each child that is not known to have finished, by service and ID."""
+    """The `DurableOptions.submission` of each child that is not known to have finished, by service and ID."""
     children_task: asyncio.Task[None] | None = None
     """Waits for the children, until the attempt ends."""
     cancellation_task: asyncio.Task[None] | None = None
@@ -132,7 +132,7 @@ class JobTracker:
         try:
             if message.backoff_seconds:
                 await asyncio.sleep(message.backoff_seconds)
-                message = message._replace(backoff_seconds=0)
+                message = replace(message, backoff_seconds=0)
             attempt = await inner(message)
             if isinstance(attempt.decision, SendToDeadLetters):  # it may be a copy, or have been cancelled just now
                 message.lease.activate()
@@ -157,7 +157,7 @@ class JobTracker:
             attempt.decision = CancelRequest()
             attempt.started_at = attempt.started_at or self._clock.monotonic()
             if job.cancelled_by == CANCELLED_BY_CALLER:  # it needs no callback for what it has requested itself
-                attempt.request = attempt.request._replace(callback=b"")
+                attempt.request = attempt.request.with_delivery(callback=b"")
         self._report_attempt(job, attempt)
         return attempt
 
@@ -187,11 +187,12 @@ class JobTracker:
         if records is None:
             self._report(job, job.report)
         elif record is not None:
-            request = request._replace(attempt=record.attempt, deferrals=max(request.deferrals, record.deferrals))
+            request = replace(request, attempt=record.attempt)
+            request = request.with_delivery(deferrals=max(request.durable.deferrals, record.deferrals))
             if record.crashes and (decision := self._decide_after_crash(request)) is not None:
                 job.report = replace(job.report, attempt=max(1, record.attempt - 1))
                 return self._turn_away(message, request, decision)
-            message = message._replace(request=request)
+            message = replace(message, request=request)
             job.report = replace(job.report, attempt=record.attempt)
         return await inner(message)
 
@@ -208,7 +209,7 @@ class JobTracker:
     async def record_limit(self, message: Message, limit: str, due_ms: int) -> None:
         """Record which limit a job is waiting for, unless the store is unavailable."""
         if message.lease in self._jobs:
-            update = Defer(created_ms=message.request.accepted_ms or 0, due_ms=due_ms, limit=limit)
+            update = Defer(created_ms=message.request.durable.accepted_ms, due_ms=due_ms, limit=limit)
             await self._updates.submit(message.sender.name, (message.request.id, update))
 
     def find_running(self, job_id: str) -> HeldJob | None:
@@ -272,7 +273,7 @@ class JobTracker:
             return SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail)
         if request.crash_count:
             return None
-        return RetryAfterDelay(request._replace(crash_count=1), delay_seconds=0)  # into quarantine
+        return RetryAfterDelay(replace(request, crash_count=1), delay_seconds=0)  # into quarantine
 
     # --- reports ------------------------------------------------------------------------------------------------------
 
@@ -284,9 +285,9 @@ class JobTracker:
     def _build_claim(self, request: Request) -> Claim:
         now_ms = self._clock.mesh_ms()
         return Claim(
-            created_ms=request.accepted_ms or 0,
+            created_ms=request.durable.accepted_ms,
             path=get_job_path(request.target),
-            submission=request.submission,
+            submission=request.durable.submission,
             replays=request.replays,
             instance=self._instance,
             version=self._version,
@@ -319,7 +320,7 @@ class JobTracker:
                 job.final_report = replace(finished, state=JobState.SUCCEEDED)
             case RetryAfterDelay(retry, delay_seconds):
                 if not job.message.source.ordered:
-                    released = replace(released, next_attempt=retry.attempt, deferrals=retry.deferrals)
+                    released = replace(released, next_attempt=retry.attempt, deferrals=retry.durable.deferrals)
                 due_ms = now_ms + delay_seconds * 1000
                 cause = _describe_cause(attempt.outcome)
                 self._release(job, replace(released, state=JobState.RETRYING, due_ms=due_ms, cause=cause))

@@ -6,6 +6,8 @@ from contextlib import contextmanager, suppress
 from secrets import token_hex
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.decisions import RetryAfterDelay
 from meshq.core.job_limits import EARLY_MS, PERMIT_LEASE_MS, Allowance, AllowanceAction, find_allowances
 from meshq.core.protocol.message import Turn
@@ -38,7 +40,7 @@ class JobLimiter:
 
     def wait_for_turn(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         """Wait for the fraction of a second that the delay queues could not provide. The job has no slot yet."""
-        if (turn := message.request.turn) is None:
+        if (turn := message.request.durable.turn) is None:
             return inner(message)
         return self._start_after(turn.at_ms - self._context.clock.mesh_ms(), inner, message)
 
@@ -53,7 +55,11 @@ class JobLimiter:
         limits = self._context.policy.limits
         if self._context.admission.has_too_many_parents(request):
             return self._defer(message, None, "the number of jobs that wait for children (MESHQ_APP_MAX_OPEN)")
-        if limits and request.is_job and (allowances := find_allowances(limits, request.target, request.labels)):
+        if (
+            limits
+            and request.is_job
+            and (allowances := find_allowances(limits, request.target, request.durable.labels))
+        ):
             return self._take(inner, message, _Permit(token_hex(6), allowances))
         return inner(message)
 
@@ -65,14 +71,14 @@ class JobLimiter:
             if (refusal := await self._jobs.check(message)) is not None:  # it must not use up an allowance
                 return refusal
             turn = await store.use_allowances(
-                self._context.identity.service, AllowanceAction.TAKE, permit.allowances, permit.id, request.turn
+                self._context.identity.service, AllowanceAction.TAKE, permit.allowances, permit.id, request.durable.turn
             )
         except StoreUnavailableError:
             return await self._defer(message, None, "")
         if turn is not None:
             description = next(item.description for item in permit.allowances if item.name == turn.allowance)
             return await self._defer(message, turn, description)
-        message = message._replace(request=request._replace(turn=None))  # a retry needs a new turn
+        message = replace(message, request=request.with_delivery(turn=None))  # a retry needs a new turn
         if not (allowances := [item for item in permit.allowances if item.concurrency]):
             return await inner(message)
         self._permits[lease] = permit._replace(allowances=allowances)
@@ -87,10 +93,10 @@ class JobLimiter:
         request = message.request
         now_ms = self._context.clock.mesh_ms()
         if turn is None:
-            delay_seconds = 1 + int(min(2 ** min(request.hops, 10), MAX_BACKOFF_SECONDS) * self._context.rng())
+            delay_seconds = 1 + int(min(2 ** min(request.durable.hops, 10), MAX_BACKOFF_SECONDS) * self._context.rng())
         else:
             # The remainder comes first, so that the jobs of a long backlog do not all return at the same time.
-            request = request._replace(turn=turn)
+            request = request.with_delivery(turn=turn)
             delay_seconds = max(0, turn.at_ms - now_ms) // 1000
             delay_seconds = delay_seconds and (delay_seconds - 1) % MAX_DELAY_SECONDS + 1
         if limit:

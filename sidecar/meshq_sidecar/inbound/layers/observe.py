@@ -1,5 +1,7 @@
 """Reports each attempt to the sidecar's telemetry."""
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.decisions import RetryAfterDelay
 from meshq.interfaces import Tracer
 from meshq_sidecar.inbound.context import InboundContext
@@ -23,7 +25,7 @@ async def trace(tracer: Tracer, inner: Serve, message: Message) -> Attempt:
     request = tracer.start_attempt(
         message.call or message.lease, message.request, message.source.topic, message.received_at
     )
-    attempt = await inner(message._replace(request=request))
+    attempt = await inner(replace(message, request=request))
     attempt.request = message.request  # a retry is not a child of this span
     if isinstance(attempt.decision, RetryAfterDelay):
         attempt.decision = attempt.decision._replace(request=message.request)

@@ -8,6 +8,8 @@ import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.decisions import (
     MAX_RETRY_AFTER_SECONDS,
     Requeue,
@@ -47,7 +49,7 @@ async def resume_attempts(context: InboundContext, inner: Serve, message: Messag
             due_ms = context.clock.mesh_ms() + retry.delay_seconds * 1000
             _store_count(context, message, retry.request, message.request.attempt, due_ms)
     elif message.source.format is not None:  # an external client's next message may be identical
-        _store_count(context, message, message.request._replace(deferrals=0, first_deferred_ms=0), count=0)
+        _store_count(context, message, message.request.with_delivery(deferrals=0, first_deferred_ms=0), count=0)
     return attempt
 
 
@@ -56,8 +58,9 @@ async def _take_over(context: InboundContext, message: Message) -> tuple[Message
     stored = await asyncio.gather(*[context.store.get_offset(key) for key in _get_keys(message)])
     count, deferrals, first_deferred_ms, due_ms = [value or 0 for value in stored]
     if count >= message.request.attempt:
-        request = message.request._replace(attempt=count + 1, deferrals=deferrals, first_deferred_ms=first_deferred_ms)
-        message = message._replace(request=request)
+        request = replace(message.request, attempt=count + 1)
+        request = request.with_delivery(deferrals=deferrals, first_deferred_ms=first_deferred_ms)
+        message = replace(message, request=request)
         await asyncio.sleep(max(0, due_ms - context.clock.mesh_ms()) / 1000)
     return message, count - deferrals
 
@@ -70,8 +73,8 @@ def count_attempt(context: InboundContext, inner: Serve, message: Message) -> Aw
 def _store_count(context: InboundContext, message: Message, request: Request, count: int, due_ms: int = 0) -> None:
     # Most messages succeed at once, and should not cost a write.
     if message.lease.delivery.redelivered or request.attempt > 1:
-        values = count, request.deferrals, request.first_deferred_ms, due_ms
-        was_deferred = request.deferrals or message.request.deferrals
+        values = count, request.durable.deferrals, request.durable.first_deferred_ms, due_ms
+        was_deferred = request.durable.deferrals or message.request.durable.deferrals
         for key, value in zip(_get_keys(message), values if was_deferred else [count], strict=False):
             context.tasks.start(_write(context, key, value), "store an attempt count")
 
@@ -82,6 +85,6 @@ async def _write(context: InboundContext, key: str, count: int) -> None:
 
 
 def _get_keys(message: Message) -> list[str]:
-    parts = message.sender.idempotency_scope, message.request.submission, *map(str, message.lease.attempt_key)
+    parts = message.sender.idempotency_scope, message.request.durable.submission, *map(str, message.lease.attempt_key)
     key = ":".join(("attempts", message.lease.delivery.queue, *parts))
     return [key, f"{key}:deferrals", f"{key}:first-deferred", f"{key}:due"]

@@ -12,8 +12,8 @@ from meshq.control.dead_letters.views import DeadLetterFilter, detail_row, summa
 from meshq.core.http import Headers
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import UNSENDABLE, DeadLetterEntry, parse_dead_letter
-from meshq.core.protocol.message import DeadLetter, Message, Request, is_valid_message_id
-from meshq.core.protocol.message_codec import CONTENT_TYPE, decode, encode_dead_letter, encode_request
+from meshq.core.protocol.message import CallOptions, DeadLetter, DurableOptions, Record, Request, is_valid_message_id
+from meshq.core.protocol.message_codec import CONTENT_TYPE, decode, encode
 
 QUEUE_NAMES = st.sampled_from(
     [
@@ -34,10 +34,17 @@ def make_request(
     event: str,
     replays: int,
 ) -> Request:
+    durable = DurableOptions(accepted_ms=accepted_ms or 0, event=event, replays=replays)
     return Request(
-        "id-1", "POST", target, headers, body, caller, deadline_ms=deadline_ms, accepted_ms=accepted_ms, event=event,
-        replays=replays,
-    )  # fmt: skip
+        id="id-1",
+        method="POST",
+        target=target,
+        headers=headers,
+        body=body,
+        caller=caller,
+        deadline_ms=deadline_ms,
+        delivery=CallOptions() if accepted_ms is None else durable,
+    )
 
 
 REQUESTS = st.builds(
@@ -53,21 +60,21 @@ REQUESTS = st.builds(
     st.sampled_from(["", "payments.settled.v1"]),
     st.integers(0, 20),
 )
-BODIES = st.binary(max_size=60) | REQUESTS.map(encode_request)
+BODIES = st.binary(max_size=60) | REQUESTS.map(encode)
 RECORDS = st.builds(
     DeadLetter,
-    st.sampled_from(["id-1", "unknown"]),
-    st.sampled_from(["attempts", UNSENDABLE, ""]),
-    st.text(max_size=10),
-    QUEUE_NAMES,
-    st.integers(0, 2**53 - 1),
-    st.sampled_from(["", "a/1.0.0/b", "///"]),
-    BODIES,
-    st.none() | st.integers(0, 999),
-    st.binary(max_size=10),
-    st.integers(0, 9),
-    st.sampled_from(["", "shop"]),
-    st.sampled_from([0, 600_000]),
+    id=st.sampled_from(["id-1", "unknown"]),
+    reason=st.sampled_from(["attempts", UNSENDABLE, ""]),
+    detail=st.text(max_size=10),
+    queue=QUEUE_NAMES,
+    at_ms=st.integers(0, 2**53 - 1),
+    instance=st.sampled_from(["", "a/1.0.0/b", "///"]),
+    body=BODIES,
+    status=st.none() | st.integers(0, 999),
+    excerpt=st.binary(max_size=10),
+    attempts=st.integers(0, 9),
+    sender=st.sampled_from(["", "shop"]),
+    original_size=st.sampled_from([0, 600_000]),
 )
 HEADER_VALUES: st.SearchStrategy[Any] = st.recursive(
     st.none()
@@ -84,7 +91,7 @@ HEADER_VALUES: st.SearchStrategy[Any] = st.recursive(
 )
 DEAD_LETTERS = st.builds(
     parse_dead_letter,
-    BODIES | RECORDS.map(encode_dead_letter),
+    BODIES | RECORDS.map(encode),
     QUEUE_NAMES,
     st.sampled_from([CONTENT_TYPE, "text/plain", ""]),
     st.sampled_from(["", "id-1", "unknown", "no id"]),
@@ -117,5 +124,5 @@ def test_replay_of_any_dead_letter_yields_a_valid_message_or_a_reason_to_skip_it
         topology.EVENTS_EXCHANGE,
         topology.REPLIES_EXCHANGE,
     )
-    decoded: list[Message] = decode(plan.body)
+    decoded: list[Record] = decode(plan.body)
     assert [message.id for message in decoded] == [message.id for message in entry.records]

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from meshq.core.errors import ProblemError
 from meshq.core.names import EventAddress, InvalidNameError, parse_event
 from meshq.core.protocol.cloudevents import AttributeDefaults, parse_batch, parse_binary_event, parse_structured_event
-from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import decode, encode_request
+from meshq.core.protocol.message import DurableOptions, Request
+from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.protocol.topology import event_routing_key
 from meshq.core.subscriptions.model import EventPattern, Subscription, SubscriptionMode
 from meshq.core.subscriptions.parser import parse_pattern, parse_subscription, parse_subscriptions
@@ -56,8 +56,16 @@ def test_any_json_value_becomes_encodable_event_or_is_rejected(value: Any) -> No
     except ProblemError as error:
         error.problem.as_response()  # the error must be serialisable
         return
-    request = Request("m1", "POST", b"/", event.headers, event.body, "a", accepted_ms=1, key=event.key, event="b.v1")
-    (decoded,) = decode(encode_request(request))
+    request = Request(
+        id="m1",
+        method="POST",
+        target=b"/",
+        headers=event.headers,
+        body=event.body,
+        caller="a",
+        delivery=DurableOptions(accepted_ms=1, key=event.key, event="b.v1"),
+    )
+    (decoded,) = decode(encode(request))
     assert decoded == request
     for name, text in event.headers:
         assert re.fullmatch(rb"(ce-[a-z0-9]+|Content-Type)", name)

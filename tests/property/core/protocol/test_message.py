@@ -6,18 +6,21 @@ from hypothesis import strategies as st
 from meshq.core.errors import Code
 from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.message import (
+    CallOptions,
     DeadLetter,
+    DurableOptions,
     ErrorReply,
     Lineage,
-    Message,
     NativeMessage,
+    Record,
     Request,
     Response,
     StreamedBody,
     Turn,
 )
-from meshq.core.protocol.message_codec import DecodeError, decode, encode
-from tests.data.vectors.write_message_v1 import INVALID, VALID, record
+from meshq.core.protocol.message_codec import decode, encode
+from meshq.core.protocol.wire import DecodeError
+from tests.data.vectors.write_message_v1 import INVALID, MINIMAL_HEADER, VALID, record
 
 ids = st.from_regex(r"[A-Za-z0-9_-]{1,64}", fullmatch=True)
 names = st.from_regex(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,20}", fullmatch=True)
@@ -31,112 +34,114 @@ bodies = st.binary(max_size=300)
 printable = st.text(st.characters(categories=["L", "N", "P", "S"], include_characters=" "), max_size=200)
 short_tokens = st.from_regex(r"[!-~]{0,30}", fullmatch=True)
 
-common_fields = (
-    ids,
-    st.sampled_from(["GET", "POST", "M-SEARCH", "x"]),
-    paths,
-    header_lists,
-    st.none() | bodies,
-    tokens,
-    texts,
-    st.none() | numbers,
-    st.none() | numbers,
-    st.integers(1, 2**53 - 1),
-    numbers,
-    tokens,
-)
-empty_string = st.just("")
-trailing_fields = (st.booleans(), numbers, st.booleans(), st.just(b"") | paths, numbers)
-natives = st.none() | st.builds(NativeMessage, printable, bodies, texts, st.none() | bodies)
-non_durable_fields = (st.none(), printable, empty_string, st.just(b""), empty_string, st.just(0))
-durable_fields = (numbers, printable, short_tokens, st.just(b"") | paths, short_tokens, numbers)
-no_detached_body = {"streamed_body": st.none(), "blob": st.none()}
-request_reply_requests = st.builds(
-    Request,
-    *common_fields,
-    *non_durable_fields,
-    *trailing_fields,
-    retry_state=empty_string,
-    native=natives,
-    delay_seconds=st.just(0),
-    submission=empty_string,
-    hops=st.just(0),
-    proof=empty_string,
-    deferrals=st.just(0),
-    first_deferred_ms=st.just(0),
+attempts = st.integers(1, 2**53 - 1)
+optional_paths = st.just(b"") | paths
+request_fields = {
+    "id": ids,
+    "method": st.sampled_from(["GET", "POST", "M-SEARCH", "x"]),
+    "target": paths,
+    "headers": header_lists,
+    "body": st.none() | bodies,
+    "caller": tokens,
+    "verified_caller": tokens,
+    "selector": texts,
+    "unversioned": st.booleans(),
+    "prefix": optional_paths,
+    "deadline_ms": st.none() | numbers,
+    "remaining_ms": st.none() | numbers,
+    "key_forwarded": st.booleans(),
+    "key_generated": st.booleans(),
+    "mirrored": st.booleans(),
+    "native": st.none()
+    | st.builds(NativeMessage, queue=printable, properties=bodies, error=texts, body=st.none() | bodies),
+    "attempt": attempts,
+    "selector_misses": numbers,
+    "crash_count": numbers,
+}
+call_options = st.builds(
+    CallOptions,
+    needs_grant=st.booleans(),
     number=st.integers(0, 2**62),
     sent_ms=st.none() | numbers,
+    accepts_stream=st.booleans(),
     target_port=st.sampled_from(["", "8080", "http"]),
     protocol=st.sampled_from(["", "grpc", "h2"]),
-    labels=empty_string,
-    lineage=st.none(),
-    turn=st.none(),
-    **no_detached_body,
 )
-durable_requests = st.builds(
-    Request,
-    *common_fields,
-    *durable_fields,
-    *trailing_fields,
-    target_port=st.just(""),
-    protocol=empty_string,
-    labels=st.sampled_from(["", ",order=7,tenant=a b,"]),
-    lineage=st.none() | st.builds(Lineage, st.just("parent"), st.just("root"), numbers),
-    turn=st.none() | st.builds(Turn, st.text("abc", max_size=32), numbers),
-    retry_state=tokens,
-    native=natives,
+durable_options = st.builds(
+    DurableOptions,
+    accepted_ms=numbers,
     delay_seconds=numbers,
-    submission=st.text("abc", max_size=32),
-    hops=numbers,
-    proof=st.text("abc", max_size=32),
+    key=printable,
+    may_recur=st.booleans(),
+    event=short_tokens,
+    replay_ms=numbers,
+    proof=short_tokens,
+    submission=short_tokens,
+    callback=optional_paths,
+    reply_copy_to=short_tokens,
+    labels=st.sampled_from(["", ",order=7,tenant=a b,"]),
+    lineage=st.none() | st.builds(Lineage, parent=ids, root=ids, depth=numbers),
+    turn=st.none() | st.builds(Turn, allowance=short_tokens, at_ms=numbers),
     deferrals=numbers,
     first_deferred_ms=numbers,
-    number=st.just(0),
-    sent_ms=st.none(),
-    **no_detached_body,
+    hops=numbers,
+    replays=numbers,
 )
+request_reply_requests = st.builds(Request, delivery=call_options, **request_fields)
+durable_requests = st.builds(Request, delivery=durable_options, retry_state=tokens, **request_fields)
 streamed_requests = st.builds(
-    lambda request, body: request._replace(method="GET", body=None, native=None, sent_ms=1, streamed_body=body),
-    request_reply_requests,
-    st.builds(StreamedBody, st.none() | numbers, st.booleans(), st.booleans()),
+    Request,
+    delivery=st.builds(
+        CallOptions,
+        accepts_stream=st.just(True),
+        streamed_body=st.builds(
+            StreamedBody, length=st.none() | numbers, is_tunnel=st.booleans(), expects_continue=st.booleans()
+        ),
+    ),
+    **request_fields | {"method": st.just("GET"), "body": st.none(), "native": st.none()},
 )
-result_fields = (tokens, st.just(b"") | paths, tokens, tokens, tokens)
+reply_fields = {
+    "id": ids,
+    "served_by": tokens,
+    "failure_reason": tokens,
+    "callback": optional_paths,
+    "traceparent": tokens,
+    "tracestate": tokens,
+    "baggage": tokens,
+}
 responses = st.builds(
     Response,
-    ids,
-    st.integers(200, 999),
-    header_lists,
-    bodies,
-    tokens,
-    st.integers(1, 2**53 - 1),
-    *result_fields,
-    st.none(),
-    st.just(()) | header_lists.filter(bool),
+    status=st.integers(200, 999),
+    headers=header_lists,
+    body=bodies,
+    attempt=attempts,
+    trailers=st.just(()) | header_lists.filter(bool),
+    **reply_fields,
 )
-error_replies = st.builds(ErrorReply, ids, st.sampled_from(Code), texts, st.booleans(), tokens, *result_fields)
+error_replies = st.builds(ErrorReply, code=st.sampled_from(Code), detail=texts, retryable=st.booleans(), **reply_fields)
 dead_letters = st.builds(
     DeadLetter,
-    ids,
-    tokens,
-    texts,
-    texts,
-    numbers,
-    tokens,
-    bodies,
-    st.none() | numbers,
-    st.binary(max_size=1024),
-    numbers,
-    tokens,
-    numbers,
-    st.none() | st.builds(Cause, texts, texts, texts, texts),
+    id=ids,
+    reason=tokens,
+    detail=texts,
+    queue=texts,
+    at_ms=numbers,
+    instance=tokens,
+    body=bodies,
+    status=st.none() | numbers,
+    excerpt=st.binary(max_size=1024),
+    attempts=numbers,
+    sender=tokens,
+    original_size=numbers,
+    cause=st.none() | st.builds(Cause, texts, texts, texts, texts),
 )
-messages: st.SearchStrategy[Message] = st.one_of(
+messages: st.SearchStrategy[Record] = st.one_of(
     request_reply_requests, streamed_requests, durable_requests, responses, error_replies, dead_letters
 )
 
 
 @given(st.lists(messages, min_size=1, max_size=5))
-def test_messages_round_trip_through_wire_format(batch: list[Message]) -> None:
+def test_messages_round_trip_through_wire_format(batch: list[Record]) -> None:
     assert decode(b"".join(map(encode, batch))) == batch
 
 
@@ -174,20 +179,14 @@ def test_arbitrary_header_map_decodes_or_raises_decode_error(
 
 
 seeds = st.sampled_from(
-    [b"".join(map(encode, batch)) for _, batch in VALID] + [wire for _, wire in INVALID if len(wire) < 500]
+    [b"".join(map(encode, batch)) for batch in VALID.values()]
+    + [wire for wire, _ in INVALID.values() if len(wire) < 500]
 )
 
 
-durable_headers = st.fixed_dictionaries({"a": st.none() | numbers, "m": st.just("GET"), "p": paths, "h": st.just([])})
-
-
-@given(
-    durable_headers, st.dictionaries(st.sampled_from("xvbrjfswd"), values | tokens | paths | numbers, max_size=6), ids
-)
-def test_durable_request_with_arbitrary_fields_decodes_or_raises_decode_error(
-    header: dict[str, object], more: dict[str, object], message_id: str
-) -> None:
-    assert_round_trips_or_is_rejected(record(more | header | {"k": "q", "i": message_id}))
+@given(st.dictionaries(st.sampled_from("axvbrjfswd"), values | tokens | paths | numbers, max_size=6))
+def test_durable_request_with_arbitrary_fields_decodes_or_raises_decode_error(fields: dict[str, object]) -> None:
+    assert_round_trips_or_is_rejected(record(MINIMAL_HEADER | fields | {"do": {"k": "d", "a": 1} | fields}))
 
 
 @given(seeds, st.data())

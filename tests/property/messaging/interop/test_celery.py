@@ -27,6 +27,8 @@ def test_celery_task_arguments_keep_their_exact_json_text(
     properties = {"type": "shop.resize", "headers": {}}
 
     body = celery.wrap_task(properties, sent, "m1", None, None, awaits_result=False)
-    received = celery.unwrap_task(Request("m1", "POST", b"/", to_http_headers(properties), body, ""))
+    received = celery.unwrap_task(
+        Request(id="m1", method="POST", target=b"/", headers=to_http_headers(properties), body=body)
+    )
 
     assert received.body == f'{{"args": {args_text}, "kwargs": {kwargs_text}}}'.encode()

@@ -17,8 +17,8 @@ from meshq.control.errors import UnavailableError
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.protocol import dead_letters, topology
 from meshq.core.protocol.declarations import service_topology
-from meshq.core.protocol.message import DeadLetter, Request
-from meshq.core.protocol.message_codec import encode_dead_letter, encode_request
+from meshq.core.protocol.message import DeadLetter, DurableOptions, Request
+from meshq.core.protocol.message_codec import encode
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.interfaces import BrokerUnavailableError, BrowseResult, Publication, QueueStats
 from meshq.messaging.message import Acceptance
@@ -61,22 +61,29 @@ async def open_manager(publish: Callable[[], Acceptance | Problem]) -> AsyncIter
     await client.open()
     await client.declare(service_topology(ORDERS))
     for number in range(5):
-        request = Request(f"m-{number}", "POST", b"/%d" % number, [], None, "shop", accepted_ms=1)
+        request = Request(
+            id=f"m-{number}",
+            method="POST",
+            target=b"/%d" % number,
+            headers=[],
+            caller="shop",
+            delivery=DurableOptions(accepted_ms=1),
+        )
         record = DeadLetter(
-            request.id,
-            dead_letters.REJECTED,
-            "",
-            topology.work_queue(ORDERS),
-            number + 1,
-            "",
-            encode_request(request),
+            id=request.id,
+            reason=dead_letters.REJECTED,
+            detail="",
+            queue=topology.work_queue(ORDERS),
+            at_ms=number + 1,
+            instance="",
+            body=encode(request),
         )
         queue = topology.dead_letter_queue(ORDERS)
         client.publish(
             Publication(
                 exchange=topology.DEAD_LETTER_EXCHANGE,
                 routing_key=queue,
-                body=encode_dead_letter(record),
+                body=encode(record),
                 message_id="x",
                 kind="dead",
             ),

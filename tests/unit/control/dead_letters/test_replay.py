@@ -1,21 +1,22 @@
 """Planning a replay: its destination, the changes to the message, and the reasons for skipping it."""
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.control.dead_letters.replay_plan import ReplayMessage, ReplaySkipped, plan_replay
 from meshq.control.dead_letters.views import detail_row
 from meshq.core.errors import Code
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import MAX_REPLAYS, REPLAY_LOOP, UNDECODABLE, DeadLetterEntry
-from meshq.core.protocol.message import ErrorReply, Request, Response
-from meshq.core.protocol.message_codec import decode, encode_dead_letter, encode_request, encode_response
+from meshq.core.protocol.message import CallOptions, ErrorReply, Request, Response, StreamedBody
+from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.traffic.limits import shrink_to_fit
 from meshq.core.traffic.routing import Route
 from tests.support.dead_letters import DEAD_LETTERED_AT_MS, REQUEST, WORK_QUEUE, make_dead_letter, make_entry
 
 NOW = DEAD_LETTERED_AT_MS + 60_000
 SETTLED = topology.subscription_queue("orders", "settled", "payments.settled.v1")
-DEAD_LETTER = make_entry(encode_dead_letter(make_dead_letter()))
+DEAD_LETTER = make_entry(encode(make_dead_letter()))
 
 
 def dead_letter_with(request: Request, queue: str = WORK_QUEUE) -> DeadLetterEntry:
@@ -41,17 +42,13 @@ def decode_request(plan: ReplayMessage) -> Request:
 
 
 def test_replay_resets_attempts_and_increments_the_replay_count() -> None:
-    request = REQUEST._replace(
-        selector_misses=2,
-        verified_caller="shop",
-        reply_copy_to="shop.a.1",
-        key="k",
-        selector="^2.1",
-        callback=b"/told",
-        replays=1,
+    request = replace(REQUEST, selector_misses=2, verified_caller="shop", selector="^2.1").with_delivery(
+        reply_copy_to="shop.a.1", key="k", callback=b"/told", replays=1
     )
     again = decode_request(expect_replay(dead_letter_with(request)))
-    assert again == request._replace(attempt=1, selector_misses=0, verified_caller="shop", reply_copy_to="", replays=2)
+    assert again == replace(request, attempt=1, selector_misses=0, verified_caller="shop").with_delivery(
+        reply_copy_to="", replays=2
+    )
 
 
 @pytest.mark.parametrize(
@@ -71,7 +68,7 @@ def test_replay_goes_to_the_original_queue(queue: str, exchange: str, key: str) 
 
 
 def test_replayed_event_keeps_its_topic_and_has_no_reply_to() -> None:
-    event = REQUEST._replace(event="payments.settled.v1", target=b"/")
+    event = replace(REQUEST, target=b"/").with_delivery(event="payments.settled.v1")
     plan = expect_replay(dead_letter_with(event, SETTLED))
     assert (decode_request(plan).event, plan.reply_to) == ("payments.settled.v1", "")
 
@@ -80,7 +77,7 @@ def test_replayed_event_keeps_its_topic_and_has_no_reply_to() -> None:
 @pytest.mark.parametrize("queue", [SETTLED, topology.version_queue(SETTLED, 1)])
 def test_event_dead_lettered_by_any_major_version_is_replayed_to_its_subscription_queue(queue: str, major: int) -> None:
     topic = f"orders.v{major}"
-    dead_letter = dead_letter_with(REQUEST._replace(event="payments.settled.v1"), queue)
+    dead_letter = dead_letter_with(REQUEST.with_delivery(event="payments.settled.v1"), queue)
 
     plan = expect_replay(
         dead_letter._replace(topic=topic, stored_in=topology.dead_letter_queue(topic), sender="payments")
@@ -103,7 +100,7 @@ def test_unrouted_delayed_event_is_republished_to_the_events_exchange() -> None:
 
 
 def test_replay_to_another_address_goes_to_its_work_queue() -> None:
-    plan = expect_replay(dead_letter_with(REQUEST._replace(selector="^2.1")), Route("billing.v3", "^3.2"))
+    plan = expect_replay(dead_letter_with(replace(REQUEST, selector="^2.1")), Route("billing.v3", "^3.2"))
     assert (plan.exchange, plan.routing_key, plan.queue) == (
         topology.CALLS_EXCHANGE,
         "billing.v3.work",
@@ -113,40 +110,46 @@ def test_replay_to_another_address_goes_to_its_work_queue() -> None:
 
 
 def test_event_is_not_replayed_to_another_address() -> None:
-    event = REQUEST._replace(event="payments.settled.v1", target=b"/")
+    event = replace(REQUEST, target=b"/").with_delivery(event="payments.settled.v1")
     assert "omit --to" in expect_skip(dead_letter_with(event, SETTLED), Route("orders.v3", ""), force=True).detail
 
 
 def test_replay_removes_an_expired_deadline_and_keeps_a_future_one() -> None:
-    over = expect_replay(dead_letter_with(REQUEST._replace(deadline_ms=NOW, remaining_ms=10)))
+    over = expect_replay(dead_letter_with(replace(REQUEST, deadline_ms=NOW, remaining_ms=10)))
     assert (decode_request(over).deadline_ms, decode_request(over).remaining_ms) == (None, None)
     assert over.note == "its deadline, 2026-11-22T10:01:00.000Z, had passed and was removed"
-    open_ = expect_replay(dead_letter_with(REQUEST._replace(deadline_ms=NOW + 500, remaining_ms=10)))
+    open_ = expect_replay(dead_letter_with(replace(REQUEST, deadline_ms=NOW + 500, remaining_ms=10)))
     assert (decode_request(open_).deadline_ms, decode_request(open_).remaining_ms, open_.note) == (NOW + 500, 500, "")
 
 
 def test_request_reply_call_is_replayed_as_a_durable_call() -> None:
     assert (
         decode_request(
-            expect_replay(dead_letter_with(REQUEST._replace(accepted_ms=None), "meshq.orders.v2.call"))
-        ).accepted_ms
+            expect_replay(dead_letter_with(replace(REQUEST, delivery=CallOptions()), "meshq.orders.v2.call"))
+        ).durable.accepted_ms
         == NOW
     )
+
+
+def test_call_with_a_streamed_body_is_not_replayed() -> None:
+    options = CallOptions(accepts_stream=True, streamed_body=StreamedBody(length=5))
+    dead_letter = dead_letter_with(replace(REQUEST, body=None, delivery=options), "meshq.orders.v2.call")
+    assert "the body was streamed" in expect_skip(dead_letter, force=True).detail
 
 
 def test_reply_to_of_a_replay_is_the_original_sender() -> None:
     assert expect_replay(DEAD_LETTER._replace(reply_to="", sender="proved")).reply_to == "proved.results"
     assert expect_replay(DEAD_LETTER._replace(reply_to="", sender="")).reply_to == "shop.results"
-    nameless = REQUEST._replace(caller="")
+    nameless = replace(REQUEST, caller="")
     assert expect_replay(dead_letter_with(nameless)._replace(reply_to="", sender="")).reply_to == ""
 
 
 def test_dead_letter_at_the_replay_limit_is_skipped_unless_forced() -> None:
-    at_limit = dead_letter_with(REQUEST._replace(replays=MAX_REPLAYS))
+    at_limit = dead_letter_with(REQUEST.with_delivery(replays=MAX_REPLAYS))
     assert expect_skip(at_limit).reason == REPLAY_LOOP
     assert decode_request(expect_replay(at_limit, force=True)).replays == MAX_REPLAYS + 1
     assert (
-        decode_request(expect_replay(dead_letter_with(REQUEST._replace(replays=MAX_REPLAYS - 1)))).replays
+        decode_request(expect_replay(dead_letter_with(REQUEST.with_delivery(replays=MAX_REPLAYS - 1)))).replays
         == MAX_REPLAYS
     )
 
@@ -176,13 +179,15 @@ def test_replay_is_skipped_if_the_original_queue_does_not_accept_calls(queue: st
     assert "specify an address with --to" in expect_skip(dead_letter_with(REQUEST, queue), force=True).detail
 
 
-@pytest.mark.parametrize("records", [(), (REQUEST, Response("r", 200, [], b"", "x")), (make_dead_letter(),)])
+@pytest.mark.parametrize(
+    "records", [(), (REQUEST, Response(id="r", status=200, headers=[], body=b"", served_by="x")), (make_dead_letter(),)]
+)
 def test_undecodable_dead_letter_is_not_replayed(records: tuple[Request, ...]) -> None:
     assert expect_skip(DEAD_LETTER._replace(records=records)).reason == UNDECODABLE
 
 
 def test_batched_requests_are_replayed_as_one_batch() -> None:
-    plan = expect_replay(DEAD_LETTER._replace(records=(REQUEST, REQUEST._replace(id="b", deadline_ms=1))))
+    plan = expect_replay(DEAD_LETTER._replace(records=(REQUEST, replace(REQUEST, id="b", deadline_ms=1))))
     assert [(message.id, message.replays) for message in decode(plan.body) if isinstance(message, Request)] == [
         (REQUEST.id, 1),
         ("b", 1),
@@ -192,8 +197,8 @@ def test_batched_requests_are_replayed_as_one_batch() -> None:
 
 def test_dead_lettered_reply_is_replayed_to_the_callers_results_queue() -> None:
     replies = (
-        Response("r1", 200, [], b"done", "orders/1.0.0/b"),
-        ErrorReply("r2", Code.DEADLINE, "late", False, "orders/1.0.0/b"),
+        Response(id="r1", status=200, headers=[], body=b"done", served_by="orders/1.0.0/b"),
+        ErrorReply(id="r2", code=Code.DEADLINE, detail="late", retryable=False, served_by="orders/1.0.0/b"),
     )
     dead_letter = DEAD_LETTER._replace(records=replies, queue="meshq.orders.results", sender="orders")
     plan = expect_replay(dead_letter)
@@ -204,14 +209,14 @@ def test_dead_lettered_reply_is_replayed_to_the_callers_results_queue() -> None:
     foreign = dead_letter._replace(queue="meshq.billing.results")
     assert "--force" in expect_skip(foreign).detail
     assert expect_replay(foreign, force=True).routing_key == "billing.results"
-    assert (
-        decode(expect_replay(dead_letter._replace(records=replies[:1])).body)[0]
-        == decode(encode_response(replies[0]))[0]
-    )
+    assert decode(expect_replay(dead_letter._replace(records=replies[:1])).body)[0] == decode(encode(replies[0]))[0]
 
 
 def test_result_in_the_name_of_another_service_is_not_replayed() -> None:
-    forged = DEAD_LETTER._replace(records=(Response("r1", 200, [], b"", "bank/1.0.0/b"),), queue="meshq.orders.results")
+    forged = DEAD_LETTER._replace(
+        records=(Response(id="r1", status=200, headers=[], body=b"", served_by="bank/1.0.0/b"),),
+        queue="meshq.orders.results",
+    )
     assert "may not be from the service" in expect_skip(forged).detail
     foreign = forged._replace(queue="meshq.billing.results", sender="bank")
     assert "in the name of another service" in expect_skip(foreign, force=True).detail
@@ -232,15 +237,15 @@ def test_replay_keeps_authenticated_caller_only_if_target_service_owns_the_dead_
     lies_in: str, queue: str, to: Route | None, sender: str
 ) -> None:
     """Another service could have published the dead letter to the queue that holds it."""
-    dead_letter = dead_letter_with(REQUEST._replace(verified_caller="forged"), queue)._replace(
+    dead_letter = dead_letter_with(replace(REQUEST, verified_caller="forged"), queue)._replace(
         stored_in=lies_in, sender="shop"
     )
     assert decode_request(expect_replay(dead_letter, to, force=True)).verified_caller == sender
 
 
 def test_truncated_dead_letter_can_be_shown_but_not_replayed() -> None:
-    body = encode_request(REQUEST._replace(body=b"x" * 600_000))
-    truncated = shrink_to_fit(encode_dead_letter(make_dead_letter()._replace(body=body)), 524_288)
+    body = encode(replace(REQUEST, body=b"x" * 600_000))
+    truncated = shrink_to_fit(encode(replace(make_dead_letter(), body=body)), 524_288)
     assert len(truncated) <= 524_288
     dead_letter = make_entry(truncated)
     assert dead_letter.request is not None

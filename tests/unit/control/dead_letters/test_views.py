@@ -4,6 +4,7 @@ import base64
 from datetime import UTC, datetime
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.control.dead_letters.views import (
     MAX_BODY_PREVIEW_BYTES,
@@ -19,7 +20,7 @@ from meshq.core.delivery.results import make_call_id
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import DeadLetterEntry
 from meshq.core.protocol.message import Request, Response
-from meshq.core.protocol.message_codec import encode_dead_letter
+from meshq.core.protocol.message_codec import encode
 from tests.support.dead_letters import (
     DEAD_LETTER_QUEUE,
     DEAD_LETTERED_AT_MS,
@@ -29,7 +30,7 @@ from tests.support.dead_letters import (
     make_entry,
 )
 
-DEAD_LETTER = make_entry(encode_dead_letter(make_dead_letter()))
+DEAD_LETTER = make_entry(encode(make_dead_letter()))
 
 
 def dead_letter_with(request: Request, **more: object) -> DeadLetterEntry:
@@ -59,19 +60,21 @@ def test_unknown_summary_fields_are_null() -> None:
 
 
 def test_path_field_of_a_dead_lettered_event_defaults_to_the_event_topic() -> None:
-    event = REQUEST._replace(event="payments.settled.v1", target=b"/")
+    event = replace(REQUEST, target=b"/").with_delivery(event="payments.settled.v1")
     assert summary_row(dead_letter_with(event))["path"] == "payments.settled.v1"
-    assert summary_row(dead_letter_with(event._replace(target=b"/on/settled")))["path"] == "/on/settled"
-    assert summary_row(dead_letter_with(REQUEST._replace(target=b"/")))["path"] == "/"
+    assert summary_row(dead_letter_with(replace(event, target=b"/on/settled")))["path"] == "/on/settled"
+    assert summary_row(dead_letter_with(replace(REQUEST, target=b"/")))["path"] == "/"
     lost = DEAD_LETTER._replace(records=(), queue="event.payments.settled.v1.0")
     assert summary_row(lost)["path"] == "payments.settled.v1"
 
 
 def test_detail_row_adds_request_fields_and_body_to_the_summary() -> None:
-    request = REQUEST._replace(
+    request = replace(
+        REQUEST,
         headers=[*REQUEST.headers, (b"Idempotency-Key", b"k-1")],
-        key="customer-7", deadline_ms=DEAD_LETTERED_AT_MS, selector="^2.1", replays=2,
-    )  # fmt: skip
+        deadline_ms=DEAD_LETTERED_AT_MS,
+        selector="^2.1",
+    ).with_delivery(key="customer-7", replays=2)
     details = detail_row(dead_letter_with(request), full_body=False)
     assert list(details)[:10] == list(summary_row(DEAD_LETTER))
     assert {name: details[name] for name in list(details)[10:]} == {
@@ -102,18 +105,18 @@ def test_detail_row_adds_request_fields_and_body_to_the_summary() -> None:
 
 @pytest.mark.parametrize("body", [b"\xff\xfe", b"a\0b", b"\x1b[2Jgone", "\x9b2J".encode()])
 def test_binary_body_is_base64_encoded(body: bytes) -> None:
-    details = detail_row(dead_letter_with(REQUEST._replace(body=body)), full_body=False)
+    details = detail_row(dead_letter_with(replace(REQUEST, body=body)), full_body=False)
     assert details["bodyEncoding"] == "base64"
     assert base64.b64decode(details["body"]) == body
 
 
 def test_long_body_is_truncated_and_flagged() -> None:
     text = "ä" * MAX_BODY_PREVIEW_BYTES
-    details = detail_row(dead_letter_with(REQUEST._replace(body=b"x" + text.encode())), full_body=False)
+    details = detail_row(dead_letter_with(replace(REQUEST, body=b"x" + text.encode())), full_body=False)
     assert (details["bodyEncoding"], details["bodyTruncated"]) == ("text", True)
     assert details["body"] == "x" + text[: (MAX_BODY_PREVIEW_BYTES - 1) // 2]
     assert details["size"] == 1 + 2 * MAX_BODY_PREVIEW_BYTES
-    whole = detail_row(dead_letter_with(REQUEST._replace(body=text.encode())), full_body=True)
+    whole = detail_row(dead_letter_with(replace(REQUEST, body=text.encode())), full_body=True)
     assert (whole["body"], whole["bodyTruncated"]) == (text, False)
 
 
@@ -124,7 +127,7 @@ def test_undecodable_message_is_shown_with_its_raw_body() -> None:
 
 
 def test_dead_lettered_reply_is_shown_with_its_body() -> None:
-    reply = Response("r1", 200, [], b"done", "a/1.0.0/b")
+    reply = Response(id="r1", status=200, headers=[], body=b"done", served_by="a/1.0.0/b")
     details = detail_row(DEAD_LETTER._replace(records=(reply,)), full_body=False)
     assert (details["body"], details["size"], details["path"]) == ("done", 4, None)
 

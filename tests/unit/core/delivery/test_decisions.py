@@ -6,6 +6,7 @@ from email.utils import format_datetime
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from meshq.core.delivery.decisions import (
     MAX_RETRY_AFTER_SECONDS,
@@ -13,7 +14,6 @@ from meshq.core.delivery.decisions import (
     Completion,
     DropRequest,
     Release,
-    ReleaseReason,
     Requeue,
     RetryAfterDelay,
     SendToDeadLetters,
@@ -30,22 +30,23 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import IDEMPOTENT_METHODS, FailureKind, HttpResponse, RequestFailure
 from meshq.core.names import parse_version
 from meshq.core.protocol import dead_letters
-from meshq.core.protocol.message import MAX_RESPONSE_EXCERPT_BYTES, Request
+from meshq.core.protocol.frames import ReleaseReason
+from meshq.core.protocol.message import MAX_RESPONSE_EXCERPT_BYTES, DurableOptions, Request
 from meshq.core.protocol.topology import MAX_DELAY_SECONDS
 from meshq.core.registry.route_policy import RetryPolicy
 from meshq.core.selectors import parse_selector
 from meshq.core.traffic.routing import MAX_SELECTOR_MISSES
 
-GET = Request("m1", "GET", b"/", [], None, "checkout")
-POST = GET._replace(method="POST", body=b"x")
-KEYED = POST._replace(headers=[(b"idempotency-KEY", b"k")])
+GET = Request(id="m1", method="GET", target=b"/", headers=[], caller="checkout")
+POST = replace(GET, method="POST", body=b"x")
+KEYED = replace(POST, headers=[(b"idempotency-KEY", b"k")])
 LOCAL_VERSION = parse_version("2.1.0")
 
 
 def test_request_is_safe_to_retry_only_with_idempotent_method_or_idempotency_key() -> None:
     assert {"GET", "HEAD", "PUT", "DELETE", "OPTIONS"} == IDEMPOTENT_METHODS
-    assert all(is_safe_to_retry(GET._replace(method=method)) for method in IDEMPOTENT_METHODS)
-    assert not any(is_safe_to_retry(GET._replace(method=method)) for method in ("POST", "PATCH", "get", "TRACE"))
+    assert all(is_safe_to_retry(replace(GET, method=method)) for method in IDEMPOTENT_METHODS)
+    assert not any(is_safe_to_retry(replace(GET, method=method)) for method in ("POST", "PATCH", "get", "TRACE"))
     assert is_safe_to_retry(KEYED)
 
 
@@ -56,7 +57,7 @@ def test_app_response_is_passed_to_caller_for_any_status(status: int, request_: 
     assert decide_after_call(request_, response, 5) == response
 
 
-@pytest.mark.parametrize("request_", [GET, POST, KEYED, GET._replace(attempt=5)])
+@pytest.mark.parametrize("request_", [GET, POST, KEYED, replace(GET, attempt=5)])
 def test_refused_connection_releases_call_without_counting_an_attempt(request_: Request) -> None:
     assert decide_after_call(request_, RequestFailure(FailureKind.CONNECTION_REFUSED, "no"), 5) == Release(
         ReleaseReason.NOT_READY
@@ -67,9 +68,9 @@ def test_refused_connection_releases_call_without_counting_an_attempt(request_: 
 @pytest.mark.parametrize("request_", [GET, KEYED])
 def test_idempotent_call_with_unknown_outcome_is_retried_once(failure: FailureKind, request_: Request) -> None:
     """The attempt count may include resends by a disconnected caller, which do not count as crashes."""
-    retry_decision = decide_after_call(request_._replace(attempt=3), RequestFailure(failure, "why"), 5)
+    retry_decision = decide_after_call(replace(request_, attempt=3), RequestFailure(failure, "why"), 5)
     assert retry_decision == Release(ReleaseReason.RETRY, crash_count=1)
-    assert isinstance(decide_after_call(request_._replace(crash_count=1), RequestFailure(failure, "why"), 5), Problem)
+    assert isinstance(decide_after_call(replace(request_, crash_count=1), RequestFailure(failure, "why"), 5), Problem)
 
 
 def test_call_is_not_retried_beyond_max_attempts_of_retry_policy() -> None:
@@ -91,7 +92,7 @@ def test_call_that_broke_two_connections_is_not_retried() -> None:
     ],
 )
 @pytest.mark.parametrize(
-    ("request_", "retryable"), [(POST, False), (GET._replace(attempt=5), True), (KEYED._replace(attempt=5), True)]
+    ("request_", "retryable"), [(POST, False), (replace(GET, attempt=5), True), (replace(KEYED, attempt=5), True)]
 )
 def test_call_with_unknown_outcome_returns_error_if_it_cannot_be_retried(
     failure: FailureKind, code: Code, request_: Request, retryable: bool
@@ -126,7 +127,7 @@ def test_call_with_mismatched_version_selector_is_released_three_times_then_fail
     for misses in range(1, MAX_SELECTOR_MISSES + 1):
         decision = decide_before_call(request, selector, LOCAL_VERSION, 1000)
         assert decision == Release(ReleaseReason.SELECTOR)
-        request = request._replace(selector_misses=misses)
+        request = replace(request, selector_misses=misses)
     problem = decide_before_call(request, selector, LOCAL_VERSION, 1000)
     assert isinstance(problem, Problem)
     assert problem.code is Code.NO_SUCH_VERSION
@@ -135,7 +136,7 @@ def test_call_with_mismatched_version_selector_is_released_three_times_then_fail
 
 def test_call_is_delivered_if_instance_matches_version_selector() -> None:
     assert (
-        decide_before_call(POST._replace(selector_misses=3), parse_selector("^2.1"), LOCAL_VERSION, 1000)
+        decide_before_call(replace(POST, selector_misses=3), parse_selector("^2.1"), LOCAL_VERSION, 1000)
         == StartAttempt()
     )
 
@@ -159,13 +160,13 @@ def test_deadline_timestamp_overrides_relative_timeout_only_if_clocks_are_synchr
     deadline: int | None, remaining_ms: int | None, synchronised: bool, expected: int | None
 ) -> None:
     """Evaluated at mesh time 100,000, one second after arrival. Unsynchronised clocks are not compared."""
-    request = GET._replace(deadline_ms=deadline, remaining_ms=remaining_ms)
+    request = replace(GET, deadline_ms=deadline, remaining_ms=remaining_ms)
     assert get_remaining_ms(request, 100_000, synchronised, 1000) == expected
 
 
 # --- a durable message ---------------------------------------------------------------------------------------------------------
 
-DURABLE_REQUEST = POST._replace(accepted_ms=1_700_000_000_000)
+DURABLE_REQUEST = replace(POST, delivery=DurableOptions(accepted_ms=1_700_000_000_000))
 NOW_MS = 1_700_000_100_000
 RETRY = RetryPolicy()
 
@@ -173,7 +174,7 @@ RETRY = RetryPolicy()
 def decide(
     outcome: HttpResponse | RequestFailure, attempt: int = 1, retry: RetryPolicy = RETRY, jitter: float = 0.0
 ) -> Completion | RetryAfterDelay | Requeue | SendToDeadLetters:
-    return decide_after_durable(DURABLE_REQUEST._replace(attempt=attempt), outcome, retry, jitter, NOW_MS)
+    return decide_after_durable(replace(DURABLE_REQUEST, attempt=attempt), outcome, retry, jitter, NOW_MS)
 
 
 @pytest.mark.parametrize("status", [200, 201, 204, 303, 304])
@@ -187,7 +188,7 @@ def test_durable_message_completes_on_2xx_303_and_304(status: int, attempt: int)
 def test_message_is_retried_then_dead_lettered_on_408_425_429_and_5xx(status: int) -> None:
     response = HttpResponse(status, [], b"out of stock")
     for attempt, delay in [(1, 1), (2, 5), (3, 30), (4, 120)]:
-        assert decide(response, attempt) == RetryAfterDelay(DURABLE_REQUEST._replace(attempt=attempt + 1), delay)
+        assert decide(response, attempt) == RetryAfterDelay(replace(DURABLE_REQUEST, attempt=attempt + 1), delay)
     detail = f"the app returned {status} on the last of 5 attempts"
     assert decide(response, 5) == SendToDeadLetters(dead_letters.ATTEMPTS_EXHAUSTED, detail, response)
     assert isinstance(decide(response, 6), SendToDeadLetters), (
@@ -215,7 +216,7 @@ def test_refused_or_cancelled_delivery_is_requeued_without_counting_an_attempt(
 
 @pytest.mark.parametrize("failure", [FailureKind.CONNECTION_BROKEN, FailureKind.TIMEOUT])
 def test_broken_connection_or_timeout_is_retried_then_dead_lettered(failure: FailureKind) -> None:
-    assert decide(RequestFailure(failure, "why"), 4) == RetryAfterDelay(DURABLE_REQUEST._replace(attempt=5), 120)
+    assert decide(RequestFailure(failure, "why"), 4) == RetryAfterDelay(replace(DURABLE_REQUEST, attempt=5), 120)
     assert decide(RequestFailure(failure, "why"), 5) == SendToDeadLetters(
         dead_letters.ATTEMPTS_EXHAUSTED, "why (the last of 5 attempts)"
     )
@@ -224,7 +225,7 @@ def test_broken_connection_or_timeout_is_retried_then_dead_lettered(failure: Fai
 def test_first_app_crash_with_several_messages_in_flight_does_not_count_as_an_attempt() -> None:
     broken = RequestFailure(FailureKind.CONNECTION_BROKEN, "why")
     spared = decide_after_durable(DURABLE_REQUEST, broken, RETRY, 0.0, NOW_MS, shared_failure=True)
-    assert spared == RetryAfterDelay(DURABLE_REQUEST._replace(crash_count=1), 1)
+    assert spared == RetryAfterDelay(replace(DURABLE_REQUEST, crash_count=1), 1)
     assert isinstance(spared, RetryAfterDelay)
     assert (
         decide_after_durable(DURABLE_REQUEST, broken, RetryPolicy(2, (1.0,)), 0.0, NOW_MS, shared_failure=True)
@@ -232,13 +233,13 @@ def test_first_app_crash_with_several_messages_in_flight_does_not_count_as_an_at
     )
     for attempt in range(1, 5):
         retry_decision = decide_after_durable(
-            spared.request._replace(attempt=attempt), broken, RETRY, 0.0, NOW_MS, shared_failure=True
+            replace(spared.request, attempt=attempt), broken, RETRY, 0.0, NOW_MS, shared_failure=True
         )
         assert isinstance(retry_decision, RetryAfterDelay)
-        assert retry_decision.request == DURABLE_REQUEST._replace(attempt=attempt + 1, crash_count=1), (
+        assert retry_decision.request == replace(DURABLE_REQUEST, attempt=attempt + 1, crash_count=1), (
             "or it would never end"
         )
-    last = decide_after_durable(spared.request._replace(attempt=5), broken, RETRY, 0.0, NOW_MS, shared_failure=True)
+    last = decide_after_durable(replace(spared.request, attempt=5), broken, RETRY, 0.0, NOW_MS, shared_failure=True)
     assert isinstance(last, SendToDeadLetters)
     assert isinstance(
         decide_after_durable(DURABLE_REQUEST, broken, RetryPolicy(1, ()), 0.0, NOW_MS, shared_failure=True),
@@ -250,7 +251,7 @@ def test_first_app_crash_with_several_messages_in_flight_does_not_count_as_an_at
     ("status", "attempt", "expected"),
     [
         (200, 1, Completion(Problem(Code.TOO_LARGE, f"4 MiB; {RESULT_LIMITS_HINT}"))),
-        (500, 1, RetryAfterDelay(DURABLE_REQUEST._replace(attempt=2), 1)),
+        (500, 1, RetryAfterDelay(replace(DURABLE_REQUEST, attempt=2), 1)),
         (
             500,
             5,
@@ -297,7 +298,7 @@ def test_single_attempt_policy_never_retries() -> None:
 )
 def test_last_retry_delay_is_reused_for_later_attempts(delays: tuple[float, ...], attempt: int, expected: int) -> None:
     retry_decision = decide(HttpResponse(500, []), attempt, RetryPolicy(99, delays))
-    assert retry_decision == RetryAfterDelay(DURABLE_REQUEST._replace(attempt=attempt + 1), expected)
+    assert retry_decision == RetryAfterDelay(replace(DURABLE_REQUEST, attempt=attempt + 1), expected)
 
 
 @given(st.floats(0, 1), st.integers(1, 98), st.lists(st.floats(0, 86_400), max_size=6))
@@ -330,8 +331,8 @@ def test_retry_state_header_triggers_a_retry_and_only_a_valid_value_is_stored(
     status: int, value: str, state: str
 ) -> None:
     response = HttpResponse(status, [(b"Meshq-Retry-State", value.encode())])
-    retry_decision = decide_after_durable(DURABLE_REQUEST._replace(retry_state="old"), response, RETRY, 0.0, NOW_MS)
-    assert retry_decision == RetryAfterDelay(DURABLE_REQUEST._replace(attempt=2, retry_state=state), 1)
+    retry_decision = decide_after_durable(replace(DURABLE_REQUEST, retry_state="old"), response, RETRY, 0.0, NOW_MS)
+    assert retry_decision == RetryAfterDelay(replace(DURABLE_REQUEST, attempt=2, retry_state=state), 1)
 
 
 def test_meshq_retry_no_header_prevents_retry_and_sets_no_retry_state() -> None:
@@ -343,7 +344,7 @@ def test_meshq_retry_no_header_prevents_retry_and_sets_no_retry_state() -> None:
 
 def test_meshq_retry_yes_header_makes_a_4xx_response_retryable() -> None:
     response = HttpResponse(409, [(b"Meshq-Retry", b"yes")])
-    assert decide(response) == RetryAfterDelay(DURABLE_REQUEST._replace(attempt=2), 1)
+    assert decide(response) == RetryAfterDelay(replace(DURABLE_REQUEST, attempt=2), 1)
 
 
 def test_retry_state_header_causes_no_retry_on_success_or_on_last_attempt() -> None:
@@ -354,7 +355,7 @@ def test_retry_state_header_causes_no_retry_on_success_or_on_last_attempt() -> N
 
 def test_retry_after_with_a_non_ascii_digit_is_ignored() -> None:
     assert decide(HttpResponse(503, [(b"Retry-After", b"\xb2")])) == RetryAfterDelay(
-        DURABLE_REQUEST._replace(attempt=2), 1
+        replace(DURABLE_REQUEST, attempt=2), 1
     )
 
 
@@ -382,7 +383,7 @@ def http_date(seconds: int) -> str:
 )
 def test_retry_after_is_honoured(value: str, expected: int) -> None:
     retry_decision = decide(HttpResponse(503, [(b"RETRY-after", value.encode())]), 2, jitter=1.0)
-    assert retry_decision == RetryAfterDelay(DURABLE_REQUEST._replace(attempt=3), expected)
+    assert retry_decision == RetryAfterDelay(replace(DURABLE_REQUEST, attempt=3), expected)
 
 
 @pytest.mark.parametrize(
@@ -391,7 +392,7 @@ def test_retry_after_is_honoured(value: str, expected: int) -> None:
 )
 def test_invalid_retry_after_is_ignored(value: str) -> None:
     retry_decision = decide(HttpResponse(503, [(b"Retry-After", value.encode("utf-8"))]), 2)
-    assert retry_decision == RetryAfterDelay(DURABLE_REQUEST._replace(attempt=3), 5)
+    assert retry_decision == RetryAfterDelay(replace(DURABLE_REQUEST, attempt=3), 5)
 
 
 DATES = st.from_regex(
@@ -422,7 +423,7 @@ def test_retry_decision_respects_attempt_and_delay_limits_for_any_delivery_outco
     decision = decide(outcome, attempt, retry, jitter)
     if isinstance(decision, RetryAfterDelay):
         assert attempt < retry.attempts
-        assert decision.request == DURABLE_REQUEST._replace(attempt=attempt + 1)
+        assert decision.request == replace(DURABLE_REQUEST, attempt=attempt + 1)
         assert 0 <= decision.delay_seconds <= MAX_DELAY_SECONDS
     if isinstance(decision, SendToDeadLetters):
         assert decision.reason in (dead_letters.REJECTED, dead_letters.ATTEMPTS_EXHAUSTED)

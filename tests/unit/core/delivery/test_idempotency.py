@@ -5,24 +5,27 @@ from base64 import b64encode, urlsafe_b64encode
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.delivery.idempotency import (
     build_key,
     completes_key,
     decode_stored_response,
     encode_stored_response,
-    get_principal,
-    hash_credentials,
     is_within_quota,
     should_deduplicate,
 )
+from meshq.core.delivery.principal import get_principal, hash_credentials
 from meshq.core.errors import Code
 from meshq.core.http import HttpResponse
-from meshq.core.protocol.message import ErrorReply, Request, Response
-from meshq.core.protocol.message_codec import DecodeError, encode
+from meshq.core.protocol.message import DurableOptions, ErrorReply, Request, Response
+from meshq.core.protocol.message_codec import encode
+from meshq.core.protocol.wire import DecodeError
 
-PAY = Request("m1", "POST", b"/pay", [(b"idempotency-key", b"k")], b"5 EUR", "shop")
-EVENT = PAY._replace(target=b"/", event="payments.settled.v1")
+PAY = Request(
+    id="m1", method="POST", target=b"/pay", headers=[(b"idempotency-key", b"k")], body=b"5 EUR", caller="shop"
+)
+EVENT = replace(PAY, target=b"/", delivery=DurableOptions(accepted_ms=1, event="payments.settled.v1"))
 
 
 def bearer_token(**claims: Any) -> bytes:
@@ -36,7 +39,7 @@ def basic_auth(login: bytes) -> bytes:
 
 
 def with_headers(*fields: tuple[bytes, bytes], request: Request = PAY) -> Request:
-    return request._replace(headers=[*request.headers, *fields])
+    return replace(request, headers=[*request.headers, *fields])
 
 
 def with_authorization(authorization: bytes) -> Request:
@@ -56,17 +59,17 @@ def key_digest(request: Request) -> str:
     [
         (key_scope(), key_scope(caller="cart")),
         (key_scope(), key_scope(topic="billing.v2")),
-        (key_scope(), key_scope(PAY._replace(method="PUT"))),
-        (key_scope(), key_scope(PAY._replace(target=b"/pays"))),
-        (key_scope(), key_scope(PAY._replace(headers=[(b"Idempotency-Key", b"k2")]))),
-        (key_scope(PAY._replace(target=b"/payk", headers=[(b"idempotency-key", b"")])), key_scope()),
+        (key_scope(), key_scope(replace(PAY, method="PUT"))),
+        (key_scope(), key_scope(replace(PAY, target=b"/pays"))),
+        (key_scope(), key_scope(replace(PAY, headers=[(b"Idempotency-Key", b"k2")]))),
+        (key_scope(replace(PAY, target=b"/payk", headers=[(b"idempotency-key", b"")])), key_scope()),
         (key_scope(), key_scope(EVENT)),
-        (key_scope(PAY._replace(mirrored=True)), key_scope()),
-        (key_scope(PAY._replace(mirrored=True)), key_scope(PAY._replace(mirrored=True), topic="orders.v1")),
+        (key_scope(replace(PAY, mirrored=True)), key_scope()),
+        (key_scope(replace(PAY, mirrored=True)), key_scope(replace(PAY, mirrored=True), topic="orders.v1")),
         (key_scope(EVENT, reader="a"), key_scope(EVENT, reader="b")),
         (key_scope(EVENT, reader="a"), key_scope(EVENT, reader="a", topic="billing.v2")),
-        (key_scope(EVENT, reader="a"), key_scope(EVENT._replace(event="payments.settled.v2"), reader="a")),
-        (key_scope(EVENT._replace(replay_ms=1)), key_scope(EVENT._replace(replay_ms=2))),
+        (key_scope(EVENT, reader="a"), key_scope(EVENT.with_delivery(event="payments.settled.v2"), reader="a")),
+        (key_scope(EVENT.with_delivery(replay_ms=1)), key_scope(EVENT.with_delivery(replay_ms=2))),
         (key_scope(with_authorization(basic_auth(b"ann:1"))), key_scope(with_authorization(basic_auth(b"bob:1")))),
         (
             key_scope(with_authorization(bearer_token(iss="a", sub="ann"))),
@@ -93,7 +96,7 @@ def test_different_requests_have_different_deduplication_scopes(one: str, other:
     ("one", "other"),
     [
         (key_scope(), key_scope(topic="orders.v1")),
-        (key_scope(), key_scope(PAY._replace(id="m2", attempt=3, target=b"/pay?x=1", body=b"6 EUR"))),
+        (key_scope(), key_scope(replace(PAY, id="m2", attempt=3, target=b"/pay?x=1", body=b"6 EUR"))),
         (
             key_scope(with_authorization(basic_auth(b"ann:old"))),
             key_scope(with_authorization(basic_auth(b"ann:new").replace(b"Basic", b"basic"))),
@@ -136,16 +139,16 @@ def test_service_may_store_at_most_three_times_the_space_left_free_in_the_shared
 
 
 def test_idempotency_fingerprint_depends_on_query_string_and_body() -> None:
-    others = [PAY._replace(body=b"6 EUR"), PAY._replace(target=b"/pay?x=1"), PAY._replace(body=None)]
+    others = [replace(PAY, body=b"6 EUR"), replace(PAY, target=b"/pay?x=1"), replace(PAY, body=None)]
     assert len({key_digest(each) for each in (PAY, *others)}) == 4
-    assert key_digest(PAY._replace(body=None)) == key_digest(PAY._replace(body=b""))
-    assert key_digest(PAY._replace(body=b"bx", target=b"/?a")) != key_digest(PAY._replace(body=b"x", target=b"/?ab"))
+    assert key_digest(replace(PAY, body=None)) == key_digest(replace(PAY, body=b""))
+    assert key_digest(replace(PAY, body=b"bx", target=b"/?a")) != key_digest(replace(PAY, body=b"x", target=b"/?ab"))
 
 
 def test_get_head_and_options_are_never_deduplicated() -> None:
     methods = ("GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE")
-    assert [should_deduplicate(PAY._replace(method=method)) for method in methods] == [False] * 3 + [True] * 4
-    assert not should_deduplicate(PAY._replace(headers=[]))
+    assert [should_deduplicate(replace(PAY, method=method)) for method in methods] == [False] * 3 + [True] * 4
+    assert not should_deduplicate(replace(PAY, headers=[]))
 
 
 @pytest.mark.parametrize(("durable", "redirects"), [(True, [303]), (False, [302, 303])])
@@ -161,12 +164,14 @@ def test_stored_response_is_returned_only_for_the_credentials_of_the_original_re
     response = HttpResponse(201, [(b"Content-Type", b"text/plain"), (b"X", b"\xff")], b"\x00yes")
     stored = encode_stored_response(ANN, "m1", response, "orders/2.1.0/i-1", 3)
     assert decode_stored_response(stored, ANN) == Response(
-        "m1", 201, response.headers, response.body, "orders/2.1.0/i-1", 3
+        id="m1", status=201, headers=response.headers, body=response.body, served_by="orders/2.1.0/i-1", attempt=3
     )
     assert decode_stored_response(stored, BOB) is None
 
 
-@pytest.mark.parametrize("stored", [b"", b"x", ANN.encode() + encode(ErrorReply("m1", Code.DEADLINE, "late", True))])
+@pytest.mark.parametrize(
+    "stored", [b"", b"x", ANN.encode() + encode(ErrorReply(id="m1", code=Code.DEADLINE, detail="late", retryable=True))]
+)
 def test_invalid_stored_response_is_rejected(stored: bytes) -> None:
     with pytest.raises(DecodeError):
         decode_stored_response(stored, ANN)

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.delivery import results
 from meshq.core.delivery.decisions import SendToDeadLetters
@@ -10,10 +11,19 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, get_header
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.call import as_response
-from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.message import DurableOptions, ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import decode, encode
 
-REQUEST = Request("id-1", "POST", b"/", [], b"x", "checkout", attempt=3, accepted_ms=1, callback=b"/done")
+REQUEST = Request(
+    id="id-1",
+    method="POST",
+    target=b"/",
+    headers=[],
+    body=b"x",
+    caller="checkout",
+    attempt=3,
+    delivery=DurableOptions(accepted_ms=1, callback=b"/done"),
+)
 SERVED_BY = "orders/1.0.0/i"
 
 
@@ -26,14 +36,14 @@ def decode_result(record: bytes) -> Response | ErrorReply:
 def test_completed_call_is_encoded_as_response_record() -> None:
     response = HttpResponse(201, [(b"A", b"b"), (b"Connection", b"close"), (b"Meshq-Error", b"mine")], b"made")
     assert decode_result(results.encode_result(REQUEST, response, SERVED_BY)) == Response(
-        "id-1", 201, [(b"A", b"b")], b"made", SERVED_BY, 3, callback=b"/done"
+        id="id-1", status=201, headers=[(b"A", b"b")], body=b"made", served_by=SERVED_BY, attempt=3, callback=b"/done"
     )
 
 
 def test_completed_call_with_oversized_response_is_encoded_as_error_reply() -> None:
     record = results.encode_result(REQUEST, Problem(Code.BAD_GATEWAY, "too large", retryable=False), SERVED_BY)
     assert decode_result(record) == ErrorReply(
-        "id-1", Code.BAD_GATEWAY, "too large", False, SERVED_BY, callback=b"/done"
+        id="id-1", code=Code.BAD_GATEWAY, detail="too large", retryable=False, served_by=SERVED_BY, callback=b"/done"
     )
 
 
@@ -42,7 +52,14 @@ def test_dead_lettered_call_result_has_last_app_response() -> None:
         dead_letters.ATTEMPTS_EXHAUSTED, "the app answered 500", HttpResponse(500, [(b"A", b"b")], b"no")
     )
     assert decode_result(results.encode_failed_result(REQUEST, decision, SERVED_BY)) == Response(
-        "id-1", 500, [(b"A", b"b")], b"no", SERVED_BY, 3, "attempts", b"/done"
+        id="id-1",
+        status=500,
+        headers=[(b"A", b"b")],
+        body=b"no",
+        served_by=SERVED_BY,
+        attempt=3,
+        failure_reason="attempts",
+        callback=b"/done",
     )
 
 
@@ -58,12 +75,20 @@ def test_dead_lettered_call_result_has_last_app_response() -> None:
 def test_dead_lettered_call_without_response_is_encoded_as_error_reply(reason: str, code: Code) -> None:
     assert decode_result(
         results.encode_failed_result(REQUEST, SendToDeadLetters(reason, "why"), SERVED_BY)
-    ) == ErrorReply("id-1", code, "why", False, SERVED_BY, reason, b"/done")
+    ) == ErrorReply(
+        id="id-1",
+        code=code,
+        detail="why",
+        retryable=False,
+        served_by=SERVED_BY,
+        failure_reason=reason,
+        callback=b"/done",
+    )
 
 
 def test_result_keeps_content_length_for_head_request() -> None:
     response = HttpResponse(200, [(b"Content-Length", b"99")])
-    head = decode_result(results.encode_result(REQUEST._replace(method="HEAD"), response, SERVED_BY))
+    head = decode_result(results.encode_result(replace(REQUEST, method="HEAD"), response, SERVED_BY))
     assert isinstance(head, Response)
     assert get_header(as_response(head, "HEAD").headers, b"content-length") == b"99"
     assert get_header(as_response(head, "GET").headers, b"content-length") is None
@@ -71,7 +96,15 @@ def test_result_keeps_content_length_for_head_request() -> None:
 
 def test_error_reply_result_is_returned_as_problem_response() -> None:
     shown = results.as_result_response(
-        ErrorReply("id-1", Code.DEADLINE, "too late", False, SERVED_BY, dead_letters.DEADLINE_EXCEEDED), "GET"
+        ErrorReply(
+            id="id-1",
+            code=Code.DEADLINE,
+            detail="too late",
+            retryable=False,
+            served_by=SERVED_BY,
+            failure_reason=dead_letters.DEADLINE_EXCEEDED,
+        ),
+        "GET",
     )
     assert (shown.status, json.loads(shown.body)["detail"]) == (504, "too late")
     assert get_header(shown.headers, b"meshq-request-status") == b"failed"
@@ -81,25 +114,38 @@ def test_error_reply_result_is_returned_as_problem_response() -> None:
 @pytest.mark.parametrize("call_id", ["id-1", "x" * 64])
 def test_callback_request_round_trips_through_wire_format(call_id: str) -> None:
     message = Response(
-        call_id, 200, [(b"Content-Encoding", b"gzip"), (b"Cookie", b"c")], b"\x1f", SERVED_BY, callback=b"/done"
+        id=call_id,
+        status=200,
+        headers=[(b"Content-Encoding", b"gzip"), (b"Cookie", b"c")],
+        body=b"\x1f",
+        served_by=SERVED_BY,
+        callback=b"/done",
     )
     callback = results.as_callback_request(message, "orders", 17)
     assert decode(encode(callback)) == [callback]
-    assert (callback.target, callback.body, callback.caller, callback.accepted_ms) == (b"/done", b"\x1f", "orders", 17)
+    assert (callback.target, callback.body, callback.caller, callback.durable.accepted_ms) == (
+        b"/done",
+        b"\x1f",
+        "orders",
+        17,
+    )
     assert get_header(callback.headers, b"content-encoding") == b"gzip"
     assert get_header(callback.headers, b"cookie") is None
     assert get_header(callback.headers, b"meshq-request-id") == call_id.encode()
 
 
 def test_failure_and_success_callbacks_have_different_ids() -> None:
-    done = Response("id-1", 200, [], b"", SERVED_BY, callback=b"/done")
+    done = Response(id="id-1", status=200, headers=[], body=b"", served_by=SERVED_BY, callback=b"/done")
     ids = [
         results.as_callback_request(each, "orders", 17).id
-        for each in (done, done._replace(failure_reason=dead_letters.ATTEMPTS_EXHAUSTED))
+        for each in (done, replace(done, failure_reason=dead_letters.ATTEMPTS_EXHAUSTED))
     ]
     assert ids == ["id-1-callback", "id-1-failed"]
 
 
 @pytest.mark.parametrize(("served_by", "service"), [(SERVED_BY, "orders"), ("", "")])
 def test_service_name_is_extracted_from_the_served_by_field_of_a_result(served_by: str, service: str) -> None:
-    assert results.get_serving_service(Response("id-1", 200, [], b"", served_by)) == service
+    assert (
+        results.get_serving_service(Response(id="id-1", status=200, headers=[], body=b"", served_by=served_by))
+        == service
+    )

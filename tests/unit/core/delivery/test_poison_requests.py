@@ -1,6 +1,7 @@
 """Poison requests are blocked, and requests that were merely in flight during a crash are not."""
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.delivery.poison_requests import (
     INITIAL_BLOCK_SECONDS,
@@ -11,8 +12,8 @@ from meshq.core.delivery.poison_requests import (
 )
 from meshq.core.protocol.message import Request
 
-CRASH = Request("m1", "GET", b"/crash", [], None, "checkout")
-OTHER = CRASH._replace(target=b"/")
+CRASH = Request(id="m1", method="GET", target=b"/crash", headers=[], caller="checkout")
+OTHER = replace(CRASH, target=b"/")
 
 
 def detector_after_crashes(times: int, in_flight: int = 1) -> PoisonRequestDetector:
@@ -34,7 +35,7 @@ def test_request_that_crashes_app_twice_is_blocked_with_exponential_backoff() ->
         assert "GET" in detector.get_block_reason(CRASH, now + seconds - 0.1)
         now += seconds
         assert detector.get_block_reason(CRASH, now) == ""
-        assert detector.get_block_reason(CRASH._replace(crash_count=1), now), "it has broken another instance already"
+        assert detector.get_block_reason(replace(CRASH, crash_count=1), now), "it has broken another instance already"
         blocked.append(seconds)
     assert blocked == [INITIAL_BLOCK_SECONDS, 10, 20, 40, MAX_BLOCK_SECONDS, MAX_BLOCK_SECONDS]
 
@@ -42,9 +43,9 @@ def test_request_that_crashes_app_twice_is_blocked_with_exponential_backoff() ->
 @pytest.mark.parametrize(
     ("other", "blocked"),
     [
-        (CRASH._replace(id="m2", headers=[(b"A", b"b")]), True),
-        (CRASH._replace(target=b"/crash?again"), True),
-        (CRASH._replace(method="POST"), False),
+        (replace(CRASH, id="m2", headers=[(b"A", b"b")]), True),
+        (replace(CRASH, target=b"/crash?again"), True),
+        (replace(CRASH, method="POST"), False),
         (OTHER, False),
     ],
 )
@@ -53,7 +54,7 @@ def test_poison_request_is_identified_by_method_and_path(other: Request, blocked
 
 
 def test_poison_body_does_not_block_other_requests_to_same_path() -> None:
-    detector, good, bad = PoisonRequestDetector(), CRASH._replace(body=b"good"), CRASH._replace(body=b"bad")
+    detector, good, bad = PoisonRequestDetector(), replace(CRASH, body=b"good"), replace(CRASH, body=b"bad")
     for _ in range(2):
         detector.record_response(good)
         detector.record_crash(bad, 1, 0.0)
@@ -96,7 +97,7 @@ def test_crash_record_expires_unless_the_same_request_crashes_the_app_again() ->
 def test_crash_records_are_bounded_by_age_and_count() -> None:
     detector = detector_after_crashes(1)
     for number in range(MAX_SUSPECT_REQUESTS):
-        detector.record_crash(CRASH._replace(target=b"/%d" % number), 1, 1.0)
+        detector.record_crash(replace(CRASH, target=b"/%d" % number), 1, 1.0)
     assert detector.get_crash_count(CRASH) == 0
     assert detector.has_recent_crash(SUSPECT_TTL_SECONDS)
     assert not detector.has_recent_crash(SUSPECT_TTL_SECONDS + 2)

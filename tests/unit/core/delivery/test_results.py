@@ -1,26 +1,25 @@
 """The result records of durable calls, and the call ids that authenticate them."""
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.delivery import results
 from meshq.core.delivery.decisions import SendToDeadLetters
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse
 from meshq.core.protocol import dead_letters
-from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.message import DurableOptions, ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import decode
 
 CALL = Request(
-    "m1",
-    "POST",
-    b"/a",
-    [],
-    b"x",
-    "checkout",
+    id="m1",
+    method="POST",
+    target=b"/a",
+    headers=[],
+    body=b"x",
+    caller="checkout",
     attempt=3,
-    accepted_ms=1,
-    callback=b"/done",
-    reply_copy_to="checkout.i-1.0a",
+    delivery=DurableOptions(accepted_ms=1, callback=b"/done", reply_copy_to="checkout.i-1.0a"),
 )
 SERVED_BY = "orders/2.1.0/i-1"
 
@@ -30,7 +29,16 @@ def test_result_keeps_only_end_to_end_headers() -> None:
         201, [(b"A", b"b"), (b"Connection", b"close, A2"), (b"A2", b"x"), (b"Meshq-Error", b"y")], b"made"
     )
     (result,) = decode(results.encode_result(CALL, response, SERVED_BY))
-    assert result == Response("m1", 201, [(b"A", b"b")], b"made", SERVED_BY, 3, "", b"/done")
+    assert result == Response(
+        id="m1",
+        status=201,
+        headers=[(b"A", b"b")],
+        body=b"made",
+        served_by=SERVED_BY,
+        attempt=3,
+        failure_reason="",
+        callback=b"/done",
+    )
 
 
 @pytest.mark.parametrize(
@@ -38,7 +46,7 @@ def test_result_keeps_only_end_to_end_headers() -> None:
 )
 def test_result_keeps_content_length_only_for_head_and_304(method: str, status: int, kept: bool) -> None:
     response = HttpResponse(status, [(b"Content-Length", b"99")])
-    (result,) = decode(results.encode_result(CALL._replace(method=method), response, SERVED_BY))
+    (result,) = decode(results.encode_result(replace(CALL, method=method), response, SERVED_BY))
     assert isinstance(result, Response)
     assert result.headers == ([(b"Content-Length", b"99")] if kept else [])
 
@@ -47,7 +55,15 @@ def test_result_keeps_content_length_only_for_head_and_304(method: str, status: 
 def test_mesh_error_becomes_error_result(given: bool | None, retryable: bool) -> None:
     problem = Problem(Code.BAD_GATEWAY, "over the limit", given)
     (result,) = decode(results.encode_result(CALL, problem, SERVED_BY))
-    assert result == ErrorReply("m1", Code.BAD_GATEWAY, "over the limit", retryable, SERVED_BY, "", b"/done")
+    assert result == ErrorReply(
+        id="m1",
+        code=Code.BAD_GATEWAY,
+        detail="over the limit",
+        retryable=retryable,
+        served_by=SERVED_BY,
+        failure_reason="",
+        callback=b"/done",
+    )
 
 
 def test_dead_lettered_call_result_has_last_response_and_reason() -> None:
@@ -55,7 +71,16 @@ def test_dead_lettered_call_result_has_last_response_and_reason() -> None:
         dead_letters.REJECTED, "the app rejected the message with status 422", HttpResponse(422, [(b"A", b"b")], b"no")
     )
     (result,) = decode(results.encode_failed_result(CALL, decision, SERVED_BY))
-    assert result == Response("m1", 422, [(b"A", b"b")], b"no", SERVED_BY, 3, "rejected", b"/done")
+    assert result == Response(
+        id="m1",
+        status=422,
+        headers=[(b"A", b"b")],
+        body=b"no",
+        served_by=SERVED_BY,
+        attempt=3,
+        failure_reason="rejected",
+        callback=b"/done",
+    )
 
 
 @pytest.mark.parametrize(
@@ -72,7 +97,9 @@ def test_dead_lettered_call_result_has_last_response_and_reason() -> None:
 )
 def test_dead_letter_reason_determines_result_error_code_if_app_never_responded(reason: str, code: Code) -> None:
     (result,) = decode(results.encode_failed_result(CALL, SendToDeadLetters(reason, "why"), SERVED_BY))
-    assert result == ErrorReply("m1", code, "why", False, SERVED_BY, reason, b"/done")
+    assert result == ErrorReply(
+        id="m1", code=code, detail="why", retryable=False, served_by=SERVED_BY, failure_reason=reason, callback=b"/done"
+    )
 
 
 def test_call_id_is_valid_only_for_its_secret_service_and_callback() -> None:

@@ -4,6 +4,7 @@ import json
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.control.registry_cache import RegistryCache
 from meshq.control.tap import TapCollector
@@ -26,14 +27,16 @@ from meshq.core.diagnostics.tap import (
 )
 from meshq.core.http import HttpRequest, HttpResponse, json_response
 from meshq.core.names import Version
-from meshq.core.protocol.message import Request
+from meshq.core.protocol.message import DurableOptions, Request
 from meshq.core.registry.instances import ADMIN_ENDPOINT, Instance, InstanceState
 from meshq.registry.embedded.registry import EmbeddedRegistry
 from meshq.runtime.clock import SystemClock
 
 JSON = [(b"Content-Type", b"application/json")]
-CALL = Request("a", "POST", b"/pay?token=1&b=2", JSON, b'{"password": "x", "n": 1}', "shop")
-EVENT = CALL._replace(id="e", event="payments.settled.v1")
+CALL = Request(
+    id="a", method="POST", target=b"/pay?token=1&b=2", headers=JSON, body=b'{"password": "x", "n": 1}', caller="shop"
+)
+EVENT = replace(CALL, id="e", delivery=DurableOptions(accepted_ms=1, event="payments.settled.v1"))
 GOOD, BAD = HttpResponse(200, []), HttpResponse(503, [])
 
 
@@ -42,9 +45,9 @@ def _tapped_ids(**query: str) -> list[Any]:
     journal, tap = Journal(), Tap(parse_tap_filter(query), Version(2, 1, 0), 0.0)
     journal.listeners.append(tap.on_entry)
     journal.record_attempt(CALL, "orders.v2", 0.0, 0.0, 0.1, GOOD, GOOD)
-    journal.record_attempt(CALL._replace(id="b"), "orders.v2", 0.0, 0.0, 2.0, BAD, BAD)
+    journal.record_attempt(replace(CALL, id="b"), "orders.v2", 0.0, 0.0, 2.0, BAD, BAD)
     journal.record_attempt(EVENT, "orders.v2", 0.0, 0.0, 0.1, GOOD, GOOD)
-    journal.record_attempt(CALL._replace(id="elsewhere"), "orders.v2", 0.0, 0.0, 0.1, None, Requeue())
+    journal.record_attempt(replace(CALL, id="elsewhere"), "orders.v2", 0.0, 0.0, 0.1, None, Requeue())
     journal.record_send("told", 0.0, 0.1, "billing.v1", "200", "GET", b"/", None)
     journal.record_send("late", 0.0, 1.0, "billing.v1", "timeout", "GET", b"/?token=1", None)
     return [tapped_message_as_json(each, int)["id"] for each in tap.poll(1.0)[0]]

@@ -8,7 +8,7 @@ from meshq.core.protocol.call import (
     DEFAULT_TIMEOUT_MS,
     MAX_CALLBACK_LENGTH,
     Call,
-    DurableOptions,
+    JobOptions,
     parse_call,
     split_path,
 )
@@ -69,13 +69,7 @@ def parse_with_headers(*headers: tuple[bytes, bytes], address: str = "orders", p
 def test_request_is_parsed_into_call_without_hop_by_hop_headers() -> None:
     call = parse_with_headers(TRACE, (b"X", b"1"), (b"Connection", b"close"))
     assert call == Call(
-        ORDERS,
-        "POST",
-        b"/path",
-        [HOST, TRACE, (b"X", b"1")],
-        b"body",
-        None,
-        None,
+        address=ORDERS, method="POST", target=b"/path", headers=[HOST, TRACE, (b"X", b"1")], body=b"body"
     )
     assert DEFAULT_TIMEOUT_MS == 30_000
 
@@ -139,22 +133,22 @@ ASYNC = (b"Prefer", b"respond-async")
 
 
 def test_prefer_respond_async_makes_call_durable() -> None:
-    assert parse_with_headers(ASYNC).durable == DurableOptions()
-    assert parse_with_headers((b"prefer", b"Respond-Async; x=y, wait=10")).durable == DurableOptions(wait_seconds=10)
-    assert parse_with_headers((b"Prefer", b"wait=10"), ASYNC).durable == DurableOptions(wait_seconds=10), (
+    assert parse_with_headers(ASYNC).durable == JobOptions()
+    assert parse_with_headers((b"prefer", b"Respond-Async; x=y, wait=10")).durable == JobOptions(wait_seconds=10)
+    assert parse_with_headers((b"Prefer", b"wait=10"), ASYNC).durable == JobOptions(wait_seconds=10), (
         "several fields are one"
     )
     everything = parse_with_headers(
         ASYNC, (b"Meshq-Delay", b"2s"), (b"Meshq-Callback", b"/done?a=b"), (b"Meshq-Key", b"k")
     )
-    assert (everything.durable, everything.key) == (DurableOptions(2, b"/done?a=b"), "k")
+    assert (everything.durable, everything.key) == (JobOptions(2, b"/done?a=b"), "k")
 
 
 @pytest.mark.parametrize(("value", "wait"), [(b"1", 0), (b"wait=10", 10)])
 @pytest.mark.parametrize("plain", [False, True])
 def test_meshq_async_header_makes_call_durable(value: bytes, wait: int, plain: bool) -> None:
     call = parse_with_headers((b"Meshq-Async", value), (b"Meshq-Delay", b"2s"), plain=plain)
-    assert (call.durable, call.headers) == (DurableOptions(2, wait_seconds=wait), [HOST])
+    assert (call.durable, call.headers) == (JobOptions(2, wait_seconds=wait), [HOST])
 
 
 def test_prefer_respond_async_does_not_make_a_transparently_proxied_call_durable() -> None:
@@ -170,7 +164,7 @@ def test_prefer_header_without_respond_async_does_not_make_call_durable(value: b
 def test_prefer_headers_are_forwarded_to_app() -> None:
     preferences = [ASYNC, (b"Prefer", b"return=minimal"), TRACE]
     assert parse_with_headers(*preferences).headers == [HOST, *preferences]
-    assert parse_with_headers((b"Connection", b"prefer"), *preferences).durable == DurableOptions()
+    assert parse_with_headers((b"Connection", b"prefer"), *preferences).durable == JobOptions()
 
 
 @pytest.mark.parametrize(
@@ -178,7 +172,7 @@ def test_prefer_headers_are_forwarded_to_app() -> None:
     [(b"0s", 0), (b"1ms", 1), (b"250ms", 1), (b"1s", 1), (b"1.001s", 2), (b"1m", 60), (b"12d", 1_036_800)],
 )
 def test_delay_is_rounded_up_to_whole_seconds(value: bytes, seconds: int) -> None:
-    assert parse_with_headers(ASYNC, (b"Meshq-Delay", value)).durable == DurableOptions(delay_seconds=seconds)
+    assert parse_with_headers(ASYNC, (b"Meshq-Delay", value)).durable == JobOptions(delay_seconds=seconds)
 
 
 INVALID_DURABLE_HEADERS: list[tuple[bytes, list[bytes]]] = [

@@ -1,12 +1,14 @@
 """The wire format, checked against its test vectors and against malicious input."""
 
 import json
+import re
 import struct
 import tracemalloc
+from types import SimpleNamespace
 from typing import Any
 
-import msgpack
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.errors import Code, Problem
 from meshq.core.protocol import message_codec
@@ -15,37 +17,38 @@ from meshq.core.protocol.message_codec import (
     _RECORD_PREFIX,
     MAX_RECORD_HEADER_BYTES,
     MAX_RECORDS_PER_MESSAGE,
-    DecodeError,
     decode,
     encode,
 )
+from meshq.core.protocol.wire import DecodeError
 from tests.data.vectors.write_message_v1 import (
+    INVALID,
     MINIMAL_HEADER,
     MINIMAL_REQUEST,
     VECTORS_FILE,
     as_json,
     build_vectors,
-    from_json,
     record,
 )
 
 VECTORS = json.loads(VECTORS_FILE.read_text())
 
 
-@pytest.mark.parametrize("vector", VECTORS["good"], ids=lambda v: v["name"])
+@pytest.mark.parametrize("vector", VECTORS["valid"], ids=lambda v: v["name"])
 def test_valid_wire_format_test_vector_is_decoded(vector: dict[str, Any]) -> None:
     assert [as_json(m) for m in decode(bytes.fromhex(vector["wire"]))] == vector["messages"]
 
 
-@pytest.mark.parametrize("vector", [v for v in VECTORS["good"] if v["canonical"]], ids=lambda v: v["name"])
+@pytest.mark.parametrize("vector", [v for v in VECTORS["valid"] if v["canonical"]], ids=lambda v: v["name"])
 def test_encoder_reproduces_canonical_test_vector(vector: dict[str, Any]) -> None:
-    assert b"".join(encode(from_json(m)) for m in vector["messages"]).hex() == vector["wire"]
+    assert b"".join(map(encode, decode(bytes.fromhex(vector["wire"])))).hex() == vector["wire"]
 
 
-@pytest.mark.parametrize("vector", VECTORS["bad"], ids=lambda v: v["name"])
-def test_invalid_wire_format_test_vector_is_rejected(vector: dict[str, Any]) -> None:
-    with pytest.raises(DecodeError):
-        decode(bytes.fromhex(vector["wire"]))
+@pytest.mark.parametrize("name", INVALID)
+def test_invalid_wire_format_test_vector_is_rejected(name: str) -> None:
+    wire, reason = INVALID[name]
+    with pytest.raises(DecodeError, match=re.escape(reason)):
+        decode(wire)
 
 
 def test_vector_file_is_up_to_date() -> None:
@@ -57,9 +60,9 @@ def test_vector_file_is_up_to_date() -> None:
     [
         (b"", "truncated record: 0 bytes at offset 0"),
         (record(MINIMAL_HEADER, version=7), "wire version 7 at offset 0; this release reads only version 1"),
-        (record(MINIMAL_HEADER) + record({"k": "q"}), "field i is not a message id"),
-        (record(MINIMAL_HEADER | {"k": "z"}), "field k is 'z', not q, r, f, x or s"),
-        (record(MINIMAL_HEADER | {"f": "a\nb"}), "field f contains a character that is not visible ASCII"),
+        (record(MINIMAL_HEADER) + record({"k": "q"}), "at offset 42: Object missing required field `i`"),
+        (record(MINIMAL_HEADER | {"k": "z"}), r"Invalid value 'z' - at `\$.k`"),
+        (record(MINIMAL_HEADER | {"f": "a\nb"}), r"matching regex .* at `\$.f`"),
         (
             b"\x01" + struct.pack(">II", 2**32 - 1, 2**32 - 1),
             "claims 4294967295 \\+ 4294967295 bytes, but only 0 remain",
@@ -81,13 +84,13 @@ def test_batch_over_record_limit_is_rejected() -> None:
 def test_record_header_over_size_limit_is_rejected() -> None:
     spare_bytes = (
         MAX_RECORD_HEADER_BYTES
-        - len(encode(MINIMAL_REQUEST._replace(headers=[(b"A", b"x" * 70_000)])))
+        - len(encode(replace(MINIMAL_REQUEST, headers=[(b"A", b"x" * 70_000)])))
         + _RECORD_PREFIX.size
     )
-    largest = MINIMAL_REQUEST._replace(headers=[(b"A", b"x" * (70_000 + spare_bytes))])
+    largest = replace(MINIMAL_REQUEST, headers=[(b"A", b"x" * (70_000 + spare_bytes))])
     assert decode(encode(largest)) == [largest]
     with pytest.raises(DecodeError, match="claims 262145"):
-        decode(encode(largest._replace(headers=[(b"A", b"x" * (70_001 + spare_bytes))])))
+        decode(encode(replace(largest, headers=[(b"A", b"x" * (70_001 + spare_bytes))])))
 
 
 def test_only_well_formed_message_ids_are_valid() -> None:
@@ -97,14 +100,17 @@ def test_only_well_formed_message_ids_are_valid() -> None:
 
 
 def test_error_reply_converts_to_problem() -> None:
-    assert ErrorReply("m1", Code.DEADLINE, "late", True).as_problem() == Problem(Code.DEADLINE, "late", True)
+    assert ErrorReply(id="m1", code=Code.DEADLINE, detail="late", retryable=True).as_problem() == Problem(
+        Code.DEADLINE, "late", True
+    )
+    assert ErrorReply(id="m1", code="of-a-newer-release").as_problem().code is Code.BAD_GATEWAY
 
 
 # --- malicious input --------------------------------------------------------------------------------------------------
 
 MIB = 2**20
-HEADER_START = b"\x82\xa1i\xa1a\xa1k"
-"""The start of a record header with the id `a`, up to the value of its kind."""
+HEADER_START = b"\x82\xa1k\xa1q\xa1?"
+"""The start of a request's header, up to the value of an unknown key, which the decoder has to skip."""
 BOMBS = {
     "arrays in arrays": record(HEADER_START + b"\x91" * 1000 + b"\xc0"),
     "arrays in arrays, deeper than any stack": record(HEADER_START + b"\x91" * (MAX_RECORD_HEADER_BYTES - 6)),
@@ -123,6 +129,8 @@ BOMBS = {
     "as many empty maps as go in": record(
         (HEADER_START + b"\xdc\x04\x00" + (b"\xdc\x04\x00" + b"\x80" * 1024) * 300)[:MAX_RECORD_HEADER_BYTES]
     ),
+    "HTTP headers that claim 2^32 - 1": record(b"\x82\xa1k\xa1q\xa1h\xdd\xff\xff\xff\xff"),
+    "bodies that claim 2^32 - 1": record(MINIMAL_HEADER | {"am": ["", b"", "", b""]}, b"\xdd\xff\xff\xff\xff"),
     "15 MiB of nil as a header": record(b"\xc0" * 15 * MIB),
     "15 MiB of empty arrays as a header": record(b"\x90" * 15 * MIB),
     "a header said to be 15 MiB": b"\x01" + struct.pack(">II", 15 * MIB, 0) + b"\xdc\xff\xff" * 5 * MIB,
@@ -135,13 +143,13 @@ BOMBS = {
 @pytest.mark.parametrize("name", BOMBS)
 def test_msgpack_bomb_is_rejected_with_bounded_memory(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[int] = []
-    unpackb = msgpack.unpackb
+    decoder = message_codec._HEADER_DECODER
 
-    def watched(data: bytes, **options: Any) -> Any:
+    def watched(data: bytes) -> Any:
         seen.append(len(data))
-        return unpackb(data, **options)
+        return decoder.decode(data)
 
-    monkeypatch.setattr(message_codec.msgpack, "unpackb", watched)
+    monkeypatch.setattr(message_codec, "_HEADER_DECODER", SimpleNamespace(decode=watched))
     tracemalloc.start()
     try:
         with pytest.raises(DecodeError):
@@ -155,7 +163,7 @@ def test_msgpack_bomb_is_rejected_with_bounded_memory(name: str, monkeypatch: py
 
 
 def test_decoding_copies_large_body_once() -> None:
-    wire = encode(MINIMAL_REQUEST._replace(method="POST", body=b"x" * 15 * MIB))
+    wire = encode(replace(MINIMAL_REQUEST, method="POST", body=b"x" * 15 * MIB))
     tracemalloc.start()
     try:
         decoded = decode(wire)[0]
@@ -168,7 +176,7 @@ def test_decoding_copies_large_body_once() -> None:
 
 
 def test_decoding_worst_case_batch_uses_linear_memory() -> None:
-    fields: list[bytes] = [b"A", b""] * 512
+    fields = [[b"A", b""]] * 512
     wire = record(MINIMAL_HEADER | {"h": fields}) * MAX_RECORDS_PER_MESSAGE
     tracemalloc.start()
     try:

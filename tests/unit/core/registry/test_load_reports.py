@@ -280,8 +280,7 @@ async def test_load_report_counts_calls_by_outcome_and_gives_age_of_oldest_pendi
     await web.call("orders", headers={"Meshq-Timeout": "1s"})
     web.call("orders")
     # None of these is counted: they go to other queues, or to none.
-    web.call("orders", headers={"Meshq-Key": "open"})
-    await web.call("orders", headers={"Meshq-Key": "expires", "Meshq-Timeout": "1s"})
+    await web.send("orders", headers={"Meshq-Key": "a"})
     await web.call("nobody@7")
     await web.call("orders", headers={"Meshq-Deadline": "1"})
 

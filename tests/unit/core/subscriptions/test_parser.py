@@ -294,7 +294,7 @@ def passes_filter(filter: dict[str, str], *headers: tuple[bytes, bytes]) -> bool
     subscription = parse_subscription({"event": "a", "path": "/x", "filter": filter})
     admits = compile_filter(subscription)
     assert admits is not None
-    return admits(Request("m1", "POST", b"/", list(headers), None, "payments"))
+    return admits(Request(id="m1", method="POST", target=b"/", headers=list(headers), caller="payments"))
 
 
 def test_empty_filter_compiles_to_none() -> None:

@@ -36,7 +36,7 @@ def make_policy(**keys: Any) -> Policy:
 
 
 def make_call(address: str = "orders", headers: Headers | None = None, key: str = "") -> Call:
-    return Call(parse_address(address), "GET", b"/", headers or [], None, None, None, False, key=key)
+    return Call(address=parse_address(address), method="GET", target=b"/", headers=headers or [], body=None, key=key)
 
 
 class RoutingDriver:

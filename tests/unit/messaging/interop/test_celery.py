@@ -39,7 +39,7 @@ NOON_MS = 1_798_113_600_000
 
 def make_task(body: Any = ([2, 2], {}, EMBED), content_type: str = "application/json", **headers: Any) -> Request:
     properties = to_http_headers({"content_type": content_type, "headers": HEADERS | headers})
-    return Request("m1", "POST", b"/", properties, json.dumps(body).encode(), "")
+    return Request(id="m1", method="POST", target=b"/", headers=properties, body=json.dumps(body).encode())
 
 
 # --- tasks for an app -------------------------------------------------------------------------------------------------------

@@ -186,5 +186,12 @@ def test_call_path_becomes_the_amqp_message_type_for_an_external_worker() -> Non
 def test_message_invalid_for_amqp_is_not_sent_to_the_external_dead_letter_exchange(
     key: bytes, properties: bytes
 ) -> None:
-    forged = Request("m1", "POST", b"/", [(b"Amqp-Routing-Key", key)], b"7", "", native=NativeMessage("", properties))
+    forged = Request(
+        id="m1",
+        method="POST",
+        target=b"/",
+        headers=[(b"Amqp-Routing-Key", key)],
+        body=b"7",
+        native=NativeMessage(queue="", properties=properties),
+    )
     assert to_native_dead_letter(forged, ExternalSource(exchange="dead"), "rejected", "", 422, 1) is None

@@ -5,7 +5,7 @@ from statistics import median
 
 import pytest
 
-from meshq.core.protocol.message import Request
+from meshq.core.protocol.message import CallOptions, Request
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE
 from meshq.interfaces import Publication, PublishOutcome
@@ -143,33 +143,15 @@ async def test_queue_statistics_count_waiting_and_running_calls(harness: Harness
     assert (row["ready"], row["inFlight"]) == (10, 20)
 
 
-async def test_calls_with_ordering_keys_do_not_starve_other_calls(harness: Harness) -> None:
+async def test_ordered_jobs_do_not_starve_calls(harness: Harness) -> None:
     shop, orders = await start_shop_and_orders(harness, True, MESHQ_ORDERED="1", MESHQ_APP_CONCURRENCY="1")
     orders.app.respond_with(after=0.2)
-    ordered = [shop.call("orders", "POST /", headers={"Meshq-Key": key}) for key in "abcd" * 10]
+    job = {"Prefer": "respond-async, wait=30"}
+    ordered = [shop.call("orders", "POST /", headers=job | {"Meshq-Key": key}) for key in "abcd" * 10]
     await asyncio.sleep(1)
 
     assert (await shop.call("orders", "POST /", headers={"Meshq-Timeout": "3s"})).status == 200
     assert {(await call).status for call in ordered} == {200}
-
-
-@pytest.mark.parametrize(("delay", "started"), [(0.7, ["/0", "/1"]), (6, ["/1"])])
-async def test_late_grant_does_not_reorder_calls_with_the_same_key(
-    harness: Harness, delay: float, started: list[str]
-) -> None:
-    shop, orders = await start_shop_and_orders(harness, True, MESHQ_ORDERED="1")
-    orders.app.respond_with()
-    with harness.faults.hold_deliveries(orders):
-        first = shop.call("orders", "POST /0", headers={"Meshq-Key": "a"})
-        await harness.settle()
-        slow_caller = harness.faults.delay_messages(shop)
-    await asyncio.sleep(0.3)
-    second = shop.call("orders", "POST /1", headers={"Meshq-Key": "a"})
-    await asyncio.sleep(delay - 0.3)
-    slow_caller.end()
-
-    assert ((await first).error, (await second).error) == (None if "/0" in started else "unavailable", None)
-    assert [request.target for request in orders.app.requests] == started
 
 
 async def test_denied_caller_cannot_occupy_the_app_by_ignoring_claims(harness: Harness) -> None:
@@ -177,7 +159,16 @@ async def test_denied_caller_cannot_occupy_the_app_by_ignoring_claims(harness: H
     await harness.set_route("orders", fastPath=False, allow=["shop"])
     orders.app.respond_with()
     for number in range(1, 41):
-        body = encode(Request(f"m{number}", "GET", b"/", [], None, "mallory", number=number))
+        body = encode(
+            Request(
+                id=f"m{number}",
+                method="GET",
+                target=b"/",
+                headers=[],
+                caller="mallory",
+                delivery=CallOptions(needs_grant=True, number=number),
+            )
+        )
         publication = Publication(
             exchange=CALLS_EXCHANGE,
             routing_key="orders.v1.call",
@@ -196,7 +187,16 @@ async def test_calls_whose_reply_queue_is_on_a_lost_node_do_not_block_the_queue(
     orders.app.respond_with()
     with harness.faults.fail_publishes(PublishOutcome.REJECTED, orders, exchange=REPLIES_EXCHANGE):
         for number in range(1, 201):
-            body = encode(Request(f"m{number}", "GET", b"/", [], None, "web", number=number))
+            body = encode(
+                Request(
+                    id=f"m{number}",
+                    method="GET",
+                    target=b"/",
+                    headers=[],
+                    caller="web",
+                    delivery=CallOptions(needs_grant=True, number=number),
+                )
+            )
             await harness.publish_raw(
                 Publication(
                     exchange=CALLS_EXCHANGE,

@@ -4,6 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.message import Request
@@ -157,7 +158,7 @@ async def test_copy_does_not_replace_a_success_that_is_not_yet_recorded(harness:
         (await orders.app.next_request()).respond(200)
         await asyncio.sleep(1)
         orders.app.respond_with(409)
-        publish_again(shop, job._replace(body=encode(request._replace(hops=1))))
+        publish_again(shop, replace(job, body=encode(request.with_delivery(hops=1))))
         await asyncio.sleep(1)
 
     assert await get_state(harness, job_id) == "succeeded"

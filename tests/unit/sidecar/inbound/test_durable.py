@@ -13,14 +13,22 @@ from msgspec.structs import replace
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
-from meshq.core.protocol.message import DeadLetter, Request, Response
+from meshq.core.protocol.message import DeadLetter, DurableOptions, Request, Response
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import Publication
 from meshq_sidecar.inbound import version_skew
 from tests.support.harness import AppRequest, Harness, Pod
 
 WORK, DEAD = "meshq.orders.v1.work", "meshq.orders.v1.dead"
-CALL = Request("m1", "POST", b"/", [(b"Host", b"localhost")], b"x", "checkout", accepted_ms=1)
+CALL = Request(
+    id="m1",
+    method="POST",
+    target=b"/",
+    headers=[(b"Host", b"localhost")],
+    body=b"x",
+    caller="checkout",
+    delivery=DurableOptions(accepted_ms=1),
+)
 NEWER_VERSION = b"\x03" + encode(CALL)[1:]
 WEEK_MS = 7 * 24 * 3600 * 1000
 
@@ -125,13 +133,15 @@ async def test_call_without_reply_address_has_no_result_and_no_cancellation_chec
 async def test_caller_cannot_direct_results_to_another_service(harness: Harness, address: str) -> None:
     orders = await harness.start("orders")
     for status in (200, 400):
-        await publish(harness, encode(CALL._replace(id=f"m{status}", reply_copy_to=address)), reply_to=address)
+        await publish(
+            harness, encode(replace(CALL, id=f"m{status}").with_delivery(reply_copy_to=address)), reply_to=address
+        )
         (await orders.app.next_request()).respond(status)
 
     assert await harness.depth(WORK) == (0, 0)
     assert [publication.exchange for publication in orders.broker.published] == [topology.DEAD_LETTER_EXCHANGE]
 
-    await publish(harness, encode(CALL._replace(reply_copy_to=address)))
+    await publish(harness, encode(CALL.with_delivery(reply_copy_to=address)))
     (await orders.app.next_request()).respond()
     await harness.settle()
     assert [result.routing_key for result in published(orders, topology.REPLIES_EXCHANGE)] == ["checkout.results"]
@@ -139,7 +149,7 @@ async def test_caller_cannot_direct_results_to_another_service(harness: Harness,
 
 async def test_retry_does_not_turn_a_forged_caller_name_into_an_authenticated_one(harness: Harness) -> None:
     orders = await harness.start("orders")
-    await publish(harness, encode(CALL._replace(caller="admin", verified_caller="admin")))
+    await publish(harness, encode(replace(CALL, caller="admin", verified_caller="admin")))
 
     for status in (500, 400):
         request = await orders.app.next_request()
@@ -472,8 +482,8 @@ async def test_call_is_dead_lettered_after_three_deferrals_if_its_version_range_
     harness: Harness,
 ) -> None:
     orders = await harness.start("orders", "1.1.0")
-    await publish(harness, encode(CALL._replace(selector="^1.2")))
-    await publish(harness, encode(CALL._replace(id="m2", selector="^1.1")))
+    await publish(harness, encode(replace(CALL, selector="^1.2")))
+    await publish(harness, encode(replace(CALL, id="m2", selector="^1.1")))
 
     (dead_letter,) = await harness.until(lambda: harness.dead_letters("orders.v1"))
     assert (dead_letter["id"], dead_letter["reason"], dead_letter["attempts"]) == ("m1", "no-such-version", 0)
@@ -522,14 +532,25 @@ async def test_durable_call_is_delivered_and_retried_during_store_outage(harness
     [
         (b"garbage!!", "wire version 103"),
         (b"", "truncated record"),
-        (encode(Response("m1", 200, [], b"", "")), "Response"),
-        (encode(CALL._replace(selector="nonsense")), "field s"),
+        (encode(Response(id="m1", status=200, headers=[], body=b"")), "Response"),
+        (encode(replace(CALL, selector="nonsense")), "invalid version selector"),
         (encode(CALL) + encode(CALL)[:-1], "offset"),
         # A caller of this service need not have the permission to publish events.
-        (encode(CALL._replace(event="payments.settled.v1")), "payments.settled.v1"),
+        (encode(CALL.with_delivery(event="payments.settled.v1")), "payments.settled.v1"),
         # Only the service itself may name the first sender in an envelope.
         (
-            encode(DeadLetter("m1", version_skew.ENVELOPE_REASON, "", WORK, 0, "", encode(CALL), sender="admin")),
+            encode(
+                DeadLetter(
+                    id="m1",
+                    reason=version_skew.ENVELOPE_REASON,
+                    detail="",
+                    queue=WORK,
+                    at_ms=0,
+                    instance="",
+                    body=encode(CALL),
+                    sender="admin",
+                )
+            ),
             "DeadLetter",
         ),
     ],
@@ -586,7 +607,15 @@ async def test_message_in_a_newer_wire_version_is_dead_lettered_after_a_week(
 ) -> None:
     orders = await harness.start("orders")
     now_ms = harness.now_ms
-    envelope = DeadLetter("m1", version_skew.ENVELOPE_REASON, "", WORK, now_ms - age_ms, "", NEWER_VERSION)
+    envelope = DeadLetter(
+        id="m1",
+        reason=version_skew.ENVELOPE_REASON,
+        detail="",
+        queue=WORK,
+        at_ms=now_ms - age_ms,
+        instance="",
+        body=NEWER_VERSION,
+    )
     await publish(harness, encode(envelope), "orders")
 
     assert await harness.depth(WORK) == (0, 0)
@@ -758,7 +787,7 @@ async def test_prefetched_call_is_not_started_after_the_broker_connection_is_los
 
 # --- batches ----------------------------------------------------------------------------------------------------------
 
-BATCH = b"".join(encode(CALL._replace(id=f"m{number}")) for number in range(3))
+BATCH = b"".join(encode(replace(CALL, id=f"m{number}")) for number in range(3))
 
 
 async def test_batch_is_acknowledged_when_all_its_calls_are_settled(harness: Harness) -> None:

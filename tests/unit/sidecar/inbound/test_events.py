@@ -2,8 +2,10 @@
 
 import asyncio
 
+from msgspec.structs import replace
+
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Request
+from meshq.core.protocol.message import DurableOptions, Request
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
@@ -11,7 +13,13 @@ from tests.support.harness import Harness, Pod
 QUEUE = topology.subscription_queue("orders", "settled", "payments.settled.v1")
 SETTLED = "settled:payments.settled@1=/on/settled"
 EVENT = Request(
-    "e1", "POST", b"/", [(b"Host", b"localhost")], b"", "payments", accepted_ms=1, event="payments.settled.v1"
+    id="e1",
+    method="POST",
+    target=b"/",
+    headers=[(b"Host", b"localhost")],
+    body=b"",
+    caller="payments",
+    delivery=DurableOptions(accepted_ms=1, event="payments.settled.v1"),
 )
 
 
@@ -96,10 +104,10 @@ async def test_event_is_dead_lettered_if_the_subscriber_responds_with_400_or_404
 async def test_publisher_cannot_choose_the_http_path_or_method_that_the_subscriber_receives(harness: Harness) -> None:
     orders, _ = await start(harness)
     for status in (200, 400):
-        await publish_raw(harness, EVENT._replace(id=f"e{status}", target=b"/admin"))
+        await publish_raw(harness, replace(EVENT, id=f"e{status}", target=b"/admin"))
         (await orders.app.next_request()).respond(status)
     await harness.settle()
-    await publish_raw(harness, EVENT._replace(method="DELETE"))
+    await publish_raw(harness, replace(EVENT, method="DELETE"))
 
     assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")] == [
         "rejected",

@@ -64,19 +64,16 @@ async def test_large_durable_calls_in_a_backlog_are_each_processed_once_within_t
     assert await harness.depth(queue) == (0, 0)
 
 
-@pytest.mark.parametrize(("headers", "queue"), [({}, CALLS), (ORDERED, KEY_QUEUE)], ids=["unordered", "ordered"])
-async def test_large_non_idempotent_calls_over_memory_budget_are_deferred_and_processed_once(
-    harness: Harness, headers: dict[str, str], queue: str
-) -> None:
+async def test_large_non_idempotent_calls_over_memory_budget_are_deferred_and_processed_once(harness: Harness) -> None:
     orders, checkout = await start(harness, concurrency=2)
 
-    calls = [checkout.call("orders", "POST /", headers=headers, body=LARGE_BODY) for _ in range(10)]
+    calls = [checkout.call("orders", "POST /", body=LARGE_BODY) for _ in range(10)]
     await asyncio.sleep(0.5)
     assert await orders.metric("meshq_requeued_total") <= 10, "calls do not circle between queue and sidecar"
 
     assert len({request.id for request in await process(harness, orders, 10)}) == 10
     assert [(await call).status for call in calls] == [200] * 10
-    assert await harness.depth(queue) == (0, 0)
+    assert await harness.depth(CALLS) == (0, 0)
 
 
 async def test_call_over_the_memory_budget_is_requeued_if_it_cannot_be_republished(harness: Harness) -> None:
@@ -180,8 +177,9 @@ async def test_pause_requeues_prefetched_messages_while_the_memory_budget_is_exh
     await process(harness, orders, 3)
 
 
-@pytest.mark.parametrize("ordering", [{}, ORDERED], ids=["unordered", "ordered"])
-@pytest.mark.parametrize("durable", [False, True], ids=["request-reply", "durable"])
+@pytest.mark.parametrize(
+    ("ordering", "durable"), [({}, False), ({}, True), (ORDERED, True)], ids=["call", "job", "ordered job"]
+)
 async def test_body_over_the_receivers_limit_is_rejected(
     harness: Harness, ordering: dict[str, str], durable: bool
 ) -> None:

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Request
+from meshq.core.protocol.message import CallOptions, DurableOptions, Request
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
@@ -46,15 +46,26 @@ async def test_mirrored_call_has_the_mirror_header_and_its_response_is_discarded
     assert await mirror.metric("meshq_inbound_requests_total", topic="orders.v2", code=str(status)) == 1
 
 
-@pytest.mark.parametrize(("queue", "accepted_ms"), [(CALLS, None), (WORK, 1)], ids=["request-reply", "durable"])
+@pytest.mark.parametrize(
+    ("queue", "delivery"),
+    [(CALLS, CallOptions()), (WORK, DurableOptions(accepted_ms=1, reply_copy_to="checkout.i.1"))],
+    ids=["request-reply", "durable"],
+)
 @pytest.mark.parametrize("fails", [False, True])
 async def test_mirrored_call_with_a_reply_address_gets_no_reply(
-    harness: Harness, queue: str, accepted_ms: int | None, fails: bool
+    harness: Harness, queue: str, delivery: CallOptions | DurableOptions, fails: bool
 ) -> None:
     mirror = await harness.start("orders", "2.0.0")
     mirror.app.handler = lambda request: request.reset() if fails else request.respond()
-    mirrored = Request("m1", "GET", b"/", [(b"Host", b"localhost")], None, "checkout", mirrored=True)
-    mirrored = mirrored._replace(accepted_ms=accepted_ms, reply_copy_to="checkout.i.1" if accepted_ms else "")
+    mirrored = Request(
+        id="m1",
+        method="GET",
+        target=b"/",
+        headers=[(b"Host", b"localhost")],
+        caller="checkout",
+        mirrored=True,
+        delivery=delivery,
+    )
     key = queue.removeprefix("meshq.")
 
     await harness.publish_raw(

@@ -10,7 +10,7 @@ import pytest
 from meshq.broker.rabbitmq.delivery import AmqpDelivery
 from meshq.broker.rabbitmq.frames import RawDelivery
 from meshq.core.protocol.declarations import Binding, ExchangeSpec, QueueSpec, Topology
-from meshq.core.protocol.message import NativeMessage, Request
+from meshq.core.protocol.message import DurableOptions, NativeMessage, Request
 from meshq.core.protocol.message_codec import CONTENT_TYPE, encode
 from meshq.core.protocol.topology import subscription_queue
 from meshq.core.registry.request_stats import decode_window
@@ -138,7 +138,9 @@ async def test_external_client_cannot_forge_a_message_in_the_mesh_wire_format(
     harness: Harness, source: Any, user: str
 ) -> None:
     orders = await start(harness, source, user)
-    body = encode(Request("m1", "DELETE", b"/customers", [], None, "", accepted_ms=1))
+    body = encode(
+        Request(id="m1", method="DELETE", target=b"/customers", headers=[], delivery=DurableOptions(accepted_ms=1))
+    )
     await publish(harness, body, content_type=CONTENT_TYPE)
     (await orders.app.next_request()).respond(400)
     await harness.settle()
@@ -270,7 +272,9 @@ async def test_message_with_unreadable_properties_is_dead_lettered_and_never_dec
     harness: Harness, queue: str, has_bug: bool
 ) -> None:
     orders, bug = await start(harness), KeyError("bug")
-    body = encode(Request("m1", "DELETE", b"/customers", [], None, "", accepted_ms=1))
+    body = encode(
+        Request(id="m1", method="DELETE", target=b"/customers", headers=[], delivery=DurableOptions(accepted_ms=1))
+    )
 
     def parse_properties(_: object) -> dict[str, Any]:
         raise bug
@@ -362,9 +366,9 @@ async def test_dead_letter_from_an_exchange_is_returned_only_to_a_named_external
     "native",
     [
         None,
-        NativeMessage(WORK, bytes(2)),
-        NativeMessage("invoices", b"\x80\x00\x09cut"),
-        NativeMessage("invoices", encode_header_properties({b"a": b"?"})),
+        NativeMessage(queue=WORK, properties=bytes(2)),
+        NativeMessage(queue="invoices", properties=b"\x80\x00\x09cut"),
+        NativeMessage(queue="invoices", properties=encode_header_properties({b"a": b"?"})),
     ],
     ids=["mesh message", "mesh queue", "truncated properties", "unknown field type"],
 )
@@ -373,7 +377,15 @@ async def test_dead_letter_without_valid_native_amqp_data_cannot_be_returned_to_
 ) -> None:
     orders = await start(harness)
     orders.app.respond_with(422)
-    request = Request("m1", "POST", b"/", [(b"Host", b"mesh")], b"7", "", accepted_ms=1, native=native)
+    request = Request(
+        id="m1",
+        method="POST",
+        target=b"/",
+        headers=[(b"Host", b"mesh")],
+        body=b"7",
+        native=native,
+        delivery=DurableOptions(accepted_ms=1),
+    )
     await harness.publish_raw(
         Publication(exchange="", routing_key=WORK, body=encode(request), message_id="m1", kind="call"), "mallory"
     )

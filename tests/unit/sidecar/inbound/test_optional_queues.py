@@ -1,4 +1,4 @@
-"""MESHQ_DURABLE=0 and MESHQ_ORDERED=0: a service without the queues for durable or ordered calls."""
+"""MESHQ_DURABLE=0 and MESHQ_ORDERED=0: a service without the queues for jobs or ordered jobs."""
 
 import pytest
 
@@ -19,7 +19,9 @@ async def test_service_with_durable_calls_disabled_has_only_a_call_queue_and_a_r
     assert (reply_queue.startswith("meshq.orders.reply."), call_queue) == (True, "meshq.orders.v1.call")
 
 
-@pytest.mark.parametrize(("setting", "headers"), [("MESHQ_DURABLE", DURABLE), ("MESHQ_ORDERED", {"Meshq-Key": "k"})])
+@pytest.mark.parametrize(
+    ("setting", "headers"), [("MESHQ_DURABLE", DURABLE), ("MESHQ_ORDERED", DURABLE | {"Meshq-Key": "k"})]
+)
 async def test_existing_durable_or_ordered_queues_are_still_consumed_after_the_feature_is_disabled(
     harness: Harness, setting: str, headers: dict[str, str]
 ) -> None:

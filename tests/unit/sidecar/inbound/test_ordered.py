@@ -4,13 +4,14 @@ import asyncio
 from collections import defaultdict
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
-from meshq.core.protocol.message import Request
+from meshq.core.protocol.message import DurableOptions, Request
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
-from tests.support.harness import AppRequest, Harness, Pod, Response
+from tests.support.harness import AppRequest, Harness, Pod
 
 KEYS = {"a": "a", "b": "b6", "c": "b14"}
 """The first letter of a test message's name selects its ordering key. All these keys are in one partition."""
@@ -28,13 +29,6 @@ async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
 
 async def send(checkout: Pod, *names: str) -> list[str]:
     return [await checkout.send("orders", f"POST /{name}", headers={"Meshq-Key": KEYS[name[0]]}) for name in names]
-
-
-async def call(checkout: Pod, name: str, timeout: str = "60s") -> "asyncio.Task[Response]":
-    """Start a request-reply call, and return when it is in the queue."""
-    task = checkout.call("orders", f"POST /{name}", headers={"Meshq-Key": KEYS[name[0]], "Meshq-Timeout": timeout})
-    await asyncio.sleep(0.01)
-    return task
 
 
 async def expect(pod: Pod, name: str, attempt: int = 1) -> AppRequest:
@@ -183,9 +177,18 @@ async def test_hundreds_of_expired_calls_of_one_key_do_not_overflow_the_stack(ha
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="125")
     await send(checkout, "a1")
     first = await expect(orders, "a1")
-    expired = Request("", "POST", b"/", [], b"", "checkout", accepted_ms=1, deadline_ms=1, key="a")
+    expired = Request(
+        id="",
+        method="POST",
+        target=b"/",
+        headers=[],
+        body=b"",
+        caller="checkout",
+        deadline_ms=1,
+        delivery=DurableOptions(accepted_ms=1, key="a"),
+    )
     for number in range(300):
-        await publish_raw(harness, encode(expired._replace(id=f"m{number}")))
+        await publish_raw(harness, encode(replace(expired, id=f"m{number}")))
     await send(checkout, "a2")
     assert await harness.depth(QUEUE) == (0, 302)
 
@@ -197,8 +200,36 @@ async def test_hundreds_of_expired_calls_of_one_key_do_not_overflow_the_stack(ha
 
 async def test_ordered_message_in_a_newer_wire_version_is_dead_lettered_instead_of_deferred(harness: Harness) -> None:
     await start_orders(harness)
-    await publish_raw(harness, b"\x03" + encode(Request("m1", "POST", b"/", [], b"", "checkout", key="a"))[1:])
+    await publish_raw(
+        harness,
+        b"\x03"
+        + encode(
+            Request(
+                id="m1",
+                method="POST",
+                target=b"/",
+                headers=[],
+                body=b"",
+                caller="checkout",
+                delivery=DurableOptions(accepted_ms=1, key="a"),
+            )
+        )[1:],
+    )
     assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")] == ["undecodable"]
+
+
+async def test_ordered_jobs_are_processed_after_a_refused_connection(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.stop()
+    headers = {"Prefer": "respond-async, wait=30", "Meshq-Key": KEYS["a"]}
+    jobs = [checkout.call("orders", f"POST /{name}", headers=headers) for name in ("a1", "a2")]
+    assert await harness.depth(QUEUE) == (2, 0)
+
+    orders.app.respond_with(201)
+    await orders.app.start()
+
+    assert [(await job).status for job in jobs] == [201, 201]
+    assert received_names(orders) == ["a1", "a2"]
 
 
 async def test_circuit_breaker_keeps_order_and_attempt_count(harness: Harness) -> None:
@@ -379,7 +410,15 @@ async def test_broker_reconnect_keeps_call_order_and_attempt_counts_without_dupl
 
 async def test_prefetched_calls_do_not_start_during_broker_outage(harness: Harness) -> None:
     orders, checkout = await start(harness)
-    raw = Request("m1", "POST", b"/a1", [(b"Host", b"localhost")], b"", "checkout", accepted_ms=1, key="a")
+    raw = Request(
+        id="m1",
+        method="POST",
+        target=b"/a1",
+        headers=[(b"Host", b"localhost")],
+        body=b"",
+        caller="checkout",
+        delivery=DurableOptions(accepted_ms=1, key="a"),
+    )
     await publish_raw(harness, encode(raw))  # has no result, so it ends during the outage
     await send(checkout, "a2", "a3")
     first = await expect(orders, "a1")
@@ -391,95 +430,6 @@ async def test_prefetched_calls_do_not_start_during_broker_outage(harness: Harne
         assert received_names(orders) == ["a1"]
 
     assert (await harness.depth(QUEUE), received_names(orders)) == ((0, 0), ["a1", "a2", "a3"])
-
-
-# --- request-reply calls with an ordering key -------------------------------------------------------------------------
-
-
-async def test_request_reply_and_durable_calls_with_the_same_ordering_key_run_in_send_order(harness: Harness) -> None:
-    orders, checkout = await start(harness)
-    await send(checkout, "a1")
-    a2 = await call(checkout, "a2")
-    await send(checkout, "a3")
-    assert received_names(orders) == ["a1"]
-
-    for name in ("a1", "a2", "a3"):
-        (await expect(orders, name)).respond(200, name.encode())
-
-    assert ((await a2).body, await harness.depth(QUEUE)) == (b"a2", (0, 0))
-
-
-async def test_failed_request_reply_call_is_not_retried_and_does_not_block_its_key(harness: Harness) -> None:
-    orders, checkout = await start(harness)
-    a1 = await call(checkout, "a1")
-    await send(checkout, "a2")
-
-    (await expect(orders, "a1")).reset()
-
-    await expect(orders, "a2")
-    assert ((await a1).error, (await a1).json()["retryable"]) == ("bad-gateway", False)
-
-
-async def test_request_reply_call_that_expires_while_waiting_for_its_ordering_key_is_not_started(
-    harness: Harness,
-) -> None:
-    orders, checkout = await start(harness)
-    await send(checkout, "a1")
-    assert (await (await call(checkout, "a2", timeout="1s"))).error == "deadline"
-    await asyncio.sleep(0.1)
-
-    (await expect(orders, "a1")).respond()
-
-    assert (await harness.depth(QUEUE), received_names(orders)) == ((0, 0), ["a1"])
-    assert await orders.metric("meshq_expired_total") == 1
-
-
-@pytest.mark.parametrize("name", ["a2", "b1"], ids=["behind its key", "at concurrency limit"])
-async def test_unstarted_request_reply_call_moves_to_another_instance_after_a_pause(
-    harness: Harness, name: str
-) -> None:
-    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
-    other = await start_orders(harness)
-    other.app.respond_with(201)
-    await send(checkout, "a1")
-    response = await call(checkout, name)
-    await send(checkout, f"{name[0]}3")
-
-    await pause(orders)
-    await harness.settle()
-    assert received_names(other) == []
-    (await expect(orders, "a1")).respond()
-
-    assert ((await response).status, await harness.depth(QUEUE)) == (201, (0, 0))
-    assert (received_names(orders), sorted(received_names(other))) == (["a1"], [name, f"{name[0]}3"])
-
-
-@pytest.mark.parametrize("running_is_durable", [True, False])
-@pytest.mark.parametrize("ends_during_outage", [True, False])
-async def test_request_reply_calls_run_once_after_reconnect(
-    harness: Harness, running_is_durable: bool, ends_during_outage: bool
-) -> None:
-    orders, checkout = await start(harness)
-    await (send(checkout, "a1") if running_is_durable else call(checkout, "a1"))
-    a2 = await call(checkout, "a2")
-    await send(checkout, "a3")
-    first = await expect(orders, "a1")
-    orders.app.respond_with(201)
-
-    with harness.faults.outage("broker", orders):
-        if ends_during_outage:
-            first.respond()
-        await harness.settle()
-    await harness.settle()
-    if not ends_during_outage:
-        first.respond()
-
-    # As after a pause, a later message may overtake a request-reply call whose caller is still waiting.
-    assert ((await a2).status, await harness.depth(QUEUE), sorted(received_names(orders))) == (
-        201,
-        (0, 0),
-        ["a1", "a2", "a3"],
-    )
 
 
 async def test_deferrals_persist_when_another_instance_takes_over_the_partition(harness: Harness) -> None:

@@ -13,11 +13,9 @@ from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 
 QUEUE = "meshq.orders.v1.call"
-KEY_QUEUE = topology.key_queue("orders.v1", topology.get_partition("k"))
 TRACE = f"00-{'a' * 32}-{'b' * 16}-01"
-ORDERED = {"Meshq-Key": "k"}
-GET = Request("m1", "GET", b"/", [(b"Host", b"localhost")], None, "checkout")
-POST = GET._replace(method="POST", body=b"x")
+GET = Request(id="m1", method="GET", target=b"/", headers=[(b"Host", b"localhost")], caller="checkout")
+POST = replace(GET, method="POST", body=b"x")
 
 
 async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
@@ -142,7 +140,7 @@ async def test_mesh_and_framing_headers_in_a_forged_message_are_removed(harness:
         (b"Content-Length", b"9"),
     ]
 
-    await publish(harness, POST._replace(headers=[*POST.headers, *forged], verified_caller="admin"))
+    await publish(harness, replace(POST, headers=[*POST.headers, *forged], verified_caller="admin"))
 
     assert dict((await orders.app.next_request()).headers) == {
         "host": "localhost",
@@ -244,7 +242,7 @@ async def test_absolute_deadline_is_enforced_only_if_the_receiver_clock_is_synch
     harness.faults.outage("registry")
     harness.clock.is_synchronized = synchronised  # type: ignore[misc]
 
-    await publish(harness, GET._replace(deadline_ms=harness.now_ms - 1, remaining_ms=5000))
+    await publish(harness, replace(GET, deadline_ms=harness.now_ms - 1, remaining_ms=5000))
 
     assert len(orders.app.requests) == (0 if synchronised else 1)
 
@@ -266,12 +264,12 @@ async def test_call_fails_after_three_requeues_if_its_version_range_excludes_the
 ) -> None:
     orders = await harness.start("orders", "1.1.0")
 
-    await publish(harness, POST._replace(selector="^1.2"), reply_to="checkout.i.1")
-    await publish(harness, POST._replace(id="m2", selector=">=1.1,<2"))
+    await publish(harness, replace(POST, selector="^1.2"), reply_to="checkout.i.1")
+    await publish(harness, replace(POST, id="m2", selector=">=1.1,<2"))
 
     ((error_reply,),) = [decode(reply.body) for reply in published(orders, "reply")]
     assert isinstance(error_reply, ErrorReply)
-    assert (error_reply.id, error_reply.code.value) == ("m1", "no-such-version")
+    assert (error_reply.id, error_reply.code) == ("m1", "no-such-version")
     assert await orders.metric("meshq_requeued_total", reason="selector") == 3
     assert [request.id for request in orders.app.requests] == ["m2"]
 
@@ -360,7 +358,7 @@ async def test_suspected_poison_request_waits_for_a_call_that_is_on_its_last_att
     await crash
     await asyncio.sleep(10)  # the request is no longer blocked, but is still a suspect
 
-    await publish(harness, GET._replace(target=b"/last-attempt", attempt=2, crash_count=1))
+    await publish(harness, replace(GET, target=b"/last-attempt", attempt=2, crash_count=1))
     checkout.call("orders", "GET /crash")
     checkout.call("orders", "GET /other")
     await asyncio.sleep(3)
@@ -376,15 +374,15 @@ async def test_suspected_poison_request_waits_for_a_call_that_is_on_its_last_att
 
 @pytest.mark.parametrize(
     ("method", "headers", "status"),
-    [("GET", {}, 200), ("POST", {"Idempotency-Key": "k"}, 200), ("POST", {}, 502), ("POST", ORDERED, 502)],
+    [("GET", {}, 200), ("POST", {"Idempotency-Key": "k"}, 200), ("POST", {}, 502)],
 )
 async def test_call_of_a_killed_instance_is_retried_only_if_idempotent(
     harness: Harness, method: str, headers: dict[str, str], status: int
 ) -> None:
-    killed, checkout = await start(harness, MESHQ_ORDERED="1")
+    killed, checkout = await start(harness)
     call = checkout.call("orders", f"{method} /", headers=headers)
     await killed.app.next_request()
-    orders = await harness.start("orders", MESHQ_ORDERED="1")
+    orders = await harness.start("orders")
     orders.app.respond_with(200)
 
     await killed.kill()
@@ -392,8 +390,8 @@ async def test_call_of_a_killed_instance_is_retried_only_if_idempotent(
     response = await call
     assert (response.status, len(orders.app.requests)) == (status, status == 200)
     assert status == 200 or (response.error, response.json()["retryable"]) == ("bad-gateway", False)
-    assert (await checkout.call("orders", "POST /next", headers=ORDERED)).status == 200
-    assert await harness.depth(QUEUE) == await harness.depth(KEY_QUEUE) == (0, 0)
+    assert (await checkout.call("orders", "POST /next")).status == 200
+    assert await harness.depth(QUEUE) == (0, 0)
 
 
 async def test_call_is_not_sent_to_a_third_instance_after_two_instances_died_processing_it(harness: Harness) -> None:
@@ -454,20 +452,12 @@ async def test_first_redelivery_of_a_retry_does_not_count_as_an_attempt(harness:
     assert (await orders.app.next_request()).attempt == 2
 
 
-@pytest.mark.parametrize(
-    ("headers", "responds", "count"),
-    [
-        ({}, "during the outage", 3),
-        ({}, "after the outage", 1),
-        (ORDERED, "during the outage", 3),
-        (ORDERED, "after the outage", 3),
-    ],
-)
+@pytest.mark.parametrize(("responds", "count"), [("during the outage", 3), ("after the outage", 1)])
 async def test_running_and_prefetched_calls_are_processed_once_across_a_broker_outage(
-    harness: Harness, headers: dict[str, str], responds: str, count: int
+    harness: Harness, responds: str, count: int
 ) -> None:
-    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1", MESHQ_ORDERED="1")
-    calls = [checkout.call("orders", f"POST /{number}", headers=headers) for number in range(count)]
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
+    calls = [checkout.call("orders", f"POST /{number}") for number in range(count)]
     running = await orders.app.next_request()
     await harness.settle()
     orders.app.respond_with(201)
@@ -483,7 +473,7 @@ async def test_running_and_prefetched_calls_are_processed_once_across_a_broker_o
 
     assert [(await call).status for call in calls] == [201] * count
     assert [request.target for request in orders.app.requests] == ["/0", "/1", "/2"][:count]
-    assert await harness.depth(QUEUE) == await harness.depth(KEY_QUEUE) == (0, 0)
+    assert await harness.depth(QUEUE) == (0, 0)
 
 
 @pytest.mark.parametrize(("call", "is_repeated"), [(GET, True), (POST, False)])
@@ -503,61 +493,26 @@ async def test_external_call_of_a_killed_instance_is_repeated_only_if_idempotent
 # --- pausing ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("headers", [{}, ORDERED], ids=["unordered", "ordered"])
 @pytest.mark.parametrize("state", ["waiting", "in transit"])
-async def test_pause_requeues_calls_that_have_not_started(
-    harness: Harness, headers: dict[str, str], state: str
-) -> None:
-    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1", MESHQ_ORDERED="1")
+async def test_pause_requeues_calls_that_have_not_started(harness: Harness, state: str) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
     first = checkout.call("orders", "POST /first")
     running = await orders.app.next_request()
 
     with harness.faults.hold_deliveries(orders) as in_transit:
         if state == "waiting":
             in_transit.end()
-        second = checkout.call("orders", "POST /second", headers=headers)
+        second = checkout.call("orders", "POST /second")
         await harness.settle()
         await pause(orders)
     running.respond(201)
 
     assert (await first).status == 201
-    assert await harness.depth(KEY_QUEUE if headers else QUEUE) == (1, 0)
+    assert await harness.depth(QUEUE) == (1, 0)
     orders.app.respond_with(201)
     await resume(orders)
     response = await second
     assert (response.status, response.headers["Meshq-Attempt"], len(orders.app.requests)) == (201, "1", 2)
-
-
-# --- ordering keys ----------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(("outcome", "status"), [("200", 200), ("500", 500), ("reset", 502)])
-async def test_call_with_an_ordering_key_starts_after_the_previous_one_is_settled(
-    harness: Harness, outcome: str, status: int
-) -> None:
-    orders, checkout = await start(harness, MESHQ_ORDERED="1")
-    first, _ = (checkout.call("orders", f"POST /{number}", headers=ORDERED) for number in range(2))
-    await asyncio.sleep(1)
-    (request,) = orders.app.requests
-    assert (request.target, request.headers["Meshq-Key"]) == ("/0", "k")
-
-    request.reset() if outcome == "reset" else request.respond(status)
-
-    assert (await first).status == status
-    assert await harness.depth(KEY_QUEUE) == (0, 1)
-    assert [request.target for request in orders.app.in_flight] == ["/1"]
-
-
-async def test_calls_with_an_ordering_key_are_processed_after_a_refused_connection(harness: Harness) -> None:
-    orders, checkout = await start(harness, MESHQ_ORDERED="1")
-    orders.app.stop()
-    calls = [checkout.call("orders", "POST /", headers=ORDERED) for _ in range(2)]
-    assert await harness.depth(KEY_QUEUE) == (2, 0)
-
-    orders.app.respond_with(201)
-    await orders.app.start()
-
-    assert [(await call).status for call in calls] == [201, 201]
 
 
 # --- messages that no sidecar of this version sends -------------------------------------------------------------------
@@ -570,8 +525,8 @@ async def test_calls_with_an_ordering_key_are_processed_after_a_refused_connecti
         (b"", "no id / at all", "unknown", "truncated record"),
         (b"\xff" * 9, "é" * 64, "unknown", "wire version 255"),
         (b"\x03" + encode(GET)[1:], "m1", "m1", "wire version 3"),
-        (encode(Response("m1", 200, [], b"", "")), "m1", "m1", "Response"),
-        (encode(GET._replace(selector="nonsense")), "m1", "m1", "nonsense"),
+        (encode(Response(id="m1", status=200, headers=[], body=b"")), "m1", "m1", "Response"),
+        (encode(replace(GET, selector="nonsense")), "m1", "m1", "nonsense"),
     ],
     ids=["garbage", "empty", "invalid id", "newer version without reply address", "response", "invalid selector"],
 )
@@ -611,7 +566,7 @@ async def test_call_in_a_newer_wire_version_fails_as_retryable(harness: Harness)
     (reply,) = published(orders, "reply")
     (error_reply,) = decode(reply.body)
     assert isinstance(error_reply, ErrorReply)
-    assert (reply.routing_key, error_reply.id, error_reply.code.value, error_reply.retryable) == (
+    assert (reply.routing_key, error_reply.id, error_reply.code, error_reply.retryable) == (
         "checkout.i.1",
         "m1",
         "unavailable",
@@ -640,7 +595,7 @@ async def test_reply_is_sent_only_to_an_address_of_the_caller(
 ) -> None:
     orders = await harness.start("orders")
 
-    await publish(harness, POST._replace(caller=caller), reply_to=reply_to)
+    await publish(harness, replace(POST, caller=caller), reply_to=reply_to)
     (await orders.app.next_request()).respond()
 
     assert await harness.depth(QUEUE) == (0, 0)
@@ -656,23 +611,16 @@ async def test_replies_to_unauthenticated_callers_stop_once_the_broker_has_denie
     denials = [harness.faults.deny(topology.REPLIES_EXCHANGE, f"fake{number}.i.1") for number in range(6)]
 
     for number in range(6):
-        await publish(harness, GET._replace(caller=f"fake{number}"), "intruder", reply_to=f"fake{number}.i.1")
+        await publish(harness, replace(GET, caller=f"fake{number}"), "intruder", reply_to=f"fake{number}.i.1")
 
     assert [denial.hits for denial in denials] == [1, 1, 1, 1, 1, 0]
     assert (await checkout.call("orders")).status == 200
     assert await harness.depth(QUEUE) == (0, 0)
 
 
-async def test_failed_call_without_a_reply_address_is_dead_lettered_and_unblocks_its_ordering_key(
-    harness: Harness,
-) -> None:
-    orders, checkout = await start(harness, MESHQ_ORDERED="1")
-    await publish(
-        harness,
-        POST._replace(key="k"),
-        routing_key=topology.partition_routing_key("orders.v1", topology.get_partition("k")),
-    )
-    checkout.call("orders", "POST /next", headers=ORDERED)
+async def test_failed_call_without_a_reply_address_is_dead_lettered(harness: Harness) -> None:
+    orders, _ = await start(harness)
+    await publish(harness, POST)
 
     (await orders.app.next_request()).reset()
 
@@ -683,8 +631,18 @@ async def test_failed_call_without_a_reply_address_is_dead_lettered_and_unblocks
         "checkout",
         "x",
     )
-    assert (await orders.app.next_request()).target == "/next"
-    assert await harness.depth(KEY_QUEUE) == (0, 1)
+    assert await harness.depth(QUEUE) == (0, 0)
+
+
+async def test_job_in_a_call_queue_is_dead_lettered(harness: Harness) -> None:
+    orders, _ = await start(harness)
+
+    await publish(harness, POST.to_durable(harness.now_ms))
+
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert dead_letter["reason"] == "undecodable"
+    assert "unexpected job" in dead_letter["detail"]
+    assert (orders.app.requests, await harness.depth(QUEUE)) == ([], (0, 0))
 
 
 async def test_native_amqp_message_is_delivered_as_a_post_to_the_root_path(

@@ -4,17 +4,18 @@ import asyncio
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.errors import Code
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import ErrorReply, Message, Request, Response
+from meshq.core.protocol.message import DurableOptions, ErrorReply, Record, Request, Response
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 
 RESULTS = "meshq.checkout.results"
 CALLBACK = {"Meshq-Callback": "/done?x=1"}
-RESULT = Response("", 201, [], b"made", "orders/1.0.0/orders-1", callback=b"/done?x=1")
+RESULT = Response(id="", status=201, headers=[], body=b"made", served_by="orders/1.0.0/orders-1", callback=b"/done?x=1")
 
 
 async def start(harness: Harness, user: str = "", **settings: str) -> tuple[Pod, Pod]:
@@ -22,7 +23,7 @@ async def start(harness: Harness, user: str = "", **settings: str) -> tuple[Pod,
     return await harness.start("orders", user=user), await harness.start("checkout", user=user, **settings)
 
 
-async def publish(harness: Harness, user: str, *records: Message) -> None:
+async def publish(harness: Harness, user: str, *records: Record) -> None:
     body = b"".join(map(encode, records))
     await harness.publish_raw(
         Publication(
@@ -71,9 +72,16 @@ async def test_durable_call_result_is_stored_and_posted_to_the_callback_path(har
     "forged",
     [
         RESULT,
-        RESULT._replace(served_by="evil/1.0.0/evil-1"),
-        RESULT._replace(callback=b"/admin"),
-        ErrorReply("", Code.BAD_GATEWAY, "", False, RESULT.served_by, callback=RESULT.callback),
+        replace(RESULT, served_by="evil/1.0.0/evil-1"),
+        replace(RESULT, callback=b"/admin"),
+        ErrorReply(
+            id="",
+            code=Code.BAD_GATEWAY,
+            detail="",
+            retryable=False,
+            served_by=RESULT.served_by,
+            callback=RESULT.callback,
+        ),
     ],
     ids=["claims the called service", "names itself", "other callback", "error"],
 )
@@ -84,7 +92,7 @@ async def test_result_from_a_broker_user_other_than_the_called_service_is_droppe
     call_id = await checkout.send("orders", headers=CALLBACK)
     request = await orders.app.next_request()
 
-    await publish(harness, "evil", forged._replace(id=call_id))
+    await publish(harness, "evil", replace(forged, id=call_id))
 
     assert (await harness.depth(RESULTS), checkout.app.requests) == ((0, 0), [])
     assert (await checkout.result(call_id)).status == 202
@@ -97,7 +105,7 @@ async def test_result_from_a_broker_user_other_than_the_called_service_is_droppe
 async def test_result_of_a_call_that_was_never_made_is_dropped(harness: Harness, user: str) -> None:
     _, checkout = await start(harness, user)
 
-    await publish(harness, user or "orders", RESULT._replace(id="0" * 48))
+    await publish(harness, user or "orders", replace(RESULT, id="0" * 48))
 
     assert (await harness.depth(RESULTS), checkout.app.requests) == ((0, 0), [])
     assert (await checkout.result("0" * 48)).status == 404
@@ -112,7 +120,7 @@ async def test_result_with_a_forged_callback_path_is_stored_but_its_callback_is_
     _, checkout = await start(harness)
     call_id = await checkout.send("orders", headers=headers)
 
-    await publish(harness, "orders", RESULT._replace(id=call_id, callback=b"/admin"))
+    await publish(harness, "orders", replace(RESULT, id=call_id, callback=b"/admin"))
 
     assert (await harness.depth(RESULTS), checkout.app.requests) == ((0, 0), [])
     assert (await checkout.result(call_id)).status == 201
@@ -121,7 +129,19 @@ async def test_result_with_a_forged_callback_path_is_stored_but_its_callback_is_
 async def test_request_from_another_service_in_results_queue_is_dead_lettered(harness: Harness) -> None:
     _, checkout = await start(harness)
 
-    await publish(harness, "orders", Request("m1", "POST", b"/admin", [], b"", "checkout", accepted_ms=1))
+    await publish(
+        harness,
+        "orders",
+        Request(
+            id="m1",
+            method="POST",
+            target=b"/admin",
+            headers=[],
+            body=b"",
+            caller="checkout",
+            delivery=DurableOptions(accepted_ms=1),
+        ),
+    )
 
     assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("checkout.v1")] == ["undecodable"]
     assert (await harness.cli("dead", "replay", "checkout.v1", "--all", "--force")).code == 1
@@ -187,7 +207,7 @@ async def test_drain_requeues_whole_batch_if_one_of_its_results_is_not_stored(ha
     outage = harness.faults.outage(
         "store", checkout, method="get_request"
     )  # only the unverified result needs this lookup
-    await publish(harness, "orders", RESULT._replace(id=first, callback=b""), RESULT._replace(id=second))
+    await publish(harness, "orders", replace(RESULT, id=first, callback=b""), replace(RESULT, id=second))
     callback = await checkout.app.next_request()
 
     await checkout.api("POST /v1/self/drain")
@@ -257,7 +277,7 @@ async def test_result_that_the_operator_replays_is_attributed_to_the_service_tha
     _, checkout = await start(harness)
     call_id = await checkout.send("orders", headers=CALLBACK)
 
-    await publish(harness, "meshq-control", RESULT._replace(id=call_id))
+    await publish(harness, "meshq-control", replace(RESULT, id=call_id))
 
     assert (await checkout.app.next_request()).headers["Meshq-Caller"] == "orders"
     assert (await checkout.result(call_id)).body == b"made"
@@ -285,7 +305,7 @@ async def test_callback_is_retried_without_storing_its_result_again_if_the_app_r
     first, second = await checkout.send("orders", headers=CALLBACK), await checkout.send("orders")
     checkout.app.stop()
 
-    await publish(harness, "orders", RESULT._replace(id=first), RESULT._replace(id=second, callback=b""))
+    await publish(harness, "orders", replace(RESULT, id=first), replace(RESULT, id=second, callback=b""))
     assert await harness.depth(RESULTS) == (0, 0)
     await checkout.app.start()
 

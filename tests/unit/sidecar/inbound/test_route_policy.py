@@ -8,18 +8,25 @@ import pytest
 from msgspec.structs import replace
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Request
+from meshq.core.protocol.message import CallOptions, DurableOptions, Request
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 
 OPERATOR = "meshq-control"
 WORK = "meshq.orders.v1.work"
-DURABLE = Request("m1", "POST", b"/", [(b"Host", b"localhost")], b"x", "shop", accepted_ms=1)
+DURABLE = Request(
+    id="m1",
+    method="POST",
+    target=b"/",
+    headers=[(b"Host", b"localhost")],
+    body=b"x",
+    caller="shop",
+    delivery=DurableOptions(accepted_ms=1),
+)
 NEWER_VERSION = b"\x03" + encode(DURABLE)[1:]
 MODES = {
     "request-reply": {},
-    "ordered request-reply": {"Meshq-Key": "k"},
     "durable": {"Prefer": "respond-async, wait=5"},
     "ordered durable": {"Prefer": "respond-async, wait=5", "Meshq-Key": "k"},
 }
@@ -33,7 +40,7 @@ async def start_caller(harness: Harness, service: str, user: str = "") -> Pod:
 
 
 async def publish(harness: Harness, request: Request, user: str, **properties: Any) -> None:
-    key = "orders.v1.work" if request.durable else "orders.v1.call"
+    key = "orders.v1.work" if request.is_durable else "orders.v1.call"
     publication = Publication(
         exchange=topology.CALLS_EXCHANGE, routing_key=key, body=encode(request), message_id=request.id, kind="call"
     )
@@ -142,7 +149,9 @@ async def test_retry_does_not_turn_an_unverified_caller_name_into_an_authenticat
 ) -> None:
     """The receiver publishes the retry itself, and trusts the authenticated caller that it recorded there."""
     orders = await harness.start("orders")
-    request = DURABLE._replace(method="GET", verified_caller="shop", accepted_ms=1 if mode == "durable" else None)
+    request = replace(
+        DURABLE, method="GET", verified_caller="shop", delivery=DURABLE.delivery if mode == "durable" else CallOptions()
+    )
     await publish(harness, request, "intruder")
     first_attempt = await orders.app.next_request()
 
@@ -153,7 +162,7 @@ async def test_retry_does_not_turn_an_unverified_caller_name_into_an_authenticat
     assert (await dead_letter_reasons(harness), len(orders.app.requests)) == (["denied"], 1)
 
 
-@pytest.mark.parametrize("accepted_ms", [None, 1], ids=["request-reply", "durable"])
+@pytest.mark.parametrize("delivery", [CallOptions(), DURABLE.delivery], ids=["request-reply", "durable"])
 @pytest.mark.parametrize(
     ("receiver_user", "publisher", "recorded_caller", "allowed"),
     [
@@ -166,11 +175,16 @@ async def test_retry_does_not_turn_an_unverified_caller_name_into_an_authenticat
     ],
 )
 async def test_verified_caller_field_is_trusted_only_if_published_by_the_service_or_an_operator(
-    harness: Harness, accepted_ms: int | None, receiver_user: str, publisher: str, recorded_caller: str, allowed: bool
+    harness: Harness,
+    delivery: CallOptions | DurableOptions,
+    receiver_user: str,
+    publisher: str,
+    recorded_caller: str,
+    allowed: bool,
 ) -> None:
     orders = await harness.start("orders", user=receiver_user)
     await harness.set_route("orders", allow=["shop"])
-    request = DURABLE._replace(caller="claimed", verified_caller=recorded_caller, accepted_ms=accepted_ms)
+    request = replace(DURABLE, caller="claimed", verified_caller=recorded_caller, delivery=delivery)
 
     await publish(harness, request, publisher)
 
@@ -225,7 +239,7 @@ async def test_allow_list_does_not_apply_to_events_and_a_call_cannot_pose_as_an_
     await harness.set_route("orders", allow=["gateway"])
 
     await shop.publish("paid", body=b"")
-    await publish(harness, DURABLE._replace(event="paid.v1"), "shop")
+    await publish(harness, DURABLE.with_delivery(event="paid.v1"), "shop")
 
     assert await dead_letter_reasons(harness) == ["undecodable"]
     assert [request.target for request in orders.app.requests] == ["/on/paid"]

@@ -7,13 +7,21 @@ import pytest
 from msgspec.structs import replace
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Request
+from meshq.core.protocol.message import DurableOptions, Request
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import Publication, PublishOutcome
 from tests.support.harness import AppRequest, Harness, Pod
 
 WORK, DEAD = "meshq.orders.v1.work", "meshq.orders.v1.dead"
-CALL = Request("m1", "POST", b"/", [(b"Host", b"localhost")], b"x", "checkout", accepted_ms=1)
+CALL = Request(
+    id="m1",
+    method="POST",
+    target=b"/",
+    headers=[(b"Host", b"localhost")],
+    body=b"x",
+    caller="checkout",
+    delivery=DurableOptions(accepted_ms=1),
+)
 OUTCOMES = [
     pytest.param(200, topology.REPLIES_EXCHANGE, id="result"),
     pytest.param(500, topology.DELAY_EXCHANGE, id="retry"),
@@ -144,7 +152,7 @@ async def test_message_stays_in_queue_if_sidecar_stops_before_confirm(harness: H
 async def test_unroutable_result_is_dropped_and_counted(harness: Harness) -> None:
     orders, _ = await start(harness)
     await publish(harness, CALL)
-    await publish(harness, CALL._replace(id="m2"), reply_to="checkout.gone.1")
+    await publish(harness, replace(CALL, id="m2"), reply_to="checkout.gone.1")
 
     for request in await orders.app.next_requests(2):
         request.respond()
@@ -210,7 +218,7 @@ async def test_dead_letter_or_retry_over_the_broker_size_limit_becomes_a_truncat
     orders, _ = await start(harness)
     orders.app.respond_with(status)
 
-    await publish(harness, CALL._replace(body=b"x" * (100_000 - len(encode(CALL)))))
+    await publish(harness, replace(CALL, body=b"x" * (100_000 - len(encode(CALL)))))
 
     (dead_letter,) = await harness.dead_letters("orders.v1")
     assert (dead_letter["id"], dead_letter["reason"], dead_letter["sender"], dead_letter["bodyTruncated"]) == (
@@ -325,7 +333,7 @@ async def test_retry_is_published_even_if_another_instance_took_the_redelivery(h
     assert await harness.depth(WORK) == (0, 0)
 
 
-@pytest.mark.parametrize("second", [CALL._replace(body=b"other"), CALL._replace(attempt=2)])
+@pytest.mark.parametrize("second", [replace(CALL, body=b"other"), replace(CALL, attempt=2)])
 async def test_lost_ack_does_not_cause_a_second_message_with_the_same_id_to_be_dropped(
     harness: Harness, second: Request
 ) -> None:

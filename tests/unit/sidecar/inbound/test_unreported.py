@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import DeadLetter, Request
+from meshq.core.protocol.message import DeadLetter, DurableOptions, Request
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication, PublishOutcome
 from tests.support.harness import Harness, Pod
@@ -111,9 +111,33 @@ async def test_spooled_job_that_cannot_be_forwarded_fails(harness: Harness, tmp_
 async def test_forged_dead_letter_does_not_fail_a_job(harness: Harness) -> None:
     _, front = await start(harness)
     job_id = await front.send("ocr", headers={**CALLBACK, "Meshq-Delay": "1h"})
-    job = encode(Request(job_id, "POST", b"/", [], b"", "front", accepted_ms=1, callback=b"/done"))
+    job = encode(
+        Request(
+            id=job_id,
+            method="POST",
+            target=b"/",
+            headers=[],
+            body=b"",
+            caller="front",
+            delivery=DurableOptions(accepted_ms=1, callback=b"/done"),
+        )
+    )
     key = topology.unreported_dead_letter_key("ocr.v1")
-    for body in job, encode(DeadLetter(job_id, "rejected", "", WORK, 1, "ocr/1.0.0/a", job, sender="front")):
+    for body in (
+        job,
+        encode(
+            DeadLetter(
+                id=job_id,
+                reason="rejected",
+                detail="",
+                queue=WORK,
+                at_ms=1,
+                instance="ocr/1.0.0/a",
+                body=job,
+                sender="front",
+            )
+        ),
+    ):
         forgery = Publication(
             exchange=topology.DEAD_LETTER_EXCHANGE,
             routing_key=key,

@@ -32,11 +32,13 @@ async def test_propagated_idempotency_key_deduplicates_only_calls_with_the_same_
     assert [request.body for request in orders.app.requests[1:]] == processed
 
 
-@pytest.mark.parametrize("headers", [{"Prefer": "respond-async"}, {"Meshq-Key": "k"}], ids=["durable", "ordered"])
+@pytest.mark.parametrize(
+    "headers", [{"Prefer": "respond-async"}, {"Prefer": "respond-async", "Meshq-Key": "k"}], ids=["durable", "ordered"]
+)
 async def test_nested_call_inherits_neither_respond_async_nor_the_ordering_key(
     harness: Harness, headers: dict[str, str]
 ) -> None:
-    """With the ordering key, the nested call would wait for the request that makes it."""
+    """With the ordering key, the nested call would be rejected."""
     orders, received = await start(harness, headers)
 
     response = await orders.call("orders", "POST /items", headers=received, body=b"tea")
@@ -49,13 +51,13 @@ async def test_nested_call_keeps_the_headers_that_the_app_has_set_itself(harness
     deadlines = [str(harness.now_ms + 1000 * seconds) for seconds in (5, 6, 7)]
     call, durable, event = (received | {"meshq-deadline": deadline} for deadline in deadlines)
 
-    await orders.call("orders", "POST /ordered", headers=call | {"meshq-key": "own"})
-    await orders.send("orders", "POST /durable", headers=durable)
+    await orders.call("orders", "POST /call", headers=call)
+    await orders.send("orders", "POST /durable", headers=durable | {"meshq-key": "own"})
     await orders.publish("paid", headers=event)
     await harness.settle()
 
     assert [request.headers.get("Meshq-Deadline") for request in orders.app.requests[1:]] == deadlines
-    assert orders.app.requests[1].headers["Meshq-Key"] == "own"
+    assert orders.app.requests[2].headers["Meshq-Key"] == "own"
 
 
 async def test_stored_response_is_separate_for_each_principal(harness: Harness) -> None:

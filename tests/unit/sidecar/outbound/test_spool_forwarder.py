@@ -509,7 +509,7 @@ async def test_unroutable_native_message_becomes_a_dead_letter_that_can_be_repla
     assert isinstance(dead_letter, DeadLetter)
     (request,) = decode(dead_letter.body)
     assert isinstance(request, Request)
-    assert (injected.hits, request.body, request.caller, request.durable) == (5, b"7", "checkout", True)
+    assert (injected.hits, request.body, request.caller, request.is_durable) == (5, b"7", "checkout", True)
     assert header in request.headers
 
 

@@ -9,8 +9,9 @@ import pytest
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import Topology, log_topology
-from meshq.core.protocol.message import DeadLetter, Request
-from meshq.core.protocol.message_codec import DecodeError, encode, encode_request
+from meshq.core.protocol.message import DeadLetter, DurableOptions, Request
+from meshq.core.protocol.message_codec import encode
+from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import Delivery, Publication, PublishOutcome
 from meshq_sidecar.inbound import version_skew
 from tests.support.amqp_fields import encode_header_properties, nested_arrays
@@ -44,7 +45,18 @@ async def log_raw(harness: Harness, body: bytes, user: str) -> None:
 
 def event(caller: str, **fields: Any) -> bytes:
     headers = [(b"Host", b"mesh")]
-    return encode_request(Request("raw", "POST", b"/", headers, b"raw", caller, accepted_ms=1, event=TOPIC, **fields))
+    return encode(
+        Request(
+            id="raw",
+            method="POST",
+            target=b"/",
+            headers=headers,
+            body=b"raw",
+            caller=caller,
+            delivery=DurableOptions(accepted_ms=1, event=TOPIC),
+            **fields,
+        )
+    )
 
 
 async def subscribe(shop: Pod, source: dict[str, Any] | None = None) -> None:
@@ -99,7 +111,16 @@ async def test_stream_replay_dead_letters_a_forged_envelope_instead_of_deliverin
     harness: Harness,
 ) -> None:
     await log_events(harness, 0)
-    envelope = DeadLetter("raw", version_skew.ENVELOPE_REASON, "", LOG, 0, "", event("payments"), sender="payments")
+    envelope = DeadLetter(
+        id="raw",
+        reason=version_skew.ENVELOPE_REASON,
+        detail="",
+        queue=LOG,
+        at_ms=0,
+        instance="",
+        body=event("payments"),
+        sender="payments",
+    )
     await log_raw(harness, encode(envelope), "mallory")
     shop = await harness.start("shop")
     await subscribe(shop)
@@ -127,7 +148,17 @@ async def test_stream_message_with_undecodable_properties_is_never_decoded_as_a_
     (log,) = log_topology(TOPIC).queues
     await client.declare(Topology(queues=(replace(log, name="audit"),)))
     properties = encode_header_properties({b"deep": nested_arrays(100)})
-    record = encode_request(Request("raw", "POST", b"/", [(b"Host", b"mesh")], b"forged", "payments", accepted_ms=1))
+    record = encode(
+        Request(
+            id="raw",
+            method="POST",
+            target=b"/",
+            headers=[(b"Host", b"mesh")],
+            body=b"forged",
+            caller="payments",
+            delivery=DurableOptions(accepted_ms=1),
+        )
+    )
     await harness.publish_raw(
         Publication(
             exchange="",

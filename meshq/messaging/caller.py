@@ -5,17 +5,19 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.idempotency import derive_job_proof, should_deduplicate
 from meshq.core.delivery.results import make_call_id
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import HttpResponse, get_error_code
-from meshq.core.protocol.call import Call, without_headers_and_body
+from meshq.core.protocol.call import Call, JobOptions, without_headers_and_body
 from meshq.core.protocol.job_ids import make_nonce
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.traffic.routing import NoInstanceProblem, Route, RouteTable, add_deprecation_headers
 from meshq.core.traffic.sinks import ExternalWorker
-from meshq.messaging.calls.caller import CallWithdrawnError, RequestReplyClient
-from meshq.messaging.message import OutboundCall, SendCall, build_request
+from meshq.messaging.calls.client import CallWithdrawnError, RequestReplyClient
+from meshq.messaging.message import OutboundCall, SendCall, build_job_request
 from meshq.messaging.mirror import send_copy
 from meshq.messaging.route_lookup import RouteLookup
 from meshq.messaging.sender import Sender
@@ -109,7 +111,7 @@ class Caller:
                 self.sender,
                 OutboundCall(
                     id="",
-                    call=call._replace(durable=None, deadline_ms=None),
+                    call=replace(call, durable=None, deadline_ms=None),
                     route=route,
                     started_at=0.0,
                     mirror_topic=route.topic,
@@ -130,7 +132,7 @@ class Caller:
         proof = ""
         submission = ""
         if call.durable is not None and not isinstance(route, Problem) and route.worker is None:
-            call_id, proof, submission = self._identify_job(call, route, call.durable.callback)
+            call_id, proof, submission = self._identify_job(call, route, call.durable)
         if sender.tracer is not None:
             call = sender.tracer.start_call(call, call_id)
         if isinstance(route, Problem):
@@ -163,8 +165,8 @@ class Caller:
             client=client,
         )
 
-    def _identify_job(self, call: Call, route: Route, callback: bytes) -> tuple[str, str, str]:
-        """Return the ID, the proof and the `Request.submission` of a job."""
+    def _identify_job(self, call: Call, route: Route, job: JobOptions) -> tuple[str, str, str]:
+        """Return the ID, the proof and the `DurableOptions.submission` of a job."""
         caller = self.sender.service
         callee = call.address.service
         secret = self.sender.broker.secret
@@ -172,10 +174,12 @@ class Caller:
         submission = ""
         # The content of a stream is still unknown, so it cannot be told from a reuse of its key.
         if call.stream is None and call.idempotency_key is not None:
-            request = build_request(OutboundCall(id="", call=call, route=route, started_at=0.0), caller, now_ms=0)
+            unidentified = OutboundCall(id="", call=call, route=route, started_at=0.0)
+            request = build_job_request(unidentified, job, caller, now_ms=0)
             if should_deduplicate(request):
-                proof, submission = derive_job_proof(secret, request, route.topic), proof
-        return make_call_id(secret, make_nonce(proof, caller, callee), callee, callback), proof, submission
+                submission = proof
+                proof = derive_job_proof(secret, request, route.topic)
+        return make_call_id(secret, make_nonce(proof, caller, callee), callee, job.callback), proof, submission
 
     async def _finish(
         self,

@@ -1,0 +1,81 @@
+"""Identifies the user on whose behalf a request is made, so that no user gets the stored response of another."""
+
+import json
+from base64 import b64decode, urlsafe_b64decode
+from contextlib import suppress
+from hashlib import blake2b
+
+from meshq.core.amqp_fields import header_aliases
+from meshq.core.http import Headers, get_header
+
+_CREDENTIAL_HEADERS = frozenset(
+    alias
+    for name in (b"authorization", b"cookie", b"x-api-key", b"x-forwarded-user", b"client-cert")
+    for alias in header_aliases(name)
+)
+"""The request headers that carry a client's credentials or identity.
+
+`x-forwarded-user` is included because the gateway replaces an authenticated client's API key with the client's name.
+Each name is also listed with the `amqp-header-` prefix, which it has if it came from a native AMQP message.
+"""
+PRINCIPAL_HEADER = b"x-forwarded-principal"
+"""Set by the gateway to `<hash of the identity that it authenticated>.<hash of the credentials that proved it>`."""
+DIGEST_HEX_DIGITS = 32
+"""The length of a hash in hex digits (128 bits).
+
+Finding a collision takes 2^64 tries. It would harm only the caller that found it, because the caller's name is part of
+the hashed input.
+"""
+
+
+def build_principal_header(identity: str, credentials: Headers) -> tuple[bytes, bytes]:
+    """Return the `PRINCIPAL_HEADER` for a client that the gateway has authenticated."""
+    credentials_digest = hash_parts(*(part for pair in credentials for part in pair))
+    return PRINCIPAL_HEADER, f"{hash_parts(identity.encode())}.{credentials_digest}".encode()
+
+
+def hash_credentials(headers: Headers) -> str:
+    """Return a hash of the request's credentials, including those that the gateway checked, as 32 hex digits."""
+    return hash_parts(get_header(headers, PRINCIPAL_HEADER) or b"", *_list_credentials(headers))
+
+
+def _list_credentials(headers: Headers) -> list[bytes]:
+    lowercase_headers = [(name.lower(), value) for name, value in headers]
+    return [part for pair in lowercase_headers if pair[0] in _CREDENTIAL_HEADERS for part in pair]
+
+
+def get_principal(headers: Headers) -> bytes:
+    """Return a hash of the user on whose behalf a request is made. A refreshed token yields the same principal.
+
+    It covers the identity that the gateway authenticated, if any, and the one that the request claims: the issuer and
+    subject of a JWT, the Basic user name, or else all credentials.
+    """
+    authorization = get_header(headers, b"authorization") or get_header(headers, b"amqp-header-authorization")
+    scheme, _, token = (authorization or b"").partition(b" ")
+    user = None
+    if scheme.lower() == b"bearer":
+        user = get_jwt_subject(token)
+    elif scheme.lower() == b"basic":
+        with suppress(ValueError):
+            name, colon, _ = b64decode(token).partition(b":")
+            user = name if colon else None
+    gateway_identity = (get_header(headers, PRINCIPAL_HEADER) or b"").partition(b".")[0]
+    claimed_identity = _list_credentials(headers) if user is None else [user]
+    return hash_parts(gateway_identity, *claimed_identity).encode()
+
+
+def get_jwt_subject(token: bytes) -> bytes | None:
+    """Return the unverified issuer and subject of a JWT, or None if `token` is not a JWT with a subject."""
+    try:
+        claims = json.loads(urlsafe_b64decode(token.split(b".")[1] + b"=="))
+        return json.dumps([claims.get("iss"), claims["sub"]]).encode()
+    except (ValueError, LookupError, AttributeError, RecursionError):
+        return None
+
+
+def hash_parts(*parts: bytes) -> str:
+    hasher = blake2b(digest_size=DIGEST_HEX_DIGITS // 2)
+    for part in parts:
+        hasher.update(len(part).to_bytes(8, "big"))
+        hasher.update(part)
+    return hasher.hexdigest()

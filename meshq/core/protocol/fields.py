@@ -1,0 +1,46 @@
+"""The base class and the field types of the records that cross the mesh.
+
+A constraint applies when a record is decoded, because any broker user can have written it.
+"""
+
+import re
+from collections.abc import Sequence
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from meshq.core.http import Headers
+from meshq.core.names import MAX_SERVICE_ID_LENGTH
+from meshq.core.protocol.wire import MAX_HTTP_HEADERS
+
+MESSAGE_ID_REGEX = re.compile(r"[A-Za-z0-9_-]{1,64}", re.ASCII)
+VISIBLE_ASCII = Meta(pattern=r"\A[!-~]*\Z")
+"""For a string that becomes an HTTP header value, where a line break would allow header injection."""
+
+MessageId = Annotated[str, Meta(pattern=rf"\A{MESSAGE_ID_REGEX.pattern}\Z")]
+ServiceId = Annotated[str, VISIBLE_ASCII, Meta(max_length=MAX_SERVICE_ID_LENGTH)]
+InstanceName = Annotated[str, VISIBLE_ASCII, Meta(max_length=300)]
+"""`<service>/<version>/<instance>`."""
+Reason = Annotated[str, VISIBLE_ASCII, Meta(max_length=63)]
+Token = Annotated[str, VISIBLE_ASCII, Meta(max_length=32)]
+AmqpName = Annotated[str, Meta(max_length=255)]
+
+Count = Annotated[int, Meta(ge=0, lt=2**53)]
+"""A number that JSON and Lua can represent exactly."""
+PositiveCount = Annotated[int, Meta(ge=1, lt=2**53)]
+MeshTime = Count
+"""Mesh time, in Unix milliseconds."""
+CallNumber = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+"""A caller's number for a copy of a call, or for an appointment (`meshq.core.delivery.appointments`)."""
+
+HeaderList = Annotated[Headers, Meta(max_length=MAX_HTTP_HEADERS)]
+Trailers = Annotated[Sequence[tuple[bytes, bytes]], Meta(max_length=MAX_HTTP_HEADERS)]
+Payload = Annotated[bytes, Meta(max_length=0)]
+"""Bytes of any size. They follow the record's header on the wire, and are empty within it (`message_codec`)."""
+
+
+class WireStruct(Struct, frozen=True, omit_defaults=True, tag_field="k"):
+    """A MessagePack map whose key `k` holds the tag of its class. `field(name=...)` gives a field a shorter key."""
+
+    def validate(self) -> None:
+        """Check a decoded record for what its field types cannot express. Raise `DecodeError` if it is invalid."""

@@ -1,0 +1,170 @@
+"""The frames that the two sidecars of a request-reply call exchange through their reply queues.
+
+docs/internals/calls.md describes the appointment of a holder, and docs/internals/streaming.md the streams. The broker
+may lose any frame. Only those with a `sequence` are acknowledged and retransmitted.
+"""
+
+from enum import Enum
+from typing import Annotated, ClassVar
+
+from msgspec import Meta, Struct
+
+from meshq.core.http import are_valid_headers
+from meshq.core.protocol.fields import CallNumber, Count, MessageId, Payload, ServiceId, Trailers, WireStruct
+from meshq.core.protocol.wire import DecodeError
+
+MAX_ERROR_LENGTH = 1000
+ErrorText = Annotated[str, Meta(max_length=MAX_ERROR_LENGTH)]
+
+
+class CallAddress(Struct, frozen=True, kw_only=True, array_like=True):
+    """Identifies the called instance, and what it has of a call: an appointment, or a copy from the queue."""
+
+    service: ServiceId
+    inbox: Count
+    number: CallNumber
+
+
+class CallFrame(WireStruct, frozen=True, kw_only=True):
+    """The fields of every frame that is about one call."""
+
+    id: MessageId
+    address: CallAddress
+
+
+# --- appointing a holder ----------------------------------------------------------------------------------------------
+
+
+class Claim(CallFrame, frozen=True, tag="claim"):
+    """The instance has taken a copy from the queue. The caller responds with `Grant` or `Reset`."""
+
+    from_caller: ClassVar[bool] = False
+
+
+class Grant(CallFrame, frozen=True, kw_only=True, tag="grant"):
+    """The instance is the holder. The caller repeats this as a probe."""
+
+    from_caller: ClassVar[bool] = True
+    copy: CallNumber | None = None
+    """The copy that the instance has claimed, unless the call was sent to it directly."""
+
+
+class Running(CallFrame, frozen=True, tag="running"):
+    """The holder still has the call."""
+
+    from_caller: ClassVar[bool] = False
+
+
+class ReleaseReason(Enum):
+    """Why an instance returns a request-reply call to its caller."""
+
+    NOT_READY = "not-ready"  # the app has no capacity, or did not accept the call; does not count as an attempt
+    SELECTOR = "selector"  # this instance's version does not match the selector
+    RETRY = "retry"  # the outcome is unknown and the call is idempotent; counts as an attempt
+    LOST = "lost"  # the instance has no copy of the call
+
+    @classmethod
+    def _missing_(cls, value: object) -> "ReleaseReason":
+        return cls.NOT_READY  # a newer version of meshq may have more reasons
+
+
+class Release(CallFrame, frozen=True, kw_only=True, tag="release"):
+    """The holder returns the call, and will not start it under this appointment."""
+
+    from_caller: ClassVar[bool] = False
+    reason: ReleaseReason
+    crash_count: Count = 0
+    """The call's new `Request.crash_count`."""
+
+
+class Reset(CallFrame, frozen=True, kw_only=True, tag="reset"):
+    """The sender has ended the call."""
+
+    from_caller: bool
+    error: ErrorText = ""
+
+
+# --- streaming bodies -------------------------------------------------------------------------------------------------
+
+
+class NumberedFrame(CallFrame, frozen=True, kw_only=True):
+    """The fields of every frame that is retransmitted until it is acknowledged."""
+
+    sequence: Count
+    """The number of earlier numbered frames from the sender."""
+
+
+class Head(NumberedFrame, frozen=True, kw_only=True, tag="head"):
+    """The start of a streamed response."""
+
+    from_caller: ClassVar[bool] = False
+    body: Payload = b""
+    """The encoded `Response` without its body, or an `ErrorReply`."""
+    length: Count | None = None
+    """The length of the response's body in bytes, if it is known."""
+    is_upgrade: bool = False
+    """Whether the status is 101, which a `Response` cannot have."""
+
+
+class Data(NumberedFrame, frozen=True, kw_only=True, tag="data"):
+    """The next part of the sender's body."""
+
+    from_caller: bool
+    body: Payload = b""
+
+
+class End(NumberedFrame, frozen=True, kw_only=True, tag="end"):
+    """The sender's body is complete, or was truncated by `error`."""
+
+    from_caller: bool
+    error: ErrorText = ""
+    trailers: Trailers = ()
+
+    def validate(self) -> None:
+        if not are_valid_headers(self.trailers):
+            raise DecodeError("a trailer has an invalid name or a control character")
+
+
+class Ack(CallFrame, frozen=True, kw_only=True, tag="ack"):
+    """Acknowledges numbered frames, grants credit, and shows that the sender is alive."""
+
+    from_caller: bool
+    received_count: Count
+    credit: Count
+    """The total number of body bytes that the other side may send."""
+
+
+# --- between a caller and an instance, apart from any call ------------------------------------------------------------
+
+
+class Waiting(WireStruct, frozen=True, kw_only=True, tag="waiting"):
+    """`count` calls wait at the caller for this instance. This also ends the instance's last offer of room."""
+
+    from_caller: ClassVar[bool] = True
+    count: Count
+
+
+class Room(WireStruct, frozen=True, kw_only=True, tag="room"):
+    """The instance holds room for `count` calls."""
+
+    from_caller: ClassVar[bool] = False
+    service: ServiceId
+    inbox: Count
+    count: Count
+
+
+class Ping(WireStruct, frozen=True, tag="ping"):
+    """Tests whether the instance and the broker work."""
+
+    from_caller: ClassVar[bool] = True
+
+
+class Pong(WireStruct, frozen=True, kw_only=True, tag="pong"):
+    """The response to a `Ping`."""
+
+    from_caller: ClassVar[bool] = False
+    service: ServiceId
+    inbox: Count
+
+
+Frame = Claim | Grant | Running | Release | Reset | Head | Data | End | Ack | Waiting | Room | Ping | Pong

@@ -1,0 +1,337 @@
+"""The life of a request-reply call at its caller: one coroutine finds it a holder, and follows that to the response."""
+
+import math
+from collections.abc import Awaitable
+from enum import Enum, auto
+
+from meshq.core.backoff import backoff_seconds
+from meshq.core.errors import Code, Problem, ProblemError
+from meshq.core.http import SAFE_METHODS, HttpResponse
+from meshq.core.protocol import frames
+from meshq.core.protocol.frames import ReleaseReason
+from meshq.core.protocol.topology import call_destination
+from meshq.core.traffic.routing import explain_unroutable
+from meshq.messaging.calls import problems
+from meshq.messaging.calls.balancer import BACKOFF_SECONDS, Balancer, Target
+from meshq.messaging.calls.dispatcher import Dispatcher
+from meshq.messaging.calls.encoder import CallEncoder
+from meshq.messaging.calls.inbox import Inbox, Serve
+from meshq.messaging.calls.outbox import Outbox
+from meshq.messaging.calls.pending import DEADLINE_PASSED, PendingCall, Signal
+from meshq.messaging.calls.stats import CallStats
+from meshq.messaging.calls.table import CallTable
+from meshq.messaging.calls.timers import (
+    FIRST_PROBE_SECONDS,
+    RUNNING_PROBE_SECONDS,
+    WAITING_REPEAT_SECONDS,
+    CallTimers,
+    HolderWatch,
+)
+from meshq.messaging.message import OutboundCall
+from meshq.messaging.sender import Sender
+
+MIN_RESEND_DELAY_SECONDS = 0.1
+MAX_RESEND_DELAY_SECONDS = 2.0
+"""The longest backoff between the copies of a call that the broker keeps nacking."""
+BROKER_TRUST_SECONDS = 0.05
+"""How long after a message has arrived the broker is assumed to work.
+
+RabbitMQ reports an alarm only in response to a message, which it holds and delivers later. A call that is sent directly
+could then no longer pass through. So after a longer silence, a ping goes first.
+"""
+
+
+class CallWithdrawnError(Exception):
+    """A captured call has left the mesh, as `CaptureOptions.should_withdraw` asked. It can be sent elsewhere."""
+
+
+class _Copy(Enum):
+    """The state of the copy that a call keeps in its queue."""
+
+    DUE = auto()
+    QUEUED = auto()
+    BACKING_OFF = auto()
+
+
+class RequestReplyClient:
+    """Sends request-reply calls to services in the mesh. Call `open` before the first one.
+
+    A call waits in one of three places: in its queue for a claim, here for room, or at its holder for the response.
+    Each wait returns the response, returns None if the call has moved on, or raises `ProblemError`.
+    """
+
+    def __init__(self, sender: Sender) -> None:
+        self._sender = sender
+        self._clock = sender.clock
+        self._encoder = CallEncoder(sender)
+        self.calls: CallTable[PendingCall] = CallTable(sender.clock)
+        self.balancer = Balancer(sender.snapshots, sender.metrics)
+        self.inbox = Inbox(sender, self.calls, self.balancer)
+        self.outbox = Outbox(sender)
+        self.stats = CallStats(sender, self.calls, self.balancer)
+        self._timers = CallTimers(sender, self.calls, self.balancer, self.inbox, self.outbox)
+        self._dispatcher = Dispatcher(
+            sender,
+            calls=self.calls,
+            encoder=self._encoder,
+            balancer=self.balancer,
+            inbox=self.inbox,
+            outbox=self.outbox,
+            timers=self._timers,
+        )
+        self.calls.on_deadline = self._timers.on_deadline
+        self.inbox.on_room = self._dispatcher.on_room
+
+    def open(self, serve: Serve | None = None) -> None:
+        """Request the reply queue. `serve` receives what callers send there, if this process serves calls."""
+        self.inbox.open(serve)
+        self.outbox.open()
+
+    def __len__(self) -> int:
+        """Return the number of callers that are waiting for a reply."""
+        return len(self.calls) + len(self.inbox.external_calls) + self.inbox.expected_reply_count
+
+    def call(self, message: OutboundCall) -> Awaitable[HttpResponse]:
+        """Admit a call, and return its coroutine, which must be awaited. Cancelling its task cancels the call.
+
+        Raises:
+            ProblemError: The call is not permitted, its deadline has passed, or too many calls are pending.
+        """
+        call = self._encoder.encode(message)
+        if problem := self.calls.admit(call):
+            self.stats.record_failure(call, problem.code)
+            raise ProblemError(problem)
+        self.inbox.remember_service(call.service)
+        self.stats.record_sent(call)
+        target = self._dispatcher.select_target(call, call.started_at)
+        if target is None:
+            return self._run(call)
+        if call.restriction.may_pass_through and call.call.method not in SAFE_METHODS:
+            is_broker_trusted = call.started_at <= self.inbox.received_at + BROKER_TRUST_SECONDS
+            if not is_broker_trusted:
+                return self._run(call, target_to_ping=target)
+        self._dispatcher.send_directly(call, target, call.started_at)
+        return self._run(call)
+
+    async def _run(self, call: PendingCall, target_to_ping: Target | None = None) -> HttpResponse:
+        response = None
+        try:
+            if target_to_ping is not None:
+                await self._send_after_ping(call, target_to_ping)
+            while response is None:
+                if call.holder is None and self._dispatcher.may_use_queue(call):
+                    response = await self._await_claim(call)
+                if response is None and call.holder is None:
+                    response = await self._await_room(call)
+                if response is None and call.holder is not None:
+                    response = await self._follow_holder(call)
+            self.stats.record_response(call, response)
+            return response
+        except ProblemError as error:
+            problem = error.problem
+            self.stats.record_holder_failure(call)
+            self.stats.record_failure(call, problem.code)
+            if problem is DEADLINE_PASSED:
+                problem = problems.explain_timeout(call, self._sender)
+            return problem.as_response()
+        finally:
+            self.calls.release(call)
+            if response is None:
+                self._dispatcher.cancel(call)
+            call.dismiss_holder()
+
+    async def _send_after_ping(self, call: PendingCall, target: Target) -> None:
+        """Send the call directly once the broker has delivered a message. Otherwise leave it to the queue."""
+        if not self.inbox.awaiting_message:
+            self._timers.ping(target)
+        self.inbox.awaiting_message[call] = None
+        self._timers.wake_at(call, self._clock.monotonic() + FIRST_PROBE_SECONDS)
+        try:
+            event = await call.receive()
+        finally:
+            self.inbox.awaiting_message.pop(call, None)
+        now = self._clock.monotonic()
+        if isinstance(event, Problem):
+            raise ProblemError(event)
+        if event is not Signal.BROKER_WORKS:
+            _withdraw_if_asked(call)
+        elif (holder := self._dispatcher.select_target(call, now)) is not None:
+            self._dispatcher.send_directly(call, holder, now)
+
+    # --- in the queue -------------------------------------------------------------------------------------------------
+
+    async def _await_claim(self, call: PendingCall) -> HttpResponse | None:
+        """Keep a copy of the call in its queue until an instance claims it, and appoint that one if it is eligible.
+
+        A copy cannot start without a grant, so sending another one is always safe.
+        """
+        oldest_valid_copy = next(self._encoder.numbers) if call.is_sent else call.number
+        copy = _Copy.DUE
+        sent_count = 0
+        try:
+            while call.holder is None:
+                if copy is _Copy.DUE and self._dispatcher.try_enqueue(call):
+                    copy = _Copy.QUEUED
+                    sent_count += 1
+                if call.restriction.port is not None:
+                    self._timers.wake_at(call, self._clock.monotonic() + WAITING_REPEAT_SECONDS)
+                event = await call.receive()
+                if isinstance(event, Signal):
+                    _withdraw_if_asked(call)
+                match event:
+                    case HttpResponse():
+                        return event
+                    case Problem():
+                        raise ProblemError(event)
+                    case frames.Claim() if self._dispatcher.may_claim(call, event):
+                        self._dispatcher.on_claim(call, event, oldest_valid_copy)
+                    case frames.Claim():
+                        self.inbox.send_reset(call.id, event.address)
+                        break
+                    case Signal.TIMER if copy is not _Copy.DUE and self._try_reroute(call):
+                        break
+                    case Signal.TIMER if copy is _Copy.BACKING_OFF:
+                        copy = _Copy.DUE
+                    case Signal.UNROUTABLE | Signal.DISCONNECTED | Signal.MAYBE_LOST if copy is _Copy.QUEUED:
+                        self._timers.schedule_resend(call, self._get_resend_delay(call, event, sent_count))
+                        copy = _Copy.BACKING_OFF
+            return None
+        finally:
+            self.outbox.forget(call)
+
+    def _get_resend_delay(self, call: PendingCall, cause: Signal, sent_count: int) -> float:
+        """Return the seconds until a lost copy is replaced. Raise `ProblemError` if the call has no queue."""
+        if cause is Signal.DISCONNECTED:
+            return 0.0
+        if cause is Signal.MAYBE_LOST:
+            return backoff_seconds(sent_count - 1, MIN_RESEND_DELAY_SECONDS, MAX_RESEND_DELAY_SECONDS)
+        if call.call.capture is not None:  # its Service exists, and the next sidecar declares the queue
+            return WAITING_REPEAT_SECONDS
+        delay = self._sender.get_resend_delay(call.route.topic, call.started_at)
+        if delay is None:
+            self.stats.record_unroutable(call)
+            raise ProblemError(explain_unroutable(call.call.address, self._sender.snapshots.snapshot))
+        return delay
+
+    def _try_reroute(self, call: PendingCall) -> bool:
+        route = self._dispatcher.find_other_route(call)
+        if route is None:
+            return False
+        call.route = route
+        call.destination = call_destination(route.topic)
+        self.stats.record_sent(call)
+        return True
+
+    # --- at the caller ------------------------------------------------------------------------------------------------
+
+    async def _await_room(self, call: PendingCall) -> HttpResponse | None:
+        """Wait here for room at one of the instances that may take the call, until it can use the queue again.
+
+        In the queue, any idle instance that may not take the call would keep claiming it.
+        """
+        try:
+            while call.holder is None:
+                self._try_reroute(call)
+                self._dispatcher.ask_for_room(call)
+                match event := await call.receive():
+                    case HttpResponse():
+                        return event
+                    case Problem():
+                        raise ProblemError(event)
+                    case frames.Claim():  # of an obsolete copy
+                        self.inbox.send_reset(call.id, event.address)
+                    case Signal() if call.holder is None:
+                        _withdraw_if_asked(call)
+                        if event is Signal.TIMER and self._dispatcher.may_use_queue(call):
+                            break
+            return None
+        finally:
+            call.wait_for_room(targets=None)
+
+    # --- at the holder ------------------------------------------------------------------------------------------------
+
+    async def _follow_holder(self, call: PendingCall) -> HttpResponse | None:
+        """Probe the holder until it responds, returns the call, or is lost."""
+        watch = HolderWatch(self._clock.monotonic())
+        while call.holder is not None:
+            event = await call.receive()
+            if isinstance(event, HttpResponse):
+                return event
+            now = self._clock.monotonic()
+            is_streaming = call.id in self.inbox.streams
+            match event:
+                case Problem():
+                    is_unknown = event is DEADLINE_PASSED and not is_streaming and watch.is_suspect(now)
+                    if is_unknown and not call.is_idempotent:
+                        raise ProblemError(problems.explain_unknown_outcome(call))
+                    raise ProblemError(event)
+                case _ if is_streaming:  # a stream detects losses itself, and cannot move to another holder
+                    watch.heard_at = now
+                    call.probe_at = math.inf
+                case frames.Claim():
+                    self._dispatcher.on_claim(call, event, oldest_valid_copy=call.number)
+                case frames.CallFrame() if not call.is_held_at(event.address):
+                    continue
+                case frames.Release():
+                    self._on_release(call, call.holder, event)
+                case frames.Reset():
+                    self._on_holder_lost(call)
+                case frames.CallFrame():
+                    watch.on_heard(now)
+                    call.probe_at = now + RUNNING_PROBE_SECONDS
+                case Signal():
+                    self._on_signal(call, call.holder, watch, event)
+        return None
+
+    def _on_signal(self, call: PendingCall, holder: Target, watch: HolderWatch, signal: Signal) -> None:
+        now = self._clock.monotonic()
+        match signal:
+            case Signal.RETURNED:
+                holder.backoff_until = now + BACKOFF_SECONDS
+                self._sender.metrics.count("fast_path_fallback:unroutable")
+                call.dismiss_holder()
+            case Signal.HOLDER_UNREACHABLE:
+                holder.backoff_until = now + BACKOFF_SECONDS
+                watch.unreachable_since = min(watch.unreachable_since, now)
+            case Signal.TIMER if self.inbox.can_send_frames:
+                if watch.is_lost(now, may_retry=call.may_retry):
+                    self._on_holder_lost(call)
+                else:
+                    self._dispatcher.send_grant(call, now)
+            case _:  # the broker is at fault, so the holder's silence proves nothing
+                watch.interrupted_at = now
+                call.probe_at = now
+                may_run_twice = call.restriction.may_pass_through and call.call.method in SAFE_METHODS
+                if may_run_twice and not self._sender.has_broker:
+                    _withdraw_if_asked(call)
+
+    def _on_release(self, call: PendingCall, holder: Target, release: frames.Release) -> None:
+        if call.appointment is not None and call.appointment.copy is None:
+            self._sender.metrics.count(f"fast_path_fallback:{release.reason.value}")
+        match release.reason:
+            case ReleaseReason.NOT_READY:
+                holder.on_rejected(self._clock.monotonic())
+            case ReleaseReason.SELECTOR:
+                call.count_selector_miss()
+            case ReleaseReason.RETRY:
+                if not call.may_retry:
+                    raise ProblemError(problems.explain_unknown_outcome(call))
+                self.stats.record_holder_failure(call)
+                call.count_crash(release.crash_count)
+        call.dismiss_holder()
+
+    def _on_holder_lost(self, call: PendingCall) -> None:
+        if not call.may_retry:
+            raise ProblemError(problems.explain_unknown_outcome(call))
+        self._sender.metrics.count("outbound_resent")
+        self.stats.record_failure(call, Code.BAD_GATEWAY)
+        self.stats.record_holder_failure(call)
+        self._dispatcher.cancel(call)
+        call.count_crash()
+        call.dismiss_holder()
+
+
+def _withdraw_if_asked(call: PendingCall) -> None:
+    """A copy that stays in the queue is harmless, because it cannot start without a grant."""
+    if call.call.capture is not None and call.call.capture.should_withdraw():
+        raise CallWithdrawnError

@@ -1,0 +1,225 @@
+"""Sends a call to an instance, directly or through its queue, and appoints that instance as its holder."""
+
+import math
+from functools import partial
+from heapq import nlargest
+
+from meshq.core.delivery.appointments import Appointment, ClaimDecision, decide_claim
+from meshq.core.errors import Problem, ProblemError
+from meshq.core.protocol import frames
+from meshq.core.protocol.call import PRIORITIES
+from meshq.core.protocol.frames import CallAddress
+from meshq.core.protocol.topology import CALLS_EXCHANGE, FAST_PATH_KIND, fast_path_routing_key
+from meshq.core.selectors import Address, major_selector
+from meshq.core.traffic.limits import MAX_BATCH_CALLS
+from meshq.core.traffic.routing import Route, check_selector, resolve_route
+from meshq.interfaces import Publication
+from meshq.messaging.batcher import Batcher
+from meshq.messaging.calls.balancer import Balancer, Target
+from meshq.messaging.calls.encoder import CallEncoder
+from meshq.messaging.calls.inbox import Inbox, format_return_id
+from meshq.messaging.calls.outbox import Outbox
+from meshq.messaging.calls.pending import PendingCall, Signal
+from meshq.messaging.calls.streams import CALLER_GONE
+from meshq.messaging.calls.table import CallTable
+from meshq.messaging.calls.timers import FIRST_PROBE_SECONDS, WAITING_REPEAT_SECONDS, CallTimers
+from meshq.messaging.sender import Sender
+
+
+class Dispatcher:
+    """Sends the copies, grants and resets of calls. `RequestReplyClient` decides when."""
+
+    def __init__(
+        self,
+        sender: Sender,
+        *,
+        calls: CallTable[PendingCall],
+        encoder: CallEncoder,
+        balancer: Balancer,
+        inbox: Inbox,
+        outbox: Outbox,
+        timers: CallTimers,
+    ) -> None:
+        self._sender = sender
+        self._broker = sender.broker
+        self._clock = sender.clock
+        self._encoder = encoder
+        self._balancer = balancer
+        self._inbox = inbox
+        self._outbox = outbox
+        self._timers = timers
+        # Under load the batcher lingers, because fuller messages are less work for the broker.
+        self._batcher: Batcher[tuple[str, Target], PendingCall] = Batcher(
+            self._send_batch, MAX_BATCH_CALLS, should_linger=lambda unsent: unsent < min(MAX_BATCH_CALLS, len(calls))
+        )
+        self._batch_count = 0
+        self._batching_for: Target | None = None
+
+    # --- directly -----------------------------------------------------------------------------------------------------
+
+    def select_target(self, call: PendingCall, now: float) -> Target | None:
+        """Return the instance to which the call can be sent without its queue, if there is one."""
+        if not call.route.fast_path or self._outbox.blocked_calls or not self._broker.reply_to:
+            return None
+        # An instance in a stale snapshot may be gone, and could then not confirm that it has not started the call.
+        if self._sender.snapshots.snapshot.stale and not call.is_idempotent:
+            return None
+        return self._balancer.select(call.route.topic, call.restriction, now, self._batching_for)
+
+    def send_directly(self, call: PendingCall, holder: Target, now: float) -> None:
+        self._appoint(call, holder, Appointment(holder.inbox, call.number), now)
+        self._batching_for = holder
+        key = (call.route.topic, holder)
+        # With two batches per instance, the holder works on one while this sidecar reads the next.
+        batch_size = min(MAX_BATCH_CALLS, max(1, holder.capacity // 2))
+        is_full = self._batcher.add(key, call, len(call.encoded_message), batch_size)
+        if is_full:
+            self._batcher.flush(key)
+
+    def _send_batch(self, key: tuple[str, Target], calls: list[PendingCall]) -> None:
+        topic, holder = key
+        self._batching_for = None
+        calls = [call for call in calls if call.holder is holder]
+        if not calls:
+            return
+        self._batch_count += 1
+        publication = Publication(
+            exchange=CALLS_EXCHANGE,
+            routing_key=fast_path_routing_key(topic, holder.inbox),
+            body=b"".join([call.encoded_message for call in calls]),
+            message_id=format_return_id(holder.service, holder.inbox, self._batch_count),
+            kind=FAST_PATH_KIND,
+            reply_to=self._broker.reply_to,
+            expiration_ms=max([call.timeout_ms for call in calls]),
+        )
+        is_sent = publication.reply_to != "" and self._broker.send(publication)
+        for call in calls:
+            if is_sent:
+                call.batch = self._batch_count
+                call.is_sent = True
+                self._sender.metrics.count("fast_path_sent")
+            else:
+                call.post(Signal.RETURNED)
+
+    # --- through the queue --------------------------------------------------------------------------------------------
+
+    def may_use_queue(self, call: PendingCall) -> bool:
+        if not self._inbox.can_send_frames:  # the queue's rules for an outage apply
+            return True
+        return self._balancer.may_share_queue(call.route.topic, call.restriction, self._clock.monotonic())
+
+    def try_enqueue(self, call: PendingCall) -> bool:
+        """Publish a copy to the call's queue, as `Outbox.try_publish` does."""
+        return self._outbox.try_publish(call, partial(self._build_copy, call))
+
+    def _build_copy(self, call: PendingCall, remaining_ms: int) -> Publication:
+        if call.is_sent or call in self._outbox.blocked_calls:
+            self._encoder.renumber(call)
+        if problem := self._encoder.fit_to_broker(call):
+            raise ProblemError(problem)
+        return Publication(
+            exchange=call.destination.exchange,
+            routing_key=call.destination.key,
+            body=call.encoded_message,
+            message_id=call.id,
+            kind="call",
+            reply_to=self._broker.reply_to,
+            expiration_ms=remaining_ms,
+            priority=call.call.priority,
+        )
+
+    def may_claim(self, call: PendingCall, claim: frames.Claim) -> bool:
+        target = self._balancer.get(call.route.topic, claim.address.inbox)
+        return self._balancer.may_claim(target, call.route.topic, call.restriction, self._clock.monotonic())
+
+    def on_claim(self, call: PendingCall, claim: frames.Claim, oldest_valid_copy: int) -> None:
+        """Grant or reset a claim."""
+        inbox = claim.address.inbox
+        copy = claim.address.number
+        now = self._clock.monotonic()
+        decision = decide_claim(call.appointment, oldest_valid_copy, inbox, copy)
+        if decision is ClaimDecision.RESET:
+            self._inbox.send_reset(call.id, claim.address)
+            return
+        if decision is ClaimDecision.APPOINT:
+            appointment = Appointment(inbox, next(self._encoder.numbers), copy)
+            self._appoint(call, self._balancer.get(call.route.topic, inbox), appointment, now)
+        self.send_grant(call, now)
+
+    # --- after an offer of room ---------------------------------------------------------------------------------------
+
+    def ask_for_room(self, call: PendingCall) -> None:
+        """Let the call wait for each instance that may take it. Raise `ProblemError` if none matches its selector."""
+        now = self._clock.monotonic()
+        targets = self._balancer.list_eligible(call.route.topic, call.restriction, now)
+        if not targets and (problem := check_selector(call.call.address, self._sender.snapshots.snapshot)):
+            raise ProblemError(problem)
+        call.wait_for_room(targets)
+        for target in targets:
+            if now >= target.asked_at + WAITING_REPEAT_SECONDS and self._inbox.can_send_frames:
+                target.asked_at = now
+                target.on_sent(now)
+                self._inbox.send_frame(target, frames.Waiting(count=len(target.waiting)))
+        self._timers.wake_at(call, now + WAITING_REPEAT_SECONDS)
+
+    def on_room(self, target: Target, count: int) -> None:
+        """Send the most urgent, oldest calls to an instance that has offered room, and then report how many remain."""
+        now = self._clock.monotonic()
+        for call in nlargest(count, target.waiting, key=lambda call: call.call.priority or PRIORITIES[b"normal"]):
+            del target.waiting[call]
+            if call.holder or target not in self._balancer.list_eligible(call.route.topic, call.restriction, now):
+                continue
+            self._encoder.renumber(call)
+            if problem := self._encoder.fit_to_broker(call):
+                call.post(problem)
+            else:
+                self.send_directly(call, target, now)
+                call.post(Signal.APPOINTED)
+        self._batcher.flush()
+        target.asked_at = now if target.waiting else -math.inf
+        self._inbox.send_frame(target, frames.Waiting(count=len(target.waiting)))
+
+    def find_other_route(self, call: PendingCall) -> Route | None:
+        """For a captured call that no instance of its topic may take, find a major version that its Service selects."""
+        restriction = call.restriction
+        now = self._clock.monotonic()
+        if restriction.port is None or self._balancer.list_eligible(call.route.topic, restriction, now):
+            return None
+        snapshot = self._sender.snapshots.snapshot
+        addresses = [call.call.address]
+        if restriction.may_pass_through and snapshot.get_policy(call.service).current is None:
+            majors = {instance.version.major for instance in snapshot.get_instances(call.service)}
+            addresses += [Address(call.service, major_selector(major)) for major in majors]
+        for address in addresses:
+            route = resolve_route(address, snapshot)
+            if not isinstance(route, Problem) and self._balancer.list_eligible(route.topic, restriction, now):
+                return route
+        return None
+
+    # --- appointments -------------------------------------------------------------------------------------------------
+
+    def _appoint(self, call: PendingCall, holder: Target, appointment: Appointment, now: float) -> None:
+        call.holder = holder
+        call.appointment = appointment
+        call.batch = None
+        holder.call_count += 1
+        holder.on_sent(now)
+        self._timers.wake_at(call, now + FIRST_PROBE_SECONDS)
+
+    def send_grant(self, call: PendingCall, now: float) -> None:
+        if call.holder is not None and call.appointment is not None:
+            call.holder.on_sent(now)
+            grant = frames.Grant(id=call.id, address=_get_address(call, call.appointment), copy=call.appointment.copy)
+            self._inbox.send_frame(call.holder, grant)
+
+    def cancel(self, call: PendingCall) -> None:
+        """Stop the call at its holder, if it may have got there."""
+        appointment = call.appointment
+        if call.id in self._inbox.streams:
+            self._inbox.streams[call.id].reset(CALLER_GONE)
+        elif appointment is not None and (appointment.copy is not None or call.batch is not None):
+            self._inbox.send_reset(call.id, _get_address(call, appointment))
+
+
+def _get_address(call: PendingCall, appointment: Appointment) -> CallAddress:
+    return CallAddress(service=call.service, inbox=appointment.inbox, number=appointment.number)

@@ -1,0 +1,118 @@
+"""Turns a routed call into a pending one, and keeps its encoded request up to date for each copy."""
+
+from itertools import count
+
+from msgspec.structs import replace
+
+from meshq.core.delivery.appointments import NUMBER_BITS
+from meshq.core.delivery.decisions import is_safe_to_retry
+from meshq.core.errors import Problem, ProblemError
+from meshq.core.http import get_header
+from meshq.core.protocol.call import without_headers_and_body
+from meshq.core.protocol.message import Request, StreamedBody
+from meshq.core.protocol.message_codec import encode
+from meshq.core.protocol.topology import call_destination
+from meshq.core.registry.route_policy import CLIENT_AFFINITY
+from meshq.core.streams import BodyStream
+from meshq.core.traffic.eligibility import generate_draws, get_session, hash_key
+from meshq.core.traffic.limits import request_too_large
+from meshq.messaging.calls import problems
+from meshq.messaging.calls.balancer import UNRESTRICTED, Restriction
+from meshq.messaging.calls.pending import PendingCall
+from meshq.messaging.message import OutboundCall, build_call_request, get_timeout_ms
+from meshq.messaging.sender import Sender
+
+
+class CallEncoder:
+    """Encodes the calls of one caller. `numbers` yields the numbers of their copies and appointments."""
+
+    def __init__(self, sender: Sender) -> None:
+        self._sender = sender
+        self.numbers = count(1 + (int.from_bytes(sender.random_bytes(8)) >> (64 - NUMBER_BITS)))
+        self._draws = generate_draws(sender.instance.encode())
+
+    def encode(self, message: OutboundCall) -> PendingCall:
+        """Encode the first copy. Raise `ProblemError` if the call cannot be sent, or if its deadline has passed."""
+        sender = self._sender
+        call = message.call
+        route = message.route
+        if call.stream is not None and not call.accepts_stream:
+            raise ProblemError(problems.STREAMED_BODY_UNSUPPORTED)
+        destination = call_destination(route.topic)
+        if problem := sender.check_destination(call.address.service, destination):
+            raise ProblemError(problem)
+        now_ms = sender.clock.mesh_ms()
+        timeout_ms = get_timeout_ms(message, now_ms)
+        number = next(self.numbers)
+        request = build_call_request(message, sender.service, now_ms, timeout_ms, number)
+        if call.stream is not None:
+            request = _with_streamed_body(request, call.stream)
+
+        # Nobody has chosen the default timeout for an upload of any size, or for an app that is unaware of the mesh.
+        is_open_ended = request.is_open_ended
+        is_upload = call.stream is not None and not call.stream.is_tunnel
+        has_own_timeout = call.timeout_ms or route.timeout_ms or call.deadline_ms
+        is_timeout_extensible = (is_open_ended or is_upload) and not has_own_timeout
+        if is_timeout_extensible:
+            request = replace(request, deadline_ms=None)
+
+        is_restricted = route.selector or route.selects_instances or call.capture
+        return PendingCall(
+            id=message.id,
+            service=call.address.service,
+            call=without_headers_and_body(call),
+            route=route,
+            destination=destination,
+            encoded_message=encode(request),
+            deadline_ms=now_ms + timeout_ms,
+            timeout_ms=timeout_ms,
+            started_at=message.started_at,
+            number=number,
+            is_idempotent=is_safe_to_retry(request),
+            is_timeout_extensible=is_timeout_extensible,
+            is_open_ended=is_open_ended,
+            restriction=self._get_restriction(message) if is_restricted else UNRESTRICTED,
+        )
+
+    def _get_restriction(self, message: OutboundCall) -> Restriction:
+        call = message.call
+        policy = self._sender.snapshots.snapshot.get_policy(call.address.service)
+        port = call.address.port
+        affinity = policy.affinity
+        if not affinity and port is not None and port.has_affinity:
+            affinity = CLIENT_AFFINITY
+        session = get_session(affinity, call, self._sender.instance)
+        sticky_header = get_header(call.headers, policy.sticky.encode()) if policy.sticky else None
+        sticky_value = sticky_header or session
+        return Restriction(
+            selector=call.address.selector if message.route.selector else None,
+            draw=hash_key(sticky_value) if sticky_value else next(self._draws),
+            session=session,
+            port=port,
+            may_pass_through=call.capture is not None and call.capture.may_pass_through,
+        )
+
+    def renumber(self, call: PendingCall) -> None:
+        """Give the next copy a new number, and the time that now remains."""
+        call.number = next(self.numbers)
+        remaining_ms = max(1, call.deadline_ms - self._sender.clock.mesh_ms())
+        request = call.decode_request().with_delivery(number=call.number)
+        call.encoded_message = encode(replace(request, remaining_ms=remaining_ms))
+
+    def fit_to_broker(self, call: PendingCall) -> Problem | None:
+        """Stream a body that the broker would reject. Return an error if the call is still too large."""
+        max_bytes = self._sender.broker.max_message_bytes
+        if max_bytes is None or len(call.encoded_message) <= max_bytes:
+            return None
+        request = call.decode_request()
+        if call.call.accepts_stream and request.body:
+            stream = BodyStream.from_bytes(request.body)
+            call.call = replace(call.call, stream=stream)
+            call.encoded_message = encode(_with_streamed_body(request, stream))
+        size = len(call.encoded_message)
+        return request_too_large(size, max_bytes) if size > max_bytes else None
+
+
+def _with_streamed_body(request: Request, stream: BodyStream) -> Request:
+    body = StreamedBody(length=stream.length, is_tunnel=stream.is_tunnel, expects_continue=stream.expects_continue)
+    return replace(request, body=None).with_delivery(streamed_body=body)

@@ -1,0 +1,60 @@
+"""The errors that a caller's own sidecar returns for a request-reply call."""
+
+from meshq.core.errors import Code, Problem
+from meshq.core.names import format_topic
+from meshq.core.registry.instances import InstanceState, Snapshot, is_in_panic_mode
+from meshq.interfaces import BrokerState
+from meshq.messaging.calls.pending import AwaitedCall, PendingCall
+from meshq.messaging.sender import Sender
+
+ORDERING_NEEDS_JOB = Problem(
+    Code.BAD_HEADER,
+    "Meshq-Key orders only jobs and events: to wait for the response of an ordered job, add "
+    "`Prefer: respond-async, wait=30` (on an intercept port, `Meshq-Async: wait=30`), or use the SDK's `send`",
+)
+STREAMED_BODY_UNSUPPORTED = Problem(
+    Code.TOO_LARGE,
+    "a body above MESHQ_MAX_BODY or a WebSocket must be streamed, which an external AMQP client (MESHQ_CALL) and "
+    "a caller that accepts no streamed response do not support",
+)
+
+
+def explain_blocked_broker(state: BrokerState) -> Problem:
+    if state.can_publish and state.can_consume:
+        detail = "messages are being sent faster than the broker accepts them; the write buffer is full"
+        return Problem(Code.OVERLOADED, detail)
+    return Problem(Code.UNAVAILABLE, state.error or "the connection to the broker is not ready")
+
+
+def explain_timeout(call: PendingCall, sender: Sender) -> Problem:
+    cause = sender.broker.state.error or _describe_missing_instances(call.service, sender.snapshots.snapshot)
+    return Problem(Code.DEADLINE, describe_timeout(call, cause), retryable=call.is_idempotent or call.holder is None)
+
+
+def describe_timeout(call: AwaitedCall, cause: str) -> str:
+    summary = f"no reply from {format_topic(call.route.topic)} within {call.timeout_ms / 1000:g} s"
+    return f"{summary}: {cause}" if cause else summary
+
+
+def _describe_missing_instances(name: str, snapshot: Snapshot) -> str:
+    if snapshot.stale:
+        return ""
+    service = snapshot.services.get(name)
+    if service is not None and is_in_panic_mode(service):
+        return f"every instance of {name} is unhealthy"
+    if service is None or not any(instance.state is InstanceState.READY for instance in service.instances):
+        return f"no instance of {name} is ready"
+    return ""
+
+
+def explain_unknown_outcome(call: PendingCall) -> Problem:
+    consequence = "it is not retried, because the app might handle it twice"
+    if call.is_idempotent:
+        consequence = "it is not retried again"
+    elif not call.is_open_ended:
+        consequence += " (send an Idempotency-Key to allow retries)"
+    detail = (
+        f"an instance of {call.service} or a broker connection was lost before this {call.call.method} got its reply, "
+        f"so its outcome is unknown; {consequence}"
+    )
+    return Problem(Code.BAD_GATEWAY, detail, retryable=False)

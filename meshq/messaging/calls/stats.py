@@ -1,0 +1,106 @@
+"""Records the outcomes of calls, for outlier detection, the golden metrics and the load reports that drive autoscaling."""
+
+from collections import Counter
+from dataclasses import dataclass
+from functools import partial
+
+from meshq.core.errors import Code
+from meshq.core.grpc import GRPC
+from meshq.core.http import HttpResponse
+from meshq.core.registry.load_reports import OutboundStats
+from meshq.core.registry.request_stats import add_sample
+from meshq.core.streams import BodyStream
+from meshq.messaging.calls.balancer import Balancer, Restriction, Target
+from meshq.messaging.calls.pending import PendingCall
+from meshq.messaging.calls.table import CallTable
+from meshq.messaging.sender import Sender
+from meshq.messaging.topic_usage import MAX_TRACKED_TOPICS
+
+
+@dataclass(slots=True)
+class _TopicCounts:
+    sent_count: int = 0
+    expired_count: int = 0
+    """The calls that have timed out without a holder."""
+
+
+class CallStats:
+    """The statistics of one caller's request-reply calls within the mesh."""
+
+    def __init__(self, sender: Sender, calls: CallTable[PendingCall], balancer: Balancer) -> None:
+        self._sender = sender
+        self._clock = sender.clock
+        self._calls = calls
+        self._balancer = balancer
+        self._counts_by_topic: dict[str, _TopicCounts] = {}
+
+    def record_sent(self, call: PendingCall) -> None:
+        topic = call.route.topic
+        if topic in self._counts_by_topic:
+            self._counts_by_topic[topic].sent_count += 1
+        elif len(self._counts_by_topic) < MAX_TRACKED_TOPICS:
+            self._counts_by_topic[topic] = _TopicCounts(sent_count=1)
+
+    def record_response(self, call: PendingCall, response: HttpResponse) -> None:
+        now = self._clock.monotonic()
+        if call.call.stream is None:  # the duration of an upload depends on its client
+            self._calls.record_reply(call, now)
+        holder = call.holder
+        if holder is None:
+            return
+        topic = call.route.topic
+        if response.stream is not None and call.call.protocol == GRPC:  # its status is in its trailers
+            response.stream.add_done_callback(partial(self._record_grpc_stream, holder, topic, call.restriction))
+        else:
+            has_failed = response.effective_status >= 500
+            self._balancer.record_outcome(holder, topic, call.restriction, has_failed, now)
+        holder.on_reply()
+
+    def _record_grpc_stream(self, holder: Target, topic: str, restriction: Restriction, body: BodyStream) -> None:
+        has_failed = body.grpc_status.http_status >= 500
+        self._balancer.record_outcome(holder, topic, restriction, has_failed, self._clock.monotonic())
+
+    def record_holder_failure(self, call: PendingCall) -> None:
+        """Count a missing response against the call's holder, if it has one."""
+        if call.holder is not None:
+            now = self._clock.monotonic()
+            self._balancer.record_outcome(call.holder, call.route.topic, call.restriction, has_failed=True, now=now)
+
+    def record_failure(self, call: PendingCall, code: Code) -> None:
+        """Count a call that got no reply in the golden metrics, for the release that held it. No holder counts it."""
+        now = self._clock.monotonic()
+        topic = call.route.topic
+        version = "" if call.holder is None else call.holder.version
+        series = self._sender.stats_recorder.get_series((topic, version, "", True), now)
+        series.requests += 1
+        series.failures += 1
+        series.last_failure = code.value
+        if code is Code.DEADLINE:
+            series.timeouts += 1
+            add_sample(series.latency, now - call.started_at)
+            if call.holder is None and topic in self._counts_by_topic:
+                self._counts_by_topic[topic].expired_count += 1
+
+    def record_unroutable(self, call: PendingCall) -> None:
+        """Drop the counters of the call's topic, after the broker has reported that the topic has no queue."""
+        self._sender.metrics.count("unroutable")
+        self._sender.usage.forget(call.route.topic)
+        self._counts_by_topic.pop(call.route.topic, None)
+
+    def get_by_topic(self) -> dict[str, OutboundStats]:
+        now = self._clock.monotonic()
+        pending_counts = Counter(call.route.topic for call in self._calls)
+        waiting_counts = Counter(call.route.topic for call in self._calls if call.awaited_targets is not None)
+        oldest_starts: dict[str, float] = {}
+        for call in self._calls:
+            oldest_starts.setdefault(call.route.topic, call.started_at)
+        return {
+            topic: OutboundStats(
+                sent=counts.sent_count,
+                expired=counts.expired_count,
+                pending_calls=pending_counts[topic],
+                oldest_pending_seconds=max(0.0, now - oldest_starts.get(topic, now)),
+                waiting_calls=waiting_counts[topic],
+            )
+            for topic, counts in self._counts_by_topic.items()
+        }
