@@ -198,6 +198,14 @@ def ordered_work_uses_one_instance(history: History, finding: Finding) -> bool:
     return bool(finding.message.ordering_key) and len(full) >= invariants.MAX_JOB_WAIT_SECONDS
 
 
+@known_defect(invariants.free_capacity_is_used, seed=13, options="jobs,ordered,selector,canary")
+def partition_ignores_selector(history: History, finding: Finding) -> bool:
+    """An ordered job waits at the consumer of its partition, even if only other instances match its selector."""
+    job = finding.message
+    peers = [each for each in history.list_ready("work", finding.at) if job.version.startswith(f"{each.major}.")]
+    return bool(job.ordering_key) and any(each.version != job.version for each in peers)
+
+
 @known_defect(invariants.free_capacity_is_used, seed=2, options="jobs,calls,hanging-instance")
 def prefetched_job_waits_at_full_instance(history: History, finding: Finding) -> bool:
     """Only slow jobs reduce the prefetch, so an instance keeps the messages that it has fetched while calls fill it."""
