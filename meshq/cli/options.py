@@ -36,9 +36,7 @@ DataOption = Annotated[
 ]
 HeaderOptions = Annotated[
     list[str] | None,
-    typer.Option(
-        "-H", "--header", metavar="HEADER", help="Request header, such as 'Meshq-Key: order-17'. Can be repeated."
-    ),
+    typer.Option("-H", "--header", metavar="HEADER", help="Request header, such as 'X-Tenant: acme'. Can be repeated."),
 ]
 
 

@@ -22,6 +22,7 @@ from meshq.sdk.reply import decode_response
 from meshq.sdk.requests import (
     CallOptions,
     Options,
+    OrderedOptions,
     SendOptions,
     SidecarRequestBuilder,
     build_headers_and_body,
@@ -205,7 +206,7 @@ class Mesh:
                 response is not available. A file or an iterator as the body gets no such key.
             retry: The client-side retry policy. Default: the SDK does not retry. With a policy, a non-idempotent call
                 gets an idempotency key automatically.
-            **options: `key`, `deadline`, `priority`, `headers` and `content_type`; see `Options`.
+            **options: `deadline`, `priority`, `headers` and `content_type`; see `Options`.
 
         Returns:
             The response body, decoded as `returns`.
@@ -276,7 +277,7 @@ class Mesh:
                 running call that has one is not cancelled.
             retry: The client-side retry policy, until the response headers. Without `idempotency_key`, a retried call
                 may be handled twice.
-            **options: `key`, `deadline`, `priority`, `headers` and `content_type`; see `Options`.
+            **options: `deadline`, `priority`, `headers` and `content_type`; see `Options`.
 
         Raises:
             TypeError: An argument has the wrong type, or the body cannot be encoded in its content type.
@@ -420,7 +421,7 @@ class Mesh:
         labels: Mapping[str, object] | None = None,
         idempotency_key: str | None = None,
         retry: Retry | None = None,
-        **options: Unpack[Options],
+        **options: Unpack[OrderedOptions],
     ) -> Job[Any]:
         """Send a job to a service, without waiting for its result.
 
@@ -443,7 +444,7 @@ class Mesh:
                 converted with `str`, and must be printable ASCII without commas. At most 8 labels and 256 characters.
             idempotency_key: Deduplicates the job, as for `call`.
             retry: The client-side retry policy for submitting the job to the sidecar.
-            **options: `key`, `deadline`, `priority`, `headers` and `content_type`; see `Options`.
+            **options: `key`, `deadline`, `priority`, `headers` and `content_type`; see `Options` and `OrderedOptions`.
 
         Returns:
             The job, with methods to await its result, follow its progress or cancel it.
@@ -538,7 +539,7 @@ class Mesh:
         delay: Seconds | None = None,
         idempotency_key: str | None = None,
         retry: Retry | None = None,
-        **options: Unpack[Options],
+        **options: Unpack[OrderedOptions],
     ) -> Published:
         """Publish an event durably.
 
@@ -553,7 +554,7 @@ class Mesh:
             idempotency_key: Each subscriber handles events with the same key only once. In a handler whose message may
                 be redelivered, the event gets a key automatically; pass "" to send none.
             retry: The client-side retry policy for submitting the event to the sidecar.
-            **options: `key`, `deadline`, `priority`, `headers` and `content_type`; see `Options`.
+            **options: `key`, `deadline`, `priority`, `headers` and `content_type`; see `Options` and `OrderedOptions`.
 
         Returns:
             The event's message ID, and whether the event is known to have no subscribers.

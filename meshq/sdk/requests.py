@@ -38,8 +38,6 @@ Priority = Literal["low", "normal", "high"]
 class Options(TypedDict, total=False):
     """The keyword arguments that `Mesh.call`, `Mesh.send` and `Mesh.publish` have in common."""
 
-    key: str | None
-    """The ordering key. In an ordered service or subscription, messages with the same key are handled sequentially."""
     deadline: Timestamp | None
     """The time after which the message must not reach a handler: Unix seconds or a timezone-aware datetime."""
     priority: Priority | None
@@ -61,7 +59,14 @@ class CallOptions(Options, total=False):
     retry: Retry | None
 
 
-class SendOptions(Options, total=False):
+class OrderedOptions(Options, total=False):
+    """The keyword arguments that `Mesh.send` and `Mesh.publish` have besides `Options`."""
+
+    key: str | None
+    """The ordering key. In an ordered service or subscription, messages with the same key are handled sequentially."""
+
+
+class SendOptions(OrderedOptions, total=False):
     """The keyword arguments of `Mesh.send`."""
 
     params: Mapping[str, object] | None

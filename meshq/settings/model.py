@@ -195,7 +195,7 @@ class Settings:
     `{service: thumbnails, to: {queue: thumbnails}}`.
     """
     ordered: bool = False
-    """Whether the service accepts messages with an ordering key (`Meshq-Key`). This adds eight queues, each with a
+    """Whether the service accepts jobs with an ordering key (`Meshq-Key`). This adds eight queues, each with a
     single active consumer.
     """
     durable: bool = True
