@@ -111,22 +111,15 @@ class Acceptor:
     async def _perform_handshakes(self, client_socket: socket.socket) -> None:
         """Read the PROXY header and perform the TLS handshake. A failure closes only this connection."""
         try:
-            async with asyncio.timeout(self._get_timeout()):
-                source_address = (
-                    parse_client_address(await read_header(client_socket)) if self._expects_proxy_header else None
-                )
-            if source_address is not None:
-                self._pending_handshakes.set_client_address(
-                    cast("asyncio.Task[None]", asyncio.current_task()), source_address
-                )
+            source_address = await self._read_proxy_header(client_socket) if self._expects_proxy_header else None
         except (OSError, ValueError) as error:
             log.debug("failed to read the PROXY header on port %d: %s", self.port, error)
             client_socket.close()
             return
         tls_context = None if self._get_tls_context is None else self._get_tls_context()
         handshake_timeout = None if tls_context is None else self._get_timeout()
-        # Transfer ownership of the file descriptor to the event loop. Otherwise, closing `client_socket` after a cancellation
-        # would close a descriptor that the loop is still using.
+        # Transfer ownership of the file descriptor to the event loop. Otherwise, closing `client_socket` after a
+        # cancellation would close a descriptor that the loop is still using.
         detached_socket = socket.socket(fileno=client_socket.detach())
         detached_socket.setblocking(False)
         try:
@@ -138,6 +131,16 @@ class Acceptor:
             )
         except OSError as error:
             log.debug("TLS handshake failed on port %d: %s", self.port, error)
+
+    async def _read_proxy_header(self, client_socket: socket.socket) -> str | None:
+        """Return the client's address, if the header has one, and attribute the handshake to it."""
+        async with asyncio.timeout(self._get_timeout()):
+            header = await read_header(client_socket)
+        source_address = parse_client_address(header)
+        if source_address is not None:
+            task = cast("asyncio.Task[None]", asyncio.current_task())
+            self._pending_handshakes.set_client_address(task, source_address)
+        return source_address
 
     def stop(self) -> None:
         """Stop accepting connections, leaving existing ones open. Idempotent."""

@@ -31,7 +31,7 @@ class HttpAddress:
             except OSError as error:
                 first_error = first_error or error
             else:
-                self._hosts = sorted(self._hosts, key=lambda other: other != host)
+                self._hosts = [host] + [other for other in self._hosts if other != host]
                 return connection
         assert first_error is not None
         raise first_error

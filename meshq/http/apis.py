@@ -59,15 +59,10 @@ async def allow_anonymous() -> None:
 
 def get_auth_dependency(route: Any) -> Any:
     """Return the route's authorisation dependency, which is a security scheme or `allow_anonymous`, or else None."""
-    dependencies = (candidate.dependency for candidate in getattr(route, "dependencies", ()))
-    return next(
-        (
-            candidate
-            for candidate in dependencies
-            if candidate is allow_anonymous or isinstance(candidate, SecurityBase)
-        ),
-        None,
-    )
+    for entry in getattr(route, "dependencies", ()):
+        if entry.dependency is allow_anonymous or isinstance(entry.dependency, SecurityBase):
+            return entry.dependency
+    return None
 
 
 async def deny_by_default(request: Request) -> None:
@@ -83,19 +78,19 @@ def to_response(response: HttpResponse, *, is_head: bool = False) -> Response:
         response: The response.
         is_head: Whether this is a relayed response to HEAD, whose Content-Length must be preserved.
     """
-    status, headers, body, stream, _ = response
-    keeps_length = status == 304 or (is_head and not body and status != 204)
-    starlette_response = (
-        Response(b"" if status in (204, 304) else body, status) if stream is None else _StreamResponse(status, stream)
-    )
+    status = response.status
+    if response.stream is None:
+        starlette_response = Response(b"" if status in (204, 304) else response.body, status)
+    else:
+        starlette_response = _StreamResponse(status, response.stream)
+    keeps_length = status == 304 or (is_head and not response.body and status != 204)
     end_to_end_headers = [
         (name, value.strip(b" \t"))
-        for name, value in headers
+        for name, value in response.headers
         if name.lower() not in _FRAMING_HEADERS or (keeps_length and name.lower() == b"content-length")
     ]
-    starlette_response.raw_headers = (
-        end_to_end_headers if keeps_length else end_to_end_headers + starlette_response.raw_headers
-    )
+    framing_headers = [] if keeps_length else starlette_response.raw_headers
+    starlette_response.raw_headers = end_to_end_headers + framing_headers
     return starlette_response
 
 
@@ -136,7 +131,9 @@ class _HeadAsGetMiddleware:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await self._app({**scope, "method": "GET"} if scope.get("method") == "HEAD" else scope, receive, send)
+        if scope.get("method") == "HEAD":
+            scope = {**scope, "method": "GET"}
+        await self._app(scope, receive, send)
 
 
 async def _handle_problem_error(_: Request, error: ProblemError) -> Response:
@@ -153,7 +150,9 @@ async def handle_http_error(request: Request, error: HTTPException) -> Response:
         # Starlette reports only the methods of the first route with this path.
         path = request.scope["path"]
         methods = {method for route in routes if route.path_regex.match(path) for method in route.methods or ["GET"]}
-        allowed_methods = ", ".join(sorted(methods | {"HEAD"} if "GET" in methods else methods))
+        if "GET" in methods:
+            methods.add("HEAD")
+        allowed_methods = ", ".join(sorted(methods))
         return to_response(
             method_not_allowed_response(allowed_methods.encode(), f"this path supports {allowed_methods}")
         )

@@ -10,7 +10,7 @@ import logging
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import h11
 from starlette.requests import ClientDisconnect
@@ -29,7 +29,7 @@ from meshq.http.connection import (
     MAX_LINGERING_CLOSE_SECONDS,
     HttpConnection,
 )
-from meshq.http.request import CHUNKED, Limits, MalformedRequestError, parse_head
+from meshq.http.request import CHUNKED, Limits, MalformedRequestError, describe_slow_body, parse_head
 from meshq.http.response import encode_response, rejection_response
 from meshq.http.server import Server
 from meshq.http.sockets import is_peer_closed
@@ -123,13 +123,21 @@ class _RequestParser(h11.Connection):
         return event
 
 
+class _ReceivedRequest(NamedTuple):
+    request: HttpRequest
+    reservation: MemoryReservation | None
+    """The memory of a large body. It is released when the last reference to it is dropped."""
+    upload_task: asyncio.Task[None] | None = None
+    """The task that fills the request's stream."""
+
+
 class _AsgiConnection(H11Protocol, HttpConnection):
     """A uvicorn connection that enforces the server's `Limits`."""
 
     conn: _RequestParser
 
     def __init__(self, server: Server, config: Config, state: ServerState) -> None:
-        super().__init__(config, state, {})
+        super().__init__(config, state, app_state={})
         self._server = server
         self._limits = server.limits
         self.conn = _RequestParser(h11.SERVER, 2 * self._limits.max_header_bytes)  # the request line plus the headers
@@ -220,14 +228,8 @@ class _AsgiConnection(H11Protocol, HttpConnection):
             if upload_task is not None:
                 upload_task.cancel()
 
-    async def _read_request(
-        self, receive: Receive
-    ) -> tuple[HttpRequest, MemoryReservation | None, "asyncio.Task[None] | None"]:
-        """Read the request, unless its body must be streamed.
-
-        Returns:
-            The request, its body's memory reservation (None if the body is small), and the task that fills its stream.
-        """
+    async def _read_request(self, receive: Receive) -> _ReceivedRequest:
+        """Read the request, unless its body must be streamed."""
         limits = self._limits
         loop = self.loop
         # Parse the head again with meshq's stricter parser, because these requests may be forwarded into the mesh.
@@ -240,24 +242,13 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         deadline = loop.time() + limits.body_grace_period
         length = None if head.body_length == CHUNKED else head.body_length
         while more_body and (length or len(body)) <= limits.max_body:
-            try:
-                async with asyncio.timeout_at(deadline):
-                    message = await receive()
-            except TimeoutError:
-                raise MalformedRequestError(
-                    408,
-                    f"the request body arrived slower than the minimum rate of {limits.min_body_bytes_per_second} bytes/s",
-                ) from None
-            if message["type"] == "http.disconnect":
-                raise ClientDisconnect
+            message = await self._receive_body_part(receive, deadline)
             body += message["body"]
             more_body = message["more_body"]
             if len(body) > limits.max_body and not limits.max_stream_body:
                 raise MalformedRequestError(413, f"the request body is larger than {limits.max_body} bytes")
             if reservation is None and len(body) >= LARGE_BODY_BYTES:
-                reservation = await self._reserve_body_memory(
-                    limits.max_body if head.body_length == CHUNKED else head.body_length or 0
-                )
+                reservation = await self._reserve_body_memory(limits.max_body if length is None else length)
                 deadline = loop.time() + limits.body_grace_period
             # Each received byte extends the deadline, but never to more than one grace period from now.
             deadline = min(
@@ -266,10 +257,21 @@ class _AsgiConnection(H11Protocol, HttpConnection):
             )
         if (length or len(body)) <= limits.max_body:
             content = None if head.body_length is None else bytes(body)
-            return HttpRequest(head.method, head.target, head.headers, content), reservation, None
+            return _ReceivedRequest(HttpRequest(head.method, head.target, head.headers, content), reservation)
         stream = BodyStream(length, expects_continue=head.expects_continue and not body)
         task = loop.create_task(self._fill_request_stream(stream, bytes(body), more_body, receive))
-        return HttpRequest(head.method, head.target, head.headers, body=None, stream=stream), reservation, task
+        request = HttpRequest(head.method, head.target, head.headers, body=None, stream=stream)
+        return _ReceivedRequest(request, reservation, task)
+
+    async def _receive_body_part(self, receive: Receive, deadline: float) -> Message:
+        try:
+            async with asyncio.timeout_at(deadline):
+                message = await receive()
+        except TimeoutError:
+            raise MalformedRequestError(408, describe_slow_body(self._limits.min_body_bytes_per_second)) from None
+        if message["type"] == "http.disconnect":
+            raise ClientDisconnect
+        return message
 
     async def _fill_request_stream(self, stream: BodyStream, start: bytes, more_body: bool, receive: Receive) -> None:
         """Write `start` and the rest of the body. The first `receive` sends 100 Continue, if the client expects it."""
@@ -317,7 +319,8 @@ class _AsgiConnection(H11Protocol, HttpConnection):
     def check_timeouts(self, now: float) -> None:
         """Close the connection if the client is idle, or too slow to send a request head or to read a response."""
         unsent_bytes = self.transport.get_write_buffer_size()
-        is_reading_head = self.is_evictable and bool(self.conn.trailing_data[0])
+        unparsed_data, _ = self.conn.trailing_data
+        is_reading_head = self.is_evictable and bool(unparsed_data)
         progress_marker = self.cycle, self.is_evictable, is_reading_head, unsent_bytes
         if progress_marker != self._last_progress_marker:
             self._last_progress_marker = progress_marker
@@ -327,20 +330,16 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         self._write_buffer_reservation = (
             MemoryReservation(response_budget, unsent_bytes, client="") if unsent_bytes else None
         )
-        if self.flow.read_paused and is_peer_closed(self.transport.get_extra_info("socket"), False):
+        if self.flow.read_paused and is_peer_closed(self.transport.get_extra_info("socket"), has_received_eof=False):
             self.abort()  # a paused transport does not notice a disconnect
         elif unsent_bytes:
-            if stalled_seconds >= self._limits.idle_timeout or (
-                stalled_seconds and response_budget.reserved_bytes > response_budget.max_bytes
-            ):
+            is_over_budget = response_budget.reserved_bytes > response_budget.max_bytes
+            if stalled_seconds >= self._limits.idle_timeout or (stalled_seconds > 0 and is_over_budget):
                 self._write_buffer_reservation = None
                 self.abort()
         elif is_reading_head and stalled_seconds >= self._limits.header_timeout:
-            self._reject(
-                rejection_response(
-                    408, f"the request line and headers were still incomplete after {self._limits.header_timeout:g} s"
-                )
-            )
+            detail = f"the request line and headers were still incomplete after {self._limits.header_timeout:g} s"
+            self._reject(rejection_response(408, detail))
         elif self.is_evictable and stalled_seconds >= self._limits.idle_timeout:
             self.transport.close()
 

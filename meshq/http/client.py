@@ -18,9 +18,10 @@ because code that runs for many messages in a row stays in the CPU caches, and a
 import asyncio
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import cast
+
+import msgspec
 
 from meshq.core.http import (
     FailureKind,
@@ -28,9 +29,8 @@ from meshq.core.http import (
     HttpRequest,
     HttpResponse,
     RequestFailure,
-    are_valid_header_names,
+    are_valid_headers,
     get_header,
-    has_control_chars,
     is_valid_method,
     is_valid_target,
 )
@@ -54,11 +54,14 @@ such an app, the client switches to short keep-alive mode, in which it reuses a 
 _ACCEPT_POLL_SECONDS = 0.002
 SHORT_KEEPALIVE_MODE_SECONDS = 60.0
 """How long the client shortens keep-alive after it finds a connection stuck in the app's listen backlog."""
-MIN_LIMIT_INCREASE_DELAY_SECONDS, MAX_LIMIT_INCREASE_DELAY_SECONDS = 0.2, 5.0
-"""Bounds of the backoff between attempts to raise `Client.app_connection_limit`."""
+MIN_LIMIT_INCREASE_DELAY_SECONDS = 0.2
+"""Start of the backoff between attempts to raise `Client.app_connection_limit`."""
+MAX_LIMIT_INCREASE_DELAY_SECONDS = 5.0
 DEFAULT_BUDGET_BYTES = 32 * 2**20
-READ_BYTES, LOW_MEMORY_READ_BYTES = 256 * 1024, 16 * 1024
-"""The size of one read from a socket, normally and while `Client.is_low_on_memory`."""
+READ_BYTES = 256 * 1024
+"""The size of one read from a socket."""
+LOW_MEMORY_READ_BYTES = 16 * 1024
+"""Replaces `READ_BYTES` while `Client.is_low_on_memory`."""
 _MAX_COALESCED_BODY_BYTES = 64 * 1024
 """Bodies up to this size are concatenated with the head, which is cheaper than writing two buffers."""
 _LARGE_BODY_BYTES = 64 * 1024
@@ -81,8 +84,7 @@ def _get_read_buffer(thread_id: int) -> memoryview:
     return memoryview(bytearray(READ_BYTES))
 
 
-@dataclass(slots=True, eq=False)
-class _PendingRequest:
+class _PendingRequest(msgspec.Struct, kw_only=True, eq=False):
     """The state of one request, from `Client.request` until its response ends."""
 
     client: "Client"
@@ -122,14 +124,18 @@ class _PendingRequest:
         if self.cancellation is not None:
             outcome = self.cancellation
         if self.send_count and isinstance(outcome, RequestFailure):
-            failure_kind = (
-                FailureKind.CONNECTION_BROKEN if outcome.kind is FailureKind.CONNECTION_REFUSED else outcome.kind
-            )
+            failure_kind = outcome.kind
+            if failure_kind is FailureKind.CONNECTION_REFUSED:  # the app may have seen an earlier attempt
+                failure_kind = FailureKind.CONNECTION_BROKEN
             outcome = outcome._replace(kind=failure_kind, possible_start_count=self.send_count)
         on_done(outcome)
-        if (stream := self.request.stream) is not None and (
-            stream.is_started if isinstance(outcome, RequestFailure) else outcome.stream is None
-        ):
+        stream = self.request.stream
+        if stream is None:
+            return
+        if isinstance(outcome, RequestFailure):
+            if stream.is_started:  # otherwise the caller can still send it elsewhere
+                stream.cancel()
+        elif outcome.stream is None:
             stream.cancel()
 
     def on_stream_closed(self) -> None:
@@ -230,8 +236,11 @@ class _ClientConnection(asyncio.BufferedProtocol):
         self._pending_request = pending_request
         pending_request.connection = self
         pending_request.send_count += 1
-        method, _, _, body, stream, accepts_stream, _, _ = pending_request.request
-        self.reader.start_response(method, accepts_stream, stream is not None and stream.is_tunnel and accepts_stream)
+        request = pending_request.request
+        body = request.body
+        stream = request.stream
+        is_upgrade = stream is not None and stream.is_tunnel and request.accepts_stream
+        self.reader.start_response(request.method, request.accepts_stream, is_upgrade)
         if not body or stream is not None:  # the head declares only the stream
             self._transport.write(pending_request.encoded_head)
         elif len(body) <= _MAX_COALESCED_BODY_BYTES:
@@ -292,9 +301,8 @@ class _ClientConnection(asyncio.BufferedProtocol):
             return
         send_quick_ack(self._transport)
         self._update_reservation()
-        if reader.stream is not None or (
-            reader.buffered_bytes > HIGH_WATER_BYTES and self._client.must_stream_early(pending_request.request)
-        ):
+        is_large = reader.buffered_bytes > HIGH_WATER_BYTES
+        if reader.stream is not None or (is_large and self._client.must_stream_early(pending_request.request)):
             self.start_streaming()
         elif reader.headers_complete and not had_head and pending_request.request.accepts_stream:
             if reader.is_event_stream:
@@ -302,10 +310,10 @@ class _ClientConnection(asyncio.BufferedProtocol):
             else:
                 loop = asyncio.get_running_loop()
                 self._stream_delay_timer = loop.call_later(STREAM_DELAY_SECONDS, self.start_streaming)
-        if self._stream_writer is not None and (
-            reader.status == 101 or (reader.has_continue and not self._stream_writer.is_tunnel)
-        ):
-            self._stream_writer.start()
+        if (writer := self._stream_writer) is not None:
+            app_is_ready = reader.status == 101 or (reader.has_continue and not writer.is_tunnel)
+            if app_is_ready:
+                writer.start()
 
     def start_streaming(self) -> None:
         """Deliver the response with a stream, unless that has happened, and read only while the stream has room."""
@@ -320,7 +328,8 @@ class _ClientConnection(asyncio.BufferedProtocol):
             pending_request.detach()
             pending_request.on_done = None
             pending_request.connection = self
-            if (idle_timeout := pending_request.request.idle_timeout or self._client.stream_idle_timeout) is not None:
+            idle_timeout = pending_request.request.idle_timeout or self._client.stream_idle_timeout
+            if idle_timeout is not None:
                 pending_request.timeout = idle_timeout
                 pending_request.on_timeout()  # sets the timer, because progress was just recorded
             self._update_reservation()
@@ -465,8 +474,8 @@ class Client:
         max_header: Maximum size of a response's status line and headers, in bytes. A larger head fails with
             CONNECTION_BROKEN.
         max_connections: Maximum number of open connections. A request that needs another fails with CONNECTION_REFUSED.
-        max_concurrency: How many requests the caller runs concurrently, not counting streamed responses. The default is
-            `max_connections`. An `app_connection_limit` that leaves room for this many is lifted.
+        max_concurrency: How many requests the caller runs concurrently, not counting streamed responses. The default
+            is `max_connections`. An `app_connection_limit` that leaves room for this many is lifted.
         stream_idle_timeout: How long a streamed response may go without data in either direction before it is aborted,
             in seconds. None means no limit.
         idle_timeout: How long an idle connection stays open, in seconds. Keep it below the idle timeouts of app servers
@@ -699,14 +708,10 @@ class Client:
         # Distinguish a connection limit from a busy app: a busy app accepts all waiting connections right after its
         # current response, before it responds to later requests.
         app_limits_connections = response_count > count_at_connect or self.response_count > count_at_connect + 1
-        if (
-            self.app_connection_limit is None
-            and app_limits_connections
-            and oldest_unaccepted is not next(iter(self._open_connections))
-        ):
-            self._record_app_connection_limit(
-                self._accepted_connection_count
-            )  # counted before the idle connections close
+        has_accepted_connections = oldest_unaccepted is not next(iter(self._open_connections))
+        if self.app_connection_limit is None and app_limits_connections and has_accepted_connections:
+            # The connections are counted before the idle ones close.
+            self._record_app_connection_limit(self._accepted_connection_count)
         self.close_idle_connections()
         if self._sibling_client is not None:
             self._sibling_client.close_idle_connections()
@@ -782,9 +787,9 @@ class Client:
             return
         # Use only half of the app's idle timeout: its timer started earlier, and a request takes time to arrive.
         idle_timeout = self._idle_timeout if idle_seconds is None else min(self._idle_timeout, idle_seconds / 2)
-        connection.idle_deadline = now + (
-            min(idle_timeout, ACCEPT_CHECK_DELAY_SECONDS) if is_short_keepalive else idle_timeout
-        )
+        if is_short_keepalive:
+            idle_timeout = min(idle_timeout, ACCEPT_CHECK_DELAY_SECONDS)
+        connection.idle_deadline = now + idle_timeout
         self._idle_connections.append(connection)
         if self._idle_timer is None:
             self._close_expired_connections()
@@ -811,17 +816,19 @@ class Client:
 
 def _encode_head(request: HttpRequest) -> bytes | None:
     """Serialise the request line and headers. Return None if any part is not valid HTTP."""
-    method, target, headers, body, stream, _, _, _ = request
-    names = [name for name, _ in headers]
-    values = [value for _, value in headers]
-    if has_control_chars(b"".join(values)) or not (
-        are_valid_header_names(names) and is_valid_method(method) and is_valid_target(target, method)
-    ):
+    method = request.method
+    target = request.target
+    if not (is_valid_method(method) and is_valid_target(target, method) and are_valid_headers(request.headers)):
         return None
-    head_terminator = b"\r\n" if body is None else b"Content-Length: %d\r\n\r\n" % len(body)
-    if stream is not None:
-        head_terminator = encode_stream_headers(stream) + b"\r\n"
-    return b"\r\n".join([b"%b %b HTTP/1.1" % (method, target), *map(b": ".join, headers), head_terminator])
+    if request.stream is not None:
+        head_end = encode_stream_headers(request.stream) + b"\r\n"
+    elif request.body is not None:
+        head_end = b"Content-Length: %d\r\n\r\n" % len(request.body)
+    else:
+        head_end = b"\r\n"
+    request_line = b"%b %b HTTP/1.1" % (method, target)
+    header_lines = map(b": ".join, request.headers)
+    return b"\r\n".join([request_line, *header_lines, head_end])
 
 
 def uses_connection_auth(headers: Headers, name: bytes = b"authorization") -> bool:

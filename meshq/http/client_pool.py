@@ -46,20 +46,24 @@ class ClientPool:
             else:
                 release()
             if isinstance(outcome, HttpResponse):
-                outcome = outcome._replace(
-                    headers=filter_response_headers(outcome.headers, is_head or outcome.status == 304)
-                )
+                headers = filter_response_headers(outcome.headers, keep_content_length=is_head or outcome.status == 304)
+                outcome = outcome._replace(headers=headers)
             on_done(outcome)
 
         if endpoint not in self._clients:
             self._clients[endpoint] = self._create_client(*endpoint)
         self._open_counts[endpoint] += 1
-        while len(self._clients) > self._max_clients and (
-            unused := next((key for key, count in self._open_counts.items() if not count), None)
-        ):
-            del self._open_counts[unused]
-            self._tasks.start(self._clients.pop(unused).close(), "close an unused HTTP client")
+        self._close_surplus_clients()
         return self._clients[endpoint].request(request, timeout, on_outcome)
+
+    def _close_surplus_clients(self) -> None:
+        surplus_count = len(self._clients) - self._max_clients
+        if surplus_count <= 0:
+            return
+        unused_endpoints = [endpoint for endpoint, count in self._open_counts.items() if not count]
+        for endpoint in unused_endpoints[:surplus_count]:
+            del self._open_counts[endpoint]
+            self._tasks.start(self._clients.pop(endpoint).close(), "close an unused HTTP client")
 
     async def close(self) -> None:
         for client in list(self._clients.values()):

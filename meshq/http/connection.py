@@ -29,7 +29,8 @@ MAX_LINGERING_CLOSE_SECONDS = 30.0
 LINGERING_CLOSE_IDLE_SECONDS = 5.0
 """A lingering close, which discards input after the last response, ends when the client is idle for this long.
 
-It also ends after `MAX_LINGERING_CLOSE_SECONDS` in total. The two correspond to nginx's `lingering_timeout` and `lingering_time`.
+It also ends after `MAX_LINGERING_CLOSE_SECONDS` in total. The two correspond to nginx's `lingering_timeout` and
+`lingering_time`.
 """
 SHUTDOWN_LINGER_SECONDS = 1.0
 """Maximum time to discard a client's input after its last response while the server is shutting down."""
@@ -152,9 +153,7 @@ def get_min_body_rate(server: ConnectionOwner, reserved_bytes: int) -> float:
         reserved_bytes: The size of the body's reservation in `server.body_budget`.
     """
     limits = server.limits
-    if limits.max_slow_request_bytes is None or not server.body_budget.has_waiters:
+    if limits.trusts_clients or not server.body_budget.has_waiters:
         return limits.min_body_bytes_per_second
-    return max(
-        limits.min_body_bytes_per_second,
-        min(MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE, reserved_bytes / limits.idle_timeout),
-    )
+    rate_to_finish_in_time = reserved_bytes / limits.idle_timeout
+    return max(limits.min_body_bytes_per_second, min(MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE, rate_to_finish_in_time))

@@ -29,8 +29,9 @@ STATUS_BY_CODE: dict[str, Status] = {
 
 def to_grpc_response(response: HttpResponse, budget: MemoryBudget) -> HttpResponse:
     """Return the response to a gRPC call. `budget` limits the memory for the incomplete messages of streams."""
+    code = get_error_code(response)
     # Only this sidecar writes the header's name in title case: HTTP/2 servers outside the mesh cannot.
-    if (code := get_error_code(response)) and (b"Meshq-Error", code.encode("latin-1")) in response.headers:
+    if code and (b"Meshq-Error", code.encode("latin-1")) in response.headers:
         # It is Trailers-Only, because a client's retry policy no longer applies once it has received headers.
         status = STATUS_BY_CODE.get(code, Status.INTERNAL).as_trailers(json.loads(response.body)["detail"])
         mesh_headers = [header for header in response.headers if header[0].startswith(b"Meshq-")]
@@ -50,9 +51,10 @@ class _WholeMessages:
         self._source = source
         self._budget = budget
         self._reservation = MemoryReservation(budget, size=0)
-        self._held = bytearray()
-        self._message_start = self._message_end = 0
-        """The offsets of the latest message in `_held`. The start is negative if a part has been forwarded."""
+        self._buffer = bytearray()
+        self._message_start = 0
+        """The offset of the latest message in `_buffer`. It is negative if a part of it has been forwarded."""
+        self._message_end = 0
         self.body = BodyStream()
         self.body.on_writable = self._forward
         self.body.on_cancel = source.cancel
@@ -64,28 +66,35 @@ class _WholeMessages:
         body = self.body
         if not body.is_writable:
             return
-        self._held += source.read()
+        self._buffer += source.read()
         body.write(self._take_messages())
         if source.outcome is StreamOutcome.COMPLETED:
-            body.write(bytes(self._held))
+            body.write(bytes(self._buffer))
             body.end(source.trailers)
         elif source.outcome is not None:
             status = Status.UNAVAILABLE.as_trailers(f"the stream broke: {source.error}")
             body.end([*status, (b"meshq-error", Code.BAD_GATEWAY.encode())])
 
     def _take_messages(self) -> bytes:
-        held = self._held
+        buffer = self._buffer
         start = self._message_start
         end = self._message_end
-        while end + MESSAGE_PREFIX_BYTES <= len(held):
+        while end + MESSAGE_PREFIX_BYTES <= len(buffer):
             start = end
-            end = end + MESSAGE_PREFIX_BYTES + int.from_bytes(held[end + 1 : end + MESSAGE_PREFIX_BYTES])
+            # The prefix is a one-byte compression flag, followed by the length.
+            message_bytes = int.from_bytes(buffer[start + 1 : start + MESSAGE_PREFIX_BYTES])
+            end = start + MESSAGE_PREFIX_BYTES + message_bytes
         # Half of the budget stays free for the bodies of requests.
-        may_hold = start >= 0 and self._budget.has_capacity(self._budget.max_bytes // 2)
-        size = end if end <= len(held) else start if may_hold else len(held)
-        data = bytes(held[:size])
-        del held[:size]
+        may_buffer = start >= 0 and self._budget.has_capacity(self._budget.max_bytes // 2)
+        if end <= len(buffer):  # the latest message is complete
+            size = end
+        elif may_buffer:
+            size = start
+        else:
+            size = len(buffer)
+        data = bytes(buffer[:size])
+        del buffer[:size]
         self._message_start = start - size
         self._message_end = end - size
-        self._reservation.resize(len(held))
+        self._reservation.resize(len(buffer))
         return data

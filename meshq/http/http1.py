@@ -5,7 +5,8 @@
 - A body is streamed if it exceeds `Limits.max_body`, or if it arrives slowly and the `StreamFilter` accepts it.
 - Pipelined requests run concurrently only if all of them have safe methods (RFC 9112 section 9.3.2). Any other request
   waits for the preceding responses, as does every request on a connection with a `Diversion`.
-- One event-loop iteration handles at most about `max_pipelined_requests` requests per connection, however many are buffered.
+- One event-loop iteration handles at most about `max_pipelined_requests` requests per connection, however many
+  are buffered.
 - A request that is rejected during parsing is the last on its connection, because the end of its body is unknown. After
   the response, further input is discarded (a lingering close). Closing with unread data would make the kernel send a
   reset, and a client that sends its whole body before reading would lose the response.
@@ -49,7 +50,7 @@ from meshq.http.connection import (
     HttpConnection,
     get_min_body_rate,
 )
-from meshq.http.request import MalformedRequestError, RequestHead, describe_body_timeout
+from meshq.http.request import MalformedRequestError, RequestHead, describe_body_timeout, describe_slow_body
 from meshq.http.request_reader import RequestDivertedError, RequestReader
 from meshq.http.response import (
     CHUNKED_FRAMING,
@@ -105,8 +106,14 @@ class _TimeoutPhase(Enum):
 
 # Module-level aliases for speed: on Python 3.11, looking up an Enum member takes seven times as long, and each request
 # needs about twenty lookups.
-_OPEN, _LAST_REQUEST, _LINGERING, _CLOSED = _ConnectionState
-_IDLE, _HEAD, _BODY, _RESPONSE = _TimeoutPhase
+_OPEN = _ConnectionState.OPEN
+_LAST_REQUEST = _ConnectionState.LAST_REQUEST
+_LINGERING = _ConnectionState.LINGERING
+_CLOSED = _ConnectionState.CLOSED
+_IDLE = _TimeoutPhase.IDLE
+_HEAD = _TimeoutPhase.HEAD
+_BODY = _TimeoutPhase.BODY
+_RESPONSE = _TimeoutPhase.RESPONSE
 
 
 class _Http1Exchange(BaseHttpExchange["Http1Connection"]):
@@ -137,7 +144,7 @@ class _Http1Exchange(BaseHttpExchange["Http1Connection"]):
             self._disconnect_callback = None
             is_blocked = connection.is_response_blocked(self)
             # Count even small responses while blocked, because one client can accumulate many of them.
-            if len(response.body) >= (1 if is_blocked else SMALL_BODY_BYTES):
+            if len(response.body) >= SMALL_BODY_BYTES or (is_blocked and response.body):
                 response, self.response_reservation = connection.response_budget.admit(
                     self.request, response, connection
                 )
@@ -162,7 +169,9 @@ class _Http1Exchange(BaseHttpExchange["Http1Connection"]):
 
 def _is_close_delimited(exchange: _Http1Exchange, stream: BodyStream) -> bool:
     """Return whether only the end of the connection can mark the end of the exchange's streamed response."""
-    return cast(HttpResponse, exchange.response).status == 101 or (stream.length is None and not exchange.minor_version)
+    if cast(HttpResponse, exchange.response).status == 101:
+        return True
+    return stream.length is None and exchange.minor_version == 0  # HTTP/1.0 has no chunked encoding
 
 
 class Http1Connection(HttpConnection):
@@ -297,7 +306,8 @@ class Http1Connection(HttpConnection):
             is_http2 = self._has_negotiated_http2 if is_tls else self._reader.starts_with(HTTP2_PREFACE)
             if is_http2:
                 self.switch_protocol(head=b"", upgraded=self._http2_factory(self._server, self._context))
-            if is_http2 is not False:
+                return
+            if is_http2 is None:  # more bytes are needed to decide
                 return
             self._http2_factory = None
         self.advance_state_machine()
@@ -317,16 +327,17 @@ class Http1Connection(HttpConnection):
             return False
         if self._is_tls:
             return False  # TLS cannot half-close, and the event loop would warn if this returned True
-        has_pending_requests = bool(self._exchanges) or (
-            self._reader.buffered_bytes > 0 and not self._can_parse_next_request()
-        )
-        if self._state not in (_OPEN, _LAST_REQUEST) or not has_pending_requests:
+        if self._state not in (_OPEN, _LAST_REQUEST) or not self._has_pending_requests():
             return False
         # `close` sends its FIN just before it releases the socket, and many clients call `shutdown` first.
         self._server.call_later(FIRST_POLL_SECONDS, partial(self._poll_for_disconnect, FIRST_POLL_SECONDS))
         if self._reader.stream is not None:
             self.advance_state_machine()
         return True
+
+    def _has_pending_requests(self) -> bool:
+        """Return whether a request is being handled, or waits in the read buffer for its turn."""
+        return bool(self._exchanges) or (self._reader.buffered_bytes > 0 and not self._can_parse_next_request())
 
     def _is_peer_closed(self) -> bool:
         return is_peer_closed(self._transport.get_extra_info("socket"), self._has_received_eof)
@@ -388,12 +399,14 @@ class Http1Connection(HttpConnection):
             has_requests = self._read_requests()
             has_responses = self._collect_responses()
             has_responded = has_responded or has_responses
+            may_parse_more = (has_requests or has_responses) and self._reader.buffered_bytes > 0
             if self._deferred_exchange is not None and not self._exchanges:
                 deferred_exchange = self._deferred_exchange
                 self._deferred_exchange = None
                 self._dispatch(deferred_exchange)
-            elif not (((has_requests or has_responses) and self._reader.buffered_bytes) or self._has_stream_event):
+            elif not (may_parse_more or self._has_stream_event):
                 break
+            # Each response has two buffers: its head and its body.
             must_yield = len(self._output_buffers) > 2 * self._limits.max_pipelined_requests
         self._is_advancing = must_yield
         if must_yield:  # yield to other connections first
@@ -407,12 +420,7 @@ class Http1Connection(HttpConnection):
             return
         if self._state is _LAST_REQUEST and not self._exchanges and not self._unsent_tls_chunks:
             self._close_or_linger()
-        elif (
-            self._has_received_eof
-            and not self._exchanges
-            and (self._can_parse_next_request() or not self._reader.buffered_bytes)
-            and not must_yield
-        ):
+        elif self._has_received_eof and not must_yield and not self._has_pending_requests():
             self._close()
         else:
             self._update_timeout_phase(has_responded)
@@ -476,9 +484,8 @@ class Http1Connection(HttpConnection):
         request = HttpRequest(head.method, head.target, head.headers, body)
         exchange = _Http1Exchange(self, request, head.minor_version, head.keep_alive)
         size = len(body or b"")
-        exchange.body_reservation = (
-            MemoryReservation(self._server.body_budget, size, self.client) if size >= LARGE_BODY_BYTES else None
-        )
+        if size >= LARGE_BODY_BYTES:
+            exchange.body_reservation = MemoryReservation(self._server.body_budget, size, self.client)
         self._body_reservation = None
         if self._exchanges and not (exchange.has_safe_method and self._exchanges[-1].has_safe_method):
             self._deferred_exchange = exchange
@@ -494,7 +501,8 @@ class Http1Connection(HttpConnection):
             exchange.body_reservation = self._body_reservation
             self._body_reservation = None
         else:
-            stream.on_writable = stream.on_cancel = self._on_stream_event
+            stream.on_writable = self._on_stream_event
+            stream.on_cancel = self._on_stream_event
         self._deferred_exchange = exchange
 
     def _stream_slow_body(self, head: RequestHead) -> None:
@@ -515,7 +523,9 @@ class Http1Connection(HttpConnection):
             exchange.keep_alive = False
             self._stop_reading_requests()
             return
-        if (stream.is_tunnel and not self._is_tunnel_open) or not (stream.is_writable or self._has_received_eof):
+        if stream.is_tunnel and not self._is_tunnel_open:
+            return
+        if not (stream.is_writable or self._has_received_eof):
             return
         if stream.expects_continue and stream.is_started and not self._has_sent_continue and exchange.response is None:
             self._has_sent_continue = True
@@ -592,8 +602,11 @@ class Http1Connection(HttpConnection):
     def _collect_responses(self) -> bool:
         """Move the responses that are next in order to the output buffer, and return whether any were completed."""
         has_responses = False
-        while self._exchanges and (response := self._exchanges[0].response) is not None:
+        while self._exchanges:
             exchange = self._exchanges[0]
+            response = exchange.response
+            if response is None:
+                break
             if exchange.keep_alive and len(self._exchanges) == 1 and self._deferred_exchange is None:
                 exchange.keep_alive = not (
                     self._server.closing
@@ -605,7 +618,7 @@ class Http1Connection(HttpConnection):
                     self._response_reservations.append(exchange.response_reservation)
                     exchange.response_reservation = None
                 self._output_buffers += encode_response(
-                    response, exchange.request.method, exchange.minor_version, not exchange.keep_alive
+                    response, exchange.request.method, exchange.minor_version, close=not exchange.keep_alive
                 )
             elif not self._forward_response_stream(exchange, response, response.stream):
                 break
@@ -631,14 +644,15 @@ class Http1Connection(HttpConnection):
             framing = WEBSOCKET_FRAMING if is_expected else b""
         else:
             framing = CHUNKED_FRAMING if has_body and not is_close_delimited else b""
-        exchange.keep_alive &= not is_close_delimited
-        head = encode_head(response, method, minor_version, not exchange.keep_alive, framing)
+        if is_close_delimited:
+            exchange.keep_alive = False
+        close = not exchange.keep_alive
+        head = encode_head(response, method, minor_version, close, framing)
         if head is None or not has_body:
-            self._output_buffers += (
-                encode_response(bad_gateway_response(), method, minor_version, not exchange.keep_alive)
-                if head is None
-                else (head, b"")
-            )
+            if head is None:
+                self._output_buffers += encode_response(bad_gateway_response(), method, minor_version, close)
+            else:
+                self._output_buffers += (head, b"")
             call_logging_errors(stream.cancel)
             return False
         self._output_buffers.append(head)
@@ -708,7 +722,8 @@ class Http1Connection(HttpConnection):
         else:
             set_reset_on_close(transport, is_enabled=False)
             self._state = _LAST_REQUEST
-            self._has_discarded_input &= not self._is_tls  # the client waits for EOF, and TLS has no half-close
+            if self._is_tls:  # the client waits for EOF, and TLS has no half-close
+                self._has_discarded_input = False
             self._close_or_linger()
 
     def _write(self) -> None:
@@ -721,7 +736,7 @@ class Http1Connection(HttpConnection):
                         for start in range(0, len(part), TLS_WRITE_CHUNK_BYTES)
                     )
                 self._write_tls_chunks()
-            elif len(self._output_buffers) == 2 and not self._output_buffers[1]:
+            elif len(self._output_buffers) == 2 and not self._output_buffers[1]:  # one response without a body
                 self._transport.write(self._output_buffers[0])
             else:
                 self._transport.writelines([part for part in self._output_buffers if part])
@@ -783,21 +798,22 @@ class Http1Connection(HttpConnection):
         """
         if not (must_yield or self._read_paused or self._write_paused or self._reader.has_pending_input):
             return
-        is_buffer_full = must_yield or (
-            self._reader.buffered_bytes > READ_AHEAD_BYTES
-            and not (self._can_parse_next_request() or self._wants_request_body)
+        is_buffer_full = self._reader.buffered_bytes > READ_AHEAD_BYTES and not (
+            self._can_parse_next_request() or self._wants_request_body
         )
         # The two directions of a stream are independent. Discarding continues too, because the client may not read
         # before it has sent its whole body.
         is_blocked = self._write_paused and self._response_stream is None and self._reader.stream is None
-        if (is_buffer_full or is_blocked or self._is_waiting_for_memory()) and self._state is _OPEN:
+        must_pause = must_yield or is_buffer_full or is_blocked or self._is_waiting_for_memory()
+        if must_pause and self._state is _OPEN:
             if not self._read_paused and not self._transport.is_closing():
                 self._read_paused = True
                 self._transport.pause_reading()
         elif self._read_paused and not self._transport.is_closing():
             self._read_paused = False
             self._phase_received_bytes = 0
-            self._phase_started_at = self._last_read_progress_at = self._server.now()
+            self._phase_started_at = self._server.now()
+            self._last_read_progress_at = self._phase_started_at
             self._transport.resume_reading()
 
     def _is_waiting_for_memory(self) -> bool:
@@ -834,7 +850,8 @@ class Http1Connection(HttpConnection):
             self._close()
             return
         self._state = _LINGERING
-        self._phase_started_at = self._input_discarded_at = self._server.now()
+        self._phase_started_at = self._server.now()
+        self._input_discarded_at = self._phase_started_at
         self._phase_received_bytes = 0
         self._pause_or_resume_reading()
         half_close(self._transport)  # TLS has no half-close; there the client relies on `Connection: close`
@@ -870,7 +887,7 @@ class Http1Connection(HttpConnection):
             # The body's timeouts do not apply in full duplex, where the client may be waiting for the response.
             is_uploading = self._reader.stream is not None and self._response_stream is None
             # A trusted client may pause, for example to produce the next part. The call's timeouts limit that.
-            is_untrusted = self._limits.max_slow_request_bytes is not None
+            is_untrusted = not self._limits.trusts_clients
             phase = _BODY if is_uploading and is_untrusted and self._wants_request_body else _RESPONSE
         elif self._reader.is_reading_body:
             phase = _BODY
@@ -880,7 +897,8 @@ class Http1Connection(HttpConnection):
             phase = _IDLE
         if has_responded or phase is not self._timeout_phase:
             self._timeout_phase = phase
-            self._phase_started_at = self._last_read_progress_at = self._server.now()
+            self._phase_started_at = self._server.now()
+            self._last_read_progress_at = self._phase_started_at
             self._phase_received_bytes = 0
             head = self._reader.incomplete_head
             if phase is _BODY and head is not None and self._reader.is_reading_body:
@@ -897,15 +915,7 @@ class Http1Connection(HttpConnection):
         if self._state is _CLOSED:
             self._check_write_timeout(now)
         elif self._state is _LINGERING:
-            # A client that sends a large body at a reasonable rate gets the time to finish it.
-            upload_seconds = (
-                min(self._phase_received_bytes, limits.max_stream_body) / MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
-            )
-            max_linger_seconds = (
-                SHUTDOWN_LINGER_SECONDS if self._server.closing else MAX_LINGERING_CLOSE_SECONDS + upload_seconds
-            )
-            if elapsed >= max_linger_seconds or now - self._input_discarded_at >= LINGERING_CLOSE_IDLE_SECONDS:
-                self._close()
+            self._check_lingering_timeout(now, elapsed)
         elif self._write_paused:
             self._check_write_timeout(now)
         elif self._timeout_phase is _RESPONSE:
@@ -920,6 +930,16 @@ class Http1Connection(HttpConnection):
         elif elapsed >= (self._context.idle_timeout or limits.idle_timeout):
             self._close()
 
+    def _check_lingering_timeout(self, now: float, elapsed: float) -> None:
+        if self._server.closing:
+            max_seconds = SHUTDOWN_LINGER_SECONDS
+        else:
+            # A client that sends a large body at a reasonable rate gets the time to finish it.
+            upload_bytes = min(self._phase_received_bytes, self._limits.max_stream_body)
+            max_seconds = MAX_LINGERING_CLOSE_SECONDS + upload_bytes / MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
+        if elapsed >= max_seconds or now - self._input_discarded_at >= LINGERING_CLOSE_IDLE_SECONDS:
+            self._close()
+
     def _check_body_progress(self, now: float, elapsed: float) -> None:
         limits = self._limits
         if now - self._last_read_progress_at >= limits.body_timeout:
@@ -930,7 +950,7 @@ class Http1Connection(HttpConnection):
             return
         min_rate = get_min_body_rate(self._server, 0 if self._body_reservation is None else self._reader.max_body_bytes)
         if self._phase_received_bytes < elapsed * min_rate:
-            detail = f"the request body arrived slower than the minimum rate of {min_rate:.0f} bytes/s"
+            detail = describe_slow_body(min_rate)
             self._reject(rejection_response(408, detail), detail)
             return
         self._phase_started_at = now
@@ -972,11 +992,9 @@ class Http1Connection(HttpConnection):
         if is_recent or self._body_reservation is not None or self._state is not _OPEN:
             return 0
         deferred_exchange = self._deferred_exchange
-        deferred_bytes = (
-            0
-            if deferred_exchange is None or deferred_exchange.body_reservation is not None
-            else len(deferred_exchange.request.body or b"")
-        )
+        deferred_bytes = 0
+        if deferred_exchange is not None and deferred_exchange.body_reservation is None:
+            deferred_bytes = len(deferred_exchange.request.body or b"")
         return self._reader.buffered_bytes + self._reader.received_body_bytes + deferred_bytes
 
     def reject_over_limit(self, limit: int) -> None:

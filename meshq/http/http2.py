@@ -66,6 +66,7 @@ from meshq.http.request import (
     RequestHead,
     body_too_large_error,
     describe_body_timeout,
+    describe_slow_body,
     join_cookie_headers,
     parse_http2_headers,
 )
@@ -96,8 +97,9 @@ Later resets can be genuine timeouts.
 """
 EARLY_RESPONSE_RESET_SECONDS = 0.25
 """The delay between an early response and its RST_STREAM. curl 7.88 discards the response if both arrive together."""
-FLOOD_CREDIT_PER_SWEEP, FLOOD_CREDIT_PER_RESPONSE = 33, 2
-"""Credit added to the allowance for useless frames (`FLOOD_BUDGET`), per timeout check and per response."""
+FLOOD_CREDIT_PER_SWEEP = 33
+"""Credit added to the allowance for useless frames (`FLOOD_BUDGET`) at each timeout check."""
+FLOOD_CREDIT_PER_RESPONSE = 2
 KEYED_UNARY_SECONDS = 1.0
 """Replaces `UNARY_SECONDS` for a call with an idempotency key, whose duplicates must be buffered or streamed alike."""
 
@@ -124,7 +126,8 @@ class _Stream(BaseHttpExchange["Http2Connection"]):
         "is_grpc",
         "is_receiving",
         "last_check_at",
-        "last_progress",
+        "last_progress_at",
+        "last_progress_bytes",
         "max_body_bytes",
         "opened_at",
         "rejection_response",
@@ -137,22 +140,16 @@ class _Stream(BaseHttpExchange["Http2Connection"]):
         "upload_window_bytes",
     )
 
-    def __init__(
-        self,
-        connection: "Http2Connection",
-        stream_id: int,
-        opened_at: float,
-        last_check_at: float,
-        connection_bytes_at_check: int,
-    ) -> None:
+    def __init__(self, connection: "Http2Connection", stream_id: int, opened_at: float, connection_bytes: int) -> None:
         self._connection = connection
         self.id = stream_id
         self.opened_at = opened_at
-        # Values at the last progress check: the time, the connection's received bytes, and the stream's progress in bytes.
-        self.last_check_at = last_check_at
-        self.connection_bytes_at_check = connection_bytes_at_check
+        # Values at the last progress check: the time, the connection's received bytes, and the stream's progress.
+        self.last_check_at = opened_at
+        self.connection_bytes_at_check = connection_bytes
         self.stream_bytes_at_check = 0
-        self.last_progress = 0, opened_at  # the body bytes received, and the time since which the next are awaited
+        self.last_progress_bytes = 0  # the body bytes received
+        self.last_progress_at = opened_at  # the time since which the next ones are awaited
         self.request = _PLACEHOLDER_REQUEST
         self.incomplete_head: RequestHead | None = None  # kept while the body is being received
         self.rejection_response: HttpResponse | None = None
@@ -269,7 +266,8 @@ class Http2Connection(HttpConnection):
                 self._close(repr(error), ErrorCodes.INTERNAL_ERROR)
             self._dispatch_ready_streams()
         while self._ready_uploads:
-            call_logging_errors(partial(self._forward_upload, self._ready_uploads.popitem()[0]))
+            stream, _ = self._ready_uploads.popitem()
+            call_logging_errors(self._forward_upload, stream)
         self._is_processing_scheduled = False
         self._send_pending_data()
         if self._session.has_unprocessed_input and not (self.is_closed or self._is_client_stalled):
@@ -322,12 +320,17 @@ class Http2Connection(HttpConnection):
             self._session.charge_flood_budget()
             self._session.reset_stream(event.stream_id, ErrorCodes.REFUSED_STREAM)  # the client may safely retry
             return
-        stream = self._streams[event.stream_id] = _Stream(self, event.stream_id, now, now, self._received_bytes)
+        stream = _Stream(self, event.stream_id, now, self._received_bytes)
+        self._streams[event.stream_id] = stream
         stream.is_grpc = has_grpc_content_type(event.headers)
         try:
-            head = stream.incomplete_head = parse_http2_headers(
-                event.headers, event.stream_ended is None, self._limits, allows_non_ascii=self._context.is_lenient
+            head = parse_http2_headers(
+                event.headers,
+                has_body=event.stream_ended is None,
+                limits=self._limits,
+                allows_non_ascii=self._context.is_lenient,
             )
+            stream.incomplete_head = head
         except MalformedRequestError as error:
             stream.incomplete_head = error.head
             stream.request = method_only_request(dict(event.headers).get(b":method", b""))
@@ -398,9 +401,10 @@ class Http2Connection(HttpConnection):
         stream = self._streams.get(stream_id)
         if stream is None or stream.incomplete_head is None or stream.upload is not None:
             return
-        if self._is_waiting_for_body(stream) and (
-            upload := BodyStream() if stream.is_grpc else self._context.offer_stream(stream.incomplete_head)
-        ):
+        if not self._is_waiting_for_body(stream):
+            return
+        upload = BodyStream() if stream.is_grpc else self._context.offer_stream(stream.incomplete_head)
+        if upload is not None:
             self._begin_upload(stream, upload)
             self._dispatch_ready_streams()
 
@@ -415,9 +419,14 @@ class Http2Connection(HttpConnection):
         self._ready_streams.append(stream)
 
     def _build_request(self, stream: _Stream, body: bytes | None, upload: BodyStream | None) -> HttpRequest:
-        method, target, headers, *_ = stream.request
-        protocol = GRPC if stream.is_grpc else HTTP2 if self._is_local else ""
-        return HttpRequest(method, target, join_cookie_headers(headers), body, upload, protocol=protocol)
+        if stream.is_grpc:
+            protocol = GRPC
+        elif self._is_local:
+            protocol = HTTP2
+        else:
+            protocol = ""
+        head = stream.request
+        return HttpRequest(head.method, head.target, join_cookie_headers(head.headers), body, upload, protocol=protocol)
 
     def _schedule_upload(self, stream: _Stream) -> None:
         self._ready_uploads[stream] = None
@@ -428,17 +437,18 @@ class Http2Connection(HttpConnection):
         upload = stream.upload
         if upload is None:
             return
-        if stream.has_end_stream or (
-            upload.is_writable and (len(stream.body) >= MIN_UPLOAD_CHUNK_BYTES or not upload.buffered_bytes)
-        ):
+        is_worth_writing = len(stream.body) >= MIN_UPLOAD_CHUNK_BYTES or not upload.buffered_bytes
+        if stream.has_end_stream or (upload.is_writable and is_worth_writing):
             data = bytes(stream.body)
             stream.body = bytearray()
             upload.write(data)
         if stream.has_end_stream:
             upload.end()
-        if not upload.is_writable:
-            return
-        if not stream.upload_window_bytes:
+        if upload.is_writable:
+            self._open_upload_window(stream, upload)
+
+    def _open_upload_window(self, stream: _Stream, upload: BodyStream) -> None:
+        if not stream.upload_window_bytes:  # the handler has just started to read
             if upload.expects_continue and not stream.has_response:
                 self._session.send_headers(stream.id, [(b":status", b"100")])
             stream.upload_window_bytes = STREAM_WINDOW_BYTES
@@ -452,7 +462,8 @@ class Http2Connection(HttpConnection):
             stream.body_reservation = MemoryReservation(self._server.body_budget, UPLOAD_WINDOW_BYTES, self.client)
             stream.upload_window_bytes = UPLOAD_WINDOW_BYTES
         used_bytes = len(stream.body) + upload.buffered_bytes + self._session.get_receive_window(stream.id)
-        if (increment := stream.upload_window_bytes - used_bytes) >= stream.upload_window_bytes // 4:
+        increment = stream.upload_window_bytes - used_bytes
+        if increment >= stream.upload_window_bytes // 4:  # a smaller one is not worth a frame
             self._session.increment_flow_control_window(increment, stream.id)
 
     def _stop_receiving(self, stream: _Stream) -> None:
@@ -470,9 +481,8 @@ class Http2Connection(HttpConnection):
             stream.is_receiving = False
             self._ready_uploads[stream] = None
             return
-        stream.request = self._build_request(
-            stream, None if stream.declared_length is None else bytes(stream.body), upload=None
-        )
+        body = None if stream.declared_length is None else bytes(stream.body)
+        stream.request = self._build_request(stream, body, upload=None)
         if stream.body_reservation is not None:  # a body of unknown size had reserved the maximum
             stream.body_reservation = MemoryReservation(self._server.body_budget, len(stream.body), self.client)
         stream.body = bytearray()
@@ -518,11 +528,16 @@ class Http2Connection(HttpConnection):
             response = bad_gateway_response()
         if stream.is_grpc:
             response = to_grpc_response(response, self._server.body_budget)
-        headers, body, download = _prepare_response(response, stream.request.method, stream.is_grpc)
-        stream.request, stream.has_response = _PLACEHOLDER_REQUEST, True  # the response may wait for a long time
+        headers = _build_response_headers(response, stream.request.method, stream.is_grpc)
+        has_body = stream.request.method != b"HEAD" and response.status not in (204, 304)
+        body = response.body if has_body else b""
+        download = response.stream if has_body else None
+        has_only_headers = not body and not response.trailers and download is None
+        stream.has_response = True
+        stream.request = _PLACEHOLDER_REQUEST  # frees its memory, because the response may wait for a long time
         if stream.upload is None:
             stream.body_reservation = None
-        self._session.send_headers(stream.id, headers, end_stream=not (body or response.trailers) and download is None)
+        self._session.send_headers(stream.id, headers, end_stream=has_only_headers)
         if not _is_malformed(stream):  # not at the end, which a client that cancels a download never reaches
             self._session.refill_flood_budget(FLOOD_CREDIT_PER_RESPONSE)
         stream.unsent_body = memoryview(body)
@@ -532,7 +547,7 @@ class Http2Connection(HttpConnection):
             schedule = partial(self._schedule_download, stream)
             download.add_done_callback(lambda _: schedule())  # someone else may cancel it
             download.start(schedule)
-        elif not (body or response.trailers):
+        elif has_only_headers:
             self._finish_stream(stream)
         elif len(body) <= sendable_bytes:
             self._send_frame(stream, len(body))
@@ -555,11 +570,11 @@ class Http2Connection(HttpConnection):
         """Write the queued frames, and as much response data as flow control and the write buffer allow."""
         blocked_stream_count = 0
         sent_frame_count = 0
-        while blocked_stream_count < len(self._sending_streams) and not (
-            self._write_paused or self._is_processing_scheduled
-        ):
+        while blocked_stream_count < len(self._sending_streams):
+            if self._write_paused or self._is_processing_scheduled:
+                break
             stream = next(iter(self._sending_streams))
-            self._sending_streams[stream] = self._sending_streams.pop(stream)
+            self._sending_streams[stream] = self._sending_streams.pop(stream)  # moves it to the end
             size = self._get_max_frame_payload(stream)
             if stream.download is not None and (size or not _count_sendable_bytes(stream.download)):
                 self._send_download_frame(stream, stream.download, size)
@@ -569,7 +584,7 @@ class Http2Connection(HttpConnection):
                 blocked_stream_count += 1
                 continue
             blocked_stream_count = 0
-            sent_frame_count = sent_frame_count + 1
+            sent_frame_count += 1
             if sent_frame_count % (TLS_WRITE_CHUNK_BYTES // MAX_FRAME_BYTES) == 0:
                 self._flush()
             if sent_frame_count == MAX_FRAMES_PER_ITERATION:
@@ -657,14 +672,14 @@ class Http2Connection(HttpConnection):
 
     @property
     def unread_bytes(self) -> int:
-        return self._transport.get_write_buffer_size() + sum(
-            len(stream.unsent_body) for stream in self._sending_streams
-        )
+        unsent_bytes = sum(len(stream.unsent_body) for stream in self._sending_streams)
+        return self._transport.get_write_buffer_size() + unsent_bytes
 
     def evict(self) -> None:
         """Reset the streams with unsent buffered responses. The client's other requests continue."""
-        for stream in [stream for stream in self._sending_streams if stream.unsent_body]:
-            self._cancel_response(stream, ErrorCodes.ENHANCE_YOUR_CALM)
+        for stream in list(self._sending_streams):
+            if stream.unsent_body:
+                self._cancel_response(stream, ErrorCodes.ENHANCE_YOUR_CALM)
         self._send_pending_data()
 
     def _cancel_response(self, stream: _Stream, code: ErrorCodes) -> None:
@@ -734,7 +749,9 @@ class Http2Connection(HttpConnection):
         elif not self._streams and now - self._idle_since >= (self._context.idle_timeout or limits.idle_timeout):
             self.drain()
         else:
-            for stream in [stream for stream in self._streams.values() if not (stream.is_grpc and self._is_local)]:
+            for stream in list(self._streams.values()):
+                if stream.is_grpc and self._is_local:  # it may be open for days
+                    continue
                 if stream.is_receiving:
                     self._check_request_progress(stream, now)
                 if stream in self._sending_streams:
@@ -752,9 +769,10 @@ class Http2Connection(HttpConnection):
         is_server_busy = self._session.has_unprocessed_input and self._is_processing_scheduled
         # In full duplex, the client may be waiting for the response.
         is_waiting = self._is_waiting_for_body(stream) and not (is_server_busy or stream.has_response)
-        if not is_waiting or progress_bytes != stream.last_progress[0]:
-            stream.last_progress = progress_bytes, now
-        elif now - stream.last_progress[1] >= self._limits.body_timeout:
+        if not is_waiting or progress_bytes != stream.last_progress_bytes:
+            stream.last_progress_bytes = progress_bytes
+            stream.last_progress_at = now
+        elif now - stream.last_progress_at >= self._limits.body_timeout:
             self._reject(stream, rejection_response(408, describe_body_timeout(self._limits)))
             return
         if is_waiting:
@@ -767,7 +785,7 @@ class Http2Connection(HttpConnection):
                 body_count = sum(map(self._is_waiting_for_body, self._streams.values()))
                 is_slow = self._received_bytes - stream.connection_bytes_at_check < elapsed * min_rate * body_count
             if is_slow:
-                detail = f"the request body arrived slower than the minimum rate of {min_rate:.0f} bytes/s"
+                detail = describe_slow_body(min_rate)
                 self._reject(stream, rejection_response(408, detail))
                 return
         stream.last_check_at = now
@@ -795,12 +813,14 @@ class Http2Connection(HttpConnection):
 
     def count_unread_stream_bytes(self) -> int:
         size = sum(stream.download.buffered_bytes for stream in self._sending_streams if stream.download is not None)
-        return size and size + self._transport.get_write_buffer_size()
+        if not size:
+            return 0
+        return size + self._transport.get_write_buffer_size()
 
     def abort_unread_streams(self, excess_bytes: int) -> None:
         """Reset the streams that buffer the most. A gRPC channel's other calls continue."""
         sizes = {stream: stream.download.buffered_bytes for stream in self._sending_streams if stream.download}
-        for stream in sorted(sizes, key=sizes.__getitem__, reverse=True):
+        for stream in sorted(sizes, key=lambda stream: sizes[stream], reverse=True):
             if excess_bytes > 0 and sizes[stream]:
                 excess_bytes -= sizes[stream]
                 self._cancel_response(stream, ErrorCodes.ENHANCE_YOUR_CALM)
@@ -810,9 +830,9 @@ class Http2Connection(HttpConnection):
         slow_if_started_before = now - 2 * self._limits.sweep_interval
         slow_streams = (stream for stream in self._streams.values() if stream.opened_at <= slow_if_started_before)
         size = sum(len(stream.body) for stream in slow_streams if _is_unreserved_body(stream))
-        return size + (
-            self._session.buffered_bytes if self._session.partial_frame_started_at <= slow_if_started_before else 0
-        )
+        if self._session.partial_frame_started_at <= slow_if_started_before:
+            size += self._session.buffered_bytes
+        return size
 
     def reject_slow_requests(self) -> None:
         for stream in self._streams.values():
@@ -834,18 +854,21 @@ def _count_sendable_bytes(download: BodyStream) -> int:
 
     A proxy that converts the response to HTTP/1.1 would present it as complete once it has that byte.
     """
-    must_withhold = download.written_bytes == download.length and (bool(download.error) or not download.is_closed)
-    return max(0, download.buffered_bytes - must_withhold)
+    may_be_truncated = bool(download.error) or not download.is_closed
+    if download.written_bytes == download.length and may_be_truncated:
+        return max(0, download.buffered_bytes - 1)
+    return download.buffered_bytes
 
 
 def _is_malformed(stream: _Stream) -> bool:
     return stream.rejection_response is not None and stream.rejection_response.status == 400
 
 
-def _prepare_response(response: HttpResponse, method: bytes, is_grpc: bool) -> tuple[Headers, bytes, BodyStream | None]:
-    """Return the headers, and the body or stream. h2 lowercases the names and removes connection-specific headers."""
-    status, headers, body, download, _ = response
-    headers = [(b":status", b"%d" % status), *(header for header in headers if header[0].lower() != b"content-length")]
-    if not is_grpc and (length := get_content_length(response, method)) is not None:
+def _build_response_headers(response: HttpResponse, method: bytes, is_grpc: bool) -> Headers:
+    """Add the status and the length. h2 lowercases the names and removes connection-specific headers."""
+    headers = [(b":status", b"%d" % response.status)]
+    headers += [(name, value) for name, value in response.headers if name.lower() != b"content-length"]
+    length = None if is_grpc else get_content_length(response, method)
+    if length is not None:
         headers.append((b"content-length", length))
-    return (headers, b"", None) if method == b"HEAD" or status in (204, 304) else (headers, body, download)
+    return headers

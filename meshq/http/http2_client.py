@@ -28,6 +28,7 @@ from meshq.core.protocol.wire import MAX_HTTP_HEADERS
 from meshq.core.streams import BodyStream
 from meshq.http.address import Connect, HttpAddress
 from meshq.http.http2_session import STREAM_WINDOW_BYTES, ClientSession
+from meshq.http.request import CONTENT_LENGTH_PATTERN
 from meshq.runtime.streams import StreamAbortedError, iterate_stream
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 
@@ -145,11 +146,13 @@ class Http2Client:
                 if not await wait_for_event(connection.has_handshake_ended, min(timeout, HANDSHAKE_TIMEOUT_SECONDS)):
                     raise TimeoutError("the server has not answered the HTTP/2 handshake")
             finally:
-                if not (is_usable := connection.has_room):
+                is_usable = connection.has_room
+                if not is_usable:
                     connection.abort()
             if not is_usable:
                 return None
-            self._connections = [*(other for other in self._connections if not other.is_closed), connection]
+            self._connections = [other for other in self._connections if not other.is_closed]
+            self._connections.append(connection)
             self.has_connected = True
             return cast(_Connection, connection)
 
@@ -166,9 +169,9 @@ class Http2Client:
         if stream.failure is not None and not (stream.headers and request.accepts_stream):
             return stream.failure
         if download.is_closed and not download.error:
-            return HttpResponse(stream.status, stream.headers, download.read(), stream=None, trailers=download.trailers)
+            return HttpResponse(stream.status, stream.headers, download.read(), trailers=download.trailers)
         if request.accepts_stream:
-            return HttpResponse(stream.status, stream.headers, body=b"", stream=download)
+            return HttpResponse(stream.status, stream.headers, stream=download)
         return await self._read_whole(stream, timeout)
 
     async def _read_whole(self, stream: "_Stream", timeout: float) -> Outcome:
@@ -183,7 +186,7 @@ class Http2Client:
             return RequestFailure(FailureKind.TIMEOUT, f"the app did not end its response within {timeout:g} s")
         except StreamAbortedError as error:
             return RequestFailure(FailureKind.CONNECTION_BROKEN, str(error))
-        return HttpResponse(stream.status, stream.headers, bytes(body), stream=None, trailers=stream.download.trailers)
+        return HttpResponse(stream.status, stream.headers, bytes(body), trailers=stream.download.trailers)
 
 
 class _Stream:
@@ -241,23 +244,23 @@ class _Stream:
             self.download.write(event.data)
             self._open_window()
         elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
-            self._on_headers(event.headers, isinstance(event, events.TrailersReceived))
+            self._on_headers(event.headers, are_trailers=isinstance(event, events.TrailersReceived))
         elif isinstance(event, events.StreamEnded):
             self._end(trailers=[])
         elif isinstance(event, events.StreamReset):
             self._on_reset(event.error_code)
 
     def _on_headers(self, fields: Headers, are_trailers: bool) -> None:
-        status = b"200" if are_trailers else fields.pop(0)[1] if fields and fields[0][0] == b":status" else b""
+        status = self.status if are_trailers else _pop_status(fields)
         size = sum([len(name) + len(value) for name, value in fields])
         if size > self._connection.max_header or len(fields) > MAX_HTTP_HEADERS:
             self.fail(RequestFailure(FailureKind.TOO_LARGE, "the response's metadata exceeds MESHQ_MAX_HEADER"))
-        elif not (len(status) == 3 and status.isdigit() and status >= b"200" and are_valid_headers(fields)):
+        elif status is None or not are_valid_headers(fields):
             self.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "the app's response has an invalid header"))
         elif are_trailers:
             self._end(fields)
         else:
-            self.status = int(status)
+            self.status = status
             self.headers = fields
             if not (self._is_grpc or self._is_head_request or self.status in (204, 304)):
                 self.download.length = _parse_content_length(fields)
@@ -283,7 +286,8 @@ class _Stream:
     def _open_window(self) -> None:
         if self._is_open:
             window = self._session.get_receive_window(self.id)
-            if (increment := STREAM_WINDOW_BYTES - window - self.download.buffered_bytes) >= STREAM_WINDOW_BYTES // 4:
+            increment = STREAM_WINDOW_BYTES - window - self.download.buffered_bytes
+            if increment >= STREAM_WINDOW_BYTES // 4:  # a smaller one is not worth a frame
                 self._session.increment_flow_control_window(increment, self.id)
                 self._connection.schedule_sending()
             elif not window:
@@ -311,9 +315,18 @@ class _Stream:
         self.has_paused.set()
 
 
+def _pop_status(headers: Headers) -> int | None:
+    """Remove the leading `:status` pseudo-header and return it, or None if it is missing or not a final status."""
+    if not headers:
+        return None
+    name, value = headers.pop(0)
+    is_valid = name == b":status" and len(value) == 3 and value.isdigit() and int(value) >= 200
+    return int(value) if is_valid else None
+
+
 def _parse_content_length(headers: Headers) -> int | None:
     value = get_header(headers, b"content-length") or b""
-    return int(value) if value.isdigit() and len(value) <= 18 else None
+    return int(value) if CONTENT_LENGTH_PATTERN.fullmatch(value) else None
 
 
 def _build_framing_headers(request: HttpRequest, is_grpc: bool) -> Headers:
@@ -327,13 +340,14 @@ def _build_framing_headers(request: HttpRequest, is_grpc: bool) -> Headers:
 
 def _build_headers(request: HttpRequest, is_grpc: bool) -> Headers:
     authority = next((value for name, value in request.headers if name.lower() == b"host"), b"localhost")
+    other_headers = [(name, value) for name, value in request.headers if name.lower() != b"host"]
     return [
         (b":method", request.method),
         (b":scheme", b"http"),
         (b":path", request.target),
         (b":authority", authority),
         *_build_framing_headers(request, is_grpc),
-        *(header for header in request.headers if header[0].lower() != b"host"),
+        *other_headers,
     ]
 
 
@@ -373,16 +387,18 @@ class _Connection(asyncio.Protocol):
             self.abort()
             return
         for event in received:
-            if (stream := self.streams.get(getattr(event, "stream_id", 0))) is not None:
+            stream = self.streams.get(getattr(event, "stream_id", 0))
+            if stream is not None:
                 stream.on_event(event)
             elif isinstance(event, events.RemoteSettingsChanged) and not self.has_handshake_ended.is_set():
                 self._accepts_streams = True
                 self.has_handshake_ended.set()
             elif isinstance(event, events.ConnectionTerminated):
                 self._accepts_streams = False
-                for stream in [stream for stream in self.streams.values() if stream.id > (event.last_stream_id or 0)]:
-                    stream.fail(_UNPROCESSED)
-        if not self.has_handshake_ended.is_set() and data.startswith((b"HTTP/", b"<")):
+                for stream in list(self.streams.values()):
+                    if stream.id > (event.last_stream_id or 0):
+                        stream.fail(_UNPROCESSED)
+        if not self.has_handshake_ended.is_set() and data.startswith((b"HTTP/", b"<")):  # an HTTP/1 server's error
             self.abort()
             return
         self.session.replenish_connection_window()

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from struct import Struct
 from typing import Any
 
+import msgspec
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
@@ -52,7 +53,15 @@ FLOOD_BUDGET = 1000
 
 nghttp2 allows the same burst of resets.
 """
+BYTES_PER_FLOOD_CHARGE = 64
+"""A useless frame counts as one more frame for this many bytes."""
+HEADERS_PER_FLOOD_CHARGE = 128
+"""This many headers count as one useless frame, because a header may cost the client only one byte."""
+MAX_USELESS_DATA_FRAME_BYTES = 1024
+HEADER_BYTES_PER_FRAME = 128
+"""HPACK decoding is slow, so this many bytes count as one more frame toward `MAX_FRAMES_PER_ITERATION`."""
 
+_FRAME_TYPE_OFFSET = 3
 _FRAME_HEADER = Struct(">IBI")  # length and type, flags, stream ID
 _DATA = 0
 _HEADERS = 1
@@ -69,9 +78,18 @@ _KNOWN_SETTINGS = frozenset(SettingCodes)
 _TABLE_SIZE_UPDATE_FLOOD_PATTERN = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){16}")
 # h2's validation is off: `parse_http2_headers` applies the HTTP/1.1 rules too, and an error there fails only one
 # stream.
-_H2_OPTIONS: dict[str, Any] = dict.fromkeys(
-    ("validate_inbound_headers", "normalize_inbound_headers", "validate_outbound_headers"), False
-)
+_H2_OPTIONS: dict[str, Any] = {
+    "validate_inbound_headers": False,
+    "normalize_inbound_headers": False,
+    "validate_outbound_headers": False,
+}
+
+
+class _FrameHeader(msgspec.Struct, frozen=True, kw_only=True):
+    payload_bytes: int
+    type: int
+    flags: int
+    stream_id: int
 
 
 class _CompressionError(ProtocolError):
@@ -167,7 +185,8 @@ class ServerSession(_Session):
     Use `feed`, `read_events` and `take_output` instead of `receive_data` and `data_to_send`.
 
     Args:
-        max_header_bytes: The advertised size limit for a request's headers, in bytes. Twice that size closes the connection.
+        max_header_bytes: The advertised size limit for a request's headers, in bytes. Twice that size closes the
+            connection.
         max_streams: The advertised limit on concurrent requests.
         flood_budget: The maximum burst of useless frames.
     """
@@ -191,9 +210,8 @@ class ServerSession(_Session):
         self._partial_header_block_bytes = 0  # size of the incomplete header block, which h2 buffers
         self._flood_budget = flood_budget
         self._remaining_flood_budget = flood_budget
-        self._flood_exempt_frame_count = (
-            0  # WINDOW_UPDATE or PING frames exempt from the flood budget, earned by receiving data
-        )
+        self._flood_exempt_frame_count = 0
+        """The number of WINDOW_UPDATE or PING frames that the client has earned by receiving data."""
         self._last_stream_id = self.HIGHEST_ALLOWED_STREAM_ID  # as announced in GOAWAY
 
     def feed(self, data: bytes, now: float) -> None:
@@ -213,20 +231,20 @@ class ServerSession(_Session):
             if self._remaining_flood_budget < 0:
                 raise DenialOfServiceError("the client sent too many frames that do not advance a request")
             frame_header = self._peek_frame_header() if self._read_preface() else None
-            if frame_header is not None and frame_header[0] > self.max_inbound_frame_size:
+            if frame_header is not None and frame_header.payload_bytes > self.max_inbound_frame_size:
                 raise FrameTooLargeError(f"a frame is larger than {self.max_inbound_frame_size} bytes")
-            if frame_header is None or len(self._input) < (size := _FRAME_HEADER.size + frame_header[0]):
+            if frame_header is None or len(self._input) < _FRAME_HEADER.size + frame_header.payload_bytes:
                 self.has_unprocessed_input = False
                 return
-            _, frame_type, flags, stream_id = frame_header
+            size = _FRAME_HEADER.size + frame_header.payload_bytes
             frame = self._input[:size]
             del self._input[:size]
-            yield from self._read_frame(frame, frame_type, flags, stream_id)
+            yield from self._read_frame(frame, frame_header.type, frame_header.flags, frame_header.stream_id)
             if not self._partial_header_block_bytes:
                 self.partial_frame_started_at = now
-            processing_cost += (
-                1 + size // 128 if frame_type in (_HEADERS, _CONTINUATION) else 1
-            )  # HPACK decoding is slow
+            processing_cost += 1
+            if frame_header.type in (_HEADERS, _CONTINUATION):
+                processing_cost += size // HEADER_BYTES_PER_FRAME
 
     def _read_preface(self) -> bool:
         """Return whether the connection preface is complete (RFC 9113 section 3.4)."""
@@ -235,19 +253,24 @@ class ServerSession(_Session):
                 raise ProtocolError("invalid connection preface")
             if len(self._input) < len(HTTP2_PREFACE) + _FRAME_HEADER.size:
                 return False
-            if self._input[len(HTTP2_PREFACE) + 3] != _SETTINGS:
+            if self._input[len(HTTP2_PREFACE) + _FRAME_TYPE_OFFSET] != _SETTINGS:
                 raise ProtocolError("the first frame is not SETTINGS")
             self.receive_data(HTTP2_PREFACE)
             del self._input[: len(HTTP2_PREFACE)]
             self._awaits_preface = False
         return True
 
-    def _peek_frame_header(self) -> tuple[int, int, int, int] | None:
-        """Return the payload length, type, flags and stream ID of the next frame, if its header has arrived."""
+    def _peek_frame_header(self) -> _FrameHeader | None:
+        """Return the header of the next frame, if it has arrived."""
         if self._awaits_preface or len(self._input) < _FRAME_HEADER.size:
             return None
         length_and_type, flags, stream_id = _FRAME_HEADER.unpack_from(self._input)
-        return length_and_type >> 8, length_and_type & 0xFF, flags, stream_id & self.HIGHEST_ALLOWED_STREAM_ID
+        return _FrameHeader(
+            payload_bytes=length_and_type >> 8,
+            type=length_and_type & 0xFF,
+            flags=flags,
+            stream_id=stream_id & self.HIGHEST_ALLOWED_STREAM_ID,
+        )
 
     def _read_frame(self, frame: bytearray, frame_type: int, flags: int, stream_id: int) -> Iterator[Event]:
         size = self._partial_header_block_bytes + len(frame)
@@ -259,12 +282,8 @@ class ServerSession(_Session):
             if size > max(self.decoder.max_header_list_size, self.max_inbound_frame_size):
                 raise DenialOfServiceError("a header block is too large")
             self._partial_header_block_bytes = 0 if flags & _END_HEADERS else size
-        if (
-            frame_type == _HEADERS
-            and not flags & _END_STREAM
-            and stream_id in self.streams
-            and self.streams[stream_id].open
-        ):
+        is_trailers = frame_type == _HEADERS and stream_id in self.streams and self.streams[stream_id].open
+        if is_trailers and not flags & _END_STREAM:
             # Trailers without END_STREAM are a stream error (RFC 9113 section 8.1), but h2 would close the connection.
             self.send_stream_error(stream_id)
             yield StreamReset(stream_id=stream_id, error_code=ErrorCodes.PROTOCOL_ERROR, remote_reset=False)
@@ -274,10 +293,10 @@ class ServerSession(_Session):
         events = [] if is_ignored else self._pass_to_h2(frame)
         if frame_type in (_WINDOW_UPDATE, _PING) and self._flood_exempt_frame_count:
             self._flood_exempt_frame_count -= 1
-        elif frame_type == _DATA and size > 1024:
+        elif frame_type == _DATA and size > MAX_USELESS_DATA_FRAME_BYTES:
             pass  # even for a closed stream: after an early response, a whole window of an upload may be in transit
         elif not self._partial_header_block_bytes and not (events and _is_request_event(events[0])):
-            self.charge_flood_budget(1 if frame_type == _DATA else 1 + size // 64)
+            self.charge_flood_budget(1 if frame_type == _DATA else 1 + size // BYTES_PER_FLOOD_CHARGE)
         if frame_type == _DATA:
             self.replenish_connection_window()
         yield from events
@@ -292,7 +311,7 @@ class ServerSession(_Session):
         for event in events:
             if isinstance(event, RequestReceived | TrailersReceived):
                 event.headers = list(self.decoder.headers)
-                self.charge_flood_budget(len(event.headers) // 128)  # a header may cost the client only one byte
+                self.charge_flood_budget(len(event.headers) // HEADERS_PER_FLOOD_CHARGE)
             elif isinstance(event, RemoteSettingsChanged):
                 for code in event.changed_settings.keys() - _KNOWN_SETTINGS:  # h2 would store up to 65,000 of them
                     del self.remote_settings[code]
@@ -307,19 +326,17 @@ class ServerSession(_Session):
     @property
     def has_partial_non_data_frame(self) -> bool:
         """Whether a header block or a non-DATA frame is only partly received, which blocks all further frames."""
+        if self._partial_header_block_bytes:
+            return True
         frame_header = self._peek_frame_header()
-        return bool(self._partial_header_block_bytes) or (
-            bool(self._input) if frame_header is None else frame_header[1] != _DATA
-        )
+        return bool(self._input) if frame_header is None else frame_header.type != _DATA
 
     def count_partial_data_bytes(self, stream_id: int) -> int:
         """Return how many bytes of the stream's incomplete DATA frame have arrived, or 0 if there is none."""
         frame_header = self._peek_frame_header()
-        return (
-            len(self._input)
-            if frame_header is not None and (frame_header[1], frame_header[3]) == (_DATA, stream_id)
-            else 0
-        )
+        if frame_header is not None and frame_header.type == _DATA and frame_header.stream_id == stream_id:
+            return len(self._input)
+        return 0
 
     def discard_input(self) -> None:
         self._input = bytearray()

@@ -1,17 +1,27 @@
 """Rewrites harmless deviations from RFC 9112 in a head that the strict parser has rejected.
 
-The result is parsed strictly again, and the sidecar writes its own framing for the next hop. Two parsers therefore never
-see the deviation, and cannot disagree about it. Conflicting lengths are left in place, so they are still rejected.
+The result is parsed strictly again, and the sidecar writes its own framing for the next hop. Two parsers therefore
+never see the deviation, and cannot disagree about it. Conflicting lengths are left in place, so they are still
+rejected.
 """
 
 import re
 
 from meshq.core.http import are_valid_header_names
 
+LENGTH_HEADERS = (b"content-length", b"transfer-encoding")
+"""The headers that determine where a body ends."""
+LENIENT_HEAD_END_PATTERN = re.compile(rb"\n\r?\n")
+
 _FOLD_PATTERN = re.compile(rb"\r?\n[ \t]+")
 _LINE_END_PATTERN = re.compile(rb"\r?\n")
 _CONTROL_CHAR_PATTERN = re.compile(rb"[\x01-\x08\x0b\x0c\x0e-\x1f\x7f]")
 """The control characters except NUL, CR and LF, which RFC 9110 section 5.5 calls dangerous."""
+
+
+def split_unfolded_lines(head: bytes) -> list[bytes]:
+    """Split a head at CRLF or a bare LF, and join the lines of each folded header (RFC 9112 section 5.2)."""
+    return _LINE_END_PATTERN.split(_FOLD_PATTERN.sub(b" ", head))
 
 
 def merge_repeated_framing(head: bytes) -> bytes:
@@ -20,7 +30,7 @@ def merge_repeated_framing(head: bytes) -> bytes:
     seen: set[tuple[bytes, bytes]] = set()
     for line in head.split(b"\r\n"):
         name, _, values = line.lower().partition(b":")
-        if name not in (b"content-length", b"transfer-encoding"):
+        if name not in LENGTH_HEADERS:
             lines.append(line)
             continue
         for value in values.split(b","):
@@ -36,7 +46,7 @@ def normalize_response_head(head: bytes) -> bytes:
 
     RFC 9112 sections 5.1 and 5.2 permit a proxy to correct the whitespace of a response.
     """
-    status_line, *header_lines = _LINE_END_PATTERN.split(_FOLD_PATTERN.sub(b" ", head))
+    status_line, *header_lines = split_unfolded_lines(head)
     lines = [b" ".join(status_line.split())]
     for line in header_lines:
         name, colon, value = _CONTROL_CHAR_PATTERN.sub(b" ", line).partition(b":")

@@ -131,7 +131,8 @@ class Pipe(asyncio.BufferedProtocol):
         return True
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._is_reset |= not self.has_ended
+        if not self.has_ended:
+            self._is_reset = True
         self.has_ended = True
         self._has_input.set()
         self._is_writable.set()
@@ -143,7 +144,7 @@ class Pipe(asyncio.BufferedProtocol):
     def resume_writing(self) -> None:
         self._is_writable.set()
 
-    # --- for the HTTP server, which counts the connection and closes it at shutdown -------------------------------------
+    # --- for the HTTP server, which counts the connection and closes it at shutdown -----------------------------------
 
     def on_close(self, callback: Callable[[Any], None]) -> None:
         self._on_close = callback

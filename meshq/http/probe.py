@@ -13,6 +13,10 @@ from meshq.interfaces import HttpClient
 from meshq.runtime.tasks import resolve_future
 
 MAX_RESPONSE_BYTES = 1024 * 1024
+_SERVICE_FIELD_TAG = b"\x0a"
+"""The protobuf tag of `HealthCheckRequest.service`."""
+_SERVING_RESPONSE = b"\x08\x01"
+"""A `HealthCheckResponse` with the status SERVING."""
 
 
 class ProbeResult(NamedTuple):
@@ -64,7 +68,7 @@ async def probe(
         port, HttpRequest(b"GET", path.encode(), headers, body=None), timeout, sibling, connect=connect
     )
     if isinstance(outcome, RequestFailure):
-        return ProbeResult(healthy=False, status=None, detail=f"GET {path}: {outcome.detail}")
+        return _unhealthy(f"GET {path}: {outcome.detail}")
     if 200 <= outcome.status < 400:
         return ProbeResult(healthy=True, status=outcome.status, detail="")
     return ProbeResult(healthy=False, status=outcome.status, detail=f"GET {path} returned {outcome.status}")
@@ -77,24 +81,31 @@ async def probe_grpc(client: HttpClient, service: str, timeout: float, token: st
     """
     name = service.encode()
     future = asyncio.get_running_loop().create_future()
-    length = bytes([len(name)] if len(name) < 128 else [len(name) % 128 + 128, len(name) // 128])  # a varint
-    message = b"\x0a" + length + name
-    headers = [CONTENT_TYPE, *([(b"meshq-app-token", token.encode())] if token else [])]
-    request = HttpRequest(b"POST", HEALTH_PATH.encode(), headers, len(message).to_bytes(MESSAGE_PREFIX_BYTES) + message)
+    message = _SERVICE_FIELD_TAG + _encode_varint(len(name)) + name
+    prefix = len(message).to_bytes(MESSAGE_PREFIX_BYTES)  # its first byte is 0, which means uncompressed
+    headers = [CONTENT_TYPE]
+    if token:
+        headers.append((b"meshq-app-token", token.encode()))
+    request = HttpRequest(b"POST", HEALTH_PATH.encode(), headers, prefix + message)
     client.request(request, timeout, partial(resolve_future, future))
     outcome: HttpResponse | RequestFailure = await future
     if isinstance(outcome, RequestFailure):
-        return ProbeResult(healthy=False, status=None, detail=f"gRPC health check: {outcome.detail}")
+        return _unhealthy(f"gRPC health check: {outcome.detail}")
     if (status := outcome.grpc_status) is not Status.OK:
-        return ProbeResult(
-            healthy=False,
-            status=None,
-            detail=f"the gRPC health check returned {outcome.status if status is None else status.name}",
-        )
-    is_serving = outcome.body[MESSAGE_PREFIX_BYTES:].startswith(b"\x08\x01")
-    return ProbeResult(
-        is_serving, status=None, detail="" if is_serving else "the gRPC health check did not report SERVING"
-    )
+        return _unhealthy(f"the gRPC health check returned {outcome.status if status is None else status.name}")
+    if not outcome.body[MESSAGE_PREFIX_BYTES:].startswith(_SERVING_RESPONSE):
+        return _unhealthy("the gRPC health check did not report SERVING")
+    return ProbeResult(healthy=True, status=None, detail="")
+
+
+def _encode_varint(value: int) -> bytes:
+    """Encode a protobuf integer: 7 bits per byte, lowest first, with the top bit set on all but the last byte."""
+    encoded = bytearray()
+    while value > 0x7F:
+        encoded.append(0x80 | (value & 0x7F))
+        value >>= 7
+    encoded.append(value)
+    return bytes(encoded)
 
 
 async def send_request(
@@ -120,12 +131,12 @@ async def _probe_tcp(port: int, timeout: float, connect: Connect) -> ProbeResult
         async with asyncio.timeout(timeout):
             transport, _ = await connect(asyncio.Protocol)
     except TimeoutError:
-        return ProbeResult(
-            healthy=False, status=None, detail=f"port {port} did not accept a connection within {timeout:g} s"
-        )
+        return _unhealthy(f"port {port} did not accept a connection within {timeout:g} s")
     except OSError as error:
-        return ProbeResult(
-            healthy=False, status=None, detail=f"cannot connect to port {port}: {error.strerror or error}"
-        )
+        return _unhealthy(f"cannot connect to port {port}: {error.strerror or error}")
     transport.close()
     return ProbeResult(healthy=True, status=None, detail="")
+
+
+def _unhealthy(detail: str) -> ProbeResult:
+    return ProbeResult(healthy=False, status=None, detail=detail)

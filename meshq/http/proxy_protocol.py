@@ -5,7 +5,8 @@ A TCP load balancer uses it to send the client's address at the start of each co
 
 import asyncio
 import socket
-from ipaddress import IPv4Address, IPv6Address
+import struct
+from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from meshq.runtime.tasks import resolve_future
 
@@ -13,6 +14,12 @@ V2_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
 MAX_V1_HEADER_BYTES = 107
 MAX_V2_HEADER_BYTES = 4096
 """Size limit for a version 2 header, which can carry extensions after the addresses."""
+
+_V2_PREFIX = struct.Struct(">12xBBH")  # signature, version and command, family and transport, length of the rest
+_V2_LOCAL_COMMAND = 0x20
+_V2_PROXY_COMMAND = 0x21
+_V2_ADDRESS_BYTES_BY_FAMILY = {1: 4, 2: 16}  # IPv4 and IPv6
+_V2_PORT_BYTES = 2
 
 
 async def read_header(sock: socket.socket) -> bytes:
@@ -23,12 +30,15 @@ async def read_header(sock: socket.socket) -> bytes:
         OSError: The connection failed or was closed.
     """
     header = b""
-    while (size := get_header_size(header)) is None or len(header) < size:
+    size = None
+    while size is None or len(header) < size:
         await _wait_readable(sock)
         peeked_bytes = header + sock.recv(MAX_V2_HEADER_BYTES, socket.MSG_PEEK)
         if peeked_bytes == header:
             raise ConnectionResetError("the connection was closed before its PROXY header was complete")
-        header += sock.recv(min(get_header_size(peeked_bytes) or len(peeked_bytes), len(peeked_bytes)) - len(header))
+        size = get_header_size(peeked_bytes)
+        available_bytes = len(peeked_bytes) if size is None else min(size, len(peeked_bytes))
+        header += sock.recv(available_bytes - len(header))
     return header
 
 
@@ -50,7 +60,9 @@ def get_header_size(prefix: bytes) -> int | None:
     """
     size = None
     if prefix.startswith(V2_SIGNATURE):
-        size = 16 + int.from_bytes(prefix[14:16], "big") if len(prefix) >= 16 else None
+        if len(prefix) >= _V2_PREFIX.size:
+            _, _, length = _V2_PREFIX.unpack_from(prefix)
+            size = _V2_PREFIX.size + length
         is_valid = size is None or size <= MAX_V2_HEADER_BYTES
     elif prefix.startswith(b"PROXY "):
         end = prefix.find(b"\r\n", 0, MAX_V1_HEADER_BYTES)
@@ -72,26 +84,31 @@ def parse_client_address(header: bytes) -> str | None:
     Raises:
         ValueError: The header is malformed.
     """
-    if not header.startswith(V2_SIGNATURE):
-        match header[:-2].decode("ascii").split(" "):
-            case ["PROXY", "UNKNOWN", *_]:
-                return None
-            case ["PROXY", "TCP4", source, _, _, _]:
-                return str(IPv4Address(source))
-            case ["PROXY", "TCP6", source, _, _, _]:
-                return str(IPv6Address(source))
-        raise ValueError("malformed PROXY header: expected TCP4 or TCP6 with addresses and ports, or UNKNOWN")
-    command = header[12]
-    family = header[13] >> 4
-    addresses = header[16:]
-    if command == 0x20:
+    return _parse_v2_address(header) if header.startswith(V2_SIGNATURE) else _parse_v1_address(header)
+
+
+def _parse_v1_address(header: bytes) -> str | None:
+    match header.removesuffix(b"\r\n").decode("ascii").split(" "):
+        case ["PROXY", "UNKNOWN", *_]:
+            return None
+        case ["PROXY", "TCP4", source, _, _, _]:
+            return str(IPv4Address(source))
+        case ["PROXY", "TCP6", source, _, _, _]:
+            return str(IPv6Address(source))
+    raise ValueError("malformed PROXY header: expected TCP4 or TCP6 with addresses and ports, or UNKNOWN")
+
+
+def _parse_v2_address(header: bytes) -> str | None:
+    command, family_and_transport, _ = _V2_PREFIX.unpack_from(header)
+    if command == _V2_LOCAL_COMMAND:
         return None
-    if command != 0x21:
+    if command != _V2_PROXY_COMMAND:
         raise ValueError("the PROXY header has an unknown version or command")
-    if family == 1 and len(addresses) >= 12:
-        return str(IPv4Address(addresses[:4]))
-    if family == 2 and len(addresses) >= 36:
-        return str(IPv6Address(addresses[:16]))
-    if family in (1, 2):
+    address_bytes = _V2_ADDRESS_BYTES_BY_FAMILY.get(family_and_transport >> 4)
+    if address_bytes is None:
+        return None
+    # The block has the source address, the destination address and their ports.
+    block = header[_V2_PREFIX.size :]
+    if len(block) < 2 * (address_bytes + _V2_PORT_BYTES):
         raise ValueError("the address block of the PROXY header is truncated")
-    return None
+    return str(ip_address(block[:address_bytes]))

@@ -11,9 +11,10 @@ therefore finds the end of each head itself, passes httptools one head at a time
 
 import re
 from dataclasses import dataclass
-from typing import NamedTuple, NoReturn
+from typing import NoReturn
 
 import httptools
+import msgspec
 
 from meshq.core.http import (
     LENIENT_TARGET_CHAR_PATTERN,
@@ -49,7 +50,7 @@ _WHITESPACE_BYTES = frozenset(b" \t")
 _TARGET_PATTERN = re.compile(TARGET_CHAR_PATTERN + rb"+")
 _LENIENT_TARGET_PATTERN = re.compile(LENIENT_TARGET_CHAR_PATTERN + rb"+")
 _TOKEN = re.compile(TOKEN_PATTERN)
-_CONTENT_LENGTH_PATTERN = re.compile(rb"[0-9]{1,18}")
+CONTENT_LENGTH_PATTERN = re.compile(rb"[0-9]{1,18}")  # it fits into 64 bits
 # Bytes that are invalid regardless of what follows. A CR at the very end is allowed, because its LF may still arrive.
 INVALID_BYTE_PATTERN = re.compile(rb"(?<!\r)\n|\r(?=[^\n])|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
@@ -110,7 +111,13 @@ class Limits:
     """Interval between timeout checks."""
 
     def get_write_timeout(self, *, is_streamed: bool) -> float:
-        return (self.stream_write_timeout if is_streamed else None) or self.write_timeout or self.idle_timeout
+        if is_streamed and self.stream_write_timeout:
+            return self.stream_write_timeout
+        return self.write_timeout or self.idle_timeout
+
+    @property
+    def trusts_clients(self) -> bool:
+        return self.max_slow_request_bytes is None
 
     @property
     def max_request_body(self) -> int:
@@ -120,7 +127,7 @@ class Limits:
     @property
     def max_body_setting(self) -> str:
         """The setting that a 413 names, or "" for untrusted clients, which cannot change it."""
-        return "MESHQ_MAX_STREAM_BODY" if self.max_stream_body and self.max_slow_request_bytes is None else ""
+        return "MESHQ_MAX_STREAM_BODY" if self.max_stream_body and self.trusts_clients else ""
 
 
 class MalformedRequestError(Exception):
@@ -134,7 +141,7 @@ class MalformedRequestError(Exception):
         """The request's head, if it is valid but declares a body that is too large."""
 
 
-class RequestHead(NamedTuple):
+class RequestHead(msgspec.Struct, frozen=True, kw_only=True):
     """A parsed request line and headers."""
 
     method: bytes
@@ -170,32 +177,21 @@ def parse_head(raw_head: bytes, limits: Limits, *, allows_non_ascii: bool = Fals
     """
     line_pattern = _LENIENT_REQUEST_LINE_PATTERN if allows_non_ascii else _REQUEST_LINE_PATTERN
     line_match = line_pattern.match(raw_head)
-    if line_match is None or line_match.end() > limits.max_header_bytes + 2:
+    if line_match is None or line_match.end() > limits.max_header_bytes + 2:  # with its CRLF
         _reject_request_line(raw_head, limits)
     method, target, minor_digit = line_match.groups()
-    minor_version = minor_digit[0] - 48
+    minor_version = 1 if minor_digit == b"1" else 0
     # Every header starts after a CRLF, because httptools rejects all other line breaks below.
     lowercase_head = raw_head.lower()
-    _check_head_size(raw_head, lowercase_head.count(b"\r\n") - 2, line_match.end(), limits)
+    header_count = lowercase_head.count(b"\r\n") - 2  # without the request line and the final empty line
+    _check_head_size(raw_head, header_count, line_match.end(), limits)
     host = _validate_host_header(_find_header_values(lowercase_head, b"\r\nhost:"), minor_version)
     authority = _check_target(method, target, host)
     length = _get_body_length(lowercase_head, minor_version)
-    collector = HeaderCollector()
-    parser = httptools.HttpRequestParser(collector)
-    if length == CHUNKED:  # the codings were checked above; httptools would reject a tab or a comma after them
-        parser.set_dangerous_leniencies(lenient_transfer_encoding=True)
-    try:
-        # httptools supports only a fixed set of methods, so give it a placeholder request line.
-        parser.feed_data(_PLACEHOLDER_REQUEST_LINE + raw_head[line_match.end() :])
-    except httptools.HttpParserUpgrade:
-        pass
-    except httptools.HttpParserError as error:
-        raise MalformedRequestError(400, f"a header is malformed: {error}") from None
-    headers = collector.headers
-    if b" \r\n" in raw_head or b"\t\r\n" in raw_head:  # httptools does not strip trailing whitespace from values
-        headers = [(name, value.rstrip(b" \t")) for name, value in headers]
+    headers = _parse_header_lines(raw_head[line_match.end() :], is_chunked=length == CHUNKED)
     if authority is not None:
-        headers = [(b"Host", authority), *(header for header in headers if header[0].lower() != b"host")]
+        headers = [(name, value) for name, value in headers if name.lower() != b"host"]
+        headers.insert(0, (b"Host", authority))
     keep_alive = minor_version == 1
     is_websocket = False
     if b"\r\nconnection:" in lowercase_head:
@@ -217,6 +213,23 @@ def parse_head(raw_head: bytes, limits: Limits, *, allows_non_ascii: bool = Fals
     return head
 
 
+def _parse_header_lines(lines: bytes, *, is_chunked: bool) -> Headers:
+    collector = HeaderCollector()
+    parser = httptools.HttpRequestParser(collector)
+    if is_chunked:  # the codings have been checked; httptools would reject a tab or a comma after them
+        parser.set_dangerous_leniencies(lenient_transfer_encoding=True)
+    try:
+        # httptools supports only a fixed set of methods, so give it a placeholder request line.
+        parser.feed_data(_PLACEHOLDER_REQUEST_LINE + lines)
+    except httptools.HttpParserUpgrade:
+        pass
+    except httptools.HttpParserError as error:
+        raise MalformedRequestError(400, f"a header is malformed: {error}") from None
+    if b" \r\n" in lines or b"\t\r\n" in lines:  # httptools does not strip trailing whitespace from values
+        return [(name, value.rstrip(b" \t")) for name, value in collector.headers]
+    return collector.headers
+
+
 def parse_http2_headers(
     headers: Headers, has_body: bool, limits: Limits, *, allows_non_ascii: bool = False
 ) -> RequestHead:
@@ -233,7 +246,10 @@ def parse_http2_headers(
     Raises:
         MalformedRequestError: The headers are invalid or exceed `limits`.
     """
-    pseudo_headers, regular_headers, framing_headers, header_bytes = _partition_headers(headers)
+    parts = _partition_headers(headers)
+    pseudo_headers = parts.pseudo
+    regular_headers = parts.regular
+    framing_headers = parts.framing
     method = pseudo_headers.get(b":method", b"")
     target = pseudo_headers.get(b":path", b"")
     scheme = pseudo_headers.get(b":scheme", b"").lower()
@@ -245,16 +261,7 @@ def parse_http2_headers(
         has_required_pseudo_headers = scheme in (b"http", b"https") and target[:1] in (b"/", b"*")
     if not has_required_pseudo_headers:
         raise MalformedRequestError(400, "a request needs :method, :scheme and :path, or, for CONNECT, only :authority")
-    if len(method) + len(target) > limits.max_header_bytes:
-        raise MalformedRequestError(414, f"the request line is longer than {limits.max_header_bytes} bytes")
-    header_count = len(regular_headers)
-    if header_count > limits.max_header_count:  # browsers send each cookie as a separate header; count them as one
-        header_count -= max(0, sum(name == b"cookie" for name, _ in regular_headers) - 1)
-    if header_count > limits.max_header_count or header_bytes - len(target) > limits.max_header_bytes:
-        raise MalformedRequestError(
-            431,
-            f"the request has over {limits.max_header_count} headers or over {limits.max_header_bytes} bytes of headers",
-        )
+    _check_http2_head_size(method, target, parts, limits)
     target_pattern = _LENIENT_TARGET_PATTERN if allows_non_ascii else _TARGET_PATTERN
     if not _TOKEN.fullmatch(method) or not target_pattern.fullmatch(target):
         raise MalformedRequestError(
@@ -285,12 +292,32 @@ def parse_http2_headers(
     return head
 
 
-def _partition_headers(headers: Headers) -> tuple[dict[bytes, bytes], Headers, dict[bytes, list[bytes]], int]:
-    """Validate HTTP/2 headers and split them by kind.
+class _Http2Headers(msgspec.Struct, frozen=True, kw_only=True):
+    pseudo: dict[bytes, bytes]
+    regular: Headers
+    framing: dict[bytes, list[bytes]]
+    """The lowercased values of the `_FRAMING_HEADERS`, by name."""
+    size_bytes: int
+    """The total size of all values, and of the names of the regular headers."""
 
-    Returns:
-        The pseudo-headers by name, the regular headers, the lowercased values of the `_FRAMING_HEADERS` by name, and
-        the total size in bytes of all values and regular header names.
+
+def _check_http2_head_size(method: bytes, target: bytes, headers: _Http2Headers, limits: Limits) -> None:
+    max_bytes = limits.max_header_bytes
+    max_count = limits.max_header_count
+    if len(method) + len(target) > max_bytes:
+        raise MalformedRequestError(414, f"the request line is longer than {max_bytes} bytes")
+    count = len(headers.regular)
+    if count > max_count:  # browsers send each cookie as a separate header; count them as one
+        cookie_count = sum(name == b"cookie" for name, _ in headers.regular)
+        count -= max(0, cookie_count - 1)
+    if count > max_count or headers.size_bytes - len(target) > max_bytes:
+        raise MalformedRequestError(
+            431, f"the request has over {max_count} headers or over {max_bytes} bytes of headers"
+        )
+
+
+def _partition_headers(headers: Headers) -> _Http2Headers:
+    """Validate HTTP/2 headers and split them by kind.
 
     Raises:
         MalformedRequestError: A header is invalid.
@@ -326,7 +353,12 @@ def _partition_headers(headers: Headers) -> tuple[dict[bytes, bytes], Headers, d
         raise MalformedRequestError(400, "a header name is malformed, too long, or not lowercase")
     if has_control_chars(all_values):
         raise MalformedRequestError(400, "a header value contains a control character")
-    return pseudo_headers, regular_headers, framing_headers, len(all_names) + len(all_values)
+    return _Http2Headers(
+        pseudo=pseudo_headers,
+        regular=regular_headers,
+        framing=framing_headers,
+        size_bytes=len(all_names) + len(all_values),
+    )
 
 
 def join_cookie_headers(headers: Headers) -> Headers:
@@ -338,15 +370,15 @@ def join_cookie_headers(headers: Headers) -> Headers:
     cookies = [value for name, value in headers if name == b"cookie"]
     if len(cookies) < 2:
         return headers
-    return [*[header for header in headers if header[0] != b"cookie"], (b"cookie", b"; ".join(cookies))]
+    other_headers = [(name, value) for name, value in headers if name != b"cookie"]
+    return [*other_headers, (b"cookie", b"; ".join(cookies))]
 
 
 def _set_host_header(authority: bytes, scheme: bytes, headers: Headers, host_values: list[bytes]) -> Headers:
     """Return `headers` with Host set to `authority`. Reject the request if an existing Host header differs."""
     if host_values:
-        if [_without_default_port(host, scheme) for host in host_values] != [
-            _without_default_port(authority.lower(), scheme)
-        ]:
+        expected_host = _without_default_port(authority.lower(), scheme)
+        if len(host_values) > 1 or _without_default_port(host_values[0], scheme) != expected_host:
             raise MalformedRequestError(400, f"the Host header does not match :authority {_format_value(authority)}")
         headers = [header for header in headers if header[0] != b"host"]
     return [(b"host", authority), *headers]
@@ -462,7 +494,7 @@ def _get_body_length(lowercase_head: bytes, minor_version: int) -> int | None:
         # Empty list elements are ignored (RFC 9110 section 5.6.1.2). An entirely empty header is rejected, because a
         # proxy might read only that one.
         values = [value.strip(b", \t") for value in _find_header_values(lowercase_head, b"\r\ntransfer-encoding:")]
-        _check_transfer_codings(_split_comma_list(values), minor_version, bool(length_values))
+        _check_transfer_codings(_split_comma_list(values), minor_version, has_length=bool(length_values))
         return CHUNKED
     return _parse_content_length(length_values)
 
@@ -472,7 +504,7 @@ def _parse_content_length(length_values: list[bytes]) -> int | None:
         return None
     if len(length_values) > 1:
         raise MalformedRequestError(400, "the request has more than one Content-Length header")
-    if not _CONTENT_LENGTH_PATTERN.fullmatch(length_values[0]):
+    if not CONTENT_LENGTH_PATTERN.fullmatch(length_values[0]):
         raise MalformedRequestError(400, f"Content-Length {_format_value(length_values[0])} is not a number of bytes")
     return int(length_values[0])
 
@@ -488,6 +520,10 @@ def describe_body_timeout(limits: Limits) -> str:
     return f"no part of the request body arrived for {limits.body_timeout:g} s"
 
 
+def describe_slow_body(min_bytes_per_second: float) -> str:
+    return f"the request body arrived slower than the minimum rate of {min_bytes_per_second:.0f} bytes/s"
+
+
 def body_too_large_error(max_body: int, setting: str = "") -> MalformedRequestError:
     hint = f" ({setting})" if setting else ""
     return MalformedRequestError(413, f"the request body is over the limit of {max_body} bytes{hint}")
@@ -500,9 +536,8 @@ def _check_transfer_codings(transfer_codings: list[bytes], minor_version: int, h
         raise MalformedRequestError(400, "a request may not have both Content-Length and Transfer-Encoding")
     if transfer_codings == [b"chunked"]:
         return
-    if (
-        transfer_codings[-1] != b"chunked" or b"chunked" in transfer_codings[:-1]
-    ):  # the length is unknown (RFC 9112 section 6.3)
+    if transfer_codings[-1] != b"chunked" or b"chunked" in transfer_codings[:-1]:
+        # The body's length is unknown (RFC 9112 section 6.3).
         raise MalformedRequestError(400, "Transfer-Encoding must name chunked once, as the last coding")
     for coding in transfer_codings:
         if _TOKEN.fullmatch(coding) is None:

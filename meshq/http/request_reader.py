@@ -1,11 +1,14 @@
 """An incremental, I/O-free parser that assembles requests from received bytes, one at a time and on demand.
 
-Chunked bodies must follow RFC 9112 section 7.1 exactly, except that an app may pad a chunk size with trailing whitespace.
+Chunked bodies must follow RFC 9112 section 7.1 exactly, except that an app may pad a chunk size with trailing
+whitespace.
 """
 
 import re
 from collections.abc import Callable
 from contextlib import suppress
+
+from msgspec.structs import replace
 
 from meshq.core.http import TOKEN_PATTERN
 from meshq.core.streams import BodyStream
@@ -32,6 +35,11 @@ A long stream may have an extension on every chunk, so the limit grows by one by
 MAX_CHUNK_SIZE_DIGITS = 16
 """Maximum number of hex digits in a chunk size. Additional leading zeros count toward `MAX_EXTENSION_BYTES`."""
 
+ParsedRequest = tuple[RequestHead, bytes | BodyStream | None]
+"""A request's head and its body, if it has one."""
+
+_OVERLAP_BYTES = len(HEAD_END) - 1
+"""A search for `HEAD_END` resumes this far back, because it may span two reads."""
 _FIELD_TEXT_PATTERN = rb"[\t\x20-\x7e\x80-\xff]*"
 _QUOTED_STRING = rb'"(?:[\t !#-\[\]-~\x80-\xff]|\\[\t -~\x80-\xff])*"'
 _CHUNK_EXTENSION_PATTERN = rb"[ \t]*;[ \t]*%b(?:[ \t]*=[ \t]*(?:%b|%b))?" % (
@@ -142,7 +150,8 @@ class ChunkedBodyDecoder:
                 self.body += view[position:end]
             else:
                 on_data(view[position:end])
-            if (terminator := data[end : end + 2]) != b"\r\n":
+            terminator = data[end : end + 2]
+            if terminator != b"\r\n":
                 if terminator not in (b"", b"\r"):
                     raise MalformedRequestError(400, "a chunk is longer than its declared size")
                 self._remaining_chunk_bytes = max(0, end - len(data))
@@ -165,7 +174,7 @@ class ChunkedBodyDecoder:
     def _feed_trailers(self, data: bytes, position: int) -> int:
         # Bytes beyond the limit are ignored, so that the status does not depend on whether they have arrived.
         max_position = position + self._max_trailer_bytes + 2
-        end = data.find(b"\r\n\r\n", position + max(0, self._checked_trailer_bytes - 3), max_position)
+        end = data.find(HEAD_END, position + max(0, self._checked_trailer_bytes - _OVERLAP_BYTES), max_position)
         if end < 0:
             if INVALID_BYTE_PATTERN.search(data, position + max(0, self._checked_trailer_bytes - 1), max_position):
                 raise MalformedRequestError(400, "a trailer is malformed")
@@ -177,7 +186,7 @@ class ChunkedBodyDecoder:
         lines = (line.partition(b":") for line in data[position:end].split(b"\r\n"))
         self.trailers = [(name, value.strip(b" \t")) for name, _, value in lines]
         self.done = True
-        return end + 4
+        return end + len(HEAD_END)
 
 
 def _check_partial_size_line(data: bytes, position: int, allows_padding: bool) -> None:
@@ -273,20 +282,16 @@ class RequestReader:
         """Whether the client is waiting for 100 Continue before it sends the body."""
         if self._head is None or not self._head.expects_continue:
             return False
-        return not (
-            self.buffered_bytes
-            or self._body
-            or (self._chunked_decoder is not None and self._chunked_decoder.has_started)
-        )
+        has_chunks = self._chunked_decoder is not None and self._chunked_decoder.has_started
+        return not (self.buffered_bytes or self._body or has_chunks)
 
-    def next_request(
-        self, should_divert: Callable[[RequestHead | None], bool] | None = None
-    ) -> tuple[RequestHead, bytes | BodyStream | None] | None:
+    def next_request(self, should_divert: Callable[[RequestHead | None], bool] | None = None) -> ParsedRequest | None:
         """Return the head and body of the next request, or None if more bytes are needed.
 
         Raises:
             MalformedRequestError: The request is invalid or exceeds a limit. Do not call this method again afterwards.
-            RequestDivertedError: `should_divert` has returned True for the request's head, or for None if it is invalid.
+            RequestDivertedError: `should_divert` has returned True for the request's head, or for None if it is
+                invalid.
         """
         while self._head is None:
             if self._position == len(self._data):
@@ -301,7 +306,7 @@ class RequestReader:
             limits = self._limits
             if not head.body_length:
                 if head.is_websocket and limits.max_stream_body:
-                    return head._replace(keep_alive=False), self.start_stream(BodyStream(is_tunnel=True))
+                    return replace(head, keep_alive=False), self.start_stream(BodyStream(is_tunnel=True))
                 return self._finish_request(head, None if head.body_length is None else b"")
             self.incomplete_head = head
             if head.body_length > limits.max_body:
@@ -314,16 +319,16 @@ class RequestReader:
                     limits.max_body_setting,
                     allows_padding=self.is_lenient,
                 )
-        if self._chunked_decoder is None:
-            body = self._read_fixed_length_body(self._head)
-        else:
-            self._position = self._chunked_decoder.feed(self._data, self._position)
-            if len(self._chunked_decoder.body) > self._limits.max_body:
-                return self._head, self.start_stream(BodyStream())
-            body = bytes(self._chunked_decoder.body) if self._chunked_decoder.done else None
-        if body is None:
-            return None
-        return self._finish_request(self._head, body)
+        if self._chunked_decoder is not None:
+            return self._read_chunked_request(self._head, self._chunked_decoder)
+        body = self._read_fixed_length_body(self._head)
+        return None if body is None else self._finish_request(self._head, body)
+
+    def _read_chunked_request(self, head: RequestHead, decoder: ChunkedBodyDecoder) -> ParsedRequest | None:
+        self._position = decoder.feed(self._data, self._position)
+        if len(decoder.body) > self._limits.max_body:
+            return head, self.start_stream(BodyStream())
+        return self._finish_request(head, bytes(decoder.body)) if decoder.done else None
 
     def fill_stream(self) -> None:
         """Write the buffered part of the body to `stream`. At the end of the body, end it and set `stream` to None.
@@ -397,7 +402,8 @@ class RequestReader:
 
     def _finish_request(self, head: RequestHead, body: bytes | None) -> tuple[RequestHead, bytes | None]:
         if self._position == len(self._data):
-            self._data, self._position = b"", 0  # otherwise the buffer would retain a second copy of the request
+            self._data = b""  # otherwise the buffer would retain a second copy of the request
+            self._position = 0
         self._head = None
         self._chunked_decoder = None
         self.incomplete_head = None
@@ -418,7 +424,7 @@ class RequestReader:
 
     def _read_head(self) -> RequestHead | None:
         start = self._position
-        end = self._data.find(HEAD_END, start + max(0, self._checked_bytes - 3))
+        end = self._data.find(HEAD_END, start + max(0, self._checked_bytes - _OVERLAP_BYTES))
         if end < 0:
             partial_head = self._data[start:] if start else self._data
             if partial_head != b"\r" or self._has_skipped_blank_line:  # a lone CR may still become the empty line

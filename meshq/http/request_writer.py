@@ -4,7 +4,7 @@ import asyncio
 import re
 from collections.abc import Callable
 
-from meshq.core.http import HttpRequest, are_valid_header_names, has_control_chars
+from meshq.core.http import HttpRequest, are_valid_headers
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.http.sockets import half_close
 
@@ -114,8 +114,11 @@ class RequestStreamWriter:
             return
         if self._is_paused:
             return
-        # The last byte tells the app that the body is complete, but the writer can abort until it has ended the stream.
-        data = stream.read(stream.buffered_bytes - (stream.written_bytes == stream.length and not stream.is_closed))
+        size = stream.buffered_bytes
+        if stream.written_bytes == stream.length and not stream.is_closed:
+            # The last byte tells the app that the body is complete, but the writer can still abort the stream.
+            size -= 1
+        data = stream.read(size)
         is_chunked = stream.length is None and not stream.is_tunnel
         if data and not transport.is_closing():
             transport.write(b"%x\r\n%b\r\n" % (len(data), data) if is_chunked else data)
@@ -130,9 +133,7 @@ class RequestStreamWriter:
 
     def _write_last_chunk(self) -> None:
         trailers = self._stream.trailers
-        if are_valid_header_names([name for name, _ in trailers]) and not any(
-            has_control_chars(value) for _, value in trailers
-        ):
+        if are_valid_headers(trailers):
             self._transport.write(b"0\r\n%b\r\n" % b"".join(b"%b: %b\r\n" % trailer for trailer in trailers))
         else:
             self._on_abort("its trailers are not valid HTTP")

@@ -42,7 +42,9 @@ def encode_response(response: HttpResponse, method: bytes, minor_version: int, c
     head = encode_head(response, method, minor_version, close)
     if head is None:
         return encode_response(bad_gateway_response(), method, minor_version, close)
-    return head, b"" if method == b"HEAD" or response.status in (204, 304) else response.body
+    if method == b"HEAD" or response.status in (204, 304):
+        return head, b""
+    return head, response.body
 
 
 def bad_gateway_response() -> HttpResponse:

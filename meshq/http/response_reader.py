@@ -6,7 +6,6 @@ corrects. It rejects a response whose end is ambiguous, and does not reuse the c
 requests, httptools gets one complete head at a time.
 """
 
-import re
 import sys
 from collections.abc import Sequence
 
@@ -21,7 +20,7 @@ from meshq.core.http import (
     get_header,
 )
 from meshq.core.streams import BodyStream
-from meshq.http.normalize import merge_repeated_framing, normalize_response_head
+from meshq.http.normalize import LENIENT_HEAD_END_PATTERN, merge_repeated_framing, normalize_response_head
 from meshq.http.request import HeaderCollector, MalformedRequestError
 from meshq.http.request_reader import ChunkedBodyDecoder
 from meshq.http.response import FRAMING_HEADERS
@@ -29,7 +28,8 @@ from meshq.http.response import FRAMING_HEADERS
 MAX_HEADERS = 256
 _CONTENT_HEADERS = frozenset({b"content-type", b"content-encoding", b"content-digest"})
 _SUPPORTED_CODINGS = frozenset({b"chunked", b"identity"})
-_HEAD_END_PATTERN = re.compile(rb"\n\r?\n")
+_MAX_LENGTH_DIGITS = 20
+"""httptools checks that a Content-Length fits into 64 bits, so any further digits are leading zeros."""
 
 
 class ResponseReader:
@@ -39,8 +39,8 @@ class ResponseReader:
     `stream` is set, the body is written to it, and `outcome` tells the caller whether to end or to abort the stream.
 
     Args:
-        max_body: Maximum size of a buffered response body, in bytes. A larger one that cannot be streamed is read to its
-            end and discarded, because closing the connection could interrupt the app's work.
+        max_body: Maximum size of a buffered response body, in bytes. A larger one that cannot be streamed is read to
+            its end and discarded, because closing the connection could interrupt the app's work.
         max_header: Maximum total size of the status line, headers, interim responses and trailers, in bytes.
     """
 
@@ -113,7 +113,7 @@ class ResponseReader:
             self.stream = BodyStream(self._content_length, is_tunnel=self.status == 101)
             self.stream.write(bytes(self._body))
             self._body = bytearray()
-        return HttpResponse(self.status, self._headers, body=b"", stream=self.stream)
+        return HttpResponse(self.status, self._headers, stream=self.stream)
 
     def feed(self, data: bytes) -> None:
         self.has_started = True
@@ -127,7 +127,7 @@ class ResponseReader:
             if not b"HTTP/".startswith(data[:5]):
                 self._fail("the app's response is not HTTP: it does not begin with a status line")
                 return
-            match = _HEAD_END_PATTERN.search(data, search_start, self._remaining_header_bytes)
+            match = LENIENT_HEAD_END_PATTERN.search(data, search_start, self._remaining_header_bytes)
             if match is None:
                 if len(data) >= self._remaining_header_bytes:
                     self._fail_head_too_large()
@@ -140,6 +140,9 @@ class ResponseReader:
                 return
             data = data[end:]
             search_start = 0
+        self._read_body(data)
+
+    def _read_body(self, data: bytes) -> None:
         if self._chunked_decoder is not None:
             self._read_chunks(self._chunked_decoder, data)
         elif self._content_length is None:
@@ -161,7 +164,7 @@ class ResponseReader:
         if not self.headers_complete:
             self._fail("the app closed the connection without a response")
         elif self._content_length is None and self._chunked_decoder is None:
-            self._complete(bytes(self._body), False)
+            self._complete(bytes(self._body), is_reusable=False)
         else:
             self._fail("the app closed the connection in the middle of its response")
 
@@ -173,7 +176,7 @@ class ResponseReader:
         """
         if self.outcome is None and self.stream is None and 400 <= self.status < 500:
             self._headers = [header for header in self._headers if header[0].lower() not in _CONTENT_HEADERS]
-            self._complete(b"", False)
+            self._complete(b"", is_reusable=False)
 
     def _read_head(self, head: bytes) -> None:
         is_well_formed = True
@@ -187,22 +190,24 @@ class ResponseReader:
             except httptools.HttpParserError as error:
                 self._fail(f"the app's response is not HTTP: {error}")
                 return
-        if len(headers) > MAX_HEADERS or (
-            len(head) > MAX_HEADER_NAME_BYTES and any(len(name) > MAX_HEADER_NAME_BYTES for name, _ in headers)
-        ):
+        has_long_name = len(head) > MAX_HEADER_NAME_BYTES and any(
+            len(name) > MAX_HEADER_NAME_BYTES for name, _ in headers
+        )
+        if len(headers) > MAX_HEADERS or has_long_name:
             self._fail_head_too_large()
         elif status >= 200 or (status == 101 and self._is_upgrade):
             self.status = status
             self.headers_complete = True
-            self._read_headers(headers, head.startswith(b"HTTP/1.1"))
-            self._keep_alive &= is_well_formed
+            self._read_headers(headers, is_http11=head.startswith(b"HTTP/1.1"))
+            if not is_well_formed:
+                self._keep_alive = False
         elif status == 101:
             self._fail("the app switched protocols (101) although no upgrade was requested")
         elif status == 100:  # the final response follows, as after any other interim response
             self.has_continue = True
 
     def _read_headers(self, headers: Headers, is_http11: bool) -> None:
-        """Keep the end-to-end headers, and choose the framing of the body (RFC 9112 section 6.3)."""
+        """Keep the end-to-end headers, and interpret the framing headers."""
         length: int | None = None
         codings: list[bytes] = []
         connection_options: list[bytes] = []
@@ -212,7 +217,7 @@ class ResponseReader:
             if lowercase_name not in FRAMING_HEADERS:
                 self._headers.append((name, value))
             elif lowercase_name == b"content-length":
-                length = int(value[-20:])  # httptools has checked that it fits into 64 bits
+                length = int(value[-_MAX_LENGTH_DIGITS:])
                 if self._is_head_request or self.status == 304:  # describes the omitted body, so forward it
                     self._headers.append((name, value))
             elif lowercase_name == b"transfer-encoding":
@@ -221,15 +226,22 @@ class ResponseReader:
                 connection_options += [option.strip(b" \t") for option in value.lower().split(b",")]
             else:
                 self.keep_alive_timeout = _parse_keep_alive_timeout(value)
-        if connection_options and (hop_by_hop_names := set(connection_options) - {b"close", b"keep-alive"}):
-            self._headers = [header for header in self._headers if header[0].lower() not in hop_by_hop_names]
+        if connection_options:
+            hop_by_hop_names = set(connection_options) - {b"close", b"keep-alive"}
+            if hop_by_hop_names:
+                self._headers = [(name, value) for name, value in self._headers if name.lower() not in hop_by_hop_names]
         self._keep_alive = b"close" not in connection_options and (is_http11 or b"keep-alive" in connection_options)
+        self._choose_framing(length, codings, is_http11)
+
+    def _choose_framing(self, length: int | None, codings: list[bytes], is_http11: bool) -> None:
+        """Determine where the body ends (RFC 9112 section 6.3)."""
         if self._is_head_request or self.status in (204, 304):
             self._content_length = 0
             # Some apps send a body anyway, or fail while trying and close the connection (FastAPI's JSONResponse with
             # 204). That happens slightly later, when the next request could already be in flight, so reuse the
             # connection only after an explicit `Content-Length: 0`.
-            self._keep_alive &= length == 0 and not codings
+            if length != 0 or codings:
+                self._keep_alive = False
         elif self.status == 101:
             self.start_stream()
         elif not _SUPPORTED_CODINGS.issuperset(codings):
@@ -239,9 +251,11 @@ class ResponseReader:
             self._chunked_decoder = ChunkedBodyDecoder(sys.maxsize, self._remaining_header_bytes, allows_padding=True)
             # With both framing headers, or chunking in HTTP/1.0, the end of the response is ambiguous: do not reuse the
             # connection.
-            self._keep_alive &= length is None and is_http11
+            if length is not None or not is_http11:
+                self._keep_alive = False
         else:
-            self._keep_alive &= not codings
+            if codings:
+                self._keep_alive = False
             self._content_length = length
             if length is not None and length > self._max_body and self._accepts_stream:
                 self.start_stream()

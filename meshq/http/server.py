@@ -1,7 +1,7 @@
 """The HTTP server of the sidecar and the gateway.
 
-The server is callback-based: ordinary requests have no tasks or timers. Instead, a sweep checks the timeouts of all connections
-once a second.
+The server is callback-based: ordinary requests have no tasks or timers. Instead, a sweep checks the timeouts of all
+connections once a second.
 
 Related modules: acceptor.py (TLS and PROXY handshakes), http1.py and http2.py (client connections),
 request_reader.py (incremental parsing), request.py (the strict grammar) and response.py (serialising).
@@ -194,7 +194,7 @@ class Server:
         if not await self._wait_all_closed(deadline - self.now()):
             for connection in list(self._connections):
                 connection.abort()
-            await self._wait_all_closed(1.0)
+            await self._wait_all_closed(timeout=1.0)
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
             self._sweep_timer = None
@@ -230,14 +230,14 @@ class Server:
             connection.reject_over_limit(self._max_connections)
 
     def _evict_connections(self, client_id: str) -> bool:
-        """Close old connections to admit a new one for `client`, and return whether that succeeded.
+        """Close old connections to admit a new one for `client_id`, and return whether that succeeded.
 
         The candidates are, in order:
 
         1. Idle connections of the client with the most connections.
-        2. Any idle connections, unless `client` has more than `GUARANTEED_CONNECTIONS_PER_CLIENT`.
+        2. Any idle connections, unless `client_id` has more than `GUARANTEED_CONNECTIONS_PER_CLIENT`.
         3. Busy connections of the client with the most connections, if it has more than
-        `GUARANTEED_CONNECTIONS_PER_CLIENT` and more than twice as many as `client`.
+        `GUARANTEED_CONNECTIONS_PER_CLIENT` and more than twice as many as `client_id`.
 
         No client can therefore lock others out by opening many connections or keeping them busy.
         """
@@ -247,9 +247,8 @@ class Server:
         connections_to_evict = list(islice(_filter_evictable(top_client_connections), excess_count))
         if len(connections_to_evict) < excess_count and len(client_connections) <= GUARANTEED_CONNECTIONS_PER_CLIENT:
             connections_to_evict = list(islice(_filter_evictable(self._shared_connections), excess_count))
-        if len(connections_to_evict) < excess_count and len(top_client_connections) > max(
-            GUARANTEED_CONNECTIONS_PER_CLIENT, 2 * len(client_connections)
-        ):
+        fair_count = max(GUARANTEED_CONNECTIONS_PER_CLIENT, 2 * len(client_connections))
+        if len(connections_to_evict) < excess_count and len(top_client_connections) > fair_count:
             connections_to_evict = list(islice(top_client_connections, excess_count))
         if len(connections_to_evict) < excess_count:
             return False
@@ -284,15 +283,15 @@ class Server:
 
     def _reject_slow_requests(self, now: float, max_bytes: int) -> None:
         """Reject slow requests, largest first, until they buffer at most `max_bytes` in total."""
-        slow_bytes_by_connection: dict[HttpConnection, int] = {}
+        slow_bytes_by_connection = Counter[HttpConnection]()
         for candidate in self._shared_connections:
             if isinstance(candidate, HttpConnection) and (size := candidate.count_slow_request_bytes(now)):
                 slow_bytes_by_connection[candidate] = size
-        excess_bytes = sum(slow_bytes_by_connection.values()) - max_bytes
-        for connection in sorted(slow_bytes_by_connection, key=slow_bytes_by_connection.__getitem__, reverse=True):
+        excess_bytes = slow_bytes_by_connection.total() - max_bytes
+        for connection, size in slow_bytes_by_connection.most_common():
             if excess_bytes <= 0:
                 return
-            excess_bytes -= slow_bytes_by_connection[connection]
+            excess_bytes -= size
             connection.reject_slow_requests()
 
     def _abort_slow_stream_readers(self, max_bytes: int) -> None:
@@ -312,7 +311,7 @@ class Server:
             return
         log.warning("unread streams exceed %d bytes (MESHQ_MAX_MEMORY); aborting those of slow clients", max_bytes)
         ranks = {connection: (bytes_by_client[clients[connection]], size) for connection, size in sizes.items()}
-        for connection in sorted(ranks, key=ranks.__getitem__, reverse=True):
+        for connection in sorted(ranks, key=lambda connection: ranks[connection], reverse=True):
             if excess_bytes > 0:
                 connection.abort_unread_streams(excess_bytes)
                 excess_bytes -= sizes[connection]

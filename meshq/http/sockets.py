@@ -28,9 +28,11 @@ _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
 _NLM_F_REQUEST = 1
 _NLMSG_ERROR = 2
+_ALL_TCP_STATES = 0xFFFFFFFF
+_SOCKADDR_IN6_BYTES = 28
 
-_NETLINK_HEADER_STRUCT = struct.Struct("=IHHII")  # length, type, flags, sequence, port
-_DIAG_REQUEST_STRUCT = struct.Struct("=BBBBI")  # family, protocol, extensions, padding, states
+_NETLINK_HEADER_STRUCT = struct.Struct("=IHH8x")  # length, type, flags, and zeros for the sequence number and port
+_DIAG_REQUEST_STRUCT = struct.Struct("=BB2xI")  # family, protocol, no extensions, states
 _PORT_PAIR_STRUCT = struct.Struct("!HH")  # source, destination; their addresses follow, then interface and cookie
 _ANY_INTERFACE_AND_COOKIE = struct.pack("=III", 0, 0xFFFFFFFF, 0xFFFFFFFF)
 _INODE_OFFSET = 16 + 4 + 48 + 16  # after both headers, the socket's id, and expires, rqueue, wqueue, uid
@@ -98,11 +100,14 @@ def get_original_destination(sock: Any) -> tuple[str, int] | None:
     try:
         if sock.getsockname()[0] not in ("127.0.0.1", "::1"):
             return None
-        raw = sock.getsockopt(socket.IPPROTO_IPV6 if is_ipv6 else socket.IPPROTO_IP, SO_ORIGINAL_DST, 28)
+        raw = sock.getsockopt(
+            socket.IPPROTO_IPV6 if is_ipv6 else socket.IPPROTO_IP, SO_ORIGINAL_DST, _SOCKADDR_IN6_BYTES
+        )
     except OSError:
         return None
     address = ip_address(raw[8:24] if is_ipv6 else raw[4:8])  # struct sockaddr_in6 or sockaddr_in
-    return None if address.is_loopback else (str(address), int.from_bytes(raw[2:4], "big"))
+    port = int.from_bytes(raw[2:4], "big")
+    return None if address.is_loopback else (str(address), port)
 
 
 def is_accepted(client_socket: socket.socket) -> bool | None:
@@ -128,28 +133,29 @@ def _query_peer(sock: Any) -> bytes:
         FileNotFoundError: The peer's socket does not exist.
         OSError: The kernel query failed.
     """
-    peer_address = sock.getpeername()
-    local_address = get_original_destination(sock) or sock.getsockname()
-    request = _DIAG_REQUEST_STRUCT.pack(sock.family, socket.IPPROTO_TCP, 0, 0, 0xFFFFFFFF) + _PORT_PAIR_STRUCT.pack(
-        peer_address[1], local_address[1]
-    )
-    request += b"".join(
-        socket.inet_pton(sock.family, host).ljust(16, b"\0") for host in (peer_address[0], local_address[0])
-    )
-    request += _ANY_INTERFACE_AND_COOKIE
+    request = _encode_peer_query(sock)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as netlink_socket:
         netlink_socket.setblocking(False)  # the kernel queues its reply during `send`
-        netlink_socket.send(
-            _NETLINK_HEADER_STRUCT.pack(
-                _NETLINK_HEADER_STRUCT.size + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 1, 0
-            )
-            + request
-        )
+        netlink_socket.send(request)
         response = netlink_socket.recv(4096)
-    if _NETLINK_HEADER_STRUCT.unpack_from(response)[1] == _NLMSG_ERROR:
+    _, message_type, _ = _NETLINK_HEADER_STRUCT.unpack_from(response)
+    if message_type == _NLMSG_ERROR:
         code = -struct.unpack_from("=i", response, _NETLINK_HEADER_STRUCT.size)[0]
         raise OSError(code, os.strerror(code))
     return response
+
+
+def _encode_peer_query(sock: Any) -> bytes:
+    """Encode a netlink message with a `struct inet_diag_req_v2` for the other end of the connection."""
+    peer_host, peer_port, *_ = sock.getpeername()
+    local_host, local_port, *_ = get_original_destination(sock) or sock.getsockname()
+    request = _DIAG_REQUEST_STRUCT.pack(sock.family, socket.IPPROTO_TCP, _ALL_TCP_STATES)
+    request += _PORT_PAIR_STRUCT.pack(peer_port, local_port)
+    for host in (peer_host, local_host):
+        request += socket.inet_pton(sock.family, host).ljust(16, b"\0")  # padded to the size of an IPv6 address
+    request += _ANY_INTERFACE_AND_COOKIE
+    size = _NETLINK_HEADER_STRUCT.size + len(request)
+    return _NETLINK_HEADER_STRUCT.pack(size, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST) + request
 
 
 def is_reset(transport: asyncio.Transport) -> bool:

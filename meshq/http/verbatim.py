@@ -13,8 +13,9 @@ from typing import NamedTuple
 
 from meshq.core.http import TOKEN_PATTERN, FailureKind, Headers, RequestFailure, get_header
 from meshq.http.client import uses_connection_auth
+from meshq.http.normalize import LENGTH_HEADERS, LENIENT_HEAD_END_PATTERN, split_unfolded_lines
 from meshq.http.pipe import READ_BYTES, Pipe, copy
-from meshq.http.request import CHUNKED, MalformedRequestError, RequestHead
+from meshq.http.request import CHUNKED, CONTENT_LENGTH_PATTERN, MalformedRequestError, RequestHead
 from meshq.http.request_reader import ChunkedBodyDecoder
 from meshq.http.response import encode_response, rejection_response
 from meshq.http.response_reader import ResponseReader
@@ -32,10 +33,7 @@ _SPACES = re.compile(rb"[\s\x1c-\x1f\x85\xa0]+")
 """What some server accepts between the parts of a request line. Python's splits at any Unicode whitespace."""
 _POSSIBLE_START = re.compile(rb"(?:%b)?(?: |\Z)" % TOKEN_PATTERN)
 _CERTAIN_START = re.compile(rb"%b (?:/|https?:)" % TOKEN_PATTERN, re.IGNORECASE)
-_HEAD_END = re.compile(rb"\n\r?\n")
-_FOLD = re.compile(rb"\n[ \t]+")
 _NAME_WORD = re.compile(rb"[a-z0-9]+")
-_FRAMING_NAMES = (b"content-length", b"transfer-encoding")
 
 
 async def starts_with_http(client: Pipe) -> bool:
@@ -135,8 +133,8 @@ async def forward_requests(client: Pipe, upstream: Pipe, max_header: int, may_co
     try:
         while True:
             head = await _read_head(client, 2 * max_header)
-            is_authenticated |= uses_connection_auth(head.headers)
-            is_authenticated |= uses_connection_auth(head.headers, b"proxy-authorization")
+            if uses_connection_auth(head.headers) or uses_connection_auth(head.headers, b"proxy-authorization"):
+                is_authenticated = True
             responses.expect(head)
             await upstream.write(head.encoded)
             await _copy_body(client, upstream, head.body_length, max_header)
@@ -163,7 +161,7 @@ async def forward_requests(client: Pipe, upstream: Pipe, max_header: int, may_co
 async def _read_head(client: Pipe, max_bytes: int) -> _Head:
     while True:
         client.buffer = client.buffer.lstrip(b"\r\n")
-        if end := _HEAD_END.search(client.buffer, 0, max_bytes):
+        if end := LENIENT_HEAD_END_PATTERN.search(client.buffer, 0, max_bytes):
             return _parse_head(await client.read(end.end()))
         if len(client.buffer) >= max_bytes:
             raise MalformedRequestError(431, f"the request line and the headers exceed {max_bytes} bytes")
@@ -178,31 +176,38 @@ async def _wait_for_more(client: Pipe) -> None:
 
 def _parse_head(raw_head: bytes) -> _Head:
     """Remove the `Meshq-*` headers, and raise `MalformedRequestError` if servers could disagree about the framing."""
-    request_line, _, rest = raw_head.replace(b"\r\n", b"\n").rstrip(b"\n").partition(b"\n")
-    if b"\r" in request_line + rest or b"\0" in raw_head or rest.startswith((b" ", b"\t")):
+    head = raw_head.replace(b"\r\n", b"\n").rstrip(b"\n")
+    _, _, header_block = head.partition(b"\n")
+    if b"\r" in head or b"\0" in head or header_block.startswith((b" ", b"\t")):
         raise MalformedRequestError(400, "the request head contains a stray CR, a NUL or an indented first header")
+    request_line, *header_lines = split_unfolded_lines(head)
     lines = [request_line]
     headers: Headers = []
-    for line in _FOLD.sub(b" ", rest).splitlines():
+    for line in header_lines:
         name, colon, value = line.partition(b":")
         # Lenient servers ignore stray characters around a name, and treat "_" like "-".
         plain_name = b"-".join(_NAME_WORD.findall(name.lower()))
-        if not colon or (plain_name in _FRAMING_NAMES and plain_name != name.lower()):
+        if not colon or (plain_name in LENGTH_HEADERS and plain_name != name.lower()):
             raise MalformedRequestError(400, f"the header {name[:64].decode('latin-1')!r} is malformed")
         if not plain_name.startswith(b"meshq-"):
             lines.append(line)
             headers.append((name.lower(), value.strip(b" \t")))
     length = _get_body_length(headers, is_http11=request_line.endswith(b"HTTP/1.1"))
-    return _Head(request_line.partition(b" ")[0], headers, b"\r\n".join([*lines, b"", b""]), length)
+    method, _, _ = request_line.partition(b" ")
+    return _Head(method, headers, encoded=b"\r\n".join(lines) + b"\r\n\r\n", body_length=length)
 
 
 def _get_body_length(headers: Headers, *, is_http11: bool) -> int:
+    # The server gets these headers unchanged, so a list such as `5, 5`, which `merge_repeated_framing` accepts,
+    # is unsafe.
     lengths = {value for name, value in headers if name == b"content-length"}
     codings = {value.lower() for name, value in headers if name == b"transfer-encoding"}
     if codings == {b"chunked"} and is_http11 and not lengths:
         return CHUNKED
-    if not codings and len(lengths) <= 1 and all(value.isdigit() and len(value) <= 18 for value in lengths):
-        return int(next(iter(lengths), 0))
+    if not codings and len(lengths) <= 1:
+        length = lengths.pop() if lengths else b"0"
+        if CONTENT_LENGTH_PATTERN.fullmatch(length):
+            return int(length)
     raise MalformedRequestError(400, "Content-Length and Transfer-Encoding leave the end of the request ambiguous")
 
 
