@@ -11,8 +11,8 @@ Flow control bounds every buffer:
 - Requests over the peer's limit are queued locally, up to `MAX_QUEUED_REQUESTS`. Further ones fail with
   CONNECTION_REFUSED.
 - No new requests are sent while the write buffer is full. The peer counts a request as in flight until it has read the
-  response, so the number of unread responses cannot exceed the announced limit plus `MAX_EXTRA_UNREAD_RESPONSES`. If it does,
-  reading pauses until the peer has read its responses.
+  response, so the number of unread responses cannot exceed the announced limit plus `MAX_EXTRA_UNREAD_RESPONSES`.
+  If it does, reading pauses until the peer has read its responses.
 - Each stream has its own credit (streams.py), and sends nothing while the write buffer is full.
 
 Reading never pauses for a peer that observes these limits. If each peer stopped reading whenever it could not write,
@@ -26,7 +26,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import BaseHttpExchange, FailureKind, HttpRequest, HttpResponse, RequestFailure
@@ -54,6 +54,7 @@ WRITE_STALL_TIMEOUT_SECONDS = 60.0
 MAX_EXTRA_UNREAD_RESPONSES = 64
 """Extra unread responses allowed beyond the peer's request limit, for PONGs and for cancelled requests."""
 
+_TIMER_RESOLUTION_SECONDS = 0.001
 _LINK_CLOSED_FAILURE = RequestFailure(FailureKind.CONNECTION_REFUSED, "the link is closed")
 _LINK_BROKEN_FAILURE = RequestFailure(
     FailureKind.CONNECTION_BROKEN, "the link was disconnected before the response arrived"
@@ -82,9 +83,7 @@ class LinkExchange(BaseHttpExchange["Link"]):
         if response.stream is not None:
             self._respond_with_stream(response, response.stream)
         elif len(response.body) > self.max_buffered_body and self.accepts_stream:
-            self.respond(
-                HttpResponse(response.status, response.headers, body=b"", stream=BodyStream.from_bytes(response.body))
-            )
+            self.respond(HttpResponse(response.status, response.headers, stream=BodyStream.from_bytes(response.body)))
         elif (link := self._detach()) is not None:
             response, reservation = link.reserve_response(self.request, response)
             try:
@@ -153,6 +152,12 @@ class _PendingRequest:
     timeout_timer: asyncio.TimerHandle | None = None
     sent_stream: SentStream | None = None
     is_cancelled: bool = False
+
+
+class _UnreadResponse(NamedTuple):
+    end_offset: int
+    """The position in the link's output at which the response ends."""
+    reservation: MemoryReservation | None
 
 
 class Link(asyncio.Protocol):
@@ -231,11 +236,8 @@ class Link(asyncio.Protocol):
         """Total bytes passed to the transport."""
         self._write_paused = False
         self._read_paused = False
-        self._unread_responses: deque[tuple[int, MemoryReservation | None]] = deque()
-        """The end offset in the output stream and the memory reservation of each tracked response that is unsent.
-
-        A response is tracked if it is large, or if it was queued while writing was paused.
-        """
+        self._unread_responses: deque[_UnreadResponse] = deque()
+        """The unsent responses that are large, or that were queued while writing was paused."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -247,10 +249,11 @@ class Link(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         try:
             for frame in self._reader.feed(data):
-                handler = _FRAME_HANDLERS.get(frame[0])
+                kind = frame[0]
+                handler = _FRAME_HANDLERS.get(kind)
                 if handler is not None:
-                    if self.peer is None and frame[0] != FrameKind.HELLO:
-                        raise DecodeError(f"a frame of kind {frame[0]} arrived before HELLO")
+                    if self.peer is None and kind != FrameKind.HELLO:
+                        raise DecodeError(f"a frame of kind {kind} arrived before HELLO")
                     handler(self, frame)
                 if self._transport.is_closing():
                     return
@@ -323,11 +326,8 @@ class Link(asyncio.Protocol):
             on_done(_LINK_CLOSED_FAILURE)
             return noop
         if len(self._queued_requests) >= MAX_QUEUED_REQUESTS:
-            on_done(
-                RequestFailure(
-                    FailureKind.CONNECTION_REFUSED, f"{MAX_QUEUED_REQUESTS} requests are already queued on the link"
-                )
-            )
+            detail = f"{MAX_QUEUED_REQUESTS} requests are already queued on the link"
+            on_done(RequestFailure(FailureKind.CONNECTION_REFUSED, detail))
             return noop
         self._last_frame_id += 1
         pending_request = _PendingRequest(self._last_frame_id, request, on_done)
@@ -369,9 +369,10 @@ class Link(asyncio.Protocol):
         request_id = pending_request.request_id
         if request.stream is not None or (request.body is not None and len(request.body) > self.peer_max_body):
             stream = request.stream or BodyStream.from_bytes(request.body or b"")
-            request = pending_request.request = request._replace(body=None, stream=stream)
+            request = request._replace(body=None, stream=stream)
+            pending_request.request = request
         try:
-            frame = frames.encode_request(request_id, request, request_id)
+            frame = frames.encode_request(request_id, request, stream_id=request_id)
         except frames.FrameTooLargeError as error:
             self._run_response_callback(pending_request, _too_large_response(str(error)))
             return
@@ -382,27 +383,23 @@ class Link(asyncio.Protocol):
 
     def _send_queued_requests(self) -> None:
         while self._queued_requests and self._can_send:
-            self._send_request(self._queued_requests.pop(next(iter(self._queued_requests))))
+            oldest_id = next(iter(self._queued_requests))
+            self._send_request(self._queued_requests.pop(oldest_id))
 
     def _on_timeout(self, pending_request: _PendingRequest, timeout: float) -> None:
         stream = pending_request.sent_stream
-        if stream is not None and stream.body.is_starved:
-            pending_request.timeout_timer = self._loop.call_later(timeout, self._on_timeout, pending_request, timeout)
-        elif stream is not None and (remaining_seconds := stream.last_sent_at + timeout - self._loop.time()) > 0.001:
-            timer = self._loop.call_later(remaining_seconds, self._on_timeout, pending_request, timeout)
-            pending_request.timeout_timer = timer
-        elif pending_request.request_id in self._queued_requests:
-            self._abandon_request(
-                pending_request,
-                RequestFailure(
-                    FailureKind.CONNECTION_REFUSED,
-                    f"the link's peer had no capacity for the request within {timeout:g} s",
-                ),
-            )
+        if stream is not None:
+            # The timeout restarts whenever a part of the stream is sent, and does not run while the stream is starved.
+            delay = timeout if stream.body.is_starved else stream.last_sent_at + timeout - self._loop.time()
+            if stream.body.is_starved or delay > _TIMER_RESOLUTION_SECONDS:
+                pending_request.timeout_timer = self._loop.call_later(delay, self._on_timeout, pending_request, timeout)
+                return
+        if pending_request.request_id in self._queued_requests:
+            detail = f"the link's peer had no capacity for the request within {timeout:g} s"
+            failure = RequestFailure(FailureKind.CONNECTION_REFUSED, detail)
         else:
-            self._abandon_request(
-                pending_request, RequestFailure(FailureKind.TIMEOUT, f"no response within {timeout:g} s")
-            )
+            failure = RequestFailure(FailureKind.TIMEOUT, f"no response within {timeout:g} s")
+        self._abandon_request(pending_request, failure)
 
     def _abandon_request(self, pending_request: _PendingRequest, failure: RequestFailure) -> None:
         if self._in_flight_requests.pop(pending_request.request_id, None) is not None:
@@ -454,14 +451,18 @@ class Link(asyncio.Protocol):
             return
         exchange = LinkExchange(self, request_id, request)
         self._inbound_exchanges[request_id] = exchange
-        if (stream := request.stream) is not None:
+        stream = request.stream
+        if stream is None:
+            is_too_large = len(request.body or b"") > self._max_body
+        else:
+            is_too_large = not self._max_stream_body  # streams are disabled
             max_bytes = float("inf") if stream.is_tunnel else self._max_stream_body
             exchange.receive_stream(self._streams, frames.get_stream_id(frame), stream, max_bytes)
         if self.is_draining:
             exchange.fail(RequestFailure(FailureKind.CONNECTION_REFUSED, "the link's peer is shutting down"))
         elif stream is not None and 0 < self._max_stream_body < (stream.length or 0):
             exchange.respond(_stream_too_large_response(self._max_stream_body))
-        elif len(request.body or b"") > self._max_body if stream is None else not self._max_stream_body:
+        elif is_too_large:
             detail = f"the body is over {self._max_body} bytes, the limit of MESHQ_MAX_BODY"
             exchange.respond(_too_large_response(detail))
         else:
@@ -479,8 +480,8 @@ class Link(asyncio.Protocol):
             self._refuse_stream(frame)
             return
         try:
-            outcome: HttpResponse | RequestFailure
-            outcome = response = frames.decode_response(frame)
+            response = frames.decode_response(frame)
+            outcome: HttpResponse | RequestFailure = response
             if response.stream is not None:
                 _check_stream_is_accepted(pending_request.request, response.stream)
                 self._streams.receive(frames.get_stream_id(frame), response.stream)
@@ -616,14 +617,11 @@ class Link(asyncio.Protocol):
         self._write(frame)
         if reservation is None and not self._write_paused:
             return
-        self._unread_responses.append((self._total_queued_bytes, reservation))
+        self._unread_responses.append(_UnreadResponse(self._total_queued_bytes, reservation))
         self._release_sent_responses()
         unread_count = len(self._unread_responses) + len(self._inbound_exchanges)
-        if (
-            self._write_paused
-            and unread_count > self._local_hello.requests + MAX_EXTRA_UNREAD_RESPONSES
-            and not self._read_paused
-        ):
+        is_over_limit = unread_count > self._local_hello.requests + MAX_EXTRA_UNREAD_RESPONSES
+        if is_over_limit and self._write_paused and not self._read_paused:
             self._read_paused = True
             self._transport.pause_reading()
 
@@ -631,7 +629,7 @@ class Link(asyncio.Protocol):
         responses = self._unread_responses
         if responses:
             sent_bytes = self._total_flushed_bytes - self._transport.get_write_buffer_size()
-            while responses and responses[0][0] <= sent_bytes:
+            while responses and responses[0].end_offset <= sent_bytes:
                 responses.popleft()
 
     def _write(self, frame: bytes) -> None:
@@ -667,7 +665,8 @@ _FRAME_HANDLERS: dict[int, Callable[[Link, list[object]], None]] = {
 
 
 def _check_stream_is_accepted(request: HttpRequest, stream: BodyStream) -> None:
-    if not request.accepts_stream or (stream.is_tunnel and not (request.stream and request.stream.is_tunnel)):
+    is_tunnel_request = request.stream is not None and request.stream.is_tunnel
+    if not request.accepts_stream or (stream.is_tunnel and not is_tunnel_request):
         raise DecodeError("the RESPONSE frame has a stream that its request does not accept")
 
 

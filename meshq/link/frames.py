@@ -109,6 +109,7 @@ No valid request or response needs more, and decoding many small objects would t
 
 _MAX_ERROR_BYTES = 1024
 _LENGTH_PREFIX_STRUCT = struct.Struct(">I")
+_LENGTH_PREFIX_BYTES = _LENGTH_PREFIX_STRUCT.size
 _MAX_ARRAY_LENGTH = 2 * (MAX_HTTP_HEADERS + 64)  # header names and values, with headroom for the mesh's own
 _MSGPACK_BIN_MARKERS = (0xC4, 0xC5, 0xC6)  # the first byte of bin 8, bin 16 and bin 32
 _FAILURE_KIND_BY_VALUE = {failure.value: failure for failure in FailureKind}
@@ -165,14 +166,14 @@ def encode_hello(hello: Hello) -> bytes:
         options["port"] = True
     if hello.stream_above != MAX_BODY_BYTES:
         options["stream_above"] = hello.stream_above
-    return _encode_frame([0, options])
+    return _encode_frame([FrameKind.HELLO, options])
 
 
 def encode_request(request_id: int, request: HttpRequest, stream_id: int = 0) -> bytes:
     """Encode a REQUEST frame. Raise `FrameTooLargeError` if the body or headers exceed the link's limits."""
     flat_headers = list(chain.from_iterable(request.headers))
     body = request.body if request.stream is None else _describe_stream(stream_id, request.stream)
-    elements = [1, request_id, request.method, request.target, flat_headers, body]
+    elements = [FrameKind.REQUEST, request_id, request.method, request.target, flat_headers, body]
     if request.accepts_stream:
         elements.append(True)
     return _check_frame_size(_encode_frame(elements), flat_headers, request.body or b"")
@@ -182,7 +183,7 @@ def encode_response(request_id: int, response: HttpResponse, stream_id: int = 0)
     """Encode a RESPONSE frame. Raise `FrameTooLargeError` if the body or headers exceed the link's limits."""
     flat_headers = list(chain.from_iterable(response.headers))
     body = response.body if response.stream is None else _describe_stream(stream_id, response.stream)
-    frame = _encode_frame([2, request_id, response.status, flat_headers, body])
+    frame = _encode_frame([FrameKind.RESPONSE, request_id, response.status, flat_headers, body])
     return _check_frame_size(frame, flat_headers, response.body)
 
 
@@ -198,46 +199,47 @@ def _describe_stream(stream_id: int, stream: BodyStream) -> dict[str, int]:
 
 
 def encode_failed_frame(request_id: int, outcome: RequestFailure) -> bytes:
-    return _encode_frame([3, request_id, outcome.kind.value, outcome.detail, outcome.status])
+    return _encode_frame([FrameKind.FAILED, request_id, outcome.kind.value, outcome.detail, outcome.status])
 
 
 def encode_cancel(request_id: int) -> bytes:
-    return _encode_frame([4, request_id])
+    return _encode_frame([FrameKind.CANCEL, request_id])
 
 
 def encode_goodbye() -> bytes:
-    return _encode_frame([6])
+    return _encode_frame([FrameKind.GOODBYE])
 
 
 def encode_ping(ping_id: int) -> bytes:
-    return _encode_frame([7, ping_id])
+    return _encode_frame([FrameKind.PING, ping_id])
 
 
 def encode_pong(ping_id: int, pong: Pong) -> bytes:
-    return _encode_frame([8, ping_id, pong.error, pong.overloaded])
+    return _encode_frame([FrameKind.PONG, ping_id, pong.error, pong.overloaded])
 
 
 def encode_data(stream_id: int, data: bytes) -> bytes:
-    return _encode_frame([10, stream_id, data])
+    return _encode_frame([FrameKind.DATA, stream_id, data])
 
 
 def encode_end(stream_id: int, trailers: Sequence[tuple[bytes, bytes]]) -> bytes:
     """Encode an END frame. Raise `FrameTooLargeError` if the trailers exceed the link's limits."""
     flat_trailers = list(chain.from_iterable(trailers))
-    return _check_frame_size(_encode_frame([11, stream_id, flat_trailers]), flat_trailers, body=b"")
+    return _check_frame_size(_encode_frame([FrameKind.END, stream_id, flat_trailers]), flat_trailers, body=b"")
 
 
 def encode_abort(stream_id: int, error: str) -> bytes:
     # The message may quote an exception, which can be of any length and need not be valid Unicode.
-    return _encode_frame([12, stream_id, error.encode(errors="replace")[:_MAX_ERROR_BYTES].decode(errors="ignore")])
+    message = error.encode(errors="replace")[:_MAX_ERROR_BYTES].decode(errors="ignore")
+    return _encode_frame([FrameKind.ABORT, stream_id, message])
 
 
 def encode_credit(stream_id: int, credit_bytes: int) -> bytes:
-    return _encode_frame([13, stream_id, credit_bytes])
+    return _encode_frame([FrameKind.CREDIT, stream_id, credit_bytes])
 
 
 def encode_stop(stream_id: int) -> bytes:
-    return _encode_frame([14, stream_id])
+    return _encode_frame([FrameKind.STOP, stream_id])
 
 
 _pack = msgpack.Packer(autoreset=True).pack
@@ -278,14 +280,15 @@ class FrameReader:
         offset = 0
         size = len(buffer)
         with memoryview(buffer) as view:
-            while size - offset >= 4:
+            while size - offset >= _LENGTH_PREFIX_BYTES:
                 (length,) = _LENGTH_PREFIX_STRUCT.unpack_from(view, offset)
                 if length > MAX_FRAME_BYTES:
                     raise DecodeError(f"a frame of {length} bytes exceeds the limit of {MAX_FRAME_BYTES}")
-                if size - offset - 4 < length:
+                start = offset + _LENGTH_PREFIX_BYTES
+                if start + length > size:
                     break
-                offset += 4 + length
-                with view[offset - length : offset] as packed_frame:
+                offset = start + length
+                with view[start:offset] as packed_frame:
                     elements = _unpack(packed_frame)
                 yield elements
         if buffer is data:
@@ -320,14 +323,15 @@ def _check_frame_overhead(packed_frame: memoryview) -> None:
         reader.skip()
         if packed_frame[start] in _MSGPACK_BIN_MARKERS:
             largest_bin_bytes = max(largest_bin_bytes, reader.tell() - start)
-    if len(packed_frame) - largest_bin_bytes > MAX_FRAME_OVERHEAD_BYTES:
+    overhead_bytes = len(packed_frame) - largest_bin_bytes
+    if overhead_bytes > MAX_FRAME_OVERHEAD_BYTES:
         raise DecodeError(
-            f"a frame has {len(packed_frame) - largest_bin_bytes} bytes outside its body: the limit is {MAX_FRAME_OVERHEAD_BYTES}"
+            f"a frame has {overhead_bytes} bytes outside its body: the limit is {MAX_FRAME_OVERHEAD_BYTES}"
         )
 
 
 def decode_id(frame: list[Any]) -> int:
-    """Return a frame's request, ping or stream ID. Like all `decode_*` functions, raise `DecodeError` on invalid input."""
+    """Return a frame's request, ping or stream ID. All `decode_*` functions raise `DecodeError` on invalid input."""
     frame_id = frame[1] if len(frame) > 1 else None
     if not _is_uint(frame_id):
         raise DecodeError(f"a frame of kind {frame[0]} has no valid ID")
@@ -335,11 +339,16 @@ def decode_id(frame: list[Any]) -> int:
 
 
 def decode_hello(frame: list[Any]) -> Hello:
-    options = frame[1] if len(frame) > 1 else None
+    options = _get_element(frame, 1)
     if not isinstance(options, dict) or not _is_uint(options.get("requests")):
         raise DecodeError("the HELLO frame has no valid `requests` limit")
     stream_above = options["stream_above"] if _is_uint(options.get("stream_above")) else MAX_BODY_BYTES
-    return Hello(options["requests"], options.get("serves") is True, options.get("port") is True, stream_above)
+    return Hello(
+        requests=options["requests"],
+        serves=options.get("serves") is True,
+        port=options.get("port") is True,
+        stream_above=stream_above,
+    )
 
 
 def decode_request(frame: list[Any]) -> HttpRequest:
@@ -355,16 +364,11 @@ def decode_request(frame: list[Any]) -> HttpRequest:
         stream = _decode_stream(body)
         body = None
     headers = _decode_headers(flat_headers)
-    if sum(map(_is_host_header, flat_headers[::2])) > 1:
+    header_names = flat_headers[0::2]  # names and values alternate
+    if sum(map(_is_host_header, header_names)) > 1:
         raise DecodeError("the REQUEST frame has more than one Host header")
-    return HttpRequest(
-        method=method,
-        target=target,
-        headers=headers,
-        body=body,
-        stream=stream,
-        accepts_stream=len(frame) > 6 and frame[6] is True,
-    )
+    accepts_stream = len(frame) > 6 and frame[6] is True
+    return HttpRequest(method, target, headers, body, stream, accepts_stream)
 
 
 def decode_response(frame: list[Any]) -> HttpResponse:
@@ -375,15 +379,19 @@ def decode_response(frame: list[Any]) -> HttpResponse:
     if not isinstance(body, bytes):
         stream = _decode_stream(body)
         body = b""
-    if not (status == 101 and type(status) is int if stream and stream.is_tunnel else _is_valid_status(status)):
+    if stream is not None and stream.is_tunnel:
+        is_valid = type(status) is int and status == 101
+    else:
+        is_valid = _is_valid_status(status)
+    if not is_valid:
         raise DecodeError("the RESPONSE frame has no valid status")
     return HttpResponse(status, _decode_headers(flat_headers), body, stream)
 
 
 def get_stream_id(frame: list[Any]) -> int:
-    """Return the ID of the stream that a REQUEST or RESPONSE opens, even if the frame is invalid; -1 if it opens none."""
-    index = 5 if frame[0] == FrameKind.REQUEST else 4
-    stream_id = frame[index].get("id") if len(frame) > index and isinstance(frame[index], dict) else None
+    """Return the ID of the stream that a REQUEST or RESPONSE opens, even if the frame is invalid; otherwise -1."""
+    body = _get_element(frame, 5 if frame[0] == FrameKind.REQUEST else 4)
+    stream_id = body.get("id") if isinstance(body, dict) else None
     return stream_id if _is_uint(stream_id) else -1
 
 
@@ -398,38 +406,48 @@ def _decode_stream(description: Any) -> BodyStream:
 
 
 def decode_data(frame: list[Any]) -> bytes:
-    if len(frame) < 3 or not isinstance(data := frame[2], bytes):
+    data = _get_element(frame, 2)
+    if not isinstance(data, bytes):
         raise DecodeError("the DATA frame has no msgpack bin")
     return data
 
 
 def decode_trailers(frame: list[Any]) -> Headers:
-    return _decode_headers(frame[2] if len(frame) > 2 else None)
+    return _decode_headers(_get_element(frame, 2))
 
 
 def decode_abort(frame: list[Any]) -> str:
-    if len(frame) < 3 or not isinstance(error := frame[2], str):
+    error = _get_element(frame, 2)
+    if not isinstance(error, str):
         raise DecodeError("the ABORT frame has no error message")
     return error
 
 
 def decode_credit(frame: list[Any]) -> int:
-    if len(frame) < 3 or not _is_uint(credit_bytes := frame[2]):
+    credit_bytes = _get_element(frame, 2)
+    if not _is_uint(credit_bytes):
         raise DecodeError("the CREDIT frame has no valid number of bytes")
     return credit_bytes
 
 
 def decode_failed_frame(frame: list[Any]) -> RequestFailure:
-    if len(frame) < 4 or not isinstance(frame[2], str) or not isinstance(frame[3], str):
+    kind_value = _get_element(frame, 2)
+    detail = _get_element(frame, 3)
+    status = _get_element(frame, 4)
+    if not isinstance(kind_value, str) or not isinstance(detail, str):
         raise DecodeError("the FAILED frame has no valid failure kind and detail")
-    status = frame[4] if len(frame) > 4 and _is_valid_status(frame[4]) else None
-    return RequestFailure(_FAILURE_KIND_BY_VALUE.get(frame[2], FailureKind.CONNECTION_BROKEN), frame[3], status)
+    kind = _FAILURE_KIND_BY_VALUE.get(kind_value, FailureKind.CONNECTION_BROKEN)
+    return RequestFailure(kind, detail, status if _is_valid_status(status) else None)
 
 
 def decode_pong(frame: list[Any]) -> Pong:
     if len(frame) < 4 or not isinstance(frame[2], str):
         raise DecodeError("the PONG frame is malformed")
-    return Pong(frame[2], frame[3] is True)
+    return Pong(error=frame[2], overloaded=frame[3] is True)
+
+
+def _get_element(frame: list[Any], index: int) -> Any:
+    return frame[index] if index < len(frame) else None
 
 
 def _decode_headers(flat_headers: Any) -> Headers:

@@ -75,7 +75,8 @@ class StreamMultiplexer:
 
     def send(self, stream_id: int, body: BodyStream, *, is_request: bool) -> SentStream:
         """Send `body`, after the frame that announces it. It is started when the peer starts to read."""
-        stream = self._sent[stream_id] = SentStream(stream_id, body, is_request)
+        stream = SentStream(stream_id, body, is_request)
+        self._sent[stream_id] = stream
         body.add_done_callback(lambda _: self._mark_ready(stream))
         return stream
 
@@ -166,7 +167,8 @@ class StreamMultiplexer:
         """
         if stream_id in self._received:
             raise DecodeError(f"stream {stream_id} is already open")
-        stream = self._received[stream_id] = _ReceivedStream(body, max_bytes, on_too_large)
+        stream = _ReceivedStream(body, max_bytes, on_too_large)
+        self._received[stream_id] = stream
         body.on_writable = partial(self._grant_credit, stream_id, stream)
         body.on_cancel = partial(self._stop_receiving, stream_id)
 

@@ -55,6 +55,7 @@ async def lifespan(app: ASGIApp) -> AsyncIterator[dict[str, Any]]:
     """
     messages_to_app = asyncio.Queue[Message]()
     messages_from_app = asyncio.Queue[Message]()
+    errors: list[Exception] = []
     scope: Scope = {
         "type": "lifespan",
         "asgi": {"version": "3.0", "spec_version": "2.0"},
@@ -75,13 +76,15 @@ async def lifespan(app: ASGIApp) -> AsyncIterator[dict[str, Any]]:
         messages_to_app.put_nowait({"type": f"lifespan.{phase}"})
         reply = await messages_from_app.get()
         if reply["type"] == f"lifespan.{phase}.failed":
-            raise errors[0] if errors else RuntimeError(f"the application's {phase} failed: {reply.get('message', '')}")
+            if errors:
+                raise errors[0]
+            raise RuntimeError(f"the application's {phase} failed: {reply.get('message', '')}")
         return bool(reply["type"] == f"lifespan.{phase}.complete")
 
-    errors: list[Exception] = []
     task = asyncio.get_running_loop().create_task(run_app(), name="lifespan")
     try:
-        if not (supports_lifespan := await run_phase("startup")) and errors:
+        supports_lifespan = await run_phase("startup")
+        if not supports_lifespan and errors:
             logger.info("lifespan startup raised %r; assuming that the application has no lifespan support", errors[0])
         try:
             yield scope["state"]
@@ -98,11 +101,11 @@ def build_scope(request: HttpRequest, lifespan_state: dict[str, Any]) -> Scope:
 
     Adds `Host` and `Content-Length`, which frameworks need and the link may omit.
     """
-    headers = [
-        (lowercase_name, value)
-        for name, value in request.headers
-        if (lowercase_name := name.lower()) not in _FRAMING_HEADERS
-    ]
+    headers: Headers = []
+    for name, value in request.headers:
+        lowercase_name = name.lower()
+        if lowercase_name not in _FRAMING_HEADERS:
+            headers.append((lowercase_name, value))
     if get_header(headers, b"host") is None:
         headers.append((b"host", b"localhost"))
     if request.body is not None:
@@ -160,7 +163,8 @@ class GeneratorCollector:
     """Runs the garbage collector after streamed responses were interrupted, so that their generators are closed.
 
     Starlette and FastAPI do not close a generator that is paused at `yield`. Its `finally` block runs when its last
-    reference is dropped, but their task groups leave it in a reference cycle, which an idle process would never collect.
+    reference is dropped, but their task groups leave it in a reference cycle, which an idle process would never
+    collect.
     """
 
     def __init__(self) -> None:
@@ -199,7 +203,7 @@ def _has_sync_handler(scope: Scope) -> bool:
 
 async def cancel_on_disconnect(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
     """Call `app` with a request from an ASGI server, and cancel it as on the link if the client disconnects."""
-    messages = asyncio.Queue[Message](1)
+    messages = asyncio.Queue[Message](maxsize=1)
     has_responded = False
 
     async def watch() -> None:
@@ -208,8 +212,8 @@ async def cancel_on_disconnect(app: ASGIApp, scope: Scope, receive: Receive, sen
         if not has_responded:  # a server also reports a disconnect once the response is complete
             scope[ABANDONED_SCOPE_KEY] = True
             if not _has_sync_handler(scope):
-                cancel_scope.reschedule(0)
-        while True:
+                cancel_scope.reschedule(0)  # cancels the handler now
+        while True:  # every further `receive` returns the disconnect
             await messages.put(message)
 
     async def send_response(message: Message) -> None:
@@ -256,6 +260,7 @@ class AsgiRequestCycle:
         self._request_stream = None if is_unhandled else exchange.request.stream
         self._may_stream = exchange.accepts_stream and not is_unhandled
         self._status = 0
+        """The response's status, or 0 until the application has started its response."""
         self._headers: Headers = [UNHANDLED_HEADER] if is_unhandled else []
         self._has_body = True
         self._length: int | None = None
@@ -372,24 +377,27 @@ class AsgiRequestCycle:
         if message.get("more_body"):
             await self._send_part(data)
         elif self._response_stream is None:
-            self._is_complete = True
-            if self._stream_timer is not None:
-                self._stream_timer.cancel()
-            body = bytes(self._body + data if self._body else data)
-            if self._has_body and len(body) < (self._length or 0):
-                detail = f"the response ended after {len(body)} of its {self._length} bytes"
-                self._exchange.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, detail))
-            elif self._may_stream and len(body) > self._exchange.max_buffered_body:
-                self._respond_with_stream(BodyStream.from_bytes(body))
-            else:
-                self._exchange.respond(HttpResponse(self._status, self._headers, body))
-            self._changed.set()
+            self._send_whole_response(data)
         else:
             self._response_stream.write(bytes(data))
             self._response_stream.end()
             self._check_length(self._response_stream)
             self._is_complete = True
             self._changed.set()
+
+    def _send_whole_response(self, last_part: bytes) -> None:
+        self._is_complete = True
+        if self._stream_timer is not None:
+            self._stream_timer.cancel()
+        body = bytes(self._body + last_part if self._body else last_part)
+        if self._has_body and len(body) < (self._length or 0):
+            detail = f"the response ended after {len(body)} of its {self._length} bytes"
+            self._exchange.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, detail))
+        elif self._may_stream and len(body) > self._exchange.max_buffered_body:
+            self._respond_with_stream(BodyStream.from_bytes(body))
+        else:
+            self._exchange.respond(HttpResponse(self._status, self._headers, body))
+        self._changed.set()
 
     def _start_response(self, message: Message) -> None:
         self._status = message["status"]
@@ -456,4 +464,4 @@ class AsgiRequestCycle:
     def _respond_with_stream(self, stream: BodyStream) -> None:
         self._response_stream = stream
         stream.add_done_callback(lambda _: self._changed.set())
-        self._exchange.respond(HttpResponse(self._status, self._headers, body=b"", stream=stream))
+        self._exchange.respond(HttpResponse(self._status, self._headers, stream=stream))

@@ -113,7 +113,8 @@ def to_json(value: Any) -> bytes:
             pass  # the value contains something that only pydantic can encode, such as a date or a model
         except (ValueError, RecursionError) as error:  # NaN, a lone surrogate, or a circular reference
             raise TypeError(f"the value cannot be encoded as JSON: {error}") from error
-    return _dump_with_pydantic(value, type(value) if is_dataclass(value) or hasattr(value, "model_dump_json") else Any)
+    has_schema = is_dataclass(value) or hasattr(value, "model_dump_json")
+    return _dump_with_pydantic(value, type(value) if has_schema else Any)
 
 
 def _dump_with_pydantic(value: Any, expected_type: Any) -> bytes:
@@ -186,7 +187,10 @@ def decode(body: bytes | None, content_type: str, expected_type: Any) -> Any:
     except InvalidBodyError as error:
         if is_json_type or not _is_malformed(error):
             raise
-    detail = f"the body (content type {content_type or 'unknown'}) is not valid JSON: send {JSON_CONTENT_TYPE} or {MSGPACK_CONTENT_TYPE}"
+    detail = (
+        f"the body (content type {content_type or 'unknown'}) is not valid JSON: "
+        f"send {JSON_CONTENT_TYPE} or {MSGPACK_CONTENT_TYPE}"
+    )
     raise InvalidBodyError(INVALID_CODE, detail, status=UNSUPPORTED_MEDIA_TYPE)
 
 

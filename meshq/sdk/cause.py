@@ -13,16 +13,17 @@ from meshq.sdk.errors import flatten_exceptions
 _FRAME_LIMITS = (100, 32, 16, 8, 4, 2, 1)
 """The numbers of innermost frames per exception that are tried in turn, until the traceback fits."""
 _MAX_ENTRY_BYTES = 1000
-"""The size limit of one frame or exception message in a traceback, so that a huge message cannot displace the frames."""
+"""The size limit of one frame or exception message in a traceback, so that a huge message displaces no frames."""
 _FRAMEWORK_PREFIXES = tuple(
     os.path.dirname(spec.origin) + os.sep
     for spec in map(find_spec, ("meshq", "starlette", "fastapi", "anyio"))
     if spec is not None and spec.origin is not None
 )
+_LIBRARY_DIRECTORIES = (sysconfig.get_path("stdlib"), site.getusersitepackages(), *site.getsitepackages())
 _LIBRARY_PREFIXES = (
     "<",  # generated or frozen code
     *_FRAMEWORK_PREFIXES,
-    *(path + os.sep for path in (sysconfig.get_path("stdlib"), site.getusersitepackages(), *site.getsitepackages())),
+    *(path + os.sep for path in _LIBRARY_DIRECTORIES),
 )
 
 
@@ -47,7 +48,8 @@ def trim_traceback(error: BaseException) -> tuple[type[BaseException], BaseExcep
 
     If the framework itself raised it, as for an invalid return value, no frame remains.
     """
-    return type(error), error, next(iter(_find_app_frames(error)), None)
+    app_frames = _find_app_frames(error)
+    return type(error), error, app_frames[0] if app_frames else None
 
 
 def _find_app_frames(error: BaseException) -> list[TracebackType]:

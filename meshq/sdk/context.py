@@ -51,7 +51,9 @@ class Context:
         ('7f', 2, '')
     """
 
-    def __init__(self, request: HttpRequest, mesh: "Mesh | None", is_abandoned: Callable[[], object] = bool) -> None:
+    def __init__(
+        self, request: HttpRequest, mesh: "Mesh | None", is_abandoned: Callable[[], object] = lambda: False
+    ) -> None:
         self.request = request
         self.finished = False
         """Whether the handler has finished."""
@@ -154,7 +156,8 @@ class Context:
         """The CloudEvents attributes if the message is an event. None if it is a call."""
         if "ce-type" not in self.headers:
             return None
-        return Event(*(unquote(self.headers.get(f"ce-{name}", "")) for name in Event._fields))
+        attributes = {name: unquote(self.headers.get(f"ce-{name}", "")) for name in Event._fields}
+        return Event(**attributes)
 
     def progress(self, percent: float | None = None, message: str = "") -> None:
         """Report the progress of a job to its caller and to operators.

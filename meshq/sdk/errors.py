@@ -75,8 +75,10 @@ class Problem(Exception):
         info = _INFO_BY_CODE.get(code)
         self.code = str(code)
         self.detail = detail
-        if status is None:
-            status = info.status if info else UNPROCESSABLE_STATUS if retryable is False else 500
+        if status is None and info is not None:
+            status = info.status
+        elif status is None:
+            status = UNPROCESSABLE_STATUS if retryable is False else 500
         self.status = status
         if retryable is None:
             retryable = info.retryable if info else self.status in RETRYABLE_STATUSES
@@ -97,9 +99,8 @@ class Problem(Exception):
 
         The response has no `Meshq-Error` header, which is reserved for errors of the mesh itself.
         """
-        title = (
-            _INFO_BY_CODE[self.code].title if self.code in _INFO_BY_CODE else self.code.replace("-", " ").capitalize()
-        )
+        info = _INFO_BY_CODE.get(self.code)
+        title = info.title if info else self.code.replace("-", " ").capitalize()
         body = {
             **self.fields,
             "type": f"{PROBLEM_TYPE_PREFIX}{self.code}",
@@ -160,12 +161,9 @@ def get_intended_problem(error: BaseException) -> Problem | None:
     A `CallError` from one of the handler's own calls is not deliberate. An exception group must contain only deliberate
     problems.
     """
-    problems = [
-        exception
-        for exception in flatten_exceptions(error)
-        if isinstance(exception, Problem) and not isinstance(exception, CallError)
-    ]
-    return problems[0] if len(problems) == len(flatten_exceptions(error)) else None
+    leaves = flatten_exceptions(error)
+    problems = [leaf for leaf in leaves if isinstance(leaf, Problem) and not isinstance(leaf, CallError)]
+    return problems[0] if len(problems) == len(leaves) else None
 
 
 def build_handler_failure(error: BaseException) -> Problem:
@@ -181,13 +179,16 @@ def build_handler_failure(error: BaseException) -> Problem:
 
 def format_validation_errors(errors: list[dict[str, Any]]) -> str:
     """Format the first of pydantic's validation errors, and append the number of remaining errors."""
-    location = ".".join(map(str, errors[0]["loc"])) or "the body"
-    return f"{location}: {errors[0]['msg']}" + (f", and {len(errors) - 1} more" if len(errors) > 1 else "")
+    first, *others = errors
+    location = ".".join(map(str, first["loc"])) or "the body"
+    text = f"{location}: {first['msg']}"
+    return f"{text}, and {len(others)} more" if others else text
 
 
 def mesh_error(code: Code, detail: str, **options: Any) -> MeshError:
     """Return a `MeshError`, or a `CallTimeout` for `Code.DEADLINE`. `options` are passed to `Problem`."""
-    return (CallTimeout if code is Code.DEADLINE else MeshError)(code, detail, **options)
+    error_class = CallTimeout if code is Code.DEADLINE else MeshError
+    return error_class(code, detail, **options)
 
 
 _STANDARD_PROBLEM_FIELDS = frozenset({"type", "title", "status", "detail", "code", "retryable", "instance"})
@@ -204,7 +205,9 @@ def parse_call_error(response: HttpResponse) -> CallError | None:
             body = {"code": INVALID_CODE, **body, "detail": format_validation_errors(errors), "errors": errors}
     code = mesh_code or str(body.get("code") or APP_ERROR_CODE)
     retryable = body.get("retryable")
-    error_class = AppError if not mesh_code else CallTimeout if code == Code.DEADLINE else MeshError
+    error_class: type[CallError] = AppError
+    if mesh_code:
+        error_class = CallTimeout if code == Code.DEADLINE else MeshError
     return error_class(
         code,
         str(body.get("detail") or response.body[:200].decode("utf-8", "replace").strip()),
@@ -217,7 +220,10 @@ def parse_call_error(response: HttpResponse) -> CallError | None:
 
 def no_sidecar_error(url: str, elapsed_seconds: float, cause: object) -> MeshError:
     """Return the error for a sidecar that was not reachable within `elapsed_seconds`."""
-    detail = f"no sidecar is reachable at {url} after {elapsed_seconds:g} s ({cause}): start it, or set MESHQ_URL to its address"
+    detail = (
+        f"no sidecar is reachable at {url} after {elapsed_seconds:g} s ({cause}): "
+        "start it, or set MESHQ_URL to its address"
+    )
     return MeshError(Code.UNAVAILABLE, detail)
 
 

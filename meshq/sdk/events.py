@@ -30,7 +30,8 @@ class Published(NamedTuple):
     def from_response(cls, response: HttpResponse) -> "Published":
         """Parse the sidecar's response to a single accepted event."""
         message_id = get_header(response.headers, b"meshq-message-id") or b""
-        return cls(message_id.decode(), False if get_header(response.headers, b"meshq-subscribers") == b"0" else None)
+        has_no_subscribers = get_header(response.headers, b"meshq-subscribers") == b"0"
+        return cls(message_id.decode(), subscribers=False if has_no_subscribers else None)
 
 
 class EventBatch(NamedTuple):
@@ -95,9 +96,11 @@ def _encode_event(item: Any, get_key: Callable[[Any], str] | None, get_id: Calla
     attributes_json = json.dumps(attributes, ensure_ascii=False).encode()
     if body is None:
         return attributes_json
+    # The data is already encoded, so it is appended to the JSON object as text.
+    open_object = attributes_json.removesuffix(b"}")
     if content_type == JSON_CONTENT_TYPE:
-        return b'%b,"data":%b}' % (attributes_json[:-1], body)
-    return b'%b,"data_base64":"%b"}' % (attributes_json[:-1], base64.b64encode(body))
+        return b'%b,"data":%b}' % (open_object, body)
+    return b'%b,"data_base64":"%b"}' % (open_object, base64.b64encode(body))
 
 
 def parse_batch_outcomes(response: HttpResponse) -> list[Published] | None:
@@ -111,7 +114,7 @@ def parse_batch_outcomes(response: HttpResponse) -> list[Published] | None:
 def _parse_outcome(outcome: dict[str, Any]) -> Published:
     message_id = str(outcome["id"])
     if outcome["status"] == "accepted":
-        return Published(message_id, False if outcome.get("subscribers") == 0 else None)
+        return Published(message_id, subscribers=False if outcome.get("subscribers") == 0 else None)
     return Published(
         message_id, subscribers=None, problem=MeshError(str(outcome["code"]), str(outcome.get("detail", "")))
     )

@@ -17,8 +17,9 @@ from meshq.sdk.streaming import StreamedResponse, buffer_response
 from meshq.sdk.times import Seconds, to_seconds
 from meshq.sdk.transport.manager import Transport
 
-INITIAL_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS = 0.02, 1.0
-"""Bounds of the interval between polls for a result. The interval grows by a factor of 1.5 after each poll."""
+INITIAL_POLL_INTERVAL_SECONDS = 0.02
+"""The first interval between polls for a result. It grows by a factor of 1.5 after each poll."""
+MAX_POLL_INTERVAL_SECONDS = 1.0
 WATCH_INTERVAL_SECONDS = 0.5
 REQUEST_STATUS_HEADER = b"meshq-request-status"
 """The header with a job's status: `pending`, `done` or `failed`. Absent if the job ID is unknown."""
@@ -212,9 +213,8 @@ class Job(Generic[Body]):
         while True:
             # The semaphore is held during the sleep only if the job is still pending, so finished jobs release it
             # quickly.
-            async with (
-                self._mesh.transport.result_poll_semaphore if interval == MAX_POLL_INTERVAL_SECONDS else nullcontext()
-            ):
+            is_long_running = interval == MAX_POLL_INTERVAL_SECONDS
+            async with self._mesh.transport.result_poll_semaphore if is_long_running else nullcontext():
                 try:
                     response = await self._fetch_status()
                     if not _is_pending(response):
@@ -227,10 +227,9 @@ class Job(Generic[Body]):
 
     async def _fetch_status(self) -> HttpResponse:
         response = await self._mesh.api_get(self._path)
-        if (
-            get_header(response.headers, REQUEST_STATUS_HEADER) is None
-            and (error := parse_call_error(response)) is not None
-        ):
+        if get_header(response.headers, REQUEST_STATUS_HEADER) is not None:
+            return response  # an error status is then the job's result
+        if (error := parse_call_error(response)) is not None:
             raise error
         return response
 

@@ -47,6 +47,8 @@ TIMEOUT_GRACE_SECONDS = 5.0
 """Extra time, beyond a call's timeout, that the SDK waits for the sidecar's own timeout response."""
 RETRY_LIMIT_GRACE_SECONDS = 0.25
 """Extra time, beyond `Retry.within`, that the SDK waits for the sidecar's own timeout response."""
+MIN_TIMEOUT_SECONDS = 0.001
+"""The shortest timeout that the `Meshq-Timeout` header can express."""
 MAX_CALL_SECONDS = 900.0
 """Time limit for a call that was made without `timeout`. It is high because a route policy may set a long timeout."""
 ENDLESS_BODY_TIMEOUT_SECONDS = 60.0
@@ -142,7 +144,8 @@ class Mesh:
         if transport is None:
             for closed_loop in [known_loop for known_loop in self._transports if known_loop.is_closed()]:
                 del self._transports[closed_loop]
-            transport = self._transports[loop] = Transport(self._sidecar, self._create_connection)
+            transport = Transport(self._sidecar, self._create_connection)
+            self._transports[loop] = transport
         return transport
 
     def _create_connection(self) -> SidecarConnection:
@@ -355,7 +358,7 @@ class Mesh:
         buffers: bool,
         remaining_seconds: float,
     ) -> HttpResponse:
-        """Make one attempt at a request-reply call. `remaining_seconds` is the time left for this and later attempts."""
+        """Make one attempt at a request-reply call. `remaining_seconds` is the time left for all attempts."""
         now = asyncio.get_running_loop().time
         retry_deadline = now() + remaining_seconds
         if timeout is None:  # omit Meshq-Timeout: it would replace the route policy's timeout, which may be shorter
@@ -365,7 +368,7 @@ class Mesh:
             attempt_deadline = min(now() + timeout, retry_deadline)
             if self.transport.connection is None:
                 await self.transport.open(attempt_deadline - now())
-            attempt_timeout = max(0.001, attempt_deadline - now())
+            attempt_timeout = max(MIN_TIMEOUT_SECONDS, attempt_deadline - now())
             request = request._replace(
                 headers=merge_headers(request.headers, [(b"Meshq-Timeout", format_duration_header(attempt_timeout))])
             )
@@ -373,7 +376,7 @@ class Mesh:
         response = await self._request_or_raise(request, limit, upload)
         if response.stream is None or not buffers:
             return response
-        limit = max(0.001, attempt_deadline - now())
+        limit = max(MIN_TIMEOUT_SECONDS, attempt_deadline - now())
         if timeout is None:
             limit = min(limit, ENDLESS_BODY_TIMEOUT_SECONDS if response.stream.length is None else MAX_CALL_SECONDS)
         try:
@@ -651,12 +654,10 @@ class Mesh:
         Raises:
             MeshError: The sidecar is unreachable or returned an error.
         """
-        response = await self._request_or_raise(
-            self._request_builder.build_request("GET", b"/v1/services", headers=[], body=None)
-        )
-        return [
-            parse_service_view(raw_service, response) for raw_service in decode(response.body, "application/json", list)
-        ]
+        request = self._request_builder.build_request("GET", b"/v1/services", headers=[], body=None)
+        response = await self._request_or_raise(request)
+        raw_services = decode(response.body, "application/json", list)
+        return [parse_service_view(raw_service, response) for raw_service in raw_services]
 
     async def service(self, name: str) -> ServiceView:
         """Return one service from the sidecar's latest registry snapshot.
@@ -693,9 +694,9 @@ class Mesh:
         parse_service(service)
         previous_view: ServiceView | None = None
         while True:
-            query = (
-                b"" if previous_view is None else b"?wait=%ds&index=%d" % (WATCH_TIMEOUT_SECONDS, previous_view.index)
-            )
+            query = b""
+            if previous_view is not None:
+                query = b"?wait=%ds&index=%d" % (WATCH_TIMEOUT_SECONDS, previous_view.index)
             try:
                 view = await self._fetch_service(service, query)
             except CallError as problem:
@@ -736,8 +737,12 @@ class Mesh:
         Raises:
             MeshError: The sidecar is unreachable or rejected the update.
         """
-        body: dict[str, Any] = {} if metadata is None else {"metadata": dict(metadata)}
-        await self.api_request("PATCH", "/v1/self", body if capacity is None else {**body, "capacity": capacity})
+        body: dict[str, Any] = {}
+        if metadata is not None:
+            body["metadata"] = dict(metadata)
+        if capacity is not None:
+            body["capacity"] = capacity
+        await self.api_request("PATCH", "/v1/self", body)
 
     async def pause(self, reason: str = "", *, duration: Seconds | None = None) -> None:
         """Stop message delivery to this instance. Running handlers continue.
@@ -750,11 +755,9 @@ class Mesh:
             MeshError: The sidecar is unreachable or returned an error.
             ValueError: `duration` is not a valid duration.
         """
-        body = (
-            {"reason": reason}
-            if duration is None
-            else {"reason": reason, "for": f"{to_seconds(duration) * 1000:.0f}ms"}
-        )
+        body = {"reason": reason}
+        if duration is not None:
+            body["for"] = f"{to_seconds(duration) * 1000:.0f}ms"
         await self.api_request("POST", "/v1/self/pause", body)
 
     async def resume(self) -> None:
@@ -789,13 +792,10 @@ class Mesh:
         """
         headers, encoded_body = build_headers_and_body(body)
         headers.append((b"Meshq-Api", b"1"))
-        return decode_response(
-            await self._request_or_raise(
-                self._request_builder.build_request(method, path.encode(), headers, encoded_body),
-                upload=encoded_body if isinstance(encoded_body, Upload) else None,
-            ),
-            Any,
-        )
+        request = self._request_builder.build_request(method, path.encode(), headers, encoded_body)
+        upload = encoded_body if isinstance(encoded_body, Upload) else None
+        response = await self._request_or_raise(request, upload=upload)
+        return decode_response(response, Any)
 
     async def api_get(self, path: str) -> HttpResponse:
         """Send a GET request to the sidecar's own API, and return the raw response whatever its status.
@@ -813,10 +813,9 @@ class Mesh:
     ) -> HttpResponse:
         """Send a request and return the response. Raise `CallError` if its status is 400 or above."""
         response = await self.transport.request(request, timeout, upload)
-        if (
-            response.status >= 400
-            and (error := parse_call_error(await buffer_response(response, timeout=None))) is not None
-        ):
+        if response.status >= 400:
+            error = parse_call_error(await buffer_response(response, timeout=None))
+            assert error is not None
             raise error
         return response
 

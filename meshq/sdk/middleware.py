@@ -43,80 +43,106 @@ async def call_in_context(
     """
     if CONTEXT_SCOPE_KEY in scope:  # a Service mounted in another application on the link
         return await app(scope, receive, send)
-    context = scope[CONTEXT_SCOPE_KEY] = Context(request_from_scope(scope), mesh, lambda: ABANDONED_SCOPE_KEY in scope)
+    context = Context(request_from_scope(scope), mesh, is_abandoned=lambda: ABANDONED_SCOPE_KEY in scope)
+    scope[CONTEXT_SCOPE_KEY] = context
     is_from_mesh = "meshq-message-id" in context.headers
-    is_durable = "meshq-durable" in context.headers
-    buffered_messages: list[Message] = []
-    status = 0
-    body_size = 0
-    response_started = False
-    unrelated_error = sys.exception()  # the event loop itself may be running in an `except` block
-
-    def add_cause(message: Message) -> Message:
-        # Frameworks send an error response from their `except` block, so its exception is still being handled.
-        if message.get("status", 0) >= 400 and is_durable and is_from_sidecar:
-            error = sys.exception()
-            if error is not None and error is not unrelated_error:
-                cause = describe_exception(error)
-                if cause.location or message["status"] >= 500:  # the body explains the framework's own 404 or 422
-                    return {**message, "headers": [*message.get("headers", ()), cause.as_header()]}
-        return message
-
-    async def send_problem(problem: Problem) -> None:
-        await problem_response(problem)(scope, receive, lambda message: send(add_cause(message)))
-
-    async def flush() -> None:
-        nonlocal response_started
-        response_started = True
-        if context.progress_reporter is not None:
-            await context.progress_reporter.flush()
-        while buffered_messages:
-            await send(buffered_messages.pop(0))
-
-    async def check_handler_outcome(status: int) -> None:
-        if context.raised_problem is not None and status != context.raised_problem.status:
-            raise context.raised_problem
-        if status < 400 and "nested" in vars(context):
-            await context.nested.check_all_awaited()
-
-    async def checked_send(message: Message) -> None:
-        nonlocal status, body_size, response_started
-        if message["type"] == "http.response.start":
-            await check_handler_outcome(message["status"])
-            status = message["status"]
-            body_size = 0
-            buffered_messages.clear()  # middleware may respond to an exception that was raised after the first response
-        if not is_durable:
-            context.has_responded = True
-            response_started = True
-            await send(message)
-            if message["type"] == "http.response.body" and not message.get("more_body"):
-                context.finished = True  # background tasks must not inherit the caller's deadline
-            return
-        buffered_messages.append(add_cause(message))
-        body_size += len(message.get("body", b""))
-        # Streamed responses are buffered too, because the receiver treats them as complete after Content-Length bytes.
-        if status >= 400 or (body_size > MAX_BODY_BYTES and message.get("more_body")):
-            await flush()
-
+    responder = _Responder(context, send, is_from_sidecar)
     try:
         with use_context(context), _extra_thread() if is_from_mesh else nullcontext():
-            await app(scope, receive, checked_send)
-            if buffered_messages:  # background tasks and dependency cleanup have run since the first check
-                await check_handler_outcome(status)
+            await app(scope, receive, responder.send_buffered if responder.is_durable else responder.send_directly)
+            if responder.buffered_messages:  # background tasks and dependency cleanup have run since the first check
+                await _check_handler_outcome(context, responder.status)
     except BaseException as error:
-        if response_started:
+        if responder.has_started:
             raise
         if context.raised_problem is not None and isinstance(error, Exception):
-            return await send_problem(context.raised_problem)
-        if is_durable and not (must_propagate(error) or is_caused_by_disconnect(error)):
-            await send_problem(build_handler_failure(error))  # the server's own 500 would lack the cause
+            return await problem_response(context.raised_problem)(scope, receive, responder.send_error)
+        if responder.is_durable and not (must_propagate(error) or is_caused_by_disconnect(error)):
+            # The server's own 500 would lack the cause.
+            await problem_response(build_handler_failure(error))(scope, receive, responder.send_error)
         raise
     else:
-        await flush()
+        await responder.flush()
     finally:
         if context.progress_reporter is not None:
             context.progress_reporter.close()
+
+
+async def _check_handler_outcome(context: Context, status: int) -> None:
+    """Raise the problem that the handler has swallowed, or a `TypeError` if it has not awaited one of its calls."""
+    if context.raised_problem is not None and status != context.raised_problem.status:
+        raise context.raised_problem
+    has_made_calls = "nested" in vars(context)  # the property is cached at its first use
+    if status < 400 and has_made_calls:
+        await context.nested.check_all_awaited()
+
+
+class _Responder:
+    """The ASGI `send` functions for the response to one message."""
+
+    def __init__(self, context: Context, send: Send, is_from_sidecar: bool) -> None:
+        self.is_durable = "meshq-durable" in context.headers
+        self.has_started = False
+        """Whether a part of the response has been sent, so that an error can no longer replace it."""
+        self.buffered_messages: list[Message] = []
+        self.status = 0
+        """The status of the buffered response."""
+        self._body_bytes = 0
+        self._context = context
+        self._send = send
+        self._reports_cause = self.is_durable and is_from_sidecar
+        self._unrelated_error = sys.exception()  # the event loop itself may be running in an `except` block
+
+    async def send_directly(self, message: Message) -> None:
+        """Send a part of the response to a request-reply call."""
+        if message["type"] == "http.response.start":
+            await _check_handler_outcome(self._context, message["status"])
+        self._context.has_responded = True
+        self.has_started = True
+        await self._send(message)
+        if message["type"] == "http.response.body" and not message.get("more_body"):
+            self._context.finished = True  # background tasks must not inherit the caller's deadline
+
+    async def send_buffered(self, message: Message) -> None:
+        """Buffer a part of the response to a job or event until `flush`, unless it is an error or too large."""
+        if message["type"] == "http.response.start":
+            await _check_handler_outcome(self._context, message["status"])
+            self.status = message["status"]
+            # Middleware may respond to an exception that was raised after the first response.
+            self.buffered_messages.clear()
+            self._body_bytes = 0
+        self.buffered_messages.append(self._add_cause(message))
+        self._body_bytes += len(message.get("body", b""))
+        # Streamed responses are buffered too, because the receiver treats them as complete after Content-Length bytes.
+        is_too_large = self._body_bytes > MAX_BODY_BYTES and message.get("more_body")
+        if self.status >= 400 or is_too_large:
+            await self.flush()
+
+    async def send_error(self, message: Message) -> None:
+        """Send a part of an error response that replaces the application's response."""
+        await self._send(self._add_cause(message))
+
+    async def flush(self) -> None:
+        """Send the job's last progress report, and then the buffered response."""
+        self.has_started = True
+        if self._context.progress_reporter is not None:
+            await self._context.progress_reporter.flush()
+        while self.buffered_messages:
+            await self._send(self.buffered_messages.pop(0))
+
+    def _add_cause(self, message: Message) -> Message:
+        """Add the `Meshq-Cause` header, if `message` starts an error response to an exception."""
+        status = message.get("status", 0)
+        if status < 400 or not self._reports_cause:
+            return message
+        # Frameworks send an error response from their `except` block, so its exception is still being handled.
+        error = sys.exception()
+        if error is None or error is self._unrelated_error:
+            return message
+        cause = describe_exception(error)
+        if status < 500 and not cause.location:  # the body explains the framework's own 404 or 422
+            return message
+        return {**message, "headers": [*message.get("headers", ()), cause.as_header()]}
 
 
 def request_from_scope(scope: Scope) -> HttpRequest:
@@ -124,7 +150,8 @@ def request_from_scope(scope: Scope) -> HttpRequest:
     method = scope.get("method", "GET").encode()  # a WebSocket scope has none
     path = scope.get("raw_path") or scope["path"].encode()
     query = scope["query_string"]
-    return HttpRequest(method, path + b"?" + query if query else path, scope["headers"], body=None)
+    target = path + b"?" + query if query else path
+    return HttpRequest(method, target, scope["headers"], body=None)
 
 
 def problem_response(problem: Problem) -> Response:
@@ -141,7 +168,7 @@ def _extra_thread() -> Iterator[None]:
     although another instance could handle them.
     """
     limiter = current_default_thread_limiter()
-    added_threads = int(limiter.total_tokens < MAX_THREADS)
+    added_threads = 1 if limiter.total_tokens < MAX_THREADS else 0
     limiter.total_tokens += added_threads
     try:
         yield

@@ -58,22 +58,24 @@ def apply_params(path: str, params: Mapping[str, object]) -> str:
     query_params = dict(params)
 
     def fill_path_parameter(match: re.Match[str]) -> str:
-        value = query_params.pop(match[1], None)
+        name, path_suffix = match.groups()
+        value = query_params.pop(name, None)
         if value is None or value == "":
-            raise ValueError(f"{path}: `params` has no value for the path parameter {match[1]}")
-        quoted_value = quote(_format_param(value), safe="/" if match[2] else "")
+            raise ValueError(f"{path}: `params` has no value for the path parameter {name}")
+        quoted_value = quote(_format_param(value), safe="/" if path_suffix else "")
         if {".", ".."}.intersection(quoted_value.split("/")):
             raise ValueError(f"{path}: {value!r} is not allowed as a path parameter: it has a '.' or '..' segment")
         return quoted_value
 
     filled_path = _PATH_PARAMETER_PATTERN.sub(fill_path_parameter, path)
-    query_pairs = [
-        (name, _format_param(item))
-        for name, value in query_params.items()
-        for item in (value if isinstance(value, list | tuple | set | frozenset) else [value])
-        if item is not None
-    ]
-    return f"{filled_path}{'&' if '?' in filled_path else '?'}{urlencode(query_pairs)}" if query_pairs else filled_path
+    query_pairs = []
+    for name, value in query_params.items():
+        items = value if isinstance(value, list | tuple | set | frozenset) else [value]
+        query_pairs += [(name, _format_param(item)) for item in items if item is not None]
+    if not query_pairs:
+        return filled_path
+    separator = "&" if "?" in filled_path else "?"
+    return filled_path + separator + urlencode(query_pairs)
 
 
 def _format_param(value: object) -> str:

@@ -206,12 +206,13 @@ def must_be_awaited(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, 
     @wraps(method)
     def call(*args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
         coroutine = method(*args, **kwargs)
-        if (context := get_current_context()) is not None and isinstance(coroutine, CoroutineType):
+        context = get_current_context()
+        if context is not None and isinstance(coroutine, CoroutineType):
             context.nested.track_call(coroutine)
         return coroutine
 
     # Starlette's BackgroundTasks would otherwise call it in a thread, and never await the result.
     if sys.version_info >= (3, 12):
         return inspect.markcoroutinefunction(call)
-    vars(call)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    vars(call)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]  # the equivalent marker of Python 3.11
     return call

@@ -120,7 +120,8 @@ def _filter_caller_headers(headers: Mapping[str, str]) -> Headers:
     meshq_headers.pop(_KEY_GENERATED_HEADER.lower(), None)  # only the SDK may mark a key as generated
     if b"host" in inspected_headers:  # the sidecar validates Host itself, to protect against DNS rebinding
         meshq_headers[b"meshq-host"] = inspected_headers[b"host"]
-    return [*(item for item in end_to_end_headers if item[0].lower() != b"host"), *meshq_headers.items()]
+    other_headers = [(name, value) for name, value in end_to_end_headers if name.lower() != b"host"]
+    return [*other_headers, *meshq_headers.items()]
 
 
 def build_headers_and_body(
@@ -278,28 +279,17 @@ class SidecarRequestBuilder:
             ValueError: The headers are too many or too large.
         """
         context = get_current_context()
-        inherited_headers = (
-            []
-            if context is None
-            else context.nested.get_inherited_headers(with_deadline=request_reply and not context.has_responded)
-        )
+        inherited_headers: Headers = []
+        if context is not None:
+            with_deadline = request_reply and not context.has_responded
+            inherited_headers = context.nested.get_inherited_headers(with_deadline=with_deadline)
         default_headers = merge_headers(inherited_headers, tracing.get_trace_headers())
-        if (
-            default_headers and get_header(headers, b"traceparent") is not None
-        ):  # a tracestate belongs to its own traceparent
+        if default_headers and get_header(headers, b"traceparent") is not None:
+            # A tracestate belongs to its own traceparent.
             default_headers = [item for item in default_headers if item[0] != b"tracestate"]
         headers = merge_headers(self._auth_headers + default_headers, headers)
         content = None if isinstance(body, Upload) else body
-        return check_size_limits(
-            HttpRequest(
-                method=method.encode(),
-                target=target,
-                headers=headers,
-                body=content,
-                stream=None,
-                accepts_stream=request_reply,
-            )
-        )
+        return check_size_limits(HttpRequest(method.encode(), target, headers, content, accepts_stream=request_reply))
 
 
 def _needs_idempotency_key(headers: Headers, idempotency_key: str | None) -> bool:
@@ -330,4 +320,6 @@ def _generate_idempotency_key(
     # upload of an earlier attempt, and this one would be dropped as a duplicate.
     if context is not None and isinstance(content, bytes | None):
         derived_key = context.nested.derive_idempotency_key(call_description, content)
-    return derived_key, derived_key or ("" if retry is None else os.urandom(16).hex())
+    if not derived_key and retry is not None:
+        return "", os.urandom(16).hex()
+    return derived_key, derived_key

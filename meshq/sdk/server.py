@@ -94,7 +94,8 @@ class LinkServer:
 
     def __init__(self, app: ASGIApp, mesh: Mesh | None = None, *, has_port: bool = False) -> None:
         self._app = app
-        self._service = service = app if isinstance(app, MeshApplication) else None
+        service = app if isinstance(app, MeshApplication) else None
+        self._service = service
         self._mesh = mesh or (service.mesh if service else Mesh())
         self._has_app_port = has_port
         self.name = service.name if service else "the application"
@@ -186,13 +187,17 @@ class LinkServer:
             if declared_value is not None and status.get(key, declared_value) != declared_value:
                 logger.warning(
                     "this app is registered as %s %s, but its Service declares %s: check the sidecar's %s",
-                    *(status["service"], status["version"], declared_value, setting),
+                    status["service"],
+                    status["version"],
+                    declared_value,
+                    setting,
                 )
 
     def _accept_request(self, exchange: LinkExchange) -> None:
         scope = build_scope(exchange.request, self._lifespan_state)
         is_unhandled = self._has_app_port and self._service is not None and not self._service.has_route(scope)
-        if (stream := exchange.request.stream) is None or not stream.is_tunnel:
+        stream = exchange.request.stream
+        if stream is None or not stream.is_tunnel:
             cycle = AsgiRequestCycle(exchange, scope, cancels_handler=bool(self._service), is_unhandled=is_unhandled)
             self._start_handler(exchange, cycle.run(self.handle, self._generator_collector))
         elif is_unhandled:
@@ -230,7 +235,8 @@ class LinkServer:
             await call_in_context(self._app, self._mesh, scope, receive, send, is_from_sidecar=True)
 
     async def _drain(self) -> None:
-        if isinstance(link := self._serving_mesh.transport.connection, LinkConnection):
+        link = self._serving_mesh.transport.connection
+        if isinstance(link, LinkConnection):
             link.stop_accepting()
         if self._handler_tasks:
             logger.info("waiting for %d handlers to finish", len(self._handler_tasks))

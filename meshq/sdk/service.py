@@ -82,7 +82,8 @@ class Service(FastAPI):
 
     def __init__(self, name: str, *, version: str | None = None, mesh: Mesh | None = None, **options: Any) -> None:
         self.name = validate_service_name(name)
-        super().__init__(version=str(parse_version(version or "1.0.0")), **{"title": name, **options})
+        options.setdefault("title", name)
+        super().__init__(version=str(parse_version(version or "1.0.0")), **options)
         self.has_version = version is not None
         """Whether the `version` argument was passed to the constructor."""
         self.mesh = mesh if mesh is not None else Mesh()
@@ -133,18 +134,19 @@ class Service(FastAPI):
         """
         subscription_name = "" if name is None else validate_subscription_name(name)
         replay_start = None if start is None else parse_replay_start(start)
+        pattern = parse_pattern(event)._replace(namespace="" if namespace is None else validate_namespace(namespace))
         create_handler = partial(
             EventHandler,
-            parse_pattern(event)._replace(namespace="" if namespace is None else validate_namespace(namespace)),
-            SubscriptionMode(mode),
-            subscription_name,
-            dict(filter or {}),
-            replay_start,
-            None if timeout is None else parse_app_timeout(to_seconds(timeout)),
+            pattern=pattern,
+            mode=SubscriptionMode(mode),
+            name=subscription_name,
+            filter=dict(filter or {}),
+            start=replay_start,
+            timeout=None if timeout is None else parse_app_timeout(to_seconds(timeout)),
         )
 
         def register(function: F) -> F:
-            self._set_event_routes([*self._event_handlers, create_handler(function)], self._upgrades)
+            self._set_event_routes([*self._event_handlers, create_handler(function=function)], self._upgrades)
             return function
 
         return register
@@ -246,8 +248,10 @@ class Service(FastAPI):
         """Return whether a route matches the request. FastAPI's documentation pages do not count."""
         if scope["path"] in (self.openapi_url, self.docs_url, self.redoc_url, self.swagger_ui_oauth2_redirect_url):
             return False
-        routes = self.router.routes
-        return scope["path"].startswith(EVENTS_PATH) or any(r.matches(dict(scope))[0] is Match.FULL for r in routes)
+        if scope["path"].startswith(EVENTS_PATH):
+            return True
+        results = (route.matches(dict(scope)) for route in self.router.routes)
+        return any(match is Match.FULL for match, _ in results)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle an ASGI connection. Requests that do not come over the link are authenticated first."""
@@ -281,7 +285,9 @@ class Service(FastAPI):
                 return compare_digest(token, self._app_token)
             return EVENTS_PATH not in scope["path"] and not any(name.startswith(b"meshq-") for name, _ in headers)
         if get_header(headers, b"meshq-caller") is not None:
-            scope["headers"] = [(n + b"-claimed" if n == b"meshq-caller" else n, value) for n, value in headers]
+            scope["headers"] = [
+                (b"meshq-caller-claimed" if name == b"meshq-caller" else name, value) for name, value in headers
+            ]
             if not self._warned_about_token:
                 self._warned_about_token = True
                 logger.warning(
@@ -293,33 +299,32 @@ class Service(FastAPI):
         message_context: context.Context = scope[CONTEXT_SCOPE_KEY]
         root, separator, name = scope["path"].partition(EVENTS_PATH)
         if separator and root in ("", scope.get("root_path")):
-            if message_context.message_id and "meshq-event" not in message_context.headers:
-                problem = Problem("denied", f"{EVENTS_PATH} receives only events, not calls", retryable=False)
-                return await problem_response(problem)(scope, receive, send)
-            if (subscription := self._find_subscription(name, message_context.topic)) is not None:
-                scope["path"] = root + subscription.path
-                if subscription.handler.mode is SubscriptionMode.BROADCAST:
-                    message_context.broadcast_instance_id = self._instance_id
-            elif name in self.subscriptions:
-                logger.info(
-                    "skipping an event of topic %s: this app no longer has a handler for that topic",
-                    format_topic(message_context.topic),
-                )
-                return await Response(status_code=204)(scope, receive, send)
-            else:  # a catch-all route must not acknowledge the event
-                problem = Problem("not-found", f"subscription {name} has no handler", status=404)
-                return await problem_response(problem)(scope, receive, send)
-        is_durable = "meshq-durable" in message_context.headers
-        # A large file (`curl -T`) or a live stream has no content type either. Its client may be waiting for the handler.
-        upload = scope.get(UPLOAD_SCOPE_KEY)
-        may_wait = upload is not None and (upload.expects_continue or upload.length is None)
-        default_type = "" if may_wait and not is_durable else _FORM_CONTENT_TYPE
-        content_type = message_context.headers.get("content-type", default_type)
-        if message_context.message_id and content_type.startswith(_FORM_CONTENT_TYPE):
+            response = self._route_event(scope, message_context, root, name)
+            if response is not None:
+                return await response(scope, receive, send)
+        if _may_be_unlabelled_json(scope, message_context):
             receive = await _infer_json_content_type(scope, receive)
         if UPLOAD_SCOPE_KEY in scope or LINK_SCOPE_KEY not in scope:  # any other body is within MESHQ_MAX_BODY
             receive = _limit_body_parameter(scope, receive)
         return await super().__call__(scope, receive, send)
+
+    def _route_event(self, scope: Scope, message_context: context.Context, root: str, name: str) -> Response | None:
+        """Set the scope's path to that of the event's handler, or return a response if no handler may receive it."""
+        if message_context.message_id and "meshq-event" not in message_context.headers:
+            problem = Problem("denied", f"{EVENTS_PATH} receives only events, not calls", retryable=False)
+            return problem_response(problem)
+        subscription = self._find_subscription(name, message_context.topic)
+        if subscription is not None:
+            scope["path"] = root + subscription.path
+            if subscription.handler.mode is SubscriptionMode.BROADCAST:
+                message_context.broadcast_instance_id = self._instance_id
+            return None
+        if name in self.subscriptions:
+            topic = format_topic(message_context.topic)
+            logger.info("skipping an event of topic %s: this app no longer has a handler for that topic", topic)
+            return Response(status_code=204)
+        # A catch-all route must not acknowledge the event.
+        return problem_response(Problem("not-found", f"subscription {name} has no handler", status=404))
 
     def _find_subscription(self, name: str, topic: str) -> Subscription | None:
         """Return the subscription that should handle an event: the one called `name`, or else one that matches `topic`.
@@ -329,21 +334,15 @@ class Service(FastAPI):
         """
         named_subscription = self.subscriptions.get(name)
         dot_prefixed_topic = b"." + topic.encode()
-        # If the SDK derived the name from the event, no other event can have used it.
-        if named_subscription is not None and (
-            not named_subscription.handler.name
-            or not topic
-            or named_subscription.topic_regex.fullmatch(dot_prefixed_topic)
-        ):
-            return named_subscription
-        return next(
-            (
-                subscription
-                for subscription in self.subscriptions.values()
-                if subscription.topic_regex.fullmatch(dot_prefixed_topic)
-            ),
-            None,
-        )
+        if named_subscription is not None:
+            # If the SDK derived the name from the event, no other event can have used it.
+            has_derived_name = not named_subscription.handler.name
+            if has_derived_name or not topic or named_subscription.topic_regex.fullmatch(dot_prefixed_topic):
+                return named_subscription
+        for subscription in self.subscriptions.values():
+            if subscription.topic_regex.fullmatch(dot_prefixed_topic):
+                return subscription
+        return None
 
 
 def _limit_body_parameter(scope: Scope, receive: Receive) -> Receive:
@@ -363,7 +362,8 @@ def _limit_body_parameter(scope: Scope, receive: Receive) -> Receive:
                 "set max_body_size on the route or the Service, or read request.stream()"
             )
             # FastAPI turns the exception into a 400, which `call_in_context` replaces with the recorded problem.
-            problem = scope[CONTEXT_SCOPE_KEY].raised_problem = Problem("too-large", detail, retryable=False)
+            problem = Problem("too-large", detail, retryable=False)
+            scope[CONTEXT_SCOPE_KEY].raised_problem = problem
             raise problem
 
     async def receive_within_limit() -> Message:
@@ -380,6 +380,19 @@ def _limit_body_parameter(scope: Scope, receive: Receive) -> Receive:
 
 
 _FORM_CONTENT_TYPE = "application/x-www-form-urlencoded"
+
+
+def _may_be_unlabelled_json(scope: Scope, message_context: context.Context) -> bool:
+    """Return whether to read the start of the body for `_infer_json_content_type`."""
+    if not message_context.message_id:
+        return False
+    content_type = message_context.headers.get("content-type")
+    if content_type is not None:
+        return content_type.startswith(_FORM_CONTENT_TYPE)
+    # A large file (`curl -T`) or a live stream has no content type either. Its client may be waiting for the handler.
+    upload = scope.get(UPLOAD_SCOPE_KEY)
+    client_may_wait = upload is not None and (upload.expects_continue or upload.length is None)
+    return "meshq-durable" in message_context.headers or not client_may_wait
 
 
 async def _infer_json_content_type(scope: Scope, receive: Receive) -> Receive:
@@ -416,9 +429,10 @@ async def _handle_unexpected_exception(request: Request, error: Exception) -> Re
 
 def _is_from_own_host(scope: Scope) -> bool:
     """Return whether a request has arrived over loopback, or from the pod's own IP, as those of its sidecar do."""
-    server_host = (scope.get("server") or [""])[0]
+    server_host, *_ = scope.get("server") or [""]
     if server_host in ("127.0.0.1", "::1"):
         return True
     # A server that trusts these headers replaces the client's address with their value.
     is_forwarded = any(name in (b"forwarded", b"x-forwarded-for") for name, _ in scope["headers"])
-    return not is_forwarded and server_host == (scope.get("client") or [None])[0]
+    client_host, *_ = scope.get("client") or [None]
+    return not is_forwarded and server_host == client_host

@@ -23,8 +23,10 @@ Decoder = Callable[[bytes], list[T]]
 
 MAX_BUFFERED_BYTES = 256 * 2**20
 """Maximum size of a response body, body parameter, line or event that the SDK holds in memory, in bytes."""
-MAX_ERROR_BYTES, MAX_ERROR_SECONDS = 2**20, 5.0
-"""How much of a streamed error response is read for the exception's message, and for how long."""
+MAX_ERROR_BYTES = 2**20
+"""How much of a streamed error response is read for the exception's message."""
+MAX_ERROR_SECONDS = 5.0
+"""For how long a streamed error response is read."""
 _STREAM_HINT = "read it incrementally with mesh.stream(...) or job.stream()"
 
 
@@ -32,7 +34,7 @@ async def buffer_response(response: HttpResponse, timeout: float | None) -> Http
     """Return the response with its stream, if any, read into `body`.
 
     Args:
-        response: The response. If its status is 400 or above, an incomplete body is not an error, because the status is.
+        response: The response. If its status is 400 or above, an incomplete body is returned as it is.
         timeout: Time limit in seconds, or None for no limit.
 
     Raises:
@@ -95,13 +97,18 @@ def decode_bytes(chunk: bytes) -> list[bytes]:
 
 def create_text_decoder() -> Decoder[str]:
     """Return a UTF-8 decoder for characters that may span chunks."""
-    decoder = codecs.getincrementaldecoder("utf-8")("replace")
-    return lambda chunk: [text] if (text := decoder.decode(chunk, final=not chunk)) else []
+    decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
+
+    def decode(chunk: bytes) -> list[str]:
+        text = decoder.decode(chunk, final=not chunk)
+        return [text] if text else []
+
+    return decode
 
 
 def create_line_decoder() -> Decoder[str]:
     """Return a decoder for UTF-8 lines that end in LF, CRLF or CR. `str.splitlines` would also split at U+2028."""
-    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder("utf-8-sig")("replace"), translate=True)
+    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder("utf-8-sig")(errors="replace"), translate=True)
     parts: list[str] = []
 
     def decode(chunk: bytes) -> list[str]:
@@ -110,7 +117,9 @@ def create_line_decoder() -> Decoder[str]:
             lines[0] = "".join([*parts, lines[0]])
             parts.clear()
         parts.append(rest)
-        return lines if chunk or not any(parts) else [*lines, "".join(parts)]
+        if not chunk and any(parts):  # the last line has no line ending
+            lines.append("".join(parts))
+        return lines
 
     return decode
 
@@ -161,7 +170,8 @@ class StreamedResponse:
         self._send = None
         if send is None:
             raise RuntimeError("this call was already sent: call stream(...) again to repeat it")
-        response = self._response = await send()
+        response = await send()
+        self._response = response
         self._stream = response.stream or BodyStream.from_bytes(response.body)
         self._stream.add_done_callback(lambda _: self._readable.set())
         self._stream.start(self._readable.set)
@@ -242,6 +252,8 @@ class StreamedResponse:
                 )
             if not chunk and stream.outcome is None:
                 await self._readable.wait()
-        if stream.outcome is not StreamOutcome.COMPLETED:
-            raise (self._upload and self._upload.error) or _build_truncation_error(stream)
-        return []
+        if stream.outcome is StreamOutcome.COMPLETED:
+            return []
+        if self._upload is not None and self._upload.error is not None:
+            raise self._upload.error
+        raise _build_truncation_error(stream)

@@ -6,11 +6,10 @@ import json
 import logging
 import re
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Container, Generator, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import cached_property, partial, update_wrapper, wraps
-from itertools import count
 from typing import Annotated, Any, NamedTuple
 
 from fastapi import Body, Depends, Request, Response
@@ -54,7 +53,7 @@ class EventHandler(NamedTuple):
 
 
 class Upgrade(NamedTuple):
-    """A function that converts an event from major version `from_major` to `to_major`, as registered with `Service.upgrade`."""
+    """A function that converts an event to a newer major version, as registered with `Service.upgrade`."""
 
     event: str
     from_major: int
@@ -153,16 +152,10 @@ def _bind_event_parameter(function: Function, event_dependency: Function | None)
     Raises:
         TypeError: The function is a generator, or more than one parameter could be the event.
     """
-    if inspect.isgeneratorfunction(unwrapped_function := inspect.unwrap(function)) or inspect.isasyncgenfunction(
-        unwrapped_function
-    ):
+    unwrapped_function = inspect.unwrap(function)
+    if inspect.isgeneratorfunction(unwrapped_function) or inspect.isasyncgenfunction(unwrapped_function):
         raise TypeError(f"{function!r} cannot handle an event, because it is a generator")
-    try:
-        signature = inspect.signature(function, eval_str=True)
-    except NameError:  # imported only for type checkers; FastAPI resolves the other annotations
-        signature = inspect.signature(function)
-    bound_arguments = function.keywords if isinstance(function, partial) else {}
-    parameters = {name: param for name, param in signature.parameters.items() if name not in bound_arguments}
+    parameters = _get_unbound_parameters(function)
     dependant = APIRoute("/", _with_parameters(function, parameters.values()), response_model=None).dependant
     # FastAPI takes a parameter of a scalar type from the query, but an event has no query.
     optional_params = [param for param in dependant.query_params if not param.field_info.is_required()]
@@ -176,26 +169,44 @@ def _bind_event_parameter(function: Function, event_dependency: Function | None)
     for field in optional_params:
         if field is not event_params[0] and parameters[field.name].default is field.field_info.default:
             del parameters[field.name]  # FastAPI would pass a deep copy of the default
-    for field in event_params:
-        event_type = field.field_info.annotation
-        constraints = field.field_info.metadata
-        event_dependency = event_dependency or (_read_raw_body if event_type is bytes else None)
-        parameter = parameters[field.name]
-        if event_dependency is not None or not dependant.body_params:
-            param_marker = Body() if event_dependency is None else Depends(event_dependency)
-            annotation = Annotated[event_type, *constraints, param_marker]  # type: ignore[valid-type]
-            default = (
-                field.default
-                if optional_params and field is optional_params[0] and not event_dependency
-                else inspect.Parameter.empty
-            )
-            parameter = parameter.replace(annotation=annotation, default=default)
-        if event_dependency is None and event_type is Any:
-            parameter = parameter.replace(default=None)  # an event may have no data
-        elif event_dependency is None and dependant.body_params and not isinstance(parameter.annotation, str):
-            parameter = parameter.replace(annotation=Annotated[parameter.annotation, BeforeValidator(_parse_json)])
-        parameters[field.name] = parameter
+    if event_params:
+        (field,) = event_params
+        parameters[field.name] = _annotate_event_parameter(
+            parameters[field.name], field, event_dependency, is_scalar=not dependant.body_params
+        )
     return _with_parameters(function, parameters.values())
+
+
+def _get_unbound_parameters(function: Function) -> dict[str, inspect.Parameter]:
+    try:
+        signature = inspect.signature(function, eval_str=True)
+    except NameError:  # imported only for type checkers; FastAPI resolves the other annotations
+        signature = inspect.signature(function)
+    bound_arguments = function.keywords if isinstance(function, partial) else {}
+    return {name: param for name, param in signature.parameters.items() if name not in bound_arguments}
+
+
+def _annotate_event_parameter(
+    parameter: inspect.Parameter, field: Any, dependency: Function | None, *, is_scalar: bool
+) -> inspect.Parameter:
+    """Make FastAPI fill `parameter` from `dependency` or else the body. `field` is FastAPI's description of it."""
+    event_type = field.field_info.annotation
+
+    def with_source(source: Any, default: Any) -> inspect.Parameter:
+        annotation = Annotated[event_type, *field.field_info.metadata, source]  # type: ignore[valid-type]
+        return parameter.replace(annotation=annotation, default=default)
+
+    if dependency is None and event_type is bytes:
+        dependency = _read_raw_body
+    if dependency is not None:
+        return with_source(Depends(dependency), default=parameter.empty)
+    if is_scalar:
+        parameter = with_source(Body(), default=parameter.empty if field.field_info.is_required() else field.default)
+    if event_type is Any:
+        return parameter.replace(default=None)  # an event may have no data
+    if is_scalar or isinstance(parameter.annotation, str):
+        return parameter
+    return parameter.replace(annotation=Annotated[parameter.annotation, BeforeValidator(_parse_json)])
 
 
 def _with_parameters(function: Function, parameters: Iterable[inspect.Parameter]) -> Function:
@@ -236,21 +247,28 @@ def plan_subscriptions(handlers: Sequence[EventHandler], upgrades: Sequence[Upgr
 
     def add(handler: EventHandler, major: int, name: str, upgrade_chain: tuple[Upgrade, ...]) -> None:
         pattern = handler.pattern._replace(major=major)
-        mode_suffix = () if handler.mode is SubscriptionMode.SHARED else (handler.mode.value,)
-        candidate_names = (
-            default_subscription_name(pattern, *mode_suffix, *((str(n),) if n > 1 else ())) for n in count(1)
-        )
-        name = name or next(candidate for candidate in candidate_names if candidate not in subscriptions)
+        name = name or _choose_default_name(pattern, handler.mode, used_names=subscriptions)
         if name in subscriptions:
             raise ValueError(f"two subscriptions are named {name!r}: give one of them another name")
         subscriptions[name] = Subscription(name, pattern, handler, upgrade_chain)
 
-    for handler in sorted(handlers, key=lambda candidate: not candidate.name):
-        add(handler, handler.pattern.major, handler.name, ())
+    for handler in sorted(handlers, key=lambda candidate: not candidate.name):  # the named ones first
+        add(handler, handler.pattern.major, handler.name, upgrade_chain=())
     for handler in handlers:
         for major, upgrade_chain in _find_upgrade_paths(upgrades, handler.pattern).items():
-            add(handler, major, handler.name and f"{handler.name}-v{major}", upgrade_chain)
+            name = f"{handler.name}-v{major}" if handler.name else ""
+            add(handler, major, name, upgrade_chain)
     return subscriptions
+
+
+def _choose_default_name(pattern: EventPattern, mode: SubscriptionMode, used_names: Container[str]) -> str:
+    suffixes = [] if mode is SubscriptionMode.SHARED else [mode.value]
+    name = default_subscription_name(pattern, *suffixes)
+    number = 1
+    while name in used_names:
+        number += 1
+        name = default_subscription_name(pattern, *suffixes, str(number))
+    return name
 
 
 async def subscribe(mesh: Mesh, subscriptions: Mapping[str, Subscription]) -> None:
@@ -259,6 +277,13 @@ async def subscribe(mesh: Mesh, subscriptions: Mapping[str, Subscription]) -> No
     Raises:
         CallError: There is no sidecar within MESHQ_HEALTH_TIMEOUT, or a subscription is rejected.
     """
+    _warn_about_unnamed_duplicates(subscriptions)
+    for subscription in subscriptions.values():
+        await _create_subscription(mesh, subscription)
+    await _delete_obsolete_subscriptions(mesh, subscriptions)
+
+
+def _warn_about_unnamed_duplicates(subscriptions: Mapping[str, Subscription]) -> None:
     unnamed_handler_counts = Counter(
         (entry.pattern, entry.handler.mode) for entry in subscriptions.values() if not entry.handler.name
     )
@@ -267,15 +292,18 @@ async def subscribe(mesh: Mesh, subscriptions: Mapping[str, Subscription]) -> No
             logger.warning(
                 "%d handlers of %s have subscriptions that are named only by handler order: pass name=... to each "
                 "handler, or reordering the handlers will swap their queued events",
-                *(handler_count, pattern),
+                handler_count,
+                pattern,
             )
-    for subscription in subscriptions.values():
-        await _create_subscription(mesh, subscription)
+
+
+async def _delete_obsolete_subscriptions(mesh: Mesh, subscriptions: Mapping[str, Subscription]) -> None:
     try:
         async with TimeLimit(None if subscriptions else CLEANUP_TIMEOUT_SECONDS):
             # The sidecar outlives the application, and keeps the subscriptions of its earlier runs.
             for entry in await mesh.api_request("GET", "/v1/subscriptions"):
-                if (name := entry["name"]) not in subscriptions and entry["path"] == EVENTS_PATH + name:
+                name = entry["name"]
+                if name not in subscriptions and entry["path"] == EVENTS_PATH + name:
                     logger.info("deleting subscription %s, which no longer has a handler", name)
                     await mesh.api_request("DELETE", f"/v1/subscriptions/{name}")
     except TimeoutError:

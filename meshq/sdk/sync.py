@@ -18,6 +18,8 @@ from meshq.sdk.views import ServiceView
 P = ParamSpec("P")
 T = TypeVar("T")
 M_co = TypeVar("M_co", covariant=True)
+_Runner = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
+"""Calls an async function on the client's event loop, and blocks until it has returned."""
 
 
 class BlockingWrapper(Protocol[M_co]):
@@ -42,9 +44,7 @@ def make_blocking(
     return blocking_method
 
 
-def _iterate_blocking(
-    items: AsyncGenerator[T, None], run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
-) -> Generator[T, None, None]:
+def _iterate_blocking(items: AsyncGenerator[T, None], run: _Runner) -> Generator[T, None, None]:
     """Yield the items of an async generator, none of which may be None."""
 
     async def next_item() -> T | None:
@@ -69,9 +69,7 @@ class SyncStreamedResponse:
         ```
     """
 
-    def __init__(
-        self, response: StreamedResponse, run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
-    ) -> None:
+    def __init__(self, response: StreamedResponse, run: _Runner) -> None:
         self._response = response
         self._run = run
 
@@ -130,7 +128,7 @@ class SyncStreamedResponse:
 class SyncJob(Generic[Body]):
     """The blocking counterpart of `Job`. Returned by `SyncMesh.send` and `SyncMesh.job`."""
 
-    def __init__(self, job: Job[Body], run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]) -> None:
+    def __init__(self, job: Job[Body], run: _Runner) -> None:
         self.id = job.id
         self._job = job
         self._run = run

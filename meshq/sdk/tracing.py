@@ -10,10 +10,8 @@ _OTEL_TRACE_MODULE = "opentelemetry.trace"
 
 def get_trace_headers() -> Headers:
     """Return the `traceparent`, `tracestate` and `baggage` headers of the current span, if there is one."""
-    if (
-        _OTEL_TRACE_MODULE not in sys.modules
-        or not sys.modules[_OTEL_TRACE_MODULE].get_current_span().get_span_context().is_valid
-    ):
+    trace = sys.modules.get(_OTEL_TRACE_MODULE)
+    if trace is None or not trace.get_current_span().get_span_context().is_valid:
         return []
     carrier: dict[str, str] = {}
     import_module("opentelemetry.propagate").inject(carrier)

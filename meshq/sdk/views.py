@@ -58,4 +58,5 @@ def parse_service_view(body: Mapping[str, Any], response: HttpResponse) -> Servi
         )
         for version in body["versions"]
     )
-    return ServiceView(str(body["name"]), versions, int(index), get_header(response.headers, b"meshq-stale") == b"true")
+    is_stale = get_header(response.headers, b"meshq-stale") == b"true"
+    return ServiceView(name=str(body["name"]), versions=versions, index=int(index), stale=is_stale)

@@ -109,25 +109,26 @@ class WebSocketCycle:
         return message
 
     async def _send(self, message: Message) -> None:
-        match message["type"], self._reader is not None:
-            case "websocket.close", _:
+        is_accepted = self._reader is not None
+        match message["type"]:
+            case "websocket.close":
                 self._close(message.get("code", CloseReason.NORMAL_CLOSURE), message.get("reason") or "")
             case _ if self._disconnect_message is not None:
                 raise CallerDisconnectedError("the WebSocket connection is closed")
-            case "websocket.send", True:
+            case "websocket.send" if is_accepted:
                 text = message.get("text")
                 await self._write(BytesMessage(message["bytes"]) if text is None else TextMessage(text))
                 await asyncio.sleep(0)  # a handler that only sends must not block the event loop
-            case "websocket.accept", False:
+            case "websocket.accept" if not is_accepted:
                 headers: Headers = [(b"Sec-WebSocket-Accept", generate_accept_token(self._key))]
                 if subprotocol := message.get("subprotocol"):
                     headers.append((b"Sec-WebSocket-Protocol", subprotocol.encode()))
                 headers += message.get("headers") or ()
                 self._reader = asyncio.get_running_loop().create_task(self._read())
-                self._exchange.respond(HttpResponse(101, headers, body=b"", stream=self._to_client))
-            case "websocket.http.response.start", False:
+                self._exchange.respond(HttpResponse(101, headers, stream=self._to_client))
+            case "websocket.http.response.start" if not is_accepted:
                 self._denial = HttpResponse(message["status"], list(message.get("headers", ())))
-            case "websocket.http.response.body", False:
+            case "websocket.http.response.body" if not is_accepted:
                 self._denial = self._denial._replace(body=self._denial.body + message.get("body", b""))
                 if not message.get("more_body") or len(self._denial.body) > MAX_BODY_BYTES:
                     self._close(CloseReason.ABNORMAL_CLOSURE)
@@ -154,18 +155,22 @@ class WebSocketCycle:
                     if isinstance(event, Ping):
                         await self._write(event.response())
                     elif isinstance(event, TextMessage | BytesMessage):
-                        buffer += event.data.encode() if isinstance(event, TextMessage) else event.data
-                        if len(buffer) > MAX_BODY_BYTES:
-                            self._close(CloseReason.MESSAGE_TOO_BIG, f"the limit is {MAX_BODY_BYTES} bytes")
-                        elif event.message_finished:
-                            is_text = isinstance(event, TextMessage)
-                            await self._deliver({"text": buffer.decode()} if is_text else {"bytes": bytes(buffer)})
-                            buffer.clear()
+                        await self._add_fragment(buffer, event)
         except StreamAbortedError:
             pass
         finally:
             self._on_disconnect()
             self._to_client.end()
+
+    async def _add_fragment(self, buffer: bytearray, event: TextMessage | BytesMessage) -> None:
+        """Append a part of a message to `buffer`, and deliver the message once it is complete."""
+        buffer += event.data.encode() if isinstance(event, TextMessage) else event.data
+        if len(buffer) > MAX_BODY_BYTES:
+            self._close(CloseReason.MESSAGE_TOO_BIG, f"the limit is {MAX_BODY_BYTES} bytes")
+        elif event.message_finished:
+            is_text = isinstance(event, TextMessage)
+            await self._deliver({"text": buffer.decode()} if is_text else {"bytes": bytes(buffer)})
+            buffer.clear()
 
     async def _deliver(self, content: dict[str, Any]) -> None:
         while self._unread_message is not None and self._disconnect_message is None:

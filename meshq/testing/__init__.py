@@ -49,7 +49,8 @@ if not TYPE_CHECKING:  # hidden from type checkers, so that they still report un
             raise ImportError(
                 f"meshq.testing runs the real sidecar, but {describe_missing_package(error, 'testing')}"
             ) from error
-        value = globals()[name] = getattr(module, name)
+        value = getattr(module, name)
+        globals()[name] = value
         return value
 
 

@@ -78,13 +78,13 @@ class SharedInfrastructure:
 
     def __init__(self, time: VirtualTime, keep_running: Callable[[Future[Any]], None]) -> None:
         self.virtual_time = time
-        self.clock = clock = time.clock
+        self.clock = time.clock
         self.keep_running = keep_running
         """Called by another thread before it waits for a future, to make sure that the test's event loop is running."""
         self.loop = asyncio.get_running_loop()
-        self.hub = EmbeddedHub(path=None, clock=clock)
-        self.registry = EmbeddedRegistry(clock, ttl_ms=LEASE_MS)
-        self.store = EmbeddedStore(clock)
+        self.hub = EmbeddedHub(path=None, clock=self.clock)
+        self.registry = EmbeddedRegistry(self.clock, ttl_ms=LEASE_MS)
+        self.store = EmbeddedStore(self.clock)
         self.blob_directory = TemporaryDirectory(prefix="meshq-testing-")
         """The default object store, for large jobs and events."""
         self.recorder = MessageRecorder(lambda: time.elapsed)
@@ -129,7 +129,7 @@ class RunningInstance:
         infrastructure: The infrastructure of the test's mesh.
         name: The service name.
         version: The service version.
-        instance: The instance ID.
+        instance_id: The instance ID.
         settings: The sidecar's settings, by environment variable name.
 
     Raises:
@@ -173,8 +173,8 @@ class RunningInstance:
             infrastructure.registry,
             infrastructure.store,
             infrastructure.clock,
-            listeners=SidecarListeners(self._server, MemoryServer(1), NullNameServer()),
-            rng=float,  # always returns 0.0, which disables jitter and keeps tests deterministic
+            listeners=SidecarListeners(self._server, MemoryServer(max_body=1), NullNameServer()),
+            rng=lambda: 0.0,  # disables jitter and keeps tests deterministic
         )
         self._app_transports: list[InMemoryTransport] = []
         self._start_lock = asyncio.Lock()
@@ -208,9 +208,8 @@ class RunningInstance:
             raise ConnectionRefusedError(f"the test stopped service {self.name}")
         await self.start()
         transport = self._server.connect(protocol)
-        self._app_transports = [
-            app_transport for app_transport in self._app_transports if not app_transport.is_closing()
-        ] + [transport]
+        self._app_transports = [other for other in self._app_transports if not other.is_closing()]
+        self._app_transports.append(transport)
         return transport
 
     async def reconnect(self) -> None:
@@ -237,7 +236,8 @@ class RunningInstance:
             for instance in snapshot.services[self.name].instances
             if instance.id == self.instance_id and instance.majors
         ]
-        return any(instance.state is InstanceState.READY for instance in registrations) is self.is_sidecar_reachable
+        is_ready = any(instance.state is InstanceState.READY for instance in registrations)
+        return is_ready == self.is_sidecar_reachable
 
     @asynccontextmanager
     async def serving(self, app: Any, mesh: Mesh) -> AsyncIterator[None]:
@@ -262,11 +262,9 @@ class RunningInstance:
         infrastructure = self._infrastructure
 
         def create_connection() -> SidecarConnection:
-            return (
-                original_factory()
-                if asyncio.get_running_loop() is infrastructure.loop
-                else RelayConnection(mesh, infrastructure.loop, infrastructure.keep_running)
-            )
+            if asyncio.get_running_loop() is infrastructure.loop:
+                return original_factory()
+            return RelayConnection(mesh, infrastructure.loop, infrastructure.keep_running)
 
         def undo() -> None:
             mesh._sidecar = original_address
@@ -294,14 +292,9 @@ class _FaultInjectingServer(LinkServer):
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = request_from_scope(scope)
         self._infrastructure.recorder.record_attempt(request)
-        if failure := next(
-            (
-                candidate
-                for candidate in self._infrastructure.injected_failures[self._instance.name]
-                if candidate.matches(request)
-            ),
-            None,
-        ):
+        failures = self._infrastructure.injected_failures[self._instance.name]
+        failure = next((candidate for candidate in failures if candidate.matches(request)), None)
+        if failure is not None:
             if failure.remaining_count is not None:
                 failure.remaining_count -= 1
             await asyncio.sleep(failure.delay_seconds)

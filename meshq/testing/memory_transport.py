@@ -157,12 +157,13 @@ def connect_protocols(
     first: asyncio.BaseProtocol, second: asyncio.BaseProtocol
 ) -> tuple[InMemoryTransport, InMemoryTransport]:
     """Connect two protocols in memory, and return their transports in the same order."""
-    transports = InMemoryTransport(first), InMemoryTransport(second)
-    transports[0].peer = transports[1]
-    transports[1].peer = transports[0]
-    second.connection_made(transports[1])
-    first.connection_made(transports[0])
-    return transports
+    first_transport = InMemoryTransport(first)
+    second_transport = InMemoryTransport(second)
+    first_transport.peer = second_transport
+    second_transport.peer = first_transport
+    second.connection_made(second_transport)
+    first.connection_made(first_transport)
+    return first_transport, second_transport
 
 
 class MemoryServer(Server):
@@ -192,9 +193,11 @@ class MemoryServer(Server):
         Raises:
             ConnectionRefusedError: The server is not listening.
         """
-        if (context := self._context) is None or self.closing:
+        context = self._context
+        if context is None or self.closing:
             raise ConnectionRefusedError("the sidecar is not listening")
-        return connect_protocols(client, Http1Connection(self, context.handler, lambda _: context))[0]
+        client_transport, _ = connect_protocols(client, Http1Connection(self, context.handler, lambda _: context))
+        return client_transport
 
 
 class RelayConnection:
@@ -247,9 +250,11 @@ class RelayConnection:
         chunks = iterate_stream(source)
         try:
             while await wait_writable(stream):
-                if not (chunk := await self._run_on_test_loop(partial(anext, chunks, b""))):
+                chunk = await self._run_on_test_loop(partial(anext, chunks, b""))
+                if chunk:
+                    stream.write(chunk)
+                else:
                     stream.end()
-                stream.write(chunk)
         except (StreamAbortedError, MeshStalledError) as error:
             stream.abort(str(error))
         finally:

@@ -84,10 +84,10 @@ class TestMesh:
         self._sidecar_stack = AsyncExitStack()
 
     def __repr__(self) -> str:
+        if self._virtual_time is None:
+            return "<TestMesh, not open>"
         instance_ids = ", ".join(instance.instance_id for instance in self._instances)
-        return (
-            f"<TestMesh +{self._time.elapsed:.3f} s: {instance_ids}>" if self._virtual_time else "<TestMesh, not open>"
-        )
+        return f"<TestMesh +{self._time.elapsed:.3f} s: {instance_ids}>"
 
     async def __aenter__(self) -> Self:
         """Open the mesh, and take over the clock of the running event loop.
@@ -98,7 +98,8 @@ class TestMesh:
         """
         if self._shared_infrastructure is not None:
             raise RuntimeError("a TestMesh can be opened only once: create a new one for the next test")
-        time = self._virtual_time = VirtualTime(self._stall_timeout, SIDECAR_HOST_SUFFIX, self._connect)
+        time = VirtualTime(self._stall_timeout, SIDECAR_HOST_SUFFIX, self._connect)
+        self._virtual_time = time
         self._shared_infrastructure = SharedInfrastructure(time, self.keep_running)
         self._sidecar_stack.enter_context(self._shared_infrastructure.blob_directory)
         self._sidecar_stack.push_async_callback(self._shared_infrastructure.hub.close)
@@ -121,8 +122,9 @@ class TestMesh:
             raise time.stall_error from None
 
     async def _close(self) -> None:
-        async with self._sidecar_stack, self._app_stack:
-            """Leaving this block closes the apps and then the sidecars, each group in reverse order of starting."""
+        """Close the apps and then the sidecars, each group in reverse order of starting."""
+        async with self._sidecar_stack:
+            await self._app_stack.aclose()
 
     def _patch_context_clock(self) -> None:
         """Make `Context.time_left` read the mesh's clock instead of the real one."""
@@ -365,7 +367,7 @@ class TestMesh:
         self._get_injected_failures(service).clear()
 
     def _get_injected_failures(self, service: str) -> list[InjectedFailure]:
-        self._get_instances(service)
+        self._get_instances(service)  # rejects an unknown service
         return self._infrastructure.injected_failures[service]
 
     async def set_route(self, service: str, /, **policy: Any) -> None:
@@ -380,7 +382,7 @@ class TestMesh:
         """
         from meshq.policies.route_policy import RoutePolicy  # imported late: building the model is slow
 
-        self._get_instances(service)
+        self._get_instances(service)  # rejects an unknown service
         route = RoutePolicy.model_validate(policy).to_policy(service, now_ms=self._time.clock.mesh_ms())
         await self._infrastructure.registry.put_policy(service, route)
         await self._time.run_with_auto_advance(self._wait_until_sidecars_synced())
@@ -451,12 +453,11 @@ class TestMesh:
             ValueError: The service is not in this mesh.
         """
         majors = sorted({major for item in self._get_instances(service) for major in item.served_majors})
-        return [
-            item for major in majors for item in self._read_dead_letters(dead_letter_queue(topic_name(service, major)))
-        ]
+        queues = [dead_letter_queue(topic_name(service, major)) for major in majors]
+        return [dead_letter for queue in queues for dead_letter in self._read_dead_letters(queue)]
 
     def _read_dead_letters(self, queue: str) -> list[DeadLetter]:
-        consumer, _ = self._infrastructure.hub.browse(queue, MAX_DEAD_LETTERS, None)
+        consumer, _ = self._infrastructure.hub.browse(queue, MAX_DEAD_LETTERS, client=None)
         dead_letters = [
             build_dead_letter(decode_delivery(delivery)) for delivery in consumer.unsettled_deliveries.values()
         ]
@@ -549,11 +550,11 @@ class TestMesh:
             and reason in (None, dead_letter.reason)
             and (body is ANY or dead_letter.body == _normalize_body(body))
         ]
-        description = (
-            f"dead letter of {service}"
-            + (f" for {operation}" if operation else "")
-            + (f" with reason {reason}" if reason else "")
-        )
+        description = f"dead letter of {service}"
+        if operation:
+            description += f" for {operation}"
+        if reason:
+            description += f" with reason {reason}"
         _assert_count(
             len(matching_dead_letters),
             times,
@@ -573,8 +574,11 @@ def _normalize_body(body: Any) -> Any:
 
 
 def _describe_expectation(description: str, body: Any, key: str | None) -> str:
-    body_note = "" if body is ANY else f" with {_normalize_body(body)!r}"
-    return description + body_note + ("" if key is None else f" and key {key!r}")
+    if body is not ANY:
+        description += f" with {_normalize_body(body)!r}"
+    if key is not None:
+        description += f" and key {key!r}"
+    return description
 
 
 def _assert_count(
@@ -584,7 +588,8 @@ def _assert_count(
     heading: str,
     recorded_messages: Sequence[Message] | Sequence[DeadLetter],
 ) -> None:
-    if count != times and not (times is None and count):
+    is_expected = count > 0 if times is None else count == times
+    if not is_expected:
         expected_count_text = "at least one" if times is None else str(times)
         listing = "\n".join(f"  {item}" for item in recorded_messages) or "  nothing"
         raise AssertionError(f"{expected_count_text} expected, {count} found: {description}\n{heading}:\n{listing}")

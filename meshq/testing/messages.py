@@ -174,6 +174,14 @@ class _RecordedUpload:
     frame_count: int = 0
 
 
+def _get_destination_topic(publication: Publication) -> str | None:
+    target = resolve_destination(publication.routing_key)
+    if (event_topic := delayed_event_topic(target)) is not None:
+        return event_topic
+    queue_name = parse_queue_name(target)
+    return None if queue_name is None else queue_name.topic
+
+
 class MessageRecorder:
     """Records the calls and events that sidecars publish, and their delivery attempts.
 
@@ -189,13 +197,8 @@ class MessageRecorder:
         self._uploads: dict[str, _RecordedUpload] = {}
 
     def record(self, publication: Publication) -> None:
-        """Record the calls or events in a publication, and their streamed bodies. Replies and dead letters are ignored."""
-        target = resolve_destination(publication.routing_key)
-        event_topic = delayed_event_topic(target)
-        parsed_queue_name = parse_queue_name(target)
-        topic = (
-            event_topic if event_topic is not None else None if parsed_queue_name is None else parsed_queue_name.topic
-        )
+        """Record the calls or events in a publication, and their streamed bodies."""
+        topic = _get_destination_topic(publication)
         if topic is None and not self._uploads:  # a reply or a dead letter
             return
         try:
@@ -240,11 +243,9 @@ class MessageRecorder:
     def get_calls(self, service: str, operation: str | None) -> list[Message]:
         """Return the calls to a service in the order sent, optionally only those that match `operation`."""
         messages = [message for message in self._get_messages(events=False) if message.to == service]
-        return (
-            messages
-            if operation is None
-            else [message for message in messages if matches_operation(message.operation, operation)]
-        )
+        if operation is None:
+            return messages
+        return [message for message in messages if matches_operation(message.operation, operation)]
 
     def get_events(self, address: str) -> list[Message]:
         """Return the published events that match an event address."""
@@ -301,9 +302,12 @@ def matches_operation(request_line: str, operation: str) -> bool:
     method, _, target = request_line.partition(" ")
     expected_operation = parse_operation(operation)
     path = target if "?" in expected_operation.path else target.partition("?")[0]
-    return method == expected_operation.method and (
-        path == expected_operation.path or bool(compile_path(expected_operation.path)[0].match(path))
-    )
+    if method != expected_operation.method:
+        return False
+    if path == expected_operation.path:
+        return True
+    path_regex, _, _ = compile_path(expected_operation.path)
+    return path_regex.match(path) is not None
 
 
 def matches_event(name: str, major: int, address: str) -> bool:

@@ -34,7 +34,8 @@ def mesh(request: pytest.FixtureRequest) -> "TestMesh":
         raise pytest.UsageError(
             f"{request.node.name} is not async: use the fixture `sync_mesh`; `mesh` is for async tests"
         )
-    test_mesh = request.node.stash[_MESH_KEY] = TestMesh()
+    test_mesh = TestMesh()
+    request.node.stash[_MESH_KEY] = test_mesh
     return test_mesh
 
 

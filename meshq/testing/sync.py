@@ -84,9 +84,8 @@ class SyncTestMesh:
         if get_running_loop_or_none() is self._runner.get_loop():
             coroutine.close()
             raise RuntimeError("a blocking method was called on the mesh's own event loop: await a Mesh instead")
-        task_name = (
-            None if threading.current_thread() is self._test_thread else f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
-        )
+        is_test_thread = threading.current_thread() is self._test_thread
+        task_name = None if is_test_thread else f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
 
         async def run_in_mesh_task() -> T:
             _is_in_mesh_task.set(True)
@@ -105,9 +104,7 @@ class SyncTestMesh:
         The test's own thread cannot always run the loop: with `TestClient`, that thread is blocked on another thread,
         which calls the mesh.
         """
-        if (
-            _is_in_mesh_task.get()
-        ):  # the thread of a handler, which must not make progress between the steps of the test
+        if _is_in_mesh_task.get():  # a handler's thread must not make progress between the steps of the test
             return
         future.add_done_callback(lambda _: self._notify())
         with self._loop_state_changed:

@@ -171,9 +171,9 @@ class VirtualTime:
         async with self._advance_lock:
             target_time = self.clock.monotonic() + seconds
             await self.settle()
-            while (
-                due_time := self._get_next_due_time()
-            ) is not None and due_time <= target_time + TIMER_MARGIN_SECONDS:
+            while (due_time := self._get_next_due_time()) is not None:
+                if due_time > target_time + TIMER_MARGIN_SECONDS:
+                    break
                 await self._advance_to(due_time)
             await self._advance_to(target_time)
 
@@ -193,7 +193,8 @@ class VirtualTime:
         report a slow callback.
         """
         reached_future = self._loop.create_future()
-        self._pending_advance = pending_advance = when, reached_future
+        pending_advance = when, reached_future
+        self._pending_advance = pending_advance
         try:
             await reached_future
         finally:
@@ -209,14 +210,17 @@ class VirtualTime:
 
     def _patched_select(self, timeout: float | None = None) -> list[Any]:
         timers = self._loop._scheduled
-        if timers and 0 < (seconds_until_due := timers[0].when() - self.clock.monotonic()) <= CLOCK_RESOLUTION_SECONDS:
+        seconds_until_due = timers[0].when() - self.clock.monotonic() if timers else 0
+        if 0 < seconds_until_due <= CLOCK_RESOLUTION_SECONDS:
             # The loop is about to run this timer slightly early. Advance the clock to match, or a task that waits for
             # that exact time would loop forever.
             self.clock.advance(seconds_until_due)
         if timeout is not None and timeout <= CLOCK_RESOLUTION_SECONDS:
             return self._original_select(0)
-        if (events := self._original_select(0)) or self._active_thread_count > self._count_waiting_threads():
-            return events or self._original_select(self._stall_timeout)
+        if events := self._original_select(0):
+            return events
+        if self._active_thread_count > self._count_waiting_threads():  # a thread is working, and needs real time
+            return self._original_select(self._stall_timeout)
         if self._idle_waiters or self._pending_advance is not None or self._auto_advance_deadlines:
             self._on_idle(timeout)
             return []
@@ -243,7 +247,7 @@ class VirtualTime:
                 if not waiter.done():
                     waiter.set_result(None)
         elif self._pending_advance is not None:
-            (when, reached_future) = self._pending_advance
+            when, reached_future = self._pending_advance
             self._pending_advance = None
             self.clock.advance(max(0.0, when - self.clock.monotonic()))
             self._idle_waiters.append(reached_future)

@@ -74,12 +74,13 @@ class LinkConnection(asyncio.Protocol):
         except TimeoutError:
             raise OSError(f"no response from the sidecar within {CONNECT_TIMEOUT_SECONDS:g} s") from None
         finally:
-            self._handshake_future.cancel()  # avoids an unretrieved exception if this task was cancelled while connecting
+            # This avoids an unretrieved exception if this task was cancelled while connecting.
+            self._handshake_future.cancel()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        transport = self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
         token_header = f"Meshq-Token: {self._address.token}\r\n" if self._address.token else ""
-        transport.write(
+        self._transport.write(
             f"GET {PATH.decode()} HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n"
             f"Upgrade: {PROTOCOL}\r\n{token_header}\r\n".encode()
         )
@@ -91,7 +92,7 @@ class LinkConnection(asyncio.Protocol):
             if len(self._upgrade_response_buffer) > MAX_UPGRADE_RESPONSE_BYTES:
                 self._fail_handshake(_build_upgrade_error(self._address.url, status=""))
             return
-        status = head[:13].partition(b" ")[2][:3]
+        _, _, status = head[: len(b"HTTP/1.1 101")].partition(b" ")
         if status != b"101":
             self._fail_handshake(_build_upgrade_error(self._address.url, status.decode("latin-1")))
             return
@@ -113,13 +114,12 @@ class LinkConnection(asyncio.Protocol):
         self._fail_handshake(OSError(f"the connection was closed: {exc or 'no response was received'}"))
 
     def _on_hello(self, link: Link) -> None:
-        if (
-            not self._handshake_future.done()
-        ):  # otherwise `open` has timed out or was cancelled, and aborts the connection
-            self._link = link
-            self._shutdown_hook = self._close_on_loop_shutdown()
-            _step(self._shutdown_hook)
-            self._handshake_future.set_result(None)
+        if self._handshake_future.done():  # `open` has timed out or was cancelled, and aborts the connection
+            return
+        self._link = link
+        self._shutdown_hook = self._close_on_loop_shutdown()
+        _step(self._shutdown_hook)
+        self._handshake_future.set_result(None)
 
     def _on_link_closed(self, link: Link) -> None:
         if link is self._link:

@@ -137,7 +137,7 @@ class LoopThread:
             retain_inherited_objects(self._loop, asyncio.all_tasks(self._loop))
         if self._thread_exited is not None:
             self._finalizer.detach()
-        self._reset(None)
+        self._reset(loop=None)
 
 
 def _start_loop_thread(thread_exited: threading.Event) -> AbstractEventLoop:
@@ -177,7 +177,8 @@ def _stop_loop(loop: AbstractEventLoop) -> None:
     """Stop a LoopThread's loop, after ending its tasks and closing its connections."""
 
     async def stop() -> None:
-        await cancel_and_wait(*(asyncio.all_tasks() - {asyncio.current_task()}))
+        other_tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        await cancel_and_wait(*other_tasks)
         await loop.shutdown_asyncgens()
         loop.stop()
 

@@ -74,22 +74,22 @@ def resolve_sidecar_address(
         )
     try:
         if health_timeout is None:
-            timeout_seconds = (
-                parse_duration_ms(environment.get("MESHQ_HEALTH_TIMEOUT") or DEFAULT_HEALTH_TIMEOUT) / 1000
-            )
+            duration = environment.get("MESHQ_HEALTH_TIMEOUT") or DEFAULT_HEALTH_TIMEOUT
+            timeout_seconds = parse_duration_ms(duration) / 1000
         else:
             timeout_seconds = to_seconds(health_timeout)
         if not timeout_seconds:
             raise ValueError("the timeout must be greater than 0 s")
     except ValueError as error:
         raise ValueError(f"MESHQ_HEALTH_TIMEOUT: {error}") from None
-    return SidecarAddress(
-        parsed_url.hostname, port, environment.get("MESHQ_TOKEN", "") if token is None else token, timeout_seconds
-    )
+    if token is None:
+        token = environment.get("MESHQ_TOKEN", "")
+    return SidecarAddress(parsed_url.hostname, port, token, timeout_seconds)
 
 
-INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.05, 2.0
-"""Bounds of the delay between connection attempts. The delay doubles after each attempt, with 50 % jitter."""
+INITIAL_BACKOFF_SECONDS = 0.05
+"""The first delay between connection attempts. It doubles after each attempt, with 50 % jitter."""
+MAX_BACKOFF_SECONDS = 2.0
 
 MAX_CONCURRENT_POLLS = 100
 """Maximum number of long-running jobs whose results are polled concurrently, each once per second."""
@@ -210,7 +210,9 @@ class Transport:
         Otherwise the child would keep them open, and the sidecar would not notice when the parent closes them.
         """
         for connection in (self._previous_connection, self._connection):
-            for descriptor in () if connection is None else connection.descriptors:
+            if connection is None:
+                continue
+            for descriptor in connection.descriptors:
                 devnull_fd = os.open(os.devnull, os.O_RDWR)
                 os.dup2(devnull_fd, descriptor)
                 os.close(devnull_fd)

@@ -68,32 +68,48 @@ class Upload:
         """
         # A small body goes in one message, which can be retried and needs no object store. The exception is a
         # request-reply body of unknown length, which may be produced slowly or depend on the response.
-        if not request.accepts_stream if self._length is None else self._length <= max_body:
-            size = sum(map(len, self._buffered_chunks))
-            while size <= max_body and not self._is_exhausted:
-                self._buffered_chunks.append(chunk := await self.read_chunk())
-                size = size + len(chunk)
-                self._is_exhausted = not chunk
-            if size <= max_body:
-                return await send(request._replace(body=b"".join(self._buffered_chunks)))
-        stream = self._stream = BodyStream(self._length)
-        waiting: asyncio.Timeout | None = None
+        if self._length is None:
+            may_buffer = not request.accepts_stream
+        else:
+            may_buffer = self._length <= max_body
+        body = await self._read_whole(max_body) if may_buffer else None
+        if body is not None:
+            return await send(request._replace(body=body))
+        return await self._send_as_stream(send, request)
+
+    async def _read_whole(self, max_bytes: int) -> bytes | None:
+        """Return the body, or None if it exceeds `max_bytes`. The chunks that were read stay buffered."""
+        size = sum(map(len, self._buffered_chunks))
+        while size <= max_bytes and not self._is_exhausted:
+            chunk = await self.read_chunk()
+            self._buffered_chunks.append(chunk)
+            size += len(chunk)
+            self._is_exhausted = not chunk
+        return b"".join(self._buffered_chunks) if size <= max_bytes else None
+
+    async def _send_as_stream(
+        self, send: Callable[[HttpRequest], Awaitable[HttpResponse]], request: HttpRequest
+    ) -> HttpResponse:
+        stream = BodyStream(self._length)
+        self._stream = stream
+        cancel_scope: asyncio.Timeout | None = None
 
         async def fill() -> None:
             try:
                 await fill_stream(stream, self._iterate())
             except Exception as error:  # noqa: BLE001 - raised in the caller's task
                 self.error = error
-                if waiting is not None:
-                    waiting.reschedule(0)  # cancels the request
+                if cancel_scope is not None:
+                    cancel_scope.reschedule(0)  # cancels the request
 
         def stop(_: object = None) -> None:
             stream.abort("the call has ended")
             task.cancel()  # it may be waiting for the source
 
-        task = self._fill_task = asyncio.create_task(fill(), name="upload")
+        task = asyncio.create_task(fill(), name="upload")
+        self._fill_task = task
         try:
-            async with TimeLimit(seconds=None) as waiting:
+            async with TimeLimit(seconds=None) as cancel_scope:
                 response = await send(request._replace(stream=stream))
         except BaseException as error:
             stop()
@@ -101,7 +117,7 @@ class Upload:
                 raise self.error from self.error.__cause__
             raise
         finally:
-            waiting = None
+            cancel_scope = None
         if response.stream is None:
             stop()
         else:
