@@ -44,7 +44,8 @@ def _validate_template(text: str, is_known: Callable[[str], bool], examples: str
     for placeholder in PLACEHOLDER.findall(text):
         if not is_known(placeholder):
             raise ValueError(f"{{{placeholder[:80]}}} is not a known placeholder: choose from {examples}")
-    if "{" in (rest := PLACEHOLDER.sub("", text)) or "}" in rest:
+    literal_text = PLACEHOLDER.sub("", text)
+    if "{" in literal_text or "}" in literal_text:
         raise ValueError(f"the template has an unmatched brace: use placeholders such as {examples}")
     return text
 
@@ -55,6 +56,6 @@ def _is_path_placeholder(placeholder: str) -> bool:
 
 def _is_property_placeholder(placeholder: str) -> bool:
     """Return whether the placeholder names a property or header, not the routing key."""
-    return placeholder in ("type", "id") or (
-        placeholder.startswith("header:") and are_valid_header_names([placeholder.removeprefix("header:").encode()])
-    )
+    if placeholder.startswith("header:"):
+        return are_valid_header_names([placeholder.removeprefix("header:").encode()])
+    return placeholder in ("type", "id")

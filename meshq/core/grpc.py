@@ -3,13 +3,16 @@
 The formats are those of "gRPC over HTTP2" (https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md).
 """
 
+import math
 import re
 from collections.abc import Sequence
 from enum import IntEnum
 from urllib.parse import quote
 
-GRPC, HTTP2 = "grpc", "h2"
-"""The protocols of a call that has reached its sidecar over HTTP/2: a gRPC call, and any other request."""
+GRPC = "grpc"
+"""The protocol of a gRPC call."""
+HTTP2 = "h2"
+"""The protocol of any other call that has reached its sidecar over HTTP/2."""
 CONTENT_TYPE = (b"content-type", b"application/grpc")
 HEALTH_PATH = "/grpc.health.v1.Health/Check"
 MESSAGE_PREFIX_BYTES = 5
@@ -44,12 +47,34 @@ class Status(IntEnum):
     @property
     def http_status(self) -> int:
         """The equivalent HTTP status, from google/rpc/code.proto. Envoy's outlier detection uses the same table."""
-        return (200, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401)[self]
+        return _HTTP_STATUSES[self]
 
     def as_trailers(self, message: str) -> list[tuple[bytes, bytes]]:
-        return [(b"grpc-status", b"%d" % self), (b"grpc-message", quote(message, " !\"#$&'()*+,/:;<=>?@").encode())]
+        return [
+            (b"grpc-status", b"%d" % self),
+            (b"grpc-message", quote(message, safe=" !\"#$&'()*+,/:;<=>?@").encode()),
+        ]
 
 
+_HTTP_STATUSES = {
+    Status.OK: 200,
+    Status.CANCELLED: 499,
+    Status.UNKNOWN: 500,
+    Status.INVALID_ARGUMENT: 400,
+    Status.DEADLINE_EXCEEDED: 504,
+    Status.NOT_FOUND: 404,
+    Status.ALREADY_EXISTS: 409,
+    Status.PERMISSION_DENIED: 403,
+    Status.RESOURCE_EXHAUSTED: 429,
+    Status.FAILED_PRECONDITION: 400,
+    Status.ABORTED: 409,
+    Status.OUT_OF_RANGE: 400,
+    Status.UNIMPLEMENTED: 501,
+    Status.INTERNAL: 500,
+    Status.UNAVAILABLE: 503,
+    Status.DATA_LOSS: 500,
+    Status.UNAUTHENTICATED: 401,
+}
 _STATUS_BY_VALUE = {b"%d" % status: status for status in Status}
 _TIMEOUT = re.compile(rb"([0-9]{1,8})([HMSmun])")
 _NANOSECONDS = {b"H": 3600 * 10**9, b"M": 60 * 10**9, b"S": 10**9, b"m": 10**6, b"u": 10**3, b"n": 1}
@@ -58,7 +83,7 @@ _NANOSECONDS = {b"H": 3600 * 10**9, b"M": 60 * 10**9, b"S": 10**9, b"m": 10**6, 
 def has_grpc_content_type(headers: _Fields) -> bool:
     """Return whether HTTP/2 headers are those of gRPC. gRPC-Web is ordinary HTTP."""
     value = _get_field(headers, b"content-type") or b""
-    return value[:17] in (b"application/grpc", b"application/grpc+", b"application/grpc;")
+    return value == b"application/grpc" or value.startswith((b"application/grpc+", b"application/grpc;"))
 
 
 def find_status(fields: _Fields) -> Status | None:
@@ -68,9 +93,12 @@ def find_status(fields: _Fields) -> Status | None:
 
 
 def parse_timeout_ms(headers: _Fields) -> int | None:
-    """Return `grpc-timeout`, rounded up to at least 1 ms. It is None if absent or invalid, which the app then reports."""
+    """Return `grpc-timeout`, rounded up to at least 1 ms. None if absent or invalid; the app reports the latter."""
     match = _TIMEOUT.fullmatch(_get_field(headers, b"grpc-timeout") or b"")
-    return None if match is None else max(1, -(-int(match[1]) * _NANOSECONDS[match[2]] // 10**6))
+    if match is None:
+        return None
+    amount, unit = match.groups()
+    return max(1, math.ceil(int(amount) * _NANOSECONDS[unit] / _NANOSECONDS[b"m"]))
 
 
 def _get_field(fields: _Fields, name: bytes) -> bytes | None:

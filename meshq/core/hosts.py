@@ -59,8 +59,10 @@ def is_ip_address(text: str) -> bool:
 def is_loopback(host: str) -> bool:
     """Return whether `host`, which may include a port, is localhost or a loopback address. No DNS lookup is made."""
     name = bare_host(host)
-    if name is None or name == "localhost":
-        return name is not None
+    if name is None:
+        return False
+    if name == "localhost":
+        return True
     try:
         address = ipaddress.ip_address(name)
     except ValueError:
@@ -80,9 +82,10 @@ def split_server_url(url: str) -> SplitResult:
     match = re.fullmatch(r"([^/?#]*//)([^/?#]*)(.*)", url.strip(), re.DOTALL)
     if match is None:
         return urlsplit(url)
-    for host in match[2].split(","):
+    scheme_prefix, netloc, rest = match.groups()
+    for host in netloc.split(","):
         urlsplit(f"//{host}")  # only to validate the brackets
-    return urlsplit(f"{match[1]}host{match[3]}")._replace(netloc=match[2])
+    return urlsplit(f"{scheme_prefix}host{rest}")._replace(netloc=netloc)
 
 
 def parse_url_hosts(url: str) -> list[str]:
@@ -136,5 +139,5 @@ def _requires_preflight(name: bytes, value: bytes) -> bool:
     if name == b"content-type":
         return value.partition(b";")[0].strip().lower() == b"application/json"
     if name == b"authorization":  # a browser adds Basic and Negotiate by itself
-        return value[:7].lower() == b"bearer "
+        return value.lower().startswith(b"bearer ")
     return name in _PREFLIGHT_HEADERS or name.startswith(_PREFLIGHT_HEADER_PREFIXES)

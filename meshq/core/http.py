@@ -275,11 +275,14 @@ def is_valid_host(value: bytes) -> bool:
 @lru_cache(maxsize=1024)  # the same few hosts come with every request
 def _matches_host(value: bytes) -> bool:
     match = _HOST_REGEX.fullmatch(value)
-    if match is None or int(match[2] or 0) > 65535:
+    if match is None:
         return False
-    if match[1] is not None:
+    ipv6_address, port = match.groups()
+    if port and int(port) > 65535:
+        return False
+    if ipv6_address is not None:
         try:
-            ipaddress.IPv6Address(match[1].decode())
+            ipaddress.IPv6Address(ipv6_address.decode())
         except ValueError:
             return False
     return True
@@ -289,7 +292,7 @@ def to_origin_form(target: bytes) -> bytes:
     """Convert `http://host/path?query` to `/path?query`, without normalising the rest."""
     if target.startswith(b"/") or target == b"*":
         return target
-    rest = target[target.find(b"://") + 3 :]
+    rest = target[target.find(b"://") + len(b"://") :]
     authority_end_indexes = [index for index in (rest.find(b"/"), rest.find(b"?")) if index >= 0]
     path = rest[min(authority_end_indexes, default=len(rest)) :]
     return path if path.startswith(b"/") else b"/" + path
@@ -341,7 +344,12 @@ _TRACEPARENT_REGEX = re.compile(
 )
 
 
-_ACTION_FORWARD, _ACTION_INSPECT, _ACTION_STRIP, _ACTION_CONNECTION, _ACTION_CONTROL = range(5)
+# What `split_headers` does with a header. An Enum would be several times slower on Python 3.11.
+_ACTION_FORWARD = 0
+_ACTION_INSPECT = 1
+_ACTION_STRIP = 2
+_ACTION_CONNECTION = 3
+_ACTION_CONTROL = 4
 
 _INSPECTED_HEADERS = frozenset(
     {b"host", b"origin", b"traceparent", b"idempotency-key", b"prefer", b"x-forwarded-prefix"}
@@ -355,7 +363,7 @@ _CGI_NAME_TABLE = bytes.maketrans(b"-.", b"__")
 
 @lru_cache(maxsize=1024)
 def _classify_header(name: bytes) -> tuple[int, bytes]:
-    """Return how `split_headers` treats a header, such as `_ACTION_FORWARD` or `_ACTION_STRIP`, and its lower-case name."""
+    """Return a header's `_ACTION_*` constant and its lower-case name."""
     lowercase_name = name.lower()
     if lowercase_name == b"connection":
         return _ACTION_CONNECTION, lowercase_name
@@ -365,7 +373,9 @@ def _classify_header(name: bytes) -> tuple[int, bytes]:
         return _ACTION_CONTROL, lowercase_name
     if lowercase_name.translate(_CGI_NAME_TABLE).startswith(b"meshq_"):
         return _ACTION_STRIP, lowercase_name
-    return (_ACTION_INSPECT if lowercase_name in _INSPECTED_HEADERS else _ACTION_FORWARD), lowercase_name
+    if lowercase_name in _INSPECTED_HEADERS:
+        return _ACTION_INSPECT, lowercase_name
+    return _ACTION_FORWARD, lowercase_name
 
 
 class SplitHeaders(NamedTuple):
@@ -387,18 +397,20 @@ def split_headers(headers: Headers) -> SplitHeaders:
     forwarded_headers: Headers = []
     control_headers: dict[bytes, bytes] = {}
     inspected_headers: dict[bytes, bytes] = {}
-    connection_options: list[bytes] | None = None
-    for pair in headers:
-        action, name = _classify_header(pair[0])
-        if action <= _ACTION_INSPECT:
-            forwarded_headers.append(pair)
-            if action:
-                inspected_headers.setdefault(name, pair[1])
+    connection_options: list[bytes] = []
+    for header in headers:
+        name, value = header
+        action, lowercase_name = _classify_header(name)
+        if action == _ACTION_FORWARD:
+            forwarded_headers.append(header)
+        elif action == _ACTION_INSPECT:
+            forwarded_headers.append(header)
+            inspected_headers.setdefault(lowercase_name, value)
         elif action == _ACTION_CONTROL:
-            control_headers[name] = pair[1]
+            control_headers[lowercase_name] = value
         elif action == _ACTION_CONNECTION:
-            connection_options = (connection_options or []) + pair[1].lower().split(b",")
-    if connection_options is not None:
+            connection_options += value.lower().split(b",")
+    if connection_options:
         forwarded_headers = _strip_connection_options(forwarded_headers, connection_options)
     return SplitHeaders(forwarded_headers, control_headers, inspected_headers)
 
@@ -416,11 +428,9 @@ def filter_response_headers(headers: Headers, keep_content_length: bool) -> Head
 
 def _strip_connection_options(headers: Headers, connection_options: list[bytes]) -> Headers:
     names_to_strip = {name.strip() for name in connection_options} - _PROTECTED_HEADERS - _INSPECTED_HEADERS
-    return (
-        [pair for pair in headers if pair[0].lower() not in names_to_strip]
-        if names_to_strip - {b"close", b"keep-alive"}
-        else headers
-    )
+    if names_to_strip <= {b"close", b"keep-alive"}:
+        return headers
+    return [(name, value) for name, value in headers if name.lower() not in names_to_strip]
 
 
 def is_valid_traceparent(value: bytes | None) -> bool:

@@ -32,7 +32,9 @@ def parse_ip_address(text: str) -> IPv4Address | IPv6Address:
     elif text.count(":") == 1:
         text = text.partition(":")[0]
     address = ip_address(text)
-    return (address.ipv4_mapped if isinstance(address, IPv6Address) else None) or address
+    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
+        return address.ipv4_mapped
+    return address
 
 
 @lru_cache(maxsize=4096)
@@ -70,6 +72,11 @@ def _is_on_deny_list(address: IPv4Address | IPv6Address) -> bool:
 def _embedded_ipv4_addresses(address: IPv4Address | IPv6Address) -> Iterator[IPv4Address]:
     if isinstance(address, IPv4Address):
         return
-    yield from filter(None, (address.ipv4_mapped, address.sixtofour, *(address.teredo or ())))
+    if address.ipv4_mapped is not None:
+        yield address.ipv4_mapped
+    if address.sixtofour is not None:
+        yield address.sixtofour
+    if address.teredo is not None:
+        yield from address.teredo  # its server and its client
     if any(address in network for network in _IPV4_EMBEDDING_NETWORKS):
         yield IPv4Address(int(address) & 0xFFFFFFFF)

@@ -9,7 +9,9 @@ MAX_LABELS_LENGTH = 256
 
 LABEL_NAME_PATTERN = "[A-Za-z0-9][A-Za-z0-9_./-]*"
 
-_LABEL = re.compile(rf"({LABEL_NAME_PATTERN}) *= *([!-+\--~](?:[ -+\--~]*[!-+\--~])?)")
+_VALUE_CHARS = r"!-+\--~"  # printable ASCII, except the space and the comma
+_VALUE_PATTERN = rf"[{_VALUE_CHARS}](?:[ {_VALUE_CHARS}]*[{_VALUE_CHARS}])?"
+_LABEL = re.compile(rf"({LABEL_NAME_PATTERN}) *= *({_VALUE_PATTERN})")
 
 
 def parse_labels(text: str) -> str:
@@ -19,14 +21,18 @@ def parse_labels(text: str) -> str:
         ValueError: A label is invalid or repeated, or a limit is exceeded.
     """
     labels: dict[str, str] = {}
-    for item in filter(None, (item.strip(" \t") for item in text.split(","))):
+    for part in text.split(","):
+        item = part.strip(" \t")
+        if not item:
+            continue
         if (match := _LABEL.fullmatch(item)) is None:
             raise ValueError(
                 f"{item[:64]!r} is not a label such as order=7: a name has letters, digits and _ . / -, and a value "
                 "has printable ASCII characters other than commas"
             )
-        if labels.setdefault(match[1], match[2]) != match[2]:
-            raise ValueError(f"the label {match[1][:64]!r} has two values")
+        name, value = match.groups()
+        if labels.setdefault(name, value) != value:
+            raise ValueError(f"the label {name[:64]!r} has two values")
     joined = ",".join(f"{name}={value}" for name, value in labels.items())
     if len(labels) > MAX_LABELS or len(joined) > MAX_LABELS_LENGTH:
         raise ValueError(f"a job can have at most {MAX_LABELS} labels, with {MAX_LABELS_LENGTH} characters in total")
@@ -35,7 +41,12 @@ def parse_labels(text: str) -> str:
 
 def split_labels(stored: str) -> dict[str, str]:
     """Convert the result of `parse_labels` to a dictionary."""
-    return {name: value for name, _, value in (item.partition("=") for item in stored.split(",") if item)}
+    labels = {}
+    for item in stored.split(","):
+        if item:
+            name, _, value = item.partition("=")
+            labels[name] = value
+    return labels
 
 
 def inherit_labels(parent: str, own: str) -> str:

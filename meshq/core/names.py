@@ -24,7 +24,7 @@ GATEWAY_NAME = "gateway"
 """The gateway's service name, unless MESHQ_SERVICE overrides it."""
 
 MAX_EVENT_NAME_LENGTH = 120
-MAX_SERVICE_ID_LENGTH = 40 + 1 + 63
+MAX_SERVICE_ID_LENGTH = 40 + 1 + 63  # a name, an underscore and a namespace
 MAX_TOPIC_LENGTH = 200
 MAX_INSTANCE_ID_LENGTH = 63
 MAX_MAJOR_VERSION = 2**31 - 1
@@ -51,6 +51,9 @@ SEMVER_PATTERN = (
 _SEMVER = re.compile(SEMVER_PATTERN, re.ASCII)
 
 
+VersionSortKey = tuple[int, int, int, bool, tuple[tuple[bool, int, str], ...]]
+
+
 class InvalidNameError(ValueError):
     """A name is invalid. The message states the rule that it violates."""
 
@@ -64,14 +67,16 @@ class Version(NamedTuple):
     prerelease: tuple[str, ...] = ()
     build: str = ""
 
-    def sort_key(self) -> tuple[int, int, int, bool, tuple[tuple[bool, int, str], ...]]:
+    def sort_key(self) -> VersionSortKey:
         """Return a key that orders versions by precedence (SemVer 2.0, section 11)."""
+        # Numeric identifiers precede all others, and a pre-release precedes its release.
         identifiers = tuple((False, int(part), "") if part.isdecimal() else (True, 0, part) for part in self.prerelease)
         return (self.major, self.minor, self.patch, not self.prerelease, identifiers)
 
     def __str__(self) -> str:
         prerelease = "-" + ".".join(self.prerelease) if self.prerelease else ""
-        return f"{self.major}.{self.minor}.{self.patch}{prerelease}{'+' + self.build if self.build else ''}"
+        build = "+" + self.build if self.build else ""
+        return f"{self.major}.{self.minor}.{self.patch}{prerelease}{build}"
 
 
 def parse_version(text: str) -> Version:
@@ -92,8 +97,10 @@ def parse_major(text: str) -> int:
 
 def parse_major_or_release(text: str) -> tuple[int, Version | None]:
     """Parse `1` or `1.4.3` into the major version and, if the text is a full version, that version."""
-    release = parse_version(text) if "." in text else None
-    return parse_major(text) if release is None else release.major, release
+    if "." not in text:
+        return parse_major(text), None
+    release = parse_version(text)
+    return release.major, release
 
 
 def validate_service_name(text: str) -> str:
@@ -116,9 +123,10 @@ def validate_namespace(text: str) -> str:
 def validate_service_id(text: str) -> str:
     """Return `text` if it is a service's identifier, such as `orders` or `orders_shop`; else raise InvalidNameError."""
     name, underscore, namespace = text.partition("_")
-    return (
-        f"{validate_service_name(name)}_{validate_namespace(namespace)}" if underscore else validate_service_name(name)
-    )
+    validate_service_name(name)
+    if underscore:
+        validate_namespace(namespace)
+    return text
 
 
 def parse_service(text: str) -> str:
@@ -157,7 +165,10 @@ def split_namespace(identifier: str) -> tuple[str, str]:
     `orders_shop.v2` gives ("orders.v2", "shop"), and `_shop.payments.settled` gives ("payments.settled", "shop").
     """
     match = re.fullmatch(r"([a-z0-9-]*)_([a-z0-9-]+)(.*)", identifier)
-    return (identifier, "") if match is None else ((match[1] + match[3]).removeprefix("."), match[2])
+    if match is None:
+        return identifier, ""
+    service, namespace, rest = match.groups()
+    return (service + rest).removeprefix("."), namespace
 
 
 def get_namespace(identifier: str) -> str:
@@ -196,7 +207,7 @@ def service_from_fields(record: Mapping[str, Any], key: str = "service") -> str:
 
 
 def format_sender(sender: str, receiver_namespace: str) -> str:
-    """Like `format_service`, for a message's sender. Without namespaces, it can be any broker user, such as `my_app`."""
+    """Like `format_service`, for a message's sender. Without namespaces, it is any broker user, such as `my_app`."""
     return format_service(sender) if receiver_namespace else sender
 
 
@@ -261,11 +272,9 @@ def validate_instance_id(text: str) -> str:
 def sanitize_instance_id(text: str) -> str:
     """Turn any text into an instance id."""
     sanitized_text = re.sub(r"[^a-z0-9-]", "-", text.lower(), flags=re.ASCII)[:MAX_INSTANCE_ID_LENGTH]
-    return (
-        f"i-{sanitized_text}"[:MAX_INSTANCE_ID_LENGTH]
-        if not sanitized_text or _VERSION_LABEL_REGEX.fullmatch(sanitized_text)
-        else sanitized_text
-    )
+    if not sanitized_text or _VERSION_LABEL_REGEX.fullmatch(sanitized_text):
+        return f"i-{sanitized_text}"[:MAX_INSTANCE_ID_LENGTH]
+    return sanitized_text
 
 
 def make_instance_id(host: str, random_base32: str) -> str:
@@ -295,7 +304,9 @@ def format_topic(topic: str) -> str:
     text = re.sub(r"\.v(?=[0-9]+$)", "@", topic)
     if not get_namespace(topic) or text == topic:  # the name of an external queue or exchange may have underscores
         return text
-    return text[1:].replace(".", "/", 1) if text.startswith("_") else text.replace("_", ".")
+    if text.startswith("_"):  # an event
+        return text.removeprefix("_").replace(".", "/", 1)
+    return text.replace("_", ".")
 
 
 def parse_topic(text: str) -> tuple[str, int]:
@@ -306,9 +317,13 @@ def parse_topic(text: str) -> tuple[str, int]:
     bare_name, namespace = split_namespace(name)
     if namespace and not name.startswith("_"):
         validate_service_id(name)
-    elif name != qualify_event(validate_event_name(bare_name), namespace and validate_namespace(namespace)):
-        raise InvalidNameError(f"{text[:130]!r} is not a topic such as orders.v2")
-    return name, parse_major(major)  # a service name without a namespace is also a valid event name
+    else:
+        validate_event_name(bare_name)  # a service name without a namespace is also a valid event name
+        if namespace:
+            validate_namespace(namespace)
+        if name != qualify_event(bare_name, namespace):
+            raise InvalidNameError(f"{text[:130]!r} is not a topic such as orders.v2")
+    return name, parse_major(major)
 
 
 class HostName(NamedTuple):
@@ -328,7 +343,8 @@ def bare_host(host: str) -> str | None:
     match = _HOST_REGEX.fullmatch(host.lower()) if host.isascii() else None
     if match is None:
         return None
-    return match[1] if match[2] is None else match[2].removesuffix(".")
+    ipv6_address, name = match.groups()
+    return ipv6_address if name is None else name.removesuffix(".")
 
 
 def parse_host(host: str, domain: str) -> HostName | None:
@@ -343,15 +359,14 @@ def parse_host(host: str, domain: str) -> HostName | None:
     name = bare_host(host)
     if name is None:
         return None
-    for suffix, is_mesh_domain in ((f".{domain}", True), (".localhost", False)):
-        if name.endswith(suffix):
-            try:
-                return _parse_labels(name.removesuffix(suffix), host)
-            except InvalidNameError:
-                if is_mesh_domain:
-                    raise
-                return None
-    return None
+    if name.endswith(f".{domain}"):
+        return _parse_labels(name.removesuffix(f".{domain}"), host)
+    if not name.endswith(".localhost"):
+        return None
+    try:
+        return _parse_labels(name.removesuffix(".localhost"), host)
+    except InvalidNameError:
+        return None
 
 
 def _parse_labels(name: str, host: str) -> HostName:
@@ -400,7 +415,8 @@ def parse_host_port(text: str, default_port: int) -> tuple[str, int]:
         port = port.removeprefix(":")
     else:
         name, _, port = text.partition(":")
-    if not name or (port and not (port.isascii() and port.isdigit() and 0 < int(port) < 65536)):
+    is_valid_port = port.isascii() and port.isdigit() and 0 < int(port) < 65536
+    if not name or (port and not is_valid_port):
         raise ValueError("a host or its port is invalid: expected host or host:port, with a port from 1 to 65535")
     return name, int(port) if port else default_port
 

@@ -20,16 +20,22 @@ def parse_json(text: bytes) -> Any:
     try:
         return json.loads(text)
     except RecursionError:
-        kept = []
-        start = 0
-        depth = 0
-        for token in _TOKEN.finditer(text):
-            if token["open"]:
-                depth += 1
-                if depth == MAX_DEPTH + 1:
-                    kept += [text[start : token.start()], b"null"]
-            elif token["close"]:
-                depth -= 1
-                if depth == MAX_DEPTH:
-                    start = token.end()
-        return json.loads(b"".join(kept) + (text[start:] if depth == 0 else b""))
+        return json.loads(_replace_deep_values(text))
+
+
+def _replace_deep_values(text: bytes) -> bytes:
+    parts = []
+    start = 0
+    depth = 0
+    for token in _TOKEN.finditer(text):  # it matches strings too, so that their brackets are skipped
+        if token["open"]:
+            depth += 1
+            if depth == MAX_DEPTH + 1:
+                parts += [text[start : token.start()], b"null"]
+        elif token["close"]:
+            depth -= 1
+            if depth == MAX_DEPTH:
+                start = token.end()
+    if depth == 0:  # otherwise the text is invalid, and its end may still be nested too deeply
+        parts.append(text[start:])
+    return b"".join(parts)

@@ -15,6 +15,7 @@ from meshq.core.names import (
     MAX_MAJOR_VERSION,
     InvalidNameError,
     Version,
+    VersionSortKey,
     format_service,
     parse_service,
     parse_version,
@@ -28,8 +29,6 @@ MAX_COMPARATORS = 8
 _PARTIAL_VERSION_REGEX = re.compile(r"(0|[1-9]\d{0,9})(?:\.(0|[1-9]\d{0,9}))?", re.ASCII)
 _COMPARATOR = re.compile(r"(\^|~|>=|<=|>|<|=)?(.+)", re.ASCII | re.DOTALL)
 
-_SortKey = tuple[int, int, int, bool, tuple[tuple[bool, int, str], ...]]
-
 
 class VersionBound(NamedTuple):
     """One side of a range: the versions above `version` if `is_lower`, else those below."""
@@ -38,7 +37,7 @@ class VersionBound(NamedTuple):
     is_lower: bool
     inclusive: bool
 
-    def matches(self, key: _SortKey) -> bool:
+    def matches(self, key: VersionSortKey) -> bool:
         bound_key = self.version.sort_key()
         if key == bound_key:
             return self.inclusive
@@ -68,7 +67,13 @@ class Selector(NamedTuple):
         key = version.sort_key()
         if self.build not in ("", version.build) or not all(bound.matches(key) for bound in self.bounds):
             return False
-        return not version.prerelease or any(b.version.prerelease and b.version[:3] == version[:3] for b in self.bounds)
+        if not version.prerelease:
+            return True
+        return any(bound.version.prerelease and _is_same_release(bound.version, version) for bound in self.bounds)
+
+
+def _is_same_release(first: Version, second: Version) -> bool:
+    return (first.major, first.minor, first.patch) == (second.major, second.minor, second.patch)
 
 
 class Address(NamedTuple):
@@ -98,6 +103,7 @@ def major_selector(major: int) -> Selector:
     return Selector(str(major), major=major)
 
 
+@lru_cache(maxsize=1024)  # messages carry the same few selectors
 def parse_selector(text: str) -> Selector:
     if text == "latest":
         return Selector(text)
@@ -125,25 +131,31 @@ def _parse_comparator(part: str, selector_text: str) -> Iterable[VersionBound]:
     operator = match[1] or ""
     operand = match[2].strip(" ")
     floor, ceiling = _parse_operand(operand, selector_text)
+    # `<=2.1` includes every 2.1.y, and `>2.1` starts at 2.2.0.
+    at_least = _lower_bound(floor)
+    if ceiling is None:
+        below = VersionBound(floor, is_lower=False, inclusive=False)
+        at_most = VersionBound(floor, is_lower=False, inclusive=True)
+        above = VersionBound(floor, is_lower=True, inclusive=False)
+    else:
+        below = _upper_bound(floor)
+        at_most = _upper_bound(ceiling)
+        above = _lower_bound(ceiling)
     match operator:
         case "" | "=":
-            return (
-                (_lower_bound(floor), _upper_bound(ceiling))
-                if ceiling
-                else (_lower_bound(floor), VersionBound(floor, is_lower=False, inclusive=True))
-            )
+            return [at_least, at_most]
         case "^":
-            return _lower_bound(floor), _upper_bound(_caret_range_end(floor, operand))
+            return [at_least, _upper_bound(_caret_range_end(floor, operand))]
         case "~":
-            return _lower_bound(floor), _upper_bound(ceiling or Version(floor.major, floor.minor + 1, patch=0))
+            return [at_least, _upper_bound(ceiling or Version(floor.major, floor.minor + 1, patch=0))]
         case ">=":
-            return (_lower_bound(floor),)
+            return [at_least]
         case "<":
-            return (_upper_bound(floor) if ceiling else VersionBound(floor, is_lower=False, inclusive=False),)
+            return [below]
         case ">":
-            return (_lower_bound(ceiling) if ceiling else VersionBound(floor, is_lower=True, inclusive=False),)
+            return [above]
         case _:  # <=
-            return (_upper_bound(ceiling) if ceiling else VersionBound(floor, is_lower=False, inclusive=True),)
+            return [at_most]
 
 
 def _parse_operand(text: str, selector_text: str) -> tuple[Version, Version | None]:

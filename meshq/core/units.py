@@ -15,7 +15,7 @@ def parse_duration_ms(text: str) -> int:
     match = _DURATION.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"{text[:40]!r} is not a duration such as 250ms, 2s, 1m or 1h")
-    whole, fraction, unit = match.groups("")
+    whole, fraction, unit = match.groups(default="")
     milliseconds: int = int(whole + fraction) * _UNIT_MS[unit] // 10 ** len(fraction)
     if milliseconds > 366 * _UNIT_MS["d"]:
         raise ValueError(f"{text[:40]!r} is longer than a year")
@@ -64,7 +64,9 @@ def format_timestamp(time: datetime) -> str:
 
 def pluralize(number: int | None, noun: str) -> str:
     """Format a count with its noun, as in `1 event` or `1,200 events`. None means an unknown number."""
-    return f"{'an unknown number of' if number is None else f'{number:,}'} {noun}{'' if number == 1 else 's'}"
+    if number is None:
+        return f"an unknown number of {noun}s"
+    return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
 def round_finite(value: float | None, digits: int = 3) -> float | None:

@@ -75,9 +75,8 @@ def _rewrite_url(url: bytes, mount: PathMount) -> bytes:
         if not url or _SCHEME.match(url):
             return url
         if not path.startswith(b"/"):  # resolve it now, because a stored response is read at another URL
-            path = urljoin(_DUMMY_ORIGIN + mount.target.decode("latin-1"), url.decode("latin-1"))[
-                len(_DUMMY_ORIGIN) :
-            ].encode("latin-1")
+            absolute_url = urljoin(_DUMMY_ORIGIN + mount.target.decode("latin-1"), url.decode("latin-1"))
+            path = absolute_url[len(_DUMMY_ORIGIN) :].encode("latin-1")
         return _with_prefix(path, mount.prefix)
     if host.lower() != mount.app_host.lower():
         return url

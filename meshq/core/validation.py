@@ -98,9 +98,9 @@ def _unknown_key_message(key: object, keys: tuple[str, ...]) -> str:
     from difflib import get_close_matches  # imported only after a typo
 
     suggestions = get_close_matches(str(key)[:40], keys, n=1, cutoff=0.6)
-    return (
-        f"no such key; did you mean {suggestions[0]}?" if suggestions else f"no such key; choose from {', '.join(keys)}"
-    )
+    if suggestions:
+        return f"no such key; did you mean {suggestions[0]}?"
+    return f"no such key; choose from {', '.join(keys)}"
 
 
 def parse_flag(value: object) -> bool:

@@ -16,9 +16,10 @@ def configure_logging(level: str, log_format: str) -> None:
     """
     handler = logging.StreamHandler(sys.stderr)
     as_text = log_format == "text" or (not log_format and sys.stderr.isatty())
-    handler.setFormatter(
-        logging.Formatter("%(asctime)s %(levelname)-7s %(message)s") if as_text else JsonLinesFormatter()
-    )
+    if as_text:
+        handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)-7s %(message)s"))
+    else:
+        handler.setFormatter(JsonLinesFormatter())
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
     # pika logs every connection event as ERROR. The AMQP adapter logs each problem once, with an explanation.
     logging.getLogger("pika").setLevel(logging.CRITICAL)

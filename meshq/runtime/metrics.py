@@ -55,7 +55,10 @@ EVENT_COUNTERS = {
     "fast_path_sent": ("fast_path_sent", "Calls sent directly to an instance's own queue"),
     "fast_path_fallback": (
         "fast_path_fallbacks",
-        "Fast-path calls that were resent to the shared queue, by reason: not-ready, selector, retry, lost or unroutable",
+        (
+            "Fast-path calls that were resent to the shared queue, by reason: "
+            "not-ready, selector, retry, lost or unroutable"
+        ),
     ),
     "forged_call": ("forged_calls", "Calls dropped because they reached this instance's own queue as replies"),
     "expired": ("expired", "Messages not started because their deadline had passed"),
@@ -109,6 +112,25 @@ OVERFLOW_LABEL_VALUE = "other"
 """The value of every label once MAX_LABEL_SETS is reached."""
 
 
+class _Histogram:
+    """Counts durations by bucket. `bounds` are the buckets' upper bounds in seconds; a last bucket has none."""
+
+    def __init__(self, bounds: Sequence[float]) -> None:
+        self._bounds = bounds
+        self._counts = [0] * (len(bounds) + 1)
+        self.total_seconds = 0.0
+
+    def observe(self, seconds: float) -> None:
+        self._counts[bisect_left(self._bounds, seconds)] += 1
+        self.total_seconds += seconds
+
+    def get_cumulative_buckets(self) -> list[tuple[str, float]]:
+        from prometheus_client.utils import floatToGoString
+
+        labels = [*map(floatToGoString, self._bounds), "+Inf"]
+        return [(label, float(count)) for label, count in zip(labels, accumulate(self._counts), strict=True)]
+
+
 class _RequestMetrics:
     """A request counter and its latency histogram.
 
@@ -122,8 +144,8 @@ class _RequestMetrics:
         self._counter_help = counter_help
         self._histogram_help = histogram_help
         self._counts: dict[tuple[str, ...], int] = {}
-        self._histograms: dict[str, tuple[list[int], list[float]]] = {}
-        """The latency histogram for each value of the first label, as (count per bucket, [sum in seconds])."""
+        self._histograms: dict[str, _Histogram] = {}
+        """The latency histogram for each value of the first label."""
 
     def observe(self, labels: tuple[str, ...], seconds: float) -> None:
         if len(self._counts) >= MAX_LABEL_SETS and labels not in self._counts:
@@ -131,9 +153,9 @@ class _RequestMetrics:
         self._counts[labels] = self._counts.get(labels, 0) + 1
         histogram = self._histograms.get(labels[0])
         if histogram is None:
-            histogram = self._histograms[labels[0]] = ([0] * (len(LATENCY_BUCKETS_SECONDS) + 1), [0.0])
-        histogram[0][bisect_left(LATENCY_BUCKETS_SECONDS, seconds)] += 1
-        histogram[1][0] += seconds
+            histogram = _Histogram(LATENCY_BUCKETS_SECONDS)
+            self._histograms[labels[0]] = histogram
+        histogram.observe(seconds)
 
     def collect(self) -> Iterator[Metric]:
         from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily
@@ -144,16 +166,10 @@ class _RequestMetrics:
         histogram = HistogramMetricFamily(
             f"{self._name}_request_duration_seconds", self._histogram_help, labels=self._labels[:1]
         )
-        for label_value, (buckets, total) in self._histograms.items():
-            histogram.add_metric([label_value], _to_cumulative_buckets(LATENCY_BUCKETS_SECONDS, buckets), total[0])
+        for label_value, latencies in self._histograms.items():
+            histogram.add_metric([label_value], latencies.get_cumulative_buckets(), latencies.total_seconds)
         yield counter
         yield histogram
-
-
-def _to_cumulative_buckets(bounds: Sequence[float], buckets: list[int]) -> list[tuple[str, float]]:
-    from prometheus_client.utils import floatToGoString
-
-    return list(zip((*map(floatToGoString, bounds), "+Inf"), map(float, accumulate(buckets)), strict=True))
 
 
 def _build_gauge(name: str, help: str, value: float, **labels: str) -> Metric:
@@ -282,12 +298,10 @@ class SignalMetrics:
     version: str
 
     def __post_init__(self) -> None:
-        self._evaluation_buckets = [0] * (len(EVALUATION_BUCKETS_SECONDS) + 1)
-        self._total_evaluation_seconds = 0.0
+        self._evaluations = _Histogram(EVALUATION_BUCKETS_SECONDS)
 
     def record_evaluation(self, seconds: float) -> None:
-        self._evaluation_buckets[bisect_left(EVALUATION_BUCKETS_SECONDS, seconds)] += 1
-        self._total_evaluation_seconds += seconds
+        self._evaluations.observe(seconds)
 
     def collect(self) -> Iterator[Metric]:
         from prometheus_client.core import GaugeMetricFamily, HistogramMetricFamily
@@ -305,11 +319,7 @@ class SignalMetrics:
             help = "1 if this replica is the leader, otherwise 0"
             yield GaugeMetricFamily("meshq_signals_leader", help, value=float(is_leader))
         durations = HistogramMetricFamily("meshq_signals_evaluation_duration_seconds", "Time to evaluate all topics")
-        durations.add_metric(
-            [],
-            _to_cumulative_buckets(EVALUATION_BUCKETS_SECONDS, self._evaluation_buckets),
-            self._total_evaluation_seconds,
-        )
+        durations.add_metric([], self._evaluations.get_cumulative_buckets(), self._evaluations.total_seconds)
         yield durations
         yield _build_info(version=self.version)
 

@@ -35,7 +35,8 @@ async def wait_writable(stream: BodyStream) -> bool:
     """Wait until the reader wants data. Return False if the stream is closed instead."""
     if not (stream.is_writable or stream.is_closed):
         changed = asyncio.Event()
-        stream.on_writable = stream.on_cancel = changed.set
+        stream.on_writable = changed.set
+        stream.on_cancel = changed.set
         await changed.wait()
     return not stream.is_closed
 

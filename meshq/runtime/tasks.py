@@ -65,13 +65,18 @@ class SharedTimeLimit:
 
     def __enter__(self) -> None:
         loop = asyncio.get_running_loop()
-        deadline = self._deadlines[asyncio.current_task(loop)] = loop.time() + self._seconds
+        deadline = loop.time() + self._seconds
+        self._deadlines[asyncio.current_task(loop)] = deadline
         if self._timer is None:
             self._timer = loop.call_at(deadline, self._expire, deadline)
 
     def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
         task: Any = asyncio.current_task()
-        if self._deadlines.pop(task, None) is None and task.uncancel() == 0 and exc_type is asyncio.CancelledError:
+        if self._deadlines.pop(task, None) is not None:
+            return
+        # `_expire` has removed the deadline and cancelled the task. Any other cancellation takes precedence.
+        other_cancellations = task.uncancel()
+        if exc_type is asyncio.CancelledError and not other_cancellations:
             raise TimeoutError
 
     def _expire(self, due_at: float) -> None:

@@ -78,7 +78,8 @@ def _start_lookup(host: str) -> Future[list[str]]:
 
 def _look_up(host: str) -> list[str]:
     try:
-        _addresses[host] = [str(info[4][0]) for info in socket.getaddrinfo(host, None, 0, socket.SOCK_STREAM)]
+        results = socket.getaddrinfo(host, None, socket.AF_UNSPEC, socket.SOCK_STREAM)
+        _addresses[host] = [str(socket_address[0]) for *_, socket_address in results]
     except socket.gaierror as error:
         if error.errno != socket.EAI_AGAIN or host not in _addresses:
             raise

@@ -35,7 +35,7 @@ def read_ca_certificates(ca: Path | None) -> str:
     certificates = _CERTIFICATE.findall("".join(file.read_text("latin-1") for file in _list_ca_files(ca)))
     if not certificates:
         raise OSError(f"{ca} contains no PEM certificate")
-    return "\n".join([*certificates, ""])
+    return "\n".join(certificates) + "\n"
 
 
 def create_client_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SSLContext:
@@ -102,8 +102,9 @@ class ReloadingTlsContext:
         return self._context
 
     def _read_fingerprints(self) -> list[tuple[int, int, int] | None]:
-        ca, *other_files = self._files
-        return [get_file_fingerprint(file) for file in (*(_list_ca_files(ca) if ca else ()), *other_files) if file]
+        ca, cert, key = self._files
+        ca_files = [] if ca is None else _list_ca_files(ca)
+        return [get_file_fingerprint(file) for file in (*ca_files, cert, key) if file is not None]
 
 
 def get_file_fingerprint(file: Path) -> tuple[int, int, int] | None:
@@ -157,7 +158,7 @@ def load_server_files(files: ServerTlsFiles) -> ServerTlsConfig:
     ssl_context = create_server_context()
     try:
         # The empty password makes an encrypted key an error. Without it, OpenSSL would prompt on the terminal.
-        ssl_context.load_cert_chain(files.cert, files.key, "")
+        ssl_context.load_cert_chain(files.cert, files.key, password="")
     except ssl.SSLError as error:
         raise OSError(f"{files.cert} and {files.key} are not a PEM certificate and its key: {error}") from error
     if files.client_ca is not None:

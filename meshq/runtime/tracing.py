@@ -57,6 +57,10 @@ CLOCK_OFFSET_TOLERANCE_SECONDS = 0.002
 Mesh time is rounded down to milliseconds, so a smaller offset within this tolerance is ignored as a rounding error.
 """
 _TRACEPARENT_HEADER = b"traceparent"
+# Its value is `00-<trace ID>-<span ID>-<flags>`, in hexadecimal.
+_TRACE_ID_FIELD = slice(3, 35)
+_SPAN_ID_FIELD = slice(36, 52)
+_FLAGS_FIELD = slice(53, 55)
 
 SpanAttributes = dict[str, str | int]
 SpanParent = bytes | int
@@ -95,8 +99,7 @@ class OtelTracer:
         self._mesh_offset_seconds = 0.0
         """Offset from the monotonic clock to mesh time, in seconds."""
         self._send_spans: dict[str, list[Span]] = {}
-        """By message ID, oldest first. The submissions of a job share one ID."""
-        """Open sender-side spans by message ID."""
+        """Open sender-side spans by message ID, oldest first. The submissions of a job share one ID."""
         self._attempt_spans: dict[Hashable, Span] = {}
         self._stream_spans: dict[Hashable, Span] = {}
         """Spans of either side whose response is being streamed."""
@@ -111,11 +114,9 @@ class OtelTracer:
     def start_call(self, call: Call, message_id: str) -> Call:
         parent = _get_parent(call.headers, message_id)
         if not self._is_sampled(parent):
-            return (
-                call
-                if isinstance(parent, bytes)
-                else replace(call, headers=self._build_unsampled_headers(call.headers, parent))
-            )
+            if isinstance(parent, bytes):
+                return call
+            return replace(call, headers=self._build_unsampled_headers(call.headers, parent))
         operation = "call" if call.durable is None else "send"
         service = call.address.service
         kind = SpanKind.CLIENT if call.durable is None else SpanKind.PRODUCER
@@ -168,8 +169,8 @@ class OtelTracer:
     def _is_sampled(self, parent: SpanParent) -> bool:
         """Return whether the message may be sampled, as far as can be determined without creating a span."""
         if isinstance(parent, bytes):
-            return not self._is_parent_based or parent[53:55] != b"00"
-        return bool(self._sampler.should_sample(None, parent, "").decision.is_sampled())
+            return not self._is_parent_based or parent[_FLAGS_FIELD] != b"00"
+        return bool(self._sampler.should_sample(parent_context=None, trace_id=parent, name="").decision.is_sampled())
 
     def _build_unsampled_headers(self, headers: Headers, parent: SpanParent) -> Headers:
         """Return the headers for an unsampled message. A new trace gets a `traceparent` with sampling off."""
@@ -192,10 +193,10 @@ class OtelTracer:
         if code == "client-closed":
             span.set_attribute("meshq.cancelled", True)
         elif code == "withdrawn":
-            span.set_attribute("meshq.withdrawn", value=True)
+            span.set_attribute("meshq.withdrawn", True)
         elif response is not None and response.grpc_status is not None:
             _set_grpc_status(span, response.grpc_status)
-        elif code >= "4" and code != "no-subscriber":
+        elif _is_failure(code):
             _set_error(span, code)
         has_stream = response is not None and response.stream is not None
         self._end_span(message_id, span, self._to_mesh_ns(self._clock.monotonic()), has_stream)
@@ -241,7 +242,8 @@ class OtelTracer:
             span.set_attribute("meshq.cancelled", True)
         else:
             _set_error(span, outcome.kind.label, outcome.detail)
-        self._end_span(attempt_key, span, now, isinstance(decision, HttpResponse) and decision.stream is not None)
+        has_stream = isinstance(decision, HttpResponse) and decision.stream is not None
+        self._end_span(attempt_key, span, now, has_stream)
         if isinstance(decision, RetryAfterDelay):
             parent = _get_parent(request.headers, request.id)
             attributes = _build_attributes(request, topic)
@@ -302,10 +304,15 @@ class OtelTracer:
         if isinstance(parent, int):
             self._id_generator.trace_id = parent
         else:
-            flags = int(parent[53:55], 16)
+            flags = int(parent[_FLAGS_FIELD], 16)
             if self._is_parent_based and not flags & TraceFlags.SAMPLED:
                 return None
-            parent_context = SpanContext(int(parent[3:35], 16), int(parent[36:52], 16), True, TraceFlags(flags))
+            parent_context = SpanContext(
+                trace_id=int(parent[_TRACE_ID_FIELD], 16),
+                span_id=int(parent[_SPAN_ID_FIELD], 16),
+                is_remote=True,
+                trace_flags=TraceFlags(flags),
+            )
             context = set_span_in_context(NonRecordingSpan(parent_context))
         start_ns = self._to_mesh_ns(self._clock.monotonic()) if at_ns is None else at_ns
         if self._messaging_system:
@@ -333,6 +340,11 @@ def _build_attributes(request: Request, topic: str) -> SpanAttributes:
     if request.attempt > 1:
         attributes["http.request.resend_count"] = request.attempt - 1
     return attributes
+
+
+def _is_failure(code: str) -> bool:
+    """Return whether an HTTP status or a mesh error code fails the sender's span."""
+    return int(code) >= 400 if code.isdigit() else code not in ("", "no-subscriber")
 
 
 def _set_error(span: Span, kind: str, detail: str = "") -> None:
@@ -363,7 +375,8 @@ def _inject_span(headers: Headers, parent: SpanParent, span: Span) -> Headers:
 def _replace_parent(headers: Headers, parent: SpanParent, traceparent: bytes) -> Headers:
     """Replace `traceparent`. A new trace also drops `tracestate` (W3C Trace Context, section 4.2)."""
     dropped_headers = (_TRACEPARENT_HEADER,) if isinstance(parent, bytes) else TRACE_CONTEXT_HEADERS
-    return [*(pair for pair in headers if pair[0].lower() not in dropped_headers), (_TRACEPARENT_HEADER, traceparent)]
+    other_headers = [(name, value) for name, value in headers if name.lower() not in dropped_headers]
+    return [*other_headers, (_TRACEPARENT_HEADER, traceparent)]
 
 
 def _format_traceparent(trace_id: int, span_id: int, flags: int) -> bytes:
