@@ -28,7 +28,7 @@ NEVER_MS = 2**63
 
 
 @dataclass(slots=True)
-class Lease:
+class InstanceLease:
     """One registered instance."""
 
     record: Instance
@@ -115,7 +115,7 @@ class LeaseTable:
     def __init__(self, ttl_ms: int, rng: Random) -> None:
         self._ttl_ms = ttl_ms
         self._rng = rng
-        self._leases_by_service: dict[str, dict[str, Lease]] = {}
+        self._leases_by_service: dict[str, dict[str, InstanceLease]] = {}
         self._retained_operator_pauses: dict[tuple[str, str], tuple[Pause, int]] = {}
         """Pauses that an operator set on instances that have since been removed.
 
@@ -139,19 +139,19 @@ class LeaseTable:
         """The time until which the evictions of all services are suspended."""
         return max(self._grace_ends_ms.values(), default=0)
 
-    def for_service(self, service: str) -> Mapping[str, Lease]:
+    def for_service(self, service: str) -> Mapping[str, InstanceLease]:
         return self._leases_by_service.get(service, {})
 
-    def get(self, service: str, instance: str) -> Lease | None:
+    def get(self, service: str, instance: str) -> InstanceLease | None:
         return self.for_service(service).get(instance)
 
     def put(self, record: Instance, now_ms: int) -> None:
         ttl_ms = record.ttl_ms or self._ttl_ms
-        lease = Lease(record, ttl_ms, now_ms + ttl_ms, record.state)
+        lease = InstanceLease(record, ttl_ms, now_ms + ttl_ms, record.state)
         self._leases_by_service.setdefault(record.service, {})[record.id] = lease
         self.touch(lease, now_ms)
 
-    def renew(self, lease: Lease, load: InstanceLoad, now_ms: int) -> bool:
+    def renew(self, lease: InstanceLease, load: InstanceLoad, now_ms: int) -> bool:
         """Renew the lease. Return whether its visible state changed, as it does if the instance was suspect or down."""
         grace_period_ms = EVICTION_GRACE_MS * self._ttl_ms // LEASE_TTL_MS
         service = lease.record.service
@@ -200,7 +200,7 @@ class LeaseTable:
         }
         self._force_reevaluation()
 
-    def touch(self, lease: Lease, now_ms: int) -> None:
+    def touch(self, lease: InstanceLease, now_ms: int) -> None:
         """Recompute the lease's state and `next_change_ms`. Must be called after every change to a lease."""
         lease.refresh_state(now_ms)
         self.next_change_ms = min(
@@ -229,7 +229,7 @@ class LeaseTable:
         )
         return changed_services
 
-    def __iter__(self) -> Iterator[Lease]:
+    def __iter__(self) -> Iterator[InstanceLease]:
         return (lease for leases in self._leases_by_service.values() for lease in leases.values())
 
     def _force_reevaluation(self) -> None:

@@ -39,7 +39,7 @@ from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.route_policy_codec import decode_policy, encode_policy
 from meshq.core.subscriptions.records import SubscriptionRecord, parse_record, record_as_json
 from meshq.interfaces import MAX_RETAINED_BROADCASTS, BroadcastChannel, Clock, FencedError
-from meshq.registry.embedded.leases import NEVER_MS, Lease, LeaseTable
+from meshq.registry.embedded.leases import NEVER_MS, InstanceLease, LeaseTable
 from meshq.runtime.tasks import wait_for_event
 
 log = logging.getLogger(__name__)
@@ -372,7 +372,7 @@ class EmbeddedRegistry:
             self._note_change()
         return now
 
-    def _get_lease(self, service: str, instance: str, generation: int | None) -> Lease | None:
+    def _get_lease(self, service: str, instance: str, generation: int | None) -> InstanceLease | None:
         """Return the instance's lease, or None if the instance is unknown.
 
         Raises:
@@ -386,7 +386,7 @@ class EmbeddedRegistry:
             return None
         raise FencedError(f"instance {instance!r} of {service!r} was registered again by another process")
 
-    def _update_record(self, lease: Lease, record: Instance) -> None:
+    def _update_record(self, lease: InstanceLease, record: Instance) -> None:
         if record != lease.record:
             lease.record = record
             self._leases.touch(lease, self._apply_due_changes())

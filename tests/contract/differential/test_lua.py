@@ -15,7 +15,7 @@ import pytest
 import redis
 
 from meshq.core.delivery.idempotency import RetentionLimits
-from meshq.registry.embedded.leases import Lease
+from meshq.registry.embedded.leases import InstanceLease
 from meshq.registry.embedded.registry import EmbeddedRegistry
 from meshq.registry.embedded.store import EmbeddedStore
 from meshq.registry.redis import scripts
@@ -135,7 +135,9 @@ class EvictionOrder(Random):
     """Makes both registries choose the same instances when the rate limit does not let them evict all."""
 
     def sample(self, population: Sequence[Any], k: int) -> list[Any]:
-        return sorted(population, key=lambda item: item.record.id if isinstance(item, Lease) else item.instance_id)[:k]
+        return sorted(
+            population, key=lambda item: item.record.id if isinstance(item, InstanceLease) else item.instance_id
+        )[:k]
 
 
 @pytest.mark.redis
