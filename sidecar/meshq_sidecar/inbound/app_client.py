@@ -87,7 +87,7 @@ class AppClient:
         self._host_override = settings.app_host.encode()
         self._on_connection_refused = on_connection_refused
         self._on_unversioned_call = on_unversioned_call
-        self.last_crash = AppCrash(-CRASH_WINDOW_SECONDS, in_flight_count=0)
+        self.last_crash = AppCrash(started_at=-CRASH_WINDOW_SECONDS, in_flight_count=0)
         self._received_idempotency_keys = RecentKeys(clock)
         self._cancelled_requests: set[_AppRequest] = set()
 
@@ -111,15 +111,14 @@ class AppClient:
             message.request,
             message.source,
             message.sender,
-            partial(resolve_future, done),
-            message.body_stream,
-            message.accepts_stream,
+            on_done=partial(resolve_future, done),
+            stream=message.body_stream,
+            accepts_stream=message.accepts_stream,
         )
         outcome = await done
         lease.abort = noop
         return Attempt(
             message.request,
-            decision=None,
             outcome=outcome,
             started_at=started_at,
             duration_seconds=self._clock.monotonic() - started_at,
@@ -128,11 +127,8 @@ class AppClient:
     async def has_process_crashed(self, outcome: HttpResponse | RequestFailure) -> bool:
         """Return whether a request has just failed together with others, after waiting briefly for their resets."""
         crash = self.last_crash
-        if (
-            isinstance(outcome, HttpResponse)
-            or outcome.kind is not FailureKind.CONNECTION_BROKEN
-            or crash.in_flight_count <= 1
-        ):
+        was_reset = isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.CONNECTION_BROKEN
+        if not was_reset or crash.in_flight_count <= 1:
             return False
         await asyncio.sleep(CRASH_WINDOW_SECONDS)
         return crash.is_process_crash
@@ -151,16 +147,14 @@ class AppClient:
             self._on_unversioned_call(source.topic)
         headers = self._build_headers(request, source, sender)
         if source.holds_results:  # this sidecar built the callback request, so its mesh headers are trusted
-            headers += [header for header in request.headers if header[0].lower().startswith(b"meshq-request-")]
+            headers += [(name, value) for name, value in request.headers if name.lower().startswith(b"meshq-request-")]
         target = request.target if source.path is None else source.path
         if source.path is not None and source.path.startswith(_EVENTS_PATH):
             headers.append((b"Meshq-Event", b"1"))  # lets the SDK distinguish events from calls to the same path
-        idle_timeout = (
-            MAX_APP_TIMEOUT_SECONDS if request.is_open_ended else None
-        )  # the call's stream has any configured one
-        method = request.method.encode()
+        # If an idle timeout is configured for an open-ended call, the call's stream enforces it.
+        idle_timeout = MAX_APP_TIMEOUT_SECONDS if request.is_open_ended else None
         http_request = HttpRequest(
-            method=method,
+            method=request.method.encode(),
             target=target,
             headers=headers,
             body=request.body,
@@ -191,12 +185,15 @@ class AppClient:
                 mount = PathMount(request.prefix, host, self._host_override or host, request.target)
                 outcome = outcome._replace(headers=add_mount_prefix(outcome.headers, mount))
         elif outcome.kind is FailureKind.CONNECTION_BROKEN:
-            if (now := self._clock.monotonic()) - self.last_crash.started_at >= CRASH_WINDOW_SECONDS:
+            now = self._clock.monotonic()
+            if now - self.last_crash.started_at >= CRASH_WINDOW_SECONDS:
                 self.last_crash = AppCrash(now, self._slots.in_flight)
             self.last_crash.reset_count += 1
-        elif outcome.kind is FailureKind.CONNECTION_REFUSED and (delay := self._on_connection_refused(request)):
-            asyncio.get_running_loop().call_later(delay, app_request.on_done, outcome)
-            return
+        elif outcome.kind is FailureKind.CONNECTION_REFUSED:
+            delay_seconds = self._on_connection_refused(request)
+            if delay_seconds:
+                asyncio.get_running_loop().call_later(delay_seconds, app_request.on_done, outcome)
+                return
         app_request.on_done(outcome)
 
     def _build_headers(self, request: Request, source: QueueSource, sender: SenderIdentity) -> Headers:
@@ -218,12 +215,13 @@ class AppClient:
         # The sender's sidecar already filtered the headers, but any client with publish permission can craft a message.
         parsed_headers = split_headers(request.headers)
         headers = parsed_headers.headers
-        for name, value in ((b"Host", self._host_override), (b"X-Forwarded-Prefix", request.prefix)):
-            if value:  # overrides the caller's header
-                lower_name = name.lower()
-                if lower_name in parsed_headers.inspected_headers:
-                    headers = [header for header in headers if header[0].lower() != lower_name]
-                mesh_headers.append((name, value))
+        if self._host_override:
+            headers = _without_header(headers, b"host")
+            mesh_headers.append((b"Host", self._host_override))
+        if request.prefix:
+            if b"x-forwarded-prefix" in parsed_headers.inspected_headers:
+                headers = _without_header(headers, b"x-forwarded-prefix")
+            mesh_headers.append((b"X-Forwarded-Prefix", request.prefix))
         if (key := parsed_headers.inspected_headers.get(b"idempotency-key")) is not None:
             self._received_idempotency_keys.add(key)
         if self._app_token:
@@ -231,11 +229,17 @@ class AppClient:
         return headers + mesh_headers
 
 
+def _without_header(headers: Headers, lowercase_name: bytes) -> Headers:
+    return [(name, value) for name, value in headers if name.lower() != lowercase_name]
+
+
 @lru_cache(maxsize=1024)
 def _build_origin_headers(topic: str, event: str, sender: SenderIdentity) -> Headers:
-    headers = [(b"Meshq-Topic", split_namespace(event or topic)[0].encode())]
+    unqualified_topic, _ = split_namespace(event or topic)
+    headers = [(b"Meshq-Topic", unqualified_topic.encode())]
     if sender.name:
         namespace = get_namespace(topic)  # without one, the sender may be any broker user, such as my_app
-        caller = (format_service(sender.name, namespace) if namespace else sender.name).encode()
-        headers.append((b"Meshq-Caller" if sender.verified else b"Meshq-Caller-Claimed", caller))
+        caller = format_service(sender.name, namespace) if namespace else sender.name
+        header_name = b"Meshq-Caller" if sender.verified else b"Meshq-Caller-Claimed"
+        headers.append((header_name, caller.encode()))
     return headers

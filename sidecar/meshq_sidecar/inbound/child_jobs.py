@@ -32,7 +32,8 @@ class AdoptChildren:
     get_outcome: Callable[[str], Awaitable[HttpResponse]]
 
     def __call__(self, inner: SendCall, message: OutboundCall) -> Awaitable[HttpResponse]:
-        if (options := message.call.durable) is None or not options.parent:
+        options = message.call.durable
+        if options is None or not options.parent:
             return inner(message)
         receiver = self.get_receiver()
         if not receiver.awaits_response(options.parent):
@@ -41,8 +42,10 @@ class AdoptChildren:
                 f"Meshq-Parent: this instance is not handling a job with the ID {options.parent}. "
                 "It may have finished, timed out or been cancelled",
             )
-        if (parent := receiver.jobs.find_running(options.parent)) is None:  # a call or an event has no children
-            return inner(replace(message, call=replace(message.call, durable=options._replace(parent=""))))
+        parent = receiver.jobs.find_running(options.parent)
+        if parent is None:  # a call or an event has no children
+            call = replace(message.call, durable=options._replace(parent=""))
+            return inner(replace(message, call=call))
         request = parent.message.request
         with as_problem_error(Code.BAD_HEADER, "Meshq-Label, with the parent's labels"):
             labels = inherit_labels(request.durable.labels, options.labels)
@@ -50,7 +53,7 @@ class AdoptChildren:
         child = replace(
             message,
             call=replace(message.call, durable=options._replace(labels=labels)),
-            submission=message.submission and derive_child_submission(request, message.submission),
+            submission=derive_child_submission(request, message.submission) if message.submission else "",
             lineage=Lineage(parent=request.id, root=lineage.root, depth=lineage.depth + 1),
         )
         if options.wait_seconds and child.submission:
@@ -58,7 +61,10 @@ class AdoptChildren:
         return self._send(inner, child, parent)
 
     async def _send_unless_failed(self, inner: SendCall, child: OutboundCall, parent: HeldJob) -> HttpResponse:
-        """The receiver drops the copy of a failed job, so a client that waits would not get its outcome."""
+        """Return the outcome of a child that has already failed, and send any other.
+
+        The receiver drops the copy of a failed job, so a client that waits would not get its outcome.
+        """
         with suppress(StoreUnavailableError):
             record = await self.store.get_job(child.call.address.service, self.service, child.id)
             if (
@@ -89,11 +95,18 @@ class AdoptChildren:
             while children := parent.children:
                 await asyncio.sleep(CANCELLATION_CHECK_SECONDS)
                 with suppress(StoreUnavailableError):
-                    while children and await self._has_finished(key := next(iter(children)), children[key]):
-                        children.pop(key, None)
+                    await self._forget_finished(children)
 
-    async def _has_finished(self, key: tuple[str, str], submission: str) -> bool:
-        record = await self.store.get_job(key[0], self.service, key[1])
+    async def _forget_finished(self, children: dict[tuple[str, str], str]) -> None:
+        """Remove the oldest children, up to the first one that has not finished."""
+        while children:
+            service, child_id = next(iter(children))
+            if not await self._has_finished(service, child_id, children[service, child_id]):
+                return
+            children.pop((service, child_id), None)
+
+    async def _has_finished(self, service: str, child_id: str, submission: str) -> bool:
+        record = await self.store.get_job(service, self.service, child_id)
         if record is not None and record.state == JobState.FAILED:
             return is_same_run(record.submission, submission)  # otherwise it is about to restart
         return record is not None and record.is_finished

@@ -33,9 +33,8 @@ async def consume(
     lease = message.lease
     attempt = await make_attempt(message)
     # An ordered message is retried in place. In a delay queue, later messages with its key would overtake it.
-    while (message.source.ordered or attempt.retries_in_place) and isinstance(
-        retry := attempt.decision, RetryAfterDelay
-    ):
+    while isinstance(attempt.decision, RetryAfterDelay) and (message.source.ordered or attempt.retries_in_place):
+        retry = attempt.decision
         del attempt  # frees the response
         await lease.deactivate()  # a pause or a drain may requeue it during the backoff
         attempt = await make_attempt(replace(message, request=retry.request, backoff_seconds=retry.delay_seconds))

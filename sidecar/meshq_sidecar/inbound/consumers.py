@@ -48,7 +48,7 @@ class QueueConsumer:
         self._subscription: ConsumerHandle | None = None
         self._prefetch = Prefetch(limit=0)
         self._held: dict[Lease, tuple[Message, asyncio.Task[None] | None]] = {}
-        """The unsettled messages, in arrival order."""
+        """The unsettled messages, in arrival order, each with its task. During a handover, a waiting one has none."""
         self._by_fingerprint: dict[int, Lease] = {}
         self._key_locks = KeyLocks()
         self._is_handing_over = False
@@ -82,15 +82,20 @@ class QueueConsumer:
     async def wait_until_idle(self) -> None:
         if not await run_with_timeout(self._result_tasks.join(), RESULT_FLUSH_TIMEOUT_SECONDS):
             await self._result_tasks.close()
-        while tasks := [task for _, task in self._held.values() if task is not None and not task.done()]:
+        while tasks := self._list_unfinished_tasks():
             await asyncio.wait(tasks)
+
+    def _list_unfinished_tasks(self) -> list[asyncio.Task[None]]:
+        return [task for _, task in self._held.values() if task is not None and not task.done()]
 
     async def close(self) -> None:
         """Cancel all tasks. The broker requeues their messages when the connection closes."""
         self._serve = None
         self._unsubscribe()
         await self._result_tasks.close()
-        tasks = [task for _, task in self._held.values() if task is not None and task.cancel()]
+        tasks = self._list_unfinished_tasks()
+        for task in tasks:
+            task.cancel()
         self._held.clear()
         await asyncio.gather(*tasks, return_exceptions=True)
 
@@ -108,12 +113,12 @@ class QueueConsumer:
         if not self._source.ordered:
             if prefetch != self._prefetch:
                 self._unsubscribe()
-                room = prefetch.limit - (len(self._held) - len(waiting))
-                surplus = waiting[max(0, room) if prefetch.generation == self._prefetch.generation else 0 :]
+                surplus = self._select_surplus(waiting, prefetch)
         elif surplus or self._is_handing_over or self._memory.is_full or not prefetch.limit:
             # Only requeueing all messages keeps their order. The subscription stays until the active ones have
             # finished, or another instance would start later messages with their keys.
-            self._is_handing_over = len(waiting) < len(self._held)
+            active_count = len(self._held) - len(waiting)
+            self._is_handing_over = active_count > 0
             if self._is_handing_over:
                 for message in waiting:
                     self._cancel_task(message)
@@ -124,11 +129,20 @@ class QueueConsumer:
         for message in surplus:
             self._requeue(message)
         if self._subscription is None and prefetch.limit and not self._memory.is_full:
-            limit = min(prefetch.limit, self._memory.max_prefetch)
-            source = self._source
-            self._subscription = self._context.broker.subscribe(
-                source.queue, limit, self._on_delivery, in_order=source.ordered
-            )
+            self._subscribe(min(prefetch.limit, self._memory.max_prefetch))
+
+    def _select_surplus(self, waiting: list[Message], new_prefetch: Prefetch) -> list[Message]:
+        """Return the waiting messages for which a new prefetch has no room."""
+        if new_prefetch.generation != self._prefetch.generation:
+            return waiting
+        active_count = len(self._held) - len(waiting)
+        room = max(0, new_prefetch.limit - active_count)
+        return waiting[room:]
+
+    def _subscribe(self, prefetch: int) -> None:
+        self._subscription = self._context.broker.subscribe(
+            self._source.queue, prefetch, self._on_delivery, in_order=self._source.ordered
+        )
 
     def _unsubscribe(self) -> None:
         if self._subscription is not None:
@@ -143,11 +157,12 @@ class QueueConsumer:
 
     def _on_delivery(self, delivery: Delivery) -> None:
         source = self._source
+        # Retries and replayed dead letters return to this queue.
         delivery.queue = source.retry_queue or source.forwarded_from_queue or delivery.queue
         copies = RESULT_COPIES_IN_MEMORY if source.holds_results else BODY_COPIES_IN_MEMORY
         # Without a subscription, the message was in transit when the consumer was cancelled.
         is_wanted = self._subscription is not None and self._memory.try_reserve(delivery, copies)
-        if source.holds_results and delivery.published_to[0] == DEAD_LETTER_EXCHANGE:
+        if source.holds_results and _is_dead_letter_copy(delivery):
             if is_wanted:
                 self._result_tasks.start(report_dead_letter(self._context, delivery), "report a dead letter")
             else:
@@ -164,10 +179,9 @@ class QueueConsumer:
                 shared_delivery.requeue()
 
     async def _receive_result(self, delivery: Delivery, result: Response | ErrorReply) -> None:
-        key = result.id, 0, 0, 0
-        lease = Lease(
-            delivery, key, get_fingerprint(self._source.queue, delivery, key), is_unique=False, settled=self._settled
-        )
+        attempt_key = result.id, 0, 0, 0  # a result has neither attempts nor replays
+        fingerprint = get_fingerprint(self._source.queue, delivery, attempt_key)
+        lease = Lease(delivery, attempt_key, fingerprint, settled=self._settled)
         if lease.ack_if_settled():
             return
         try:
@@ -186,11 +200,11 @@ class QueueConsumer:
             request = request.to_durable(context.clock.mesh_ms()).with_delivery(may_recur=True)
             request = replace(request, id=get_stable_message_id(request))
         is_unique = not request.durable.may_recur and request.native is None
-        fingerprint = get_fingerprint(self._source.queue, delivery, request.attempt_key)
+        attempt_key = request.attempt_key
         lease = Lease(
             delivery=delivery,
-            attempt_key=request.attempt_key,
-            fingerprint=fingerprint,
+            attempt_key=attempt_key,
+            fingerprint=get_fingerprint(self._source.queue, delivery, attempt_key),
             is_unique=is_unique,
             settled=self._settled,
             on_inactive=self._continue_handover,
@@ -198,12 +212,15 @@ class QueueConsumer:
         if delivery.redelivered and self._resume_lease(lease):
             return
         original = self._by_fingerprint.get(lease.fingerprint)
-        if lease.ack_if_settled() or (original is not None and original.adopt(lease)):
+        is_copy = lease.ack_if_settled()
+        if not is_copy and original is not None:
+            is_copy = original.adopt(lease)
+        if is_copy:
             context.metrics.count("copy_dropped")
             return
         if is_unique:
             self._by_fingerprint[lease.fingerprint] = lease
-        sender = context.identify_sender(request, delivery)
+        sender = context.identify_sender(delivery, request.caller, request.verified_caller)
         reply_to = "" if request.event or request.mirrored else sender.authorize_reply_to(delivery.reply_to)
         message = Message(
             request=request,
@@ -226,7 +243,8 @@ class QueueConsumer:
         """Hand a redelivery to the lease that has started its message. Return whether there is one."""
         self._context.metrics.count("redelivered")
         is_resumed = False
-        for message in [message for message, _ in self._held.values() if not message.lease.delivery.can_settle]:
+        disconnected = [message for message, _ in self._held.values() if not message.lease.delivery.can_settle]
+        for message in disconnected:
             if not message.lease.was_active:  # it starts afresh when it is redelivered, which keeps the queue's order
                 self._requeue(message)
             elif not is_resumed:
@@ -236,10 +254,8 @@ class QueueConsumer:
     # --- running ------------------------------------------------------------------------------------------------------
 
     def _start(self, message: Message, handle: Callable[[Message], Awaitable[object]]) -> None:
-        self._held[message.lease] = (
-            message,
-            asyncio.get_running_loop().create_task(self._run(message, handle), name="deliver a message"),
-        )
+        task = asyncio.get_running_loop().create_task(self._run(message, handle), name="deliver a message")
+        self._held[message.lease] = message, task
 
     async def _run(self, message: Message, handle: Callable[[Message], Awaitable[object]]) -> None:
         try:
@@ -252,10 +268,7 @@ class QueueConsumer:
             return
         except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
             self._context.settlement.dead_letter_undecodable(message.lease.delivery, message.source, error, message)
-        self._forget(message.lease)
-
-    def _forget(self, lease: Lease) -> None:
-        self._remove(lease)
+        self._remove(message.lease)
         self._continue_handover()
 
     def _remove(self, lease: Lease) -> None:
@@ -264,7 +277,8 @@ class QueueConsumer:
             del self._by_fingerprint[lease.fingerprint]
 
     def _cancel_task(self, message: Message) -> None:
-        if (task := self._held[message.lease][1]) is not None:
+        _, task = self._held[message.lease]
+        if task is not None:
             task.cancel()
             self._held[message.lease] = message, None
 
@@ -279,6 +293,11 @@ class QueueConsumer:
     async def _republish(self, message: Message) -> None:
         await self._context.settlement.republish(message, message.request)
         message.lease.ack()
+
+
+def _is_dead_letter_copy(delivery: Delivery) -> bool:
+    exchange, _ = delivery.published_to
+    return exchange == DEAD_LETTER_EXCHANGE
 
 
 class DurableConsumers:
@@ -333,7 +352,8 @@ class DurableConsumers:
     def remove(self, queue: str) -> None:
         """Stop consuming a queue. Its active messages finish."""
         self._stop(queue)
-        if (split := self._split_sources.pop(queue, None)) and split.queue not in self._get_split_sources():
+        split = self._split_sources.pop(queue, None)
+        if split is not None and split.queue not in self._get_split_sources():
             self._stop(split.queue)
             self._context.releases.split_queues.discard(split.queue)
             self._context.broker.forget_topology(subscription_topology(split.queue))
@@ -351,21 +371,28 @@ class DurableConsumers:
 
     async def consume_split_queues(self) -> None:
         """Declare the split queues when a split begins, and adopt those that an earlier split has left."""
-        broker = self._context.broker
-        releases = self._context.releases
         while True:
             self._needs_check.clear()
-            while broker.state.can_consume and (
-                queues := self._get_split_sources().keys() - self._checked_split_queues
-            ):
-                self._checked_split_queues.add(queue := min(queues))
-                if releases.split or await broker.stats([queue]):
-                    await broker.declare(subscription_topology(queue))
-                    if (source := self._get_split_sources().get(queue)) is not None:
-                        releases.split_queues.add(queue)
-                        self._stop(queue)  # the messages that wait here are requeued, and so routed again
-                        self._start(source)
+            while self._context.broker.state.can_consume:
+                unchecked_queues = self._get_split_sources().keys() - self._checked_split_queues
+                if not unchecked_queues:
+                    break
+                await self._check_split_queue(min(unchecked_queues))
             await self._needs_check.wait()
+
+    async def _check_split_queue(self, queue: str) -> None:
+        """Consume a split queue if there is a split, or if the queue exists."""
+        broker = self._context.broker
+        releases = self._context.releases
+        self._checked_split_queues.add(queue)
+        if not releases.split and not await broker.stats([queue]):
+            return
+        await broker.declare(subscription_topology(queue))
+        source = self._get_split_sources().get(queue)
+        if source is not None:  # it may have been removed in the meantime
+            releases.split_queues.add(queue)
+            self._stop(queue)  # the messages that wait here are requeued, and so routed again
+            self._start(source)
 
     def _get_split_sources(self) -> dict[str, QueueSource]:
         return {source.queue: source for source in self._split_sources.values()}

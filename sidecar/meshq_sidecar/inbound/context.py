@@ -53,13 +53,13 @@ class InboundContext:
     """Returns a random number between 0 and 1, for retry jitter."""
     tasks: BackgroundTasks
 
-    def identify_sender(self, request: Request, delivery: Delivery) -> SenderIdentity:
-        sender = identify_sender(request, delivery.user_id, self.identity.service, self.verifies_callers)
-        if (
-            self.verifies_callers
-            and not sender.verified
-            and self.publisher.denials.find(REPLIES_EXCHANGE, UNVERIFIED_CALLER_KEY)
-        ):
+    def identify_sender(self, delivery: Delivery, caller: str, verified_caller: str = "") -> SenderIdentity:
+        """Check the names that a delivery gives for its sender (see `identity.identify_sender`)."""
+        sender = identify_sender(
+            caller, verified_caller, delivery.user_id, self.identity.service, self.verifies_callers
+        )
+        is_unauthenticated = self.verifies_callers and not sender.verified
+        if is_unauthenticated and self.publisher.denials.find(REPLIES_EXCHANGE, UNVERIFIED_CALLER_KEY):
             return sender._replace(accepts_replies=False)
         return sender
 

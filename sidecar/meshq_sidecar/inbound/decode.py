@@ -20,22 +20,35 @@ Records = list[tuple[Request | Response | ErrorReply, Selector | None]]
 
 def decode_or_settle(context: InboundContext, source: QueueSource, delivery: Delivery, is_wanted: bool) -> Records:
     """Return the delivery's records. If it cannot be decoded, defer or dead-letter it, or requeue it if not wanted."""
-    # External clients can send any bytes, and a forged record could invoke any method and path of the app.
-    if source.format is not None and (source.retry_queue or not delivery.user_id or not _is_own(context, delivery)):
+    if source.format is not None and not _may_hold_records(context, source, delivery):
         delivery.content_type = ""
     deferred_since_ms = None
-    while True:
+    while True:  # at most twice: for the delivery, and for the deferred message inside it
         try:
             return _decode(context, source, delivery)
         except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
             if not is_wanted:
                 delivery.requeue()
                 return []
-            # Trust only this service's own envelopes: another user's could name any sender.
-            is_own = delivery.user_id == context.broker.user and delivery.content_type == CONTENT_TYPE
-            if deferred_since_ms is not None or not is_own or (deferred_since_ms := unwrap_delivery(delivery)) is None:
-                _settle_undecodable(context, source, delivery, error, deferred_since_ms)
-                return []
+            if deferred_since_ms is None and _may_be_envelope(context, delivery):
+                deferred_since_ms = unwrap_delivery(delivery)
+                if deferred_since_ms is not None:
+                    continue
+            _settle_undecodable(context, source, delivery, error, deferred_since_ms)
+            return []
+
+
+def _may_hold_records(context: InboundContext, source: QueueSource, delivery: Delivery) -> bool:
+    """Return whether a delivery in a queue for external clients may be decoded as meshq's wire format.
+
+    External clients can send any bytes, and a forged record could invoke any method and path of the app.
+    """
+    return not source.retry_queue and delivery.user_id != "" and _is_own(context, delivery)
+
+
+def _may_be_envelope(context: InboundContext, delivery: Delivery) -> bool:
+    # Trust only this service's own envelopes: another user's could name any sender.
+    return delivery.user_id == context.broker.user and delivery.content_type == CONTENT_TYPE
 
 
 def _is_own(context: InboundContext, delivery: Delivery) -> bool:
@@ -61,7 +74,8 @@ def _settle_undecodable(
     now_ms = context.clock.mesh_ms()
     since_ms = now_ms if deferred_since_ms is None else min(deferred_since_ms, now_ms)
     if isinstance(error, UnsupportedWireVersionError):
-        if source.holds_jobs and (rejection := context.policy.check_publisher(delivery.user_id)):
+        rejection = context.policy.check_publisher(delivery.user_id) if source.holds_jobs else None
+        if rejection is not None:
             error = DecodeError(f"{error}; {rejection.detail}")
         elif not source.ordered and now_ms < since_ms + MAX_DEFERRAL_MS:  # later messages would overtake an ordered one
             if deferred_since_ms is None:

@@ -57,8 +57,9 @@ too.
 """
 MAX_STORE_OUTAGE_SECONDS = 3.0
 """How long a request-reply call with an idempotency key waits for an unavailable store before it fails."""
-MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.05, 1.0
-"""Bounds of the exponential backoff between store requests."""
+MIN_BACKOFF_SECONDS = 0.05
+"""The first delay of the exponential backoff between store requests."""
+MAX_BACKOFF_SECONDS = 1.0
 MAX_UNCERTAIN_CLAIMS = 1000
 """Maximum number of idempotency claims that a store outage left in an unknown state, tracked for later release.
 
@@ -84,7 +85,10 @@ class ClaimToken(NamedTuple):
 
 
 class _WatchedClaim(NamedTuple):
+    """Another delivery's claim on a key for which this instance is waiting."""
+
     expires_at_ms: int = 0
+    """The claim's expiry at the latest poll, which each renewal changes; 0 if it is unknown."""
     unrenewed_seconds: float = 0.0
     """How long this instance has polled the claim without seeing a renewal."""
 
@@ -192,10 +196,7 @@ class IdempotencyGuard:
                     token.message_id,
                     reprocess_reason,
                 )
-            self._active_claims.add(token)
-            if not self._is_renewing_claims:
-                self._is_renewing_claims = True
-                self._tasks.start(self._renew_loop(), "renew idempotency claims")
+            self._keep_renewing(token)
         elif isinstance(result, StoredResponse) or result.code is Code.RESPONSE_NOT_STORED:
             self._metrics.count("deduplicated")
         return result
@@ -230,9 +231,8 @@ class IdempotencyGuard:
 
     def release(self, token: ClaimToken, retry_state: str = "") -> asyncio.Future[None]:
         """Release the key of a message that did not complete. The next message with this key gets `retry_state`."""
-        return self._finish_claim(
-            token, partial(self._store.release_key, token.key, token.owner, retry_state), delivery=None
-        )
+        write_to_store = partial(self._store.release_key, token.key, token.owner, retry_state)
+        return self._finish_claim(token, write_to_store, delivery=None)
 
     async def _wait_for_claim(self, token: ClaimToken) -> IdempotencyClaim:
         """Poll the store until no other delivery holds the idempotency key.
@@ -254,7 +254,7 @@ class IdempotencyGuard:
         has_polled = False
         while True:
             is_stale = watched.unrenewed_seconds + get_time() - last_response_at >= STALE_CLAIM_SECONDS
-            stale_expiry_ms = watched.expires_at_ms if is_stale else 0
+            stale_expiry_ms = watched.expires_at_ms if is_stale else 0  # the store replaces a claim with this expiry
             try:
                 claim = await self._store.claim_key(token.key, token.owner, self._lease_seconds, stale_expiry_ms)
             except StoreUnavailableError:
@@ -266,11 +266,8 @@ class IdempotencyGuard:
                 elapsed_seconds = get_time() - last_response_at
                 last_response_at = get_time()
                 is_renewed = has_polled and watched.expires_at_ms not in (0, claim.expires_at_ms)
-                if (
-                    claim.state is not ClaimState.RUNNING
-                    or (not token.is_durable and get_time() >= deadline)
-                    or (token.is_long_job and is_renewed)
-                ):
+                has_timed_out = not token.is_durable and get_time() >= deadline
+                if claim.state is not ClaimState.RUNNING or has_timed_out or (token.is_long_job and is_renewed):
                     self._watched_claims.pop(token.key, None)
                     return claim
                 if claim.expires_at_ms == watched.expires_at_ms:
@@ -278,11 +275,15 @@ class IdempotencyGuard:
                 else:
                     watched = _WatchedClaim(claim.expires_at_ms)
             has_polled = True
-            self._watched_claims[token.key] = watched
-            if len(self._watched_claims) > MAX_WATCHED_CLAIMS:
-                del self._watched_claims[next(iter(self._watched_claims))]
+            self._remember_watched_claim(token.key, watched)
             await asyncio.sleep(backoff_seconds)
             backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
+
+    def _remember_watched_claim(self, key: IdempotencyKey, watched: _WatchedClaim) -> None:
+        self._watched_claims[key] = watched
+        if len(self._watched_claims) > MAX_WATCHED_CLAIMS:
+            oldest_key = next(iter(self._watched_claims))
+            del self._watched_claims[oldest_key]
 
     def _to_claim_result(self, claim: IdempotencyClaim, token: ClaimToken) -> ClaimResult:
         match claim.state:
@@ -292,13 +293,18 @@ class IdempotencyGuard:
                 return KEY_REUSED_PROBLEM
             case ClaimState.RUNNING:
                 return unavailable_problem(
-                    f"another message with this idempotency key has been in progress for more than {self._lease_seconds:g} s"
+                    "another message with this idempotency key has been in progress "
+                    f"for more than {self._lease_seconds:g} s"
                 )
-        if claim.state is ClaimState.NOT_STORED:
-            return not_stored_problem(
-                f"this idempotency key was processed with status {claim.status}, but the response was not stored: "
-                "it exceeded MESHQ_MAX_BODY or the store's quota, or the store rejected it"
-            )
+            case ClaimState.NOT_STORED:
+                return not_stored_problem(
+                    f"this idempotency key was processed with status {claim.status}, but the response was not stored: "
+                    "it exceeded MESHQ_MAX_BODY or the store's quota, or the store rejected it"
+                )
+            case _:
+                return self._decode_response(claim, token)
+
+    def _decode_response(self, claim: IdempotencyClaim, token: ClaimToken) -> StoredResponse | Problem:
         try:
             original_response = decode_stored_response(claim.response, token.credentials_hash)
         except DecodeError as error:
@@ -319,6 +325,12 @@ class IdempotencyGuard:
         )
         return StoredResponse(response, original_response.served_by)
 
+    def _keep_renewing(self, token: ClaimToken) -> None:
+        self._active_claims.add(token)
+        if not self._is_renewing_claims:
+            self._is_renewing_claims = True
+            self._tasks.start(self._renew_loop(), "renew idempotency claims")
+
     async def _renew_loop(self) -> None:
         try:
             while self._active_claims:
@@ -331,7 +343,8 @@ class IdempotencyGuard:
         if token not in self._active_claims:  # settled in the meantime; renewing would claim the key again
             return
         with suppress(StoreUnavailableError):
-            if (await self._store.claim_key(token.key, token.owner, self._lease_seconds)).state is not ClaimState.NEW:
+            claim = await self._store.claim_key(token.key, token.owner, self._lease_seconds)
+            if claim.state is not ClaimState.NEW:  # another message has taken the key over
                 self._active_claims.discard(token)
 
     def _track_unconfirmed_claim(self, token: ClaimToken) -> None:
@@ -363,6 +376,7 @@ class IdempotencyGuard:
     async def _write_with_retries(
         self, write: Callable[[], Awaitable[None]], attempted: asyncio.Future[None], delivery: Delivery | None
     ) -> None:
+        """Retry a write for one lease period. `delivery` is only kept alive, together with its memory reservation."""
         deadline = self._clock.monotonic() + self._lease_seconds
         backoff_seconds = MIN_BACKOFF_SECONDS
         written = await self._try_write(write)
@@ -379,6 +393,7 @@ class IdempotencyGuard:
             )
 
     async def _try_write(self, write_to_store: Callable[[], Awaitable[None]]) -> bool:
+        """Return False if the write should be retried."""
         try:
             await write_to_store()
         except StoreUnavailableError:

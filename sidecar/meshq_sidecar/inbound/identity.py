@@ -4,9 +4,6 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from meshq.core.names import OPERATOR_NAME, Version
-from meshq.core.protocol.message import (
-    Request,
-)
 from meshq.core.protocol.topology import parse_reply_service, requires_authentication
 
 
@@ -55,26 +52,32 @@ class SenderIdentity(NamedTuple):
 
 @lru_cache(maxsize=1024)  # each peer sends the same address with every message
 def _authorize_reply_to(sender: SenderIdentity, reply_to: str) -> str:
-    reaches_sender = (
-        reply_to and sender.accepts_replies and sender.name and parse_reply_service(reply_to) == sender.name
-    )
-    return reply_to if reaches_sender and (sender.verified or not requires_authentication(reply_to)) else ""
+    if not (reply_to and sender.name and sender.accepts_replies):
+        return ""
+    if parse_reply_service(reply_to) != sender.name:
+        return ""
+    if not sender.verified and requires_authentication(reply_to):
+        return ""
+    return reply_to
 
 
-def identify_sender(request: Request, broker_user: str, own_service: str, verifies_callers: bool) -> SenderIdentity:
-    """Determine the sender of a request, and whether it is authenticated.
+def identify_sender(
+    caller: str, verified_caller: str, broker_user: str, own_service: str, verifies_callers: bool
+) -> SenderIdentity:
+    """Determine the sender of a message, and whether it is authenticated.
 
     If this service or an operator republished the message (a retry or a dead-letter replay), the original sender
     recorded in the request is used.
 
     Args:
-        request: The received request.
+        caller: The service that the message claims to be from.
+        verified_caller: The message's `Request.verified_caller`, or "".
         broker_user: The broker user that published the message.
         own_service: Name of this service.
         verifies_callers: Whether each service connects as a broker user with the service's name.
     """
-    if broker_user and broker_user == request.caller:
+    if broker_user and broker_user == caller:
         return SenderIdentity(broker_user, verified=True)
-    if request.verified_caller and verifies_callers and broker_user in (own_service, OPERATOR_NAME):
-        return SenderIdentity(request.verified_caller, verified=True)
-    return SenderIdentity(request.caller, verified=False)
+    if verified_caller and verifies_callers and broker_user in (own_service, OPERATOR_NAME):
+        return SenderIdentity(verified_caller, verified=True)
+    return SenderIdentity(caller, verified=False)

@@ -13,7 +13,11 @@ REMEMBERED_MESSAGES = 20_000
 
 
 class SettledMessages:
-    """The fingerprints of the messages that this instance has settled most recently."""
+    """The fingerprints of the messages that this instance has settled most recently.
+
+    A message that is not unique may arrive again as new work, so its fingerprint is not added. If its acknowledgement
+    was lost, the complement (`~fingerprint`) is added instead, and stands for exactly one redelivery.
+    """
 
     def __init__(self) -> None:
         self._recent: set[int] = set()
@@ -34,9 +38,11 @@ class SettledMessages:
 
 
 _NO_MESSAGES = SettledMessages()
+_NO_ATTEMPT: AttemptKey = ("", 0, 0, 0)
 
 
 def get_fingerprint(queue: str, delivery: Delivery, attempt_key: AttemptKey) -> int:
+    """Return a hash that a message shares with its redeliveries and its copies."""
     return hash((queue, attempt_key, delivery.user_id, delivery.reply_to, hash_content(delivery)))
 
 
@@ -71,7 +77,7 @@ class Lease:
     def __init__(
         self,
         delivery: Delivery,
-        attempt_key: AttemptKey = ("", 0, 0, 0),
+        attempt_key: AttemptKey = _NO_ATTEMPT,
         fingerprint: int = 0,
         is_unique: bool = False,
         settled: SettledMessages = _NO_MESSAGES,
@@ -111,7 +117,8 @@ class Lease:
 
     def ack_if_settled(self) -> bool:
         """Acknowledge a message that an earlier lease has settled. Return whether this is one."""
-        if self.delivery.redelivered and ~self.fingerprint in self._settled:
+        was_ack_lost = self.delivery.redelivered and ~self.fingerprint in self._settled
+        if was_ack_lost:
             self._settled.discard(~self.fingerprint)
         elif self.fingerprint not in self._settled:
             return False

@@ -69,9 +69,9 @@ class LinkPool:
     @property
     def has_http_fallback(self) -> bool:
         """Whether requests that match no link handler are sent to the app's HTTP port."""
-        return self._http_client is not None and any(
-            link.peer is not None and link.peer.port for link in self._serving_links
-        )
+        if self._http_client is None:
+            return False
+        return any(link.peer is not None and link.peer.port for link in self._serving_links)
 
     def __len__(self) -> int:
         return len(self._links)
@@ -127,11 +127,9 @@ class LinkPool:
 
     def request(self, request: HttpRequest, timeout: float, on_done: ResponseCallback) -> Callable[[], None]:
         if self._serving_links:
-            link = (
-                self._serving_links[0]
-                if len(self._serving_links) == 1
-                else min(self._serving_links, key=self._load_balancing_key)
-            )
+            link = self._serving_links[0]
+            if len(self._serving_links) > 1:
+                link = min(self._serving_links, key=self._load_balancing_key)
             if self._http_client is not None and self.has_http_fallback:
                 return _FallbackRequest(self._http_client, self._port_seen_open, request, timeout, on_done).send(link)
             return link.request(request, timeout, on_done)
@@ -173,15 +171,16 @@ class LinkPool:
         if not links:
             return HealthCheckResult("the app has no open link")
         ping_results = await asyncio.gather(*(link.ping(timeout) for link in links))
-        results_by_link = zip(links, ping_results, strict=True)
-        self._unhealthy_links = {
-            link for link, pongs in results_by_link if (pongs is None or pongs.error) and link in self._serving_links
-        }
-        pongs = [link for link in ping_results if link is not None]
+        self._unhealthy_links = set()
+        for link, pong in zip(links, ping_results, strict=True):
+            has_failed = pong is None or pong.error
+            if has_failed and link in self._serving_links:
+                self._unhealthy_links.add(link)
+        pongs = [pong for pong in ping_results if pong is not None]
         if not pongs:
             return HealthCheckResult(f"the app did not respond over its link within {timeout:g} s")
-        error = "" if any(not link.error for link in pongs) else pongs[0].error
-        return HealthCheckResult(error, any(link.overloaded for link in pongs))
+        error = pongs[0].error if all(pong.error for pong in pongs) else ""
+        return HealthCheckResult(error, overloaded=any(pong.overloaded for pong in pongs))
 
     def evaluate_port_probe(self, port_result: HealthCheckResult, *, port_expected: bool) -> HealthCheckResult:
         """Return the health of an app whose links are healthy, given the result of the health check on its HTTP port.
@@ -192,11 +191,12 @@ class LinkPool:
             port_result: Result of the health check on the HTTP port.
             port_expected: Whether a server is known to exist on the port, regardless of `port_result`.
         """
-        self._port_seen_open = self._port_seen_open or port_expected or not port_result.error
+        if port_expected or not port_result.error:
+            self._port_seen_open = True
         elapsed_seconds = asyncio.get_running_loop().time() - self._serving_since
-        return (
-            port_result if self._port_seen_open or elapsed_seconds < PORT_STARTUP_GRACE_SECONDS else HealthCheckResult()
-        )
+        if self._port_seen_open or elapsed_seconds < PORT_STARTUP_GRACE_SECONDS:
+            return port_result
+        return HealthCheckResult()
 
     async def close(self) -> None:
         for link in list(self._links):
@@ -225,7 +225,8 @@ class _FallbackRequest:
 
     def send(self, link: Link) -> Callable[[], None]:
         cancel = link.request(self._request, self._deadline - asyncio.get_running_loop().time(), self._on_link_outcome)
-        self._cancel_request = self._cancel_request or cancel  # the request may already have fallen back to the port
+        if self._cancel_request is None:  # otherwise the request has already fallen back to the port
+            self._cancel_request = cancel
         return self._abort
 
     def _abort(self) -> None:
@@ -254,11 +255,14 @@ class _FallbackRequest:
             use_link_response = outcome.kind is FailureKind.CONNECTION_REFUSED and not self._port_seen_open
         else:
             use_link_response = outcome.status == NOT_FOUND and link_response.status < NOT_FOUND
-        if use_link_response:
-            for stream in (self._request.stream, outcome.stream if isinstance(outcome, HttpResponse) else None):
-                if stream is not None:
-                    stream.cancel()
-        self._on_done(link_response if use_link_response else outcome)
+        if not use_link_response:
+            self._on_done(outcome)
+            return
+        if self._request.stream is not None:
+            self._request.stream.cancel()
+        if isinstance(outcome, HttpResponse) and outcome.stream is not None:
+            outcome.stream.cancel()
+        self._on_done(link_response)
 
 
 def _is_link_upgrade(request: HttpRequest) -> bool:

@@ -3,10 +3,7 @@
 from collections import Counter, defaultdict
 from dataclasses import asdict, dataclass
 
-from meshq.core.http import (
-    HttpResponse,
-    RequestFailure,
-)
+from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.protocol.cause import describe_failure
 from meshq.core.registry.load_reports import InboundStats
 
@@ -38,6 +35,7 @@ class InboundCounters:
         """Maps each topic to the number of its scheduled retries per second in which they are due."""
         self._streams_counted_at = 0.0
         self._fast_path_readings: dict[str, tuple[float, int]] = {}
+        """Maps each topic to the time of its previous measurement, and its number of direct calls at that time."""
 
     def record_duration(self, topic: str, seconds: float) -> None:
         counters = self._counters_by_topic[topic]
@@ -86,19 +84,20 @@ class InboundCounters:
     def count_pending_retries(self, now: float) -> dict[str, int]:
         """Return the number of retries that are not due yet at `now` (monotonic seconds), by topic."""
         for topic, counts_by_second in list(self._pending_retries.items()):
-            for second in [second for second in counts_by_second if second < now]:
+            past_seconds = [second for second in counts_by_second if second < now]
+            for second in past_seconds:
                 del counts_by_second[second]
             if not counts_by_second:
                 del self._pending_retries[topic]
         return {topic: counts_by_second.total() for topic, counts_by_second in self._pending_retries.items()}
 
     @property
-    def totals(self) -> tuple[float, int]:
-        """Total processing time in seconds and total number of handled messages, over all topics."""
-        all_counters = self._counters_by_topic.values()
-        return sum(counters.busy_seconds for counters in all_counters), sum(
-            counters.handled for counters in all_counters
-        )
+    def total_busy_seconds(self) -> float:
+        return sum(counters.busy_seconds for counters in self._counters_by_topic.values())
+
+    @property
+    def total_handled_count(self) -> int:
+        return sum(counters.handled for counters in self._counters_by_topic.values())
 
     def get_stats_by_topic(self, now: float) -> dict[str, InboundStats]:
         self._update_stream_seconds(now)

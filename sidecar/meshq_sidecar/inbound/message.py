@@ -1,6 +1,6 @@
 """What passes through the inbound layers: a `Message` on the way to the app, and an `Attempt` on the way back."""
 
-from dataclasses import dataclass
+import asyncio
 
 from msgspec import Struct
 
@@ -39,8 +39,7 @@ class Message(Struct, frozen=True, kw_only=True):
     """Set for a request-reply call."""
 
 
-@dataclass(slots=True)
-class Attempt:
+class Attempt(Struct):
     """What became of one attempt to deliver a message. Each layer may amend it before returning it."""
 
     request: Request
@@ -61,3 +60,9 @@ class Attempt:
 
 
 Serve = Handler[Message, Attempt]
+
+
+async def end_early(attempt: Attempt) -> Attempt:
+    """Return `attempt` from a layer that is a plain function, after yielding to the event loop once."""
+    await asyncio.sleep(0)
+    return attempt

@@ -40,6 +40,7 @@ def parse_request(message: Record, source: QueueSource) -> tuple[Request, Select
     elif message.method != "POST":
         raise DecodeError(f"an event must use POST, not {message.method}")
     try:
-        return message, (parse_selector(message.selector) if message.selector else None)
+        selector = parse_selector(message.selector) if message.selector else None
     except InvalidNameError as error:
         raise DecodeError(f"invalid version selector: {error}") from error
+    return message, selector

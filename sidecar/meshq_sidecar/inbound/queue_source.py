@@ -4,9 +4,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS, MAX_CALL_TIMEOUT_SECONDS, AppTimeouts
-from meshq.core.protocol.message import (
-    Request,
-)
+from meshq.core.protocol.message import Request
 from meshq.core.subscriptions.routing import EventSplitter
 from meshq.interfaces.format import Format
 
@@ -65,7 +63,9 @@ class QueueSource(NamedTuple):
 
         Ordered queues count attempts in the store instead (see `layers.ordering`).
         """
-        return bool(self.subscriber or self.forwarded_from_queue) and not (self.ordered or self.retry_queue)
+        if self.ordered or self.retry_queue:
+            return False
+        return bool(self.subscriber or self.forwarded_from_queue)
 
     @property
     def is_shared(self) -> bool:

@@ -50,9 +50,8 @@ class Receiver:
         self.calls = CallReceiver(context, holder, topics, build_call_stack(context, self._list_running_calls))
         bodies = StoredBodies(context, claim_check, settings.max_stream_body)
         results = ResultWriter(context, claim_check, settings.result_ttl)
-        self.consumers = DurableConsumers(
-            context, results, partial(build_stack, context, self.jobs, self._limiter, bodies)
-        )
+        build_queue_stack = partial(build_stack, context, self.jobs, self._limiter, bodies)
+        self.consumers = DurableConsumers(context, results, build_queue_stack)
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
         """Under a split, the consumed queues depend on the route policy and on which instances are ready."""
@@ -95,13 +94,14 @@ class Receiver:
             with self.admission.park(job.lease), self._limiter.suspend(job.lease):
                 yield
         finally:
-            self._context.add_open_streams(job.source.topic, -1)
+            self._context.add_open_streams(job.source.topic, count=-1)
 
     def list_messages(self) -> Iterator[HeldMessage]:
         for call, message in self.calls.list_calls():
             since = call.started_at or message.received_at
             is_running = call.started_at is not None
-            is_streaming = call.is_streaming or (message.body_stream is not None and message.body_stream.is_started)
+            is_uploading = message.body_stream is not None and message.body_stream.is_started
+            is_streaming = call.is_streaming or is_uploading
             yield HeldMessage(message.request, message.source.topic, since, is_running, is_streaming)
         for slot in self.admission.list_running():
             yield HeldMessage(slot.message.request, slot.message.source.topic, slot.started_at, is_running=True)

@@ -5,7 +5,6 @@ belongs to a release, so none outlives its consumers. Instances whose snapshots 
 cannot lose or duplicate a message.
 """
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
@@ -23,7 +22,7 @@ from meshq.core.traffic.routing import MAX_SELECTOR_MISSES, TERMINATING_STATES
 from meshq.interfaces import Clock, Metrics
 from meshq.messaging.sender import SnapshotSource
 from meshq_sidecar.inbound.load_counters import InboundCounters
-from meshq_sidecar.inbound.message import Attempt, Message, Serve
+from meshq_sidecar.inbound.message import Attempt, Message, Serve, end_early
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 
@@ -64,11 +63,12 @@ class ReleaseRouter:
         return () if policy is None else policy.split
 
     def has_share(self, source: QueueSource) -> bool:
+        """Return whether the split gives this instance any of the queue's messages."""
+        if not self.split:
+            return True
         instance = self._get_instance()
-        split = self.split
-        return not split or self._get_peers(source).eligibility.may_take(
-            instance, selector=None, side=get_side(split, instance)
-        )
+        eligibility = self._get_peers(source).eligibility
+        return eligibility.may_take(instance, selector=None, side=get_side(self.split, instance))
 
     def should_consume(self, source: QueueSource) -> bool:
         if not self.split or source.holds_results or is_broadcast_queue(source.queue):
@@ -83,34 +83,32 @@ class ReleaseRouter:
         """The layer that passes on a message for other instances. This does not count as an attempt."""
         source = message.source
         selector = message.selector
-        if selector is None and not (self.split and source.split_queue in self.split_queues):
+        is_split = self.split and source.split_queue in self.split_queues
+        if selector is None and not is_split:
             return inner(message)
         peers = self._get_peers(source)
-        sticky = self._snapshots.snapshot.get_policy(self._service).sticky
-        if sticky and (value := get_header(message.request.headers, sticky.encode())):
-            side = pick_side(peers.eligibility.split, hash_key(value))
+        sticky_header = self._snapshots.snapshot.get_policy(self._service).sticky
+        sticky_value = get_header(message.request.headers, sticky_header.encode()) if sticky_header else None
+        if sticky_value:
+            side = pick_side(peers.eligibility.split, hash_key(sticky_value))
         elif source.queue == source.split_queue:
             side = LIGHTER
         else:  # a retry draws again, so a broken canary rarely gets all attempts of a message
             side = pick_side(peers.eligibility.split, next(self._draws))
         if peers.eligibility.may_take(self._get_instance(), selector, side):
             return inner(message)
-        return asyncio.sleep(0, self._pass_on(message, peers, side))
+        return end_early(self._pass_on(message, peers, side))
 
     def _pass_on(self, message: Message, peers: _Peers, side: int) -> Attempt:
         request = message.request
         source = message.source
         selector = message.selector
-        takers = [each for each in peers.instances if peers.eligibility.may_take(each, selector, side)]
+        takers = [peer for peer in peers.instances if peers.eligibility.may_take(peer, selector, side)]
         is_certain = request.selector_misses >= MAX_SELECTOR_MISSES and not self._snapshot.stale
         if selector is not None and not takers and is_certain:
             detail = f"no instance satisfies {selector.text!r} any longer"
-            return Attempt(
-                request,
-                SendToDeadLetters(dead_letters.NO_SUCH_VERSION, detail),
-                outcome=None,
-                started_at=self._clock.monotonic(),
-            )
+            decision = SendToDeadLetters(dead_letters.NO_SUCH_VERSION, detail)
+            return Attempt(request, decision, started_at=self._clock.monotonic())
         self._metrics.count("message_forwarded")
         # Each instance gets a chance before the message is slowed down.
         delay_seconds = min(request.selector_misses // max(2, len(peers.instances)), DEFERRAL_SECONDS)
@@ -119,7 +117,7 @@ class ReleaseRouter:
             return Attempt(request, RetryAfterDelay(request, delay_seconds))
         if source.holds_jobs:  # the autoscaler would count the job twice
             self._counters.record_requeue(source.topic)
-        sides = {get_side(peers.eligibility.split, each) for each in takers if each.state is InstanceState.READY}
+        sides = {get_side(peers.eligibility.split, peer) for peer in takers if peer.state is InstanceState.READY}
         is_for_lighter = LIGHTER in sides and source.split_queue in self.split_queues
         return Attempt(request, Forward(source.split_queue if is_for_lighter else "", delay_seconds))
 
@@ -127,16 +125,16 @@ class ReleaseRouter:
         if self._snapshots.snapshot is not self._snapshot:
             self._snapshot = self._snapshots.snapshot
             self._peers = {}
-        if (peers := self._peers.get(source.queue)) is None:
-            service = self._snapshot.services.get(self._service)
-            major = parse_topic(source.topic)[1]
-            instances = [
-                instance
-                for instance in (() if service is None else service.get_instances(major))
-                # An instance that also serves older major versions does not consume their subscriptions.
-                if instance.state not in TERMINATING_STATES
-                and (instance.version.major == major or not source.subscriber)
-            ]
-            ready = [instance for instance in instances if instance.state is InstanceState.READY]
-            peers = self._peers[source.queue] = _Peers(instances, Eligibility(self.split, ready))
-        return peers
+        if source.queue not in self._peers:
+            self._peers[source.queue] = self._find_peers(source)
+        return self._peers[source.queue]
+
+    def _find_peers(self, source: QueueSource) -> _Peers:
+        service = self._snapshot.services.get(self._service)
+        _, major = parse_topic(source.topic)
+        candidates = () if service is None else service.get_instances(major)
+        instances = [instance for instance in candidates if instance.state not in TERMINATING_STATES]
+        if source.subscriber:  # an instance that also serves older major versions does not consume their subscriptions
+            instances = [instance for instance in instances if instance.version.major == major]
+        ready = [instance for instance in instances if instance.state is InstanceState.READY]
+        return _Peers(instances, Eligibility(self.split, ready))

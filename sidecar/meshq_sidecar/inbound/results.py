@@ -54,9 +54,8 @@ class ResultWriter:
             status = CANCELLED_REASON
         self._context.journal.record_event(result.id, self._context.clock.monotonic(), "result", topic, status)
         if self._context.tracer is not None and result.traceparent:
-            self._context.tracer.record_event(
-                [(b"traceparent", result.traceparent.encode())], "result", topic, result.id
-            )
+            headers = [(b"traceparent", result.traceparent.encode())]
+            self._context.tracer.record_event(headers, "result", topic, result.id)
         return callback
 
     async def _store_result(self, message: Response | ErrorReply, user_id: str) -> Request | None:
@@ -66,34 +65,19 @@ class ResultWriter:
         is_from_callee = self._context.verifies_callers and not is_relayed
         callee = user_id if is_from_callee else get_serving_service(message)
         is_authentic = verify_call_id(self._context.broker.secret, message.id, callee, message.callback)
-        stored = message
-        while True:
-            try:
-                if not is_authentic and not await self._is_known_call(message.id, callee):
-                    logger.warning(
-                        "ignoring the result of call %s: no such call was sent to %r (broker user %r)",
-                        message.id,
-                        callee,
-                        user_id,
-                    )
-                    self._context.metrics.count("forged_reply")
-                    return None
-                if not await self._try_put(stored, callee):
-                    assert isinstance(stored, Response)
-                    stored = replace(
-                        stored, body=b"", blob=await self._claim_check.put_result(stored.body or b"", stored.id)
-                    )
-                    continue
-            except (StoreUnavailableError, BlobError) as error:
-                if not self._store_unavailable:
-                    logger.warning("cannot store results: %s; they stay in their queue until the store recovers", error)
-                self._store_unavailable = True
-                await asyncio.sleep(RETRY_INTERVAL_SECONDS)
-            else:
-                self._store_unavailable = False
-                break
+        stored = await self._write_with_retries(message, callee, is_authentic)
+        if stored is None:
+            logger.warning(
+                "ignoring the result of call %s: no such call was sent to %r (broker user %r)",
+                message.id,
+                callee,
+                user_id,
+            )
+            self._context.metrics.count("forged_reply")
+            return None
+        blob = get_result_blob(stored)
         is_needed_by_callback = stored is message and message.callback and is_authentic
-        if (blob := get_result_blob(stored)) is not None and not is_needed_by_callback:
+        if blob is not None and not is_needed_by_callback:
             self._claim_check.expire_result(blob, callee, message.id)
         if not message.callback:
             return None
@@ -105,12 +89,34 @@ class ResultWriter:
         callback_request = as_callback_request(message, callee, self._context.clock.mesh_ms())
         return replace(callback_request, verified_caller=callee) if is_relayed else callback_request
 
+    async def _write_with_retries(
+        self, result: Response | ErrorReply, callee: str, is_authentic: bool
+    ) -> Response | ErrorReply | None:
+        """Return the result as it was stored, possibly with its body in the object store, or None if it is forged."""
+        while True:
+            try:
+                if not is_authentic and not await self._is_known_call(result.id, callee):
+                    return None
+                if await self._try_put(result, callee):
+                    self._store_unavailable = False
+                    return result
+                assert isinstance(result, Response)
+                blob = await self._claim_check.put_result(result.body, result.id)
+                result = replace(result, body=b"", blob=blob)
+            except (StoreUnavailableError, BlobError) as error:
+                if not self._store_unavailable:
+                    logger.warning("cannot store results: %s; they stay in their queue until the store recovers", error)
+                self._store_unavailable = True
+                await asyncio.sleep(RETRY_INTERVAL_SECONDS)
+
     async def _try_put(self, result: Response | ErrorReply, callee: str) -> bool:
         """Write a result to the store. Return False if its body must move to the object store first."""
         status = result.status if isinstance(result, Response) else as_result_response(result, "GET").status
         has_object_store = self._claim_check.is_enabled
         can_move = has_object_store and isinstance(result, Response) and bool(result.body)
-        quota_factor = 1.0 if can_move else REFERENCE_QUOTA_FACTOR if has_object_store else None
+        quota_factor = None
+        if has_object_store:
+            quota_factor = 1.0 if can_move else REFERENCE_QUOTA_FACTOR
         try:
             await self._store.put_result(
                 caller=self._service,

@@ -62,9 +62,11 @@ class InboundPolicy:
 
     def check(self, request: Request, sender: SenderIdentity, source: QueueSource) -> Problem | None:
         """Return the error for a message whose sender is not allowed, or whose body is too large."""
-        if (source.holds_calls or source.holds_jobs) and (problem := self.check_caller(sender)):
-            return problem
-        if source.event_namespace and self._verifies_callers and not _is_in(sender, source.event_namespace):
+        if source.holds_calls or source.holds_jobs:
+            problem = self.check_caller(sender)
+            if problem is not None:
+                return problem
+        if source.event_namespace and self._verifies_callers and not _belongs_to(sender, source.event_namespace):
             # Topic permissions do not apply to a message that its sender's own queue dead-letters to the exchange.
             return Problem(
                 Code.DENIED,
@@ -73,7 +75,8 @@ class InboundPolicy:
         if request.streamed_body is not None:
             if not request.call.needs_grant:
                 return Problem(Code.BAD_REQUEST, "the call has a streamed body, but no caller that could send it")
-            return self.stream_too_large if (request.streamed_body.length or 0) > self.max_stream_bytes else None
+            declared_length = request.streamed_body.length or 0
+            return self.stream_too_large if declared_length > self.max_stream_bytes else None
         if request.body is None or len(request.body) <= self.max_body_bytes:
             return None
         return Problem(Code.TOO_LARGE, f"the body exceeds the limit of {self.max_body_bytes} bytes (MESHQ_MAX_BODY)")
@@ -102,8 +105,8 @@ class InboundPolicy:
         """
         if not self._verifies_callers or broker_user in (self._service, OPERATOR_NAME):
             return None
-        return self.check_caller(SenderIdentity(broker_user, bool(broker_user)))
+        return self.check_caller(SenderIdentity(broker_user, verified=bool(broker_user)))
 
 
-def _is_in(sender: SenderIdentity, namespace: str) -> bool:
+def _belongs_to(sender: SenderIdentity, namespace: str) -> bool:
     return sender.verified and (sender.name == OPERATOR_NAME or get_namespace(sender.name) == namespace)

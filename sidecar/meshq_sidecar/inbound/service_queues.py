@@ -38,8 +38,8 @@ class ServiceQueues:
     """The queues of this service.
 
     Attributes:
-        consumers: Consumes the durable queues. `RequestReplyPipeline` consumes the call queues itself.
-        topic: Topic of the service's own major version.
+        consumers: Consumes the durable queues. `CallReceiver` consumes the call queues itself.
+        own_topic: Topic of the service's own major version.
         served_topics: Topics of all major versions that the app serves.
         has_durable_queues: Whether the service has durable queues (MESHQ_DURABLE).
         has_ordered_queues: Whether the service has queues for ordered messages (MESHQ_ORDERED).
@@ -64,17 +64,20 @@ class ServiceQueues:
 
     async def serve(self) -> None:
         """Declare and consume the queues that an app needs in order to receive calls."""
-        if not self.has_durable_queues:
-            await self.broker.declare(sum(map(call_topology, self.served_topics), Topology()))
-            return
-        await self.broker.declare(
-            sum((service_topology(topic, self.has_ordered_queues) for topic in self.served_topics), Topology())
-        )
+        required_topology = Topology()
         for topic in self.served_topics:
+            if self.has_durable_queues:
+                required_topology += service_topology(topic, self.has_ordered_queues)
+            else:
+                required_topology += call_topology(topic)
+        durable_topics = self.served_topics if self.has_durable_queues else ()
+        await self.broker.declare(required_topology)
+        for topic in durable_topics:
             queue = topology.work_queue(topic)
             self._consume(QueueSource(queue, topic, split_queue=topology.split_queue(queue)))
-            for partition in range(topology.PARTITION_COUNT if self.has_ordered_queues else 0):
-                self._consume(QueueSource(topology.key_queue(topic, partition), topic, ordered=True))
+            if self.has_ordered_queues:
+                for partition in range(topology.PARTITION_COUNT):
+                    self._consume(QueueSource(topology.key_queue(topic, partition), topic, ordered=True))
 
     def _consume(self, source: QueueSource) -> None:
         if source.queue not in self.consumers:
@@ -82,13 +85,18 @@ class ServiceQueues:
 
     async def adopt_existing_queues(self, serving: asyncio.Event) -> None:
         """Consume the queues from an earlier run that MESHQ_DURABLE=0 or MESHQ_ORDERED=0 disables."""
-        if (self.has_durable_queues and self.has_ordered_queues) or not (queues := await self._find_existing_queues()):
+        if self.has_durable_queues and self.has_ordered_queues:
             return
+        queues = await self._find_existing_queues()
+        if not queues:
+            return
+        # Partition 0 stands for all partitions.
+        patterns = [queue.removesuffix("0") + "*" if topology.is_partition_queue(queue) else queue for queue in queues]
         logger.warning(
             "MESHQ_%s=0 has no effect yet, because queues from an earlier run exist: "
             "stop the service, delete %s if they are empty, and start it again",
             "ORDERED" if self.has_durable_queues else "DURABLE",
-            ", ".join(f"{queue[:-1]}*" if topology.is_partition_queue(queue) else queue for queue in queues),
+            ", ".join(patterns),
         )
         self.has_durable_queues = True
         self.has_ordered_queues = any(map(topology.is_partition_queue, queues))
@@ -101,11 +109,12 @@ class ServiceQueues:
 
         Waits until the broker is available. For ordered queues, only the first partition is checked.
         """
-        queues = (
-            [] if self.has_ordered_queues else [topology.key_queue(topic, partition=0) for topic in self.served_topics]
-        )
+        queues = []
+        if not self.has_ordered_queues:
+            queues += [topology.key_queue(topic, partition=0) for topic in self.served_topics]
         if not self.has_durable_queues:
-            queues += [topology.results_queue(self.service), *map(topology.work_queue, self.served_topics)]
+            queues.append(topology.results_queue(self.service))
+            queues += [topology.work_queue(topic) for topic in self.served_topics]
         while True:
             connected = self.broker.state.can_consume
             all_stats = await self.broker.stats(queues)
@@ -122,11 +131,16 @@ class ServiceQueues:
             await state_changed.wait()
             state_changed.clear()
         while True:
-            for topic in self.served_topics if self.broker.state.can_consume else ():
-                with suppress(RegistryUnavailableError, StoreUnavailableError):  # callers log a missing report
-                    if await store.acquire_lease(f"depths:meshq.{topic}", instance, REPORT_TTL_SECONDS / 2):
-                        await registry.put_queue_depths(topic, await self._read_depths(topic), REPORT_TTL_SECONDS)
+            if self.broker.state.can_consume:
+                await self._report_depths_once(registry, store, instance)
             await asyncio.sleep(REPORT_INTERVAL_SECONDS)
+
+    async def _report_depths_once(self, registry: Registry, store: Store, instance: str) -> None:
+        for topic in self.served_topics:
+            with suppress(RegistryUnavailableError, StoreUnavailableError):  # callers log a missing report
+                is_reporter = await store.acquire_lease(f"depths:meshq.{topic}", instance, REPORT_TTL_SECONDS / 2)
+                if is_reporter:
+                    await registry.put_queue_depths(topic, await self._read_depths(topic), REPORT_TTL_SECONDS)
 
     async def _read_depths(self, topic: str) -> dict[str, int | None]:
         split_queue = topology.split_queue(topology.work_queue(topic))
@@ -134,8 +148,9 @@ class ServiceQueues:
             topology.call_queue(topic): True,
             topology.work_queue(topic): self.has_durable_queues,
             split_queue: split_queue in self.consumers,
-            **{topology.key_queue(topic, n): self.has_ordered_queues for n in range(topology.PARTITION_COUNT)},
         }
+        for partition in range(topology.PARTITION_COUNT):
+            is_declared[topology.key_queue(topic, partition)] = self.has_ordered_queues
         all_stats = await self.broker.stats([queue for queue in is_declared if is_declared[queue]])
         depths = {stats.queue: stats.ready for stats in all_stats}
         return {queue: depths.get(queue) if is_declared[queue] else NO_QUEUE for queue in is_declared}

@@ -43,9 +43,15 @@ logger = logging.getLogger(__name__)
 
 MIN_BACKOFF_SECONDS = 1.0
 MAX_BACKOFF_SECONDS = 15.0
-_UNTIL_SENT = {PublishOutcome.UNAVAILABLE: inf, PublishOutcome.FULL: inf}
-UNTIL_ANSWERED = RetryWindow({**_UNTIL_SENT, PublishOutcome.UNKNOWN: inf}, MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
-UNTIL_SENT = RetryWindow(_UNTIL_SENT, MIN_BACKOFF_SECONDS, MIN_BACKOFF_SECONDS)
+_NOT_SENT_OUTCOMES = {PublishOutcome.UNAVAILABLE: inf, PublishOutcome.FULL: inf}
+UNTIL_SENT = RetryWindow(_NOT_SENT_OUTCOMES, MIN_BACKOFF_SECONDS, MIN_BACKOFF_SECONDS)
+"""Retries only a message that has certainly not reached the broker."""
+UNTIL_ANSWERED = RetryWindow(
+    {**_NOT_SENT_OUTCOMES, PublishOutcome.UNKNOWN: inf}, MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS
+)
+"""Also retries a message whose confirm is missing, which can duplicate it."""
+MAX_ERROR_LENGTH = 200
+"""How much of an unexpected exception's message a dead letter records."""
 
 RESULT_LINGER_SECONDS = 0.02
 """Under load, results are collected for up to this long. A quorum queue's cost is per message, not per result."""
@@ -81,13 +87,12 @@ class Settlement:
 
     def send_result(self, message: Message, attempt: Attempt, response: HttpResponse | Problem) -> Awaitable[None]:
         served_by = attempt.served_by or self._identity
-        return self._send_or_keep(
-            message, results.encode_result(attempt.request, response, served_by, reason="", blob=attempt.result_blob)
-        )
+        result = results.encode_result(attempt.request, response, served_by, reason="", blob=attempt.result_blob)
+        return self._send_or_dead_letter(message, result)
 
     def send_cancellation(self, message: Message, request: Request) -> Awaitable[None]:
         result = results.encode_result(request, results.CANCELLED_PROBLEM, self._identity, results.CANCELLED_REASON)
-        return self._send_or_keep(message, result)
+        return self._send_or_dead_letter(message, result)
 
     async def send_failure(self, message: Message, request: Request, decision: SendToDeadLetters) -> None:
         """Notify the sender that its message was dead-lettered, if it expects a result."""
@@ -98,7 +103,7 @@ class Settlement:
             for reply in message.source.format.encode_failure(request, message.lease.delivery.reply_to, problem):
                 await self.publish_reply(reply)
 
-    async def _send_or_keep(self, message: Message, result: bytes) -> None:
+    async def _send_or_dead_letter(self, message: Message, result: bytes) -> None:
         if await self._send(message, result) is PublishOutcome.DENIED:
             denial = self._describe_denial(topology.REPLIES_EXCHANGE, message.reply_to)
             detail = f"the message was processed, but publishing its result is not permitted: {denial}"
@@ -106,30 +111,32 @@ class Settlement:
             request = message.request
             delivery = message.lease.delivery
             record = self._build_dead_letter(delivery, request.id, result, decision, request.attempt)
-            await self._publish_dead_letter(
-                delivery, message.source, replace(record, queue=message.reply_to), is_reported=True
-            )
+            record = replace(record, queue=message.reply_to)
+            await self._publish_dead_letter(delivery, message.source, record, is_reported=True)
 
     def _send(self, message: Message, result: bytes) -> Awaitable[PublishOutcome]:
         request = message.request
-        exchange = topology.REPLIES_EXCHANGE
-        copy_to = request.durable.reply_copy_to
-        waiting_caller = message.sender.authorize_reply_to(copy_to) if copy_to else ""
-        if waiting_caller and self._publisher.denials.find(exchange, waiting_caller) is None:
-            self._broker.send(
-                self._shrink(
-                    Publication(
-                        exchange=exchange, routing_key=waiting_caller, body=result, message_id=request.id, kind="reply"
-                    )
-                )
-            )
+        if request.durable.reply_copy_to:
+            self._send_copy_to_waiting_caller(message, result)
         batches = self._ordered_results if message.source.ordered else self._results
         return batches.submit(message.reply_to, (request.id, result), len(result))
 
+    def _send_copy_to_waiting_caller(self, message: Message, result: bytes) -> None:
+        request = message.request
+        exchange = topology.REPLIES_EXCHANGE
+        address = message.sender.authorize_reply_to(request.durable.reply_copy_to)
+        if address and self._publisher.denials.find(exchange, address) is None:
+            copy = Publication(exchange=exchange, routing_key=address, body=result, message_id=request.id, kind="reply")
+            self._broker.send(self._shrink(copy))
+
     async def _publish_results(self, reply_to: str, batch: list[tuple[str, bytes]]) -> PublishOutcome:
-        body = b"".join([result for _, result in batch])
+        first_job_id, _ = batch[0]
         reply = Publication(
-            exchange=topology.REPLIES_EXCHANGE, routing_key=reply_to, body=body, message_id=batch[0][0], kind="result"
+            exchange=topology.REPLIES_EXCHANGE,
+            routing_key=reply_to,
+            body=b"".join([result for _, result in batch]),
+            message_id=first_job_id,
+            kind="result",
         )
         if self._spool is None:
             return await self.publish_reply(reply)
@@ -145,7 +152,8 @@ class Settlement:
 
     async def _spool_if_blocked(self, spool: StoreAndForward, reply: Publication) -> bool:
         state = self._broker.state
-        if state.can_publish or not state.can_consume:
+        has_alarm = state.can_consume and not state.can_publish
+        if not has_alarm:
             return False
         outcome: asyncio.Future[SpoolOutcome] = asyncio.get_running_loop().create_future()
         spool.accept(self._shrink(reply), partial(resolve_future, outcome))
@@ -153,12 +161,10 @@ class Settlement:
 
     async def publish_reply(self, reply: Publication) -> PublishOutcome:
         """Publish to a recipient that may be gone or forbidden. Only a reply to an external client can be too large."""
-        final = [
-            PublishOutcome.UNROUTABLE,
-            PublishOutcome.DENIED,
-            *([] if reply.exchange else [PublishOutcome.TOO_LARGE]),
-        ]
-        outcome = await self._publish(reply, *final)
+        final_outcomes = [PublishOutcome.UNROUTABLE, PublishOutcome.DENIED]
+        if not reply.exchange:  # external clients get their replies through the default exchange
+            final_outcomes.append(PublishOutcome.TOO_LARGE)
+        outcome = await self._publish(reply, *final_outcomes)
         if outcome is PublishOutcome.DENIED:
             logger.error(
                 "cannot publish results to %s: %s",
@@ -202,12 +208,12 @@ class Settlement:
             message_id=request.id,
             kind="retry",
             reply_to=delivery.reply_to,
-            expiration_ms=None,
             priority=delivery.priority,
         )
         if await self._publish(retry, PublishOutcome.TOO_LARGE) is PublishOutcome.CONFIRMED:
             return
-        if (smaller_request := request.with_native_body()) is not request:
+        smaller_request = request.with_native_body()
+        if smaller_request is not request:
             await self.republish(message, smaller_request, delay_seconds, queue)
         else:
             record = self._build_dead_letter(
@@ -251,7 +257,7 @@ class Settlement:
         has_run = decision.reason in (dead_letters.REJECTED, dead_letters.ATTEMPTS_EXHAUSTED)
         delivery = message.lease.delivery
         source = message.source
-        attempts = request.attempt - (not has_run)
+        attempts = request.attempt if has_run else request.attempt - 1
         body = _get_replayable_body(delivery, source, request)
         record = self._build_dead_letter(
             delivery=delivery,
@@ -261,9 +267,11 @@ class Settlement:
             attempts=attempts,
             sender=message.sender.verified_name,
         )
-        external = None if source.format is None else source.format.encode_dead_letter(request, decision, attempts)
-        if external is None or not await self._dead_letter_externally(external, source):
-            await self._publish_dead_letter(delivery, source, record, is_reported=True)
+        if source.format is not None:
+            external = source.format.encode_dead_letter(request, decision, attempts)
+            if external is not None and await self._dead_letter_externally(external, source):
+                return
+        await self._publish_dead_letter(delivery, source, record, is_reported=True)
 
     def dead_letter_undecodable(
         self, delivery: Delivery, source: QueueSource, error: Exception, message: Message | None = None
@@ -272,12 +280,15 @@ class Settlement:
         detail = str(error)
         if not isinstance(error, DecodeError):
             logger.error("failed to process a message from queue %s", delivery.queue, exc_info=error)
-            detail = f"processing failed: {type(error).__name__}: {detail[:200]}"
-        # A dead-letter replay would take the bare body of an external message for a mesh record.
-        request = None if delivery.content_type == CONTENT_TYPE else to_request(delivery, source.external_queue, detail)
-        request, sender = (
-            (request, "") if message is None else (request or message.request, message.sender.verified_name)
-        )
+            detail = f"processing failed: {type(error).__name__}: {detail[:MAX_ERROR_LENGTH]}"
+        request = None
+        sender = ""
+        if message is not None:
+            request = message.request
+            sender = message.sender.verified_name
+        if delivery.content_type != CONTENT_TYPE:
+            # A dead-letter replay would take the bare body of an external message for a mesh record.
+            request = to_request(delivery, source.external_queue, detail)
         self.reject(delivery, source, SendToDeadLetters(dead_letters.UNDECODABLE, detail), request, sender)
 
     def reject(
@@ -314,35 +325,48 @@ class Settlement:
         )
         self._metrics.count(f"dead_lettered:{decision.reason}")
         return DeadLetter(
-            id=message_id, reason=decision.reason, detail=decision.detail, queue=delivery.queue, at_ms=self._sender.clock.mesh_ms(), instance=self._identity,
-            body=body, status=decision.status, excerpt=decision.excerpt, attempts=attempts, sender=sender, cause=decision.cause,
-        )  # fmt: skip
+            id=message_id,
+            reason=decision.reason,
+            detail=decision.detail,
+            queue=delivery.queue,
+            at_ms=self._sender.clock.mesh_ms(),
+            instance=self._identity,
+            body=body,
+            status=decision.status,
+            excerpt=decision.excerpt,
+            attempts=attempts,
+            sender=sender,
+            cause=decision.cause,
+        )
 
     async def _publish_dead_letter(
         self, delivery: Delivery, source: QueueSource, record: DeadLetter, is_reported: bool = False
     ) -> None:
-        if self._sender.has_durable_queues():  # otherwise the service has only calls, and the log entry must do
-            exchange = topology.DEAD_LETTER_EXCHANGE
-            key = topology.dead_letter_queue(source.topic)
-            if delivery.reply_to and topology.parse_job_service(delivery.queue) and not is_reported:
-                key = topology.unreported_dead_letter_key(source.topic)
-            await self._publish(
-                Publication(
-                    exchange=exchange,
-                    routing_key=key,
-                    body=encode(record),
-                    message_id=record.id,
-                    kind="dead",
-                    reply_to=delivery.reply_to,
-                )
-            )
+        """Publish to this service's dead-letter queue. `is_reported` is whether the sender needs no further result."""
+        if not self._sender.has_durable_queues():  # the service has only calls, and the log entry must do
+            return
+        is_job = delivery.reply_to and topology.parse_job_service(delivery.queue)
+        if is_job and not is_reported:
+            routing_key = topology.unreported_dead_letter_key(source.topic)
+        else:
+            routing_key = topology.dead_letter_queue(source.topic)
+        publication = Publication(
+            exchange=topology.DEAD_LETTER_EXCHANGE,
+            routing_key=routing_key,
+            body=encode(record),
+            message_id=record.id,
+            kind="dead",
+            reply_to=delivery.reply_to,
+        )
+        await self._publish(publication)
 
     async def _dead_letter_externally(self, publication: Publication, source: QueueSource) -> bool:
         destination = describe_destination(publication.exchange, publication.routing_key)
         now = self._sender.clock.monotonic()
         self._sender.journal.record_event(publication.message_id, now, "left", source.topic, destination)
         for attempts_left in reversed(range(MAX_EXTERNAL_DEAD_LETTER_ATTEMPTS)):
-            outcome = (await self._publisher.publish(publication, UNTIL_SENT))[-1]
+            outcomes = await self._publisher.publish(publication, UNTIL_SENT)
+            outcome = outcomes[-1]
             if outcome is PublishOutcome.CONFIRMED:
                 return True
             if not attempts_left or not outcome.is_unknown:
@@ -361,19 +385,24 @@ class Settlement:
         """Publish until the message is confirmed or has one of `final_outcomes`. Truncate it if it is too large."""
         failure_count = 0
         while True:
-            outcome = (await self._publisher.publish(publication, UNTIL_ANSWERED))[-1]
+            outcomes = await self._publisher.publish(publication, UNTIL_ANSWERED)
+            outcome = outcomes[-1]
             if outcome is PublishOutcome.CONFIRMED or outcome in final_outcomes:
                 return outcome
-            if outcome is PublishOutcome.TOO_LARGE and len((smaller := self._shrink(publication)).body) < len(
-                publication.body
-            ):
-                publication = smaller
-                continue
+            if outcome is PublishOutcome.TOO_LARGE:
+                smaller = self._shrink(publication)
+                if len(smaller.body) < len(publication.body):
+                    publication = smaller
+                    continue
             if not failure_count:
                 logger.error(
                     "failed to publish %s for message %s: %s (exchange=%s, routing_key=%s); retrying",
-                    publication.kind, publication.message_id, outcome.value, publication.exchange, publication.routing_key,
-                )  # fmt: skip
+                    publication.kind,
+                    publication.message_id,
+                    outcome.value,
+                    publication.exchange,
+                    publication.routing_key,
+                )
             await asyncio.sleep(backoff_seconds(failure_count, MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS))
             failure_count += 1
 

@@ -56,6 +56,11 @@ class _Outcome(Enum):
     FAILED = "failed"
 
 
+def _is_safe_to_copy(request: Request) -> bool:
+    """Return whether a request may be published again, although an instance may have started it."""
+    return request.is_durable or request.call.needs_grant or is_safe_to_retry(request)
+
+
 class StoppedVersionShovel:
     """Moves calls that specify no version from the queues of stopped major versions to the current major version.
 
@@ -100,14 +105,14 @@ class StoppedVersionShovel:
         if service.first_ready_instance_id(target_major) != self._identity.instance:
             return
         for major in service.majors:
-            if major not in traffic_shares and all(
-                instance.state in UNAVAILABLE_STATES for instance in service.get_instances(major)
-            ):
+            is_unavailable = all(instance.state in UNAVAILABLE_STATES for instance in service.get_instances(major))
+            if is_unavailable and major not in traffic_shares:
                 yield topic_name(service_name, major)
 
     async def run(self) -> None:
         while True:
-            if await wait_for_event(self._stopped_topics_changed, self._interval if self._stopped_topics else None):
+            timeout = self._interval if self._stopped_topics else None
+            if await wait_for_event(self._stopped_topics_changed, timeout):
                 self._interval = MIN_SWEEP_INTERVAL_SECONDS
             else:
                 self._interval = min(SWEEP_BACKOFF_FACTOR * self._interval, MAX_SWEEP_INTERVAL_SECONDS)
@@ -123,14 +128,12 @@ class StoppedVersionShovel:
                 )
 
     async def _sweep(self, stopped_topic: str) -> None:
-        partition_queues = (
-            topology.key_queue(stopped_topic, partition) for partition in range(topology.PARTITION_COUNT)
-        )
         work_queue = topology.work_queue(stopped_topic)
-        for stats in await self._broker.stats(
-            [topology.call_queue(stopped_topic), work_queue, topology.split_queue(work_queue), *partition_queues]
-        ):
-            if stats.ready != self._unmovable_counts_by_queue.get(stats.queue, 0) and stats.ready is not None:
+        queues = [topology.call_queue(stopped_topic), work_queue, topology.split_queue(work_queue)]
+        queues += [topology.key_queue(stopped_topic, partition) for partition in range(topology.PARTITION_COUNT)]
+        for stats in await self._broker.stats(queues):
+            unmovable_count = self._unmovable_counts_by_queue.get(stats.queue, 0)
+            if stats.ready is not None and stats.ready != unmovable_count:
                 await self._move_queue_messages(stats.queue, stats.ready, stopped_topic)
 
     async def _move_queue_messages(self, queue: str, depth: int, stopped_topic: str) -> None:
@@ -186,47 +189,55 @@ class StoppedVersionShovel:
         """
         source = QueueSource(delivery.queue, stopped_topic)
         try:
-            requests = [parse_request(message, source)[0] for message in decode_delivery(delivery, source)]
+            parsed = [parse_request(record, source) for record in decode_delivery(delivery, source)]
         except DecodeError:
             return _Outcome.KEPT
-        # Ordered messages must stay in order.
-        near_delivery_limit = (delivery.delivery_count or 0) >= REPUBLISH_AFTER_DELIVERIES and not any(
-            request.key for request in requests
-        )
-        if not near_delivery_limit and not any(request.unversioned for request in requests):
+        requests = [request for request, _ in parsed]
+        has_unversioned = any(request.unversioned for request in requests)
+        is_ordered = any(request.key for request in requests)  # republishing would change the order
+        is_near_delivery_limit = (delivery.delivery_count or 0) >= REPUBLISH_AFTER_DELIVERIES
+        needs_republish = is_near_delivery_limit and not is_ordered
+        if not (has_unversioned or needs_republish):
             return _Outcome.KEPT
-        if delivery.redelivered and not all(
-            each.is_durable or each.call.needs_grant or is_safe_to_retry(each) for each in requests
-        ):
-            return _Outcome.KEPT  # an instance may have started one
+        if delivery.redelivered and not all(_is_safe_to_copy(request) for request in requests):
+            return _Outcome.KEPT
         shared_delivery = share_delivery(delivery, len(requests))
         for request in requests:
             target_topic = self._current_topic if request.unversioned else stopped_topic
             if not await self._republish(request, target_topic, shared_delivery):
                 return _Outcome.FAILED
-        return _Outcome.MOVED if any(request.unversioned for request in requests) else _Outcome.KEPT
+        return _Outcome.MOVED if has_unversioned else _Outcome.KEPT
 
     async def _republish(self, request: Request, target_topic: str, delivery: Delivery) -> bool:
         verifies_callers = self._broker.user == self._identity.service
-        sender = identify_sender(request, delivery.user_id, self._identity.service, verifies_callers)
+        sender = identify_sender(
+            request.caller, request.verified_caller, delivery.user_id, self._identity.service, verifies_callers
+        )
         request = request.republished_by(self._broker.user, sender.verified_name)
         if request.is_durable:
             return await self._republish_durable(request, target_topic, delivery)
+        return self._republish_call(request, target_topic, delivery)
+
+    def _republish_call(self, request: Request, target_topic: str, delivery: Delivery) -> bool:
+        """Send a copy of a call, unless it has expired. Return False if the broker accepts no messages."""
         remaining_ms = get_remaining_ms(request, self._clock.mesh_ms(), self._clock.is_synchronized, local_wait_ms=0)
-        exchange, key, _ = topology.call_destination(target_topic)
-        body = encode(replace(request, remaining_ms=remaining_ms))
+        if is_expired(remaining_ms):
+            delivery.ack()
+            return True
+        destination = topology.call_destination(target_topic)
         copy = Publication(
-            exchange=exchange,
-            routing_key=key,
-            body=body,
+            exchange=destination.exchange,
+            routing_key=destination.key,
+            body=encode(replace(request, remaining_ms=remaining_ms)),
             message_id=request.id,
             kind="call",
             reply_to=delivery.reply_to,
             expiration_ms=remaining_ms,
         )
-        if is_moved := is_expired(remaining_ms) or self._broker.send(copy):
+        is_sent = self._broker.send(copy)
+        if is_sent:
             delivery.ack()
-        return is_moved
+        return is_sent
 
     async def _republish_durable(self, request: Request, target_topic: str, delivery: Delivery) -> bool:
         """Publish a copy of a durable request, and acknowledge the original once the broker confirms the copy.
@@ -235,9 +246,14 @@ class StoppedVersionShovel:
         """
         destination = work_destination(target_topic, request.key)
         publication = Publication(
-            exchange=destination.exchange, routing_key=destination.key, body=encode(request), message_id=request.id, kind="call", reply_to=delivery.reply_to,
+            exchange=destination.exchange,
+            routing_key=destination.key,
+            body=encode(request),
+            message_id=request.id,
+            kind="call",
+            reply_to=delivery.reply_to,
             priority=delivery.priority,
-        )  # fmt: skip
+        )
         with suppress(ProblemError):
             if await self._durable_sender.send(publication) is Acceptance.CONFIRMED:
                 delivery.ack()

@@ -27,19 +27,19 @@ _Layers = list[Layer[Message, Attempt] | None]
 
 def build_call_stack(context: InboundContext, list_running: Callable[[], list[Request]]) -> Serve:
     return stack(
-        # First, so that the statistics include rejected calls, with their final decision.
+        # Above `decide`, so that it sees each call's final decision.
         partial(observe, context),
-        # Turns a `ProblemError` into a reply, so it is above every layer that can reject a call.
+        # Turns a `ProblemError` into a reply, so it is above every layer that raises one.
         partial(calls.decide, context),
         # Above deduplication: a denied caller must neither get a stored response nor occupy a key.
         partial(authorize, context),
-        # These two wait for other calls. They are above `admit`, so that a long wait does not keep a slot.
+        # These two can wait for other calls, and then give up the call's slot. `admit` takes one again.
         DeduplicateCalls(context),
         calls.IsolatePoisonRequests(context, list_running),
         partial(calls.admit, context),
         # After the waits, because the pod's exposed ports can change during them.
         partial(check_port, context),
-        # Last, so that the span covers only the app's time.
+        # Last, so that the span begins when the app receives the call.
         partial(trace, context.tracer) if context.tracer else None,
         to=context.app_client.deliver,
     )
@@ -58,10 +58,10 @@ def build_stack(
         partial(consume, context.settlement, jobs.record_outcome),
         # Above `watch`, which can change an attempt's decision to a cancellation.
         partial(observe, context),
-        # Above every wait, so that a cancellation can interrupt it.
+        # Waits for a job's backoff, and is above an attempt's other waits, so that a cancellation interrupts them.
         jobs.watch if source.holds_jobs else None,
         *_list_routing_layers(context, source),
-        # Turns a `ProblemError` into a retry or a dead letter, so it is above every layer that can reject a message.
+        # Turns a `ProblemError` into a retry or a dead letter, so it is above every layer that raises one.
         partial(decide, context),
         *_list_admission_layers(context, jobs, limiter, source),
         # Above this layer, a pause or a drain requeues the message. Below it, they wait for the attempt.
@@ -79,14 +79,14 @@ def _list_routing_layers(context: InboundContext, source: QueueSource) -> _Layer
         context.releases.route if source.split_queue else None,
         # Above the filter, which tests the unwrapped headers.
         partial(external.unwrap, source.format) if source.format else None,
-        # Above everything that a poison message could crash again.
+        # Early, so that a message that keeps crashing its consumers gets no further.
         subscription.limit_deliveries if source.enforces_delivery_limit else None,
         # Above `translate`, so that an unwanted message is dropped even if it has no valid path.
         partial(subscription.apply_filter, context, source.message_filter) if source.message_filter else None,
         partial(external.translate, context, source.format) if source.format else None,
-        # Waits for an ordered message's backoff. It is above `decide`, whose decisions it amends.
+        # Waits for an ordered event's backoff. It is above `decide`, whose decisions it amends.
         partial(ordering.resume_attempts, context) if source.ordered else None,
-        # After that backoff, during which the split can change.
+        # Ordered jobs have no split queue, but can have a selector. A job for other instances is retried in place.
         context.releases.route if source.ordered and source.holds_jobs else None,
     ]
 
@@ -94,11 +94,11 @@ def _list_routing_layers(context: InboundContext, source: QueueSource) -> _Layer
 def _list_admission_layers(
     context: InboundContext, jobs: JobTracker, limiter: JobLimiter, source: QueueSource
 ) -> _Layers:
-    """Decide whether the attempt starts. Each resource is taken as late as possible, so that none is held in a wait."""
+    """Decide whether the attempt starts. The resources that instances share are taken as late as possible."""
     return [
         # First, so that a denied sender occupies nothing. A callback was authenticated with its result.
         None if source.holds_results else partial(authorize, context),
-        # These two can wait, and so come before the slot.
+        # These two can wait, and the message must not occupy a slot meanwhile.
         limiter.wait_for_turn if source.holds_jobs else None,
         partial(deduplicate, context),
         partial(admit, context),
@@ -113,7 +113,7 @@ def _list_admission_layers(
 
 def _list_running_layers(context: InboundContext, bodies: StoredBodies, source: QueueSource) -> _Layers:
     return [
-        # Before the app, so that an attempt that crashes this instance is counted.
+        # Counts only attempts that start, and does so beforehand, in case one crashes this instance.
         partial(ordering.count_attempt, context) if source.ordered else None,
         # Below the waits, which have a span of their own.
         partial(trace, context.tracer) if context.tracer else None,
@@ -121,6 +121,6 @@ def _list_running_layers(context: InboundContext, bodies: StoredBodies, source: 
         bodies.load_body,
         # Again, because Redis or the object store may have been slow.
         partial(check_deadline, context) if source.holds_jobs or bodies.is_enabled else None,
-        # Last, so that every other layer gets a complete response.
+        # Last, so that the app's response has been read to its end before any other layer sees it.
         bodies.store_response if bodies.is_enabled else None,
     ]

@@ -1,11 +1,22 @@
 """The one record of each attempt, and the recorders that read it."""
 
 import logging
+from collections.abc import Hashable
 from functools import partial
 from http import HTTPStatus
-from typing import Any, NamedTuple
 
-from meshq.core.delivery.decisions import Completion, DropRequest, Release, Requeue, RetryAfterDelay, SendToDeadLetters
+from msgspec import Struct
+
+from meshq.core.delivery.decisions import (
+    CallDecision,
+    Completion,
+    DropRequest,
+    DurableDecision,
+    Release,
+    Requeue,
+    RetryAfterDelay,
+    SendToDeadLetters,
+)
 from meshq.core.diagnostics.journal import get_sent_ms
 from meshq.core.errors import Problem
 from meshq.core.grpc import GRPC, find_status
@@ -13,7 +24,7 @@ from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.protocol.cause import describe_failure
 from meshq.core.protocol.frames import ReleaseReason
 from meshq.core.protocol.message import Request
-from meshq.core.registry.request_stats import add_sample
+from meshq.core.registry.request_stats import SeriesKey, add_sample
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.messaging.sender import Sender
 from meshq_sidecar.inbound.admission.controller import Admission
@@ -27,10 +38,11 @@ _SERVER_ERROR = int(HTTPStatus.INTERNAL_SERVER_ERROR)
 logger = logging.getLogger(__name__)
 
 
-class AttemptRecord(NamedTuple):
+class AttemptRecord(Struct, frozen=True, kw_only=True):
     """What happened to a call, a job or an event. `Message` and `Attempt` document the fields."""
 
-    span_key: Any
+    span_key: Hashable
+    """The key under which the layer `trace` has started the attempt's span."""
     request: Request
     source: QueueSource
     sender: SenderIdentity
@@ -38,7 +50,7 @@ class AttemptRecord(NamedTuple):
     started_at: float | None
     duration_seconds: float
     outcome: HttpResponse | RequestFailure | None
-    decision: Any
+    decision: CallDecision | DurableDecision | None
     served_by: str = ""
     upload: BodyStream | None = None
     """The streamed body of a request-reply call. If it breaks off, the app is not to blame."""
@@ -57,15 +69,18 @@ class Telemetry:
         self._admission = admission
 
     def emit(self, record: AttemptRecord) -> None:
-        span_key, request, source, _, received_at, started_at, seconds, outcome, decision, served_by, _ = record
-        topic = source.topic
+        request = record.request
+        topic = record.source.topic
+        outcome = record.outcome
+        decision = record.decision
+        seconds = record.duration_seconds
         now = self._clock.monotonic()
-        if started_at is not None:
+        if record.started_at is not None:
             self._journal.record_attempt(
                 request=request,
                 topic=topic,
-                fetched_at=received_at,
-                started_at=started_at,
+                fetched_at=record.received_at,
+                started_at=record.started_at,
                 ended_at=now,
                 outcome=outcome,
                 decision=decision,
@@ -78,13 +93,16 @@ class Telemetry:
                 outcome.stream.add_done_callback(partial(self._count_grpc_stream, topic, seconds))
             else:
                 self._metrics.record_handled(request.event or topic, str(outcome.effective_status), seconds)
-            if isinstance(outcome, HttpResponse) or outcome.kind is not FailureKind.CONNECTION_REFUSED:
+            was_refused = isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.CONNECTION_REFUSED
+            if not was_refused:
                 self._counters.record_duration(topic, seconds)
             if self._tracer is not None:
-                self._tracer.end_attempt(span_key, request, topic, outcome, decision)
-        if served_by:
-            self._journal.record_event(request.id, now, "repeated", topic, f"{served_by} had already responded")
-        if decision is not outcome and not isinstance(decision, Completion):
+                self._tracer.end_attempt(record.span_key, request, topic, outcome, decision)
+        if record.served_by:
+            self._journal.record_event(request.id, now, "repeated", topic, f"{record.served_by} had already responded")
+        # The decision about an answered call is the app's response itself.
+        is_answered = decision is outcome or isinstance(decision, Completion)
+        if not is_answered:
             self._record_failure(record, now)
 
     def _count_grpc_stream(self, topic: str, seconds: float, body: BodyStream) -> None:
@@ -115,8 +133,11 @@ class Telemetry:
             logger.warning(
                 "%s (%s) %s; attempt %d follows in %d s",
                 request.event or f"{request.method} {request.target.decode('latin-1')}",
-                request.id, self._describe_outcome(record, outcome), decision.request.attempt, decision.delay_seconds,
-            )  # fmt: skip
+                request.id,
+                self._describe_outcome(record, outcome),
+                decision.request.attempt,
+                decision.delay_seconds,
+            )
         self._counters.record_failure(topic, outcome)
 
     def _describe_outcome(self, record: AttemptRecord, outcome: HttpResponse | RequestFailure) -> str:
@@ -137,12 +158,17 @@ class Telemetry:
         A request-reply call fails if it gets no response, a 5xx status or its gRPC equivalent, or a truncated stream.
         A durable message fails if it is retried or dead-lettered. A deferral is not counted.
         """
-        _, request, source, sender, received_at, _, seconds, outcome, decision, _, _ = record
+        if record.source.holds_results:
+            return
+        request = record.request
+        outcome = record.outcome
+        decision = record.decision
         result = decision.response if isinstance(decision, Completion) else decision
         now_ms = self._clock.mesh_ms()
         is_durable = request.is_durable
         stream = None
-        has_timed_out = not (is_durable or request.mirrored) and now_ms >= (request.deadline_ms or now_ms + 1)
+        has_waiting_caller = not (is_durable or request.mirrored)
+        has_timed_out = has_waiting_caller and request.deadline_ms is not None and now_ms >= request.deadline_ms
         if has_timed_out and outcome is not None:
             failure = ""  # only the processing time is recorded
         elif isinstance(result, HttpResponse):
@@ -153,54 +179,68 @@ class Telemetry:
             return
         else:
             failure = _describe_failure(outcome, result)
-        if source.holds_results:
-            return
-        series = source.topic, sender.name, request.event, False
+        series = record.source.topic, record.sender.name, request.event, False  # the fields of `SeriesKey`
         stats = self._stats.get_series(series, now)
         if outcome is not None:
-            add_sample(stats.processing, seconds)
+            add_sample(stats.processing, record.duration_seconds)
         if has_timed_out:
             return  # the caller has already counted this call as a timeout
         if stream is None:
             stats.requests += 1
         else:
-            stream.add_done_callback(partial(self._record_stream_end, series, record.upload))
+            stream.add_done_callback(partial(self._record_stream_end, SeriesKey(*series), record.upload))
         if failure:
             stats.failures += 1
             stats.last_failure = failure
-        is_replayed = is_durable and (request.replays or request.durable.replay_ms)
-        delay_seconds = request.durable.delay_seconds if is_durable else 0
-        # The sending time of a retried or replayed message is that of its first attempt, so its queue wait is unknown.
-        is_first_attempt = request.attempt == 1 and not is_replayed
-        sent_ms = get_sent_ms(request)
-        if outcome is not None and is_first_attempt and sent_ms is not None and self._clock.is_synchronized:
-            # The clocks differ slightly, but the message has taken at least as long as it has been in this sidecar.
-            latency_seconds = max((now_ms - sent_ms) / 1000 - delay_seconds, now - received_at)
-            add_sample(stats.latency, latency_seconds)
-            add_sample(stats.queue_wait, latency_seconds - seconds)
+        if outcome is not None and self._clock.is_synchronized:
+            latency_seconds = _measure_latency(record, now, now_ms)
+            if latency_seconds is not None:
+                add_sample(stats.latency, latency_seconds)
+                add_sample(stats.queue_wait, latency_seconds - record.duration_seconds)
 
-    def _record_stream_end(
-        self, series: tuple[str, str, str, bool], upload: BodyStream | None, body: BodyStream
-    ) -> None:
+    def _record_stream_end(self, series: SeriesKey, upload: BodyStream | None, body: BodyStream) -> None:
         stats = self._stats.get_series(series, self._clock.monotonic())
         stats.requests += 1
-        if body.outcome is StreamOutcome.ABORTED and not (upload is not None and upload.error):
+        has_upload_failed = upload is not None and upload.error
+        grpc_status = find_status(body.trailers)
+        if body.outcome is StreamOutcome.ABORTED and not has_upload_failed:
             stats.failures += 1
             stats.last_failure = "stream-aborted"
-        elif (status := find_status(body.trailers)) is not None and status.http_status >= _SERVER_ERROR:
+        elif grpc_status is not None and grpc_status.http_status >= _SERVER_ERROR:
             stats.failures += 1
-            stats.last_failure = status.name
+            stats.last_failure = grpc_status.name
+
+
+def _measure_latency(record: AttemptRecord, now: float, now_ms: int) -> float | None:
+    """Return the seconds since the message was due, or None if that is unknown.
+
+    It is unknown for a retried or replayed message, whose sending time is that of its first attempt.
+    """
+    request = record.request
+    sent_ms = get_sent_ms(request)
+    if sent_ms is None or request.attempt > 1:
+        return None
+    seconds = (now_ms - sent_ms) / 1000
+    if request.is_durable:
+        durable = request.durable
+        if durable.replays or durable.replay_ms:
+            return None
+        seconds -= durable.delay_seconds
+    # The clocks differ slightly, but the message has taken at least as long as it has been in this sidecar.
+    return max(seconds, now - record.received_at)
 
 
 def _is_excused(record: AttemptRecord) -> bool:
     """Return whether the app is not to blame: it has not seen the message, or the caller has left."""
     decision = record.decision
-    return (
-        isinstance(decision, Requeue | DropRequest)
-        or (isinstance(decision, Release) and decision.reason is not ReleaseReason.RETRY)
-        or (isinstance(decision, RetryAfterDelay) and (record.outcome is None or decision.request is record.request))
-        or (record.upload is not None and record.upload.error != "")
-    )
+    if record.upload is not None and record.upload.error:
+        return True
+    if isinstance(decision, Release):
+        return decision.reason is not ReleaseReason.RETRY
+    if isinstance(decision, RetryAfterDelay):
+        repeats_same_attempt = decision.request is record.request
+        return record.outcome is None or repeats_same_attempt
+    return isinstance(decision, Requeue | DropRequest)
 
 
 def _describe_failure(outcome: HttpResponse | RequestFailure | None, decision: object) -> str:

@@ -31,16 +31,24 @@ async def report_dead_letter(context: InboundContext, delivery: Delivery) -> Non
         for record in letter.records:
             if callee and isinstance(record, Request) and record.is_job:
                 request = replace(record, verified_caller=letter.sender) if is_own else record
-                sender = context.identify_sender(request, delivery)
-                if (sender.verified or not context.verifies_callers) and sender.authorize_reply_to(letter.reply_to):
-                    while not await _try_report(context, letter, request, callee, sender.name):  # noqa: ASYNC110
-                        await asyncio.sleep(RETRY_INTERVAL_SECONDS)
+                await _report_job(context, delivery, letter, request, callee)
     except asyncio.CancelledError:
         delivery.requeue()
         raise
     except Exception:  # the copy would otherwise occupy the prefetch
         logger.exception("failed to report the dead letter of job %s to its caller", letter.id)
     delivery.ack()
+
+
+async def _report_job(
+    context: InboundContext, delivery: Delivery, letter: DeadLetterEntry, request: Request, callee: str
+) -> None:
+    sender = context.identify_sender(delivery, request.caller, request.verified_caller)
+    is_trusted = sender.verified or not context.verifies_callers
+    if not is_trusted or not sender.authorize_reply_to(letter.reply_to):
+        return
+    while not await _try_report(context, letter, request, callee, sender.name):  # noqa: ASYNC110
+        await asyncio.sleep(RETRY_INTERVAL_SECONDS)
 
 
 async def _try_report(
@@ -72,7 +80,8 @@ async def _try_report(
         served_by = str(identity) if callee == identity.service else callee
         if record and decision is StartDecision.CANCELLED:
             report = replace(report, state=JobState.CANCELLED, reason="")
-            request = request if record.cancelled_by == CANCELLED_BY_OPERATOR else request.with_delivery(callback=b"")
+            if record.cancelled_by != CANCELLED_BY_OPERATOR:  # the caller needs no callback for its own cancellation
+                request = request.with_delivery(callback=b"")
             result = results.encode_result(request, results.CANCELLED_PROBLEM, served_by, results.CANCELLED_REASON)
         else:
             result = results.encode_failed_result(request, SendToDeadLetters(letter.reason, letter.detail), served_by)

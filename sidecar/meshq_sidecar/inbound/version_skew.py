@@ -13,8 +13,9 @@ from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import Delivery, Publication
 
 ENVELOPE_REASON = "later-version"
-MIN_DELAY_SECONDS, MAX_DELAY_SECONDS = 2**6, 2**13
-"""Bounds of the delay between two deliveries of a message that this sidecar is too old to decode.
+MIN_DELAY_SECONDS = 2**6
+MAX_DELAY_SECONDS = 2**13
+"""The longest delay between two deliveries of a message that this sidecar is too old to decode.
 
 The delay grows with the message's age, to limit the load on the delay queues, which all services share.
 """
@@ -27,7 +28,10 @@ def compute_deferral_delay(elapsed_ms: int) -> int:
 
     The delay is a power of two, so that the message passes through only one of the broker's delay queues.
     """
-    return min(max(MIN_DELAY_SECONDS, (1 << (elapsed_ms // 1000).bit_length()) // 2), MAX_DELAY_SECONDS)
+    delay_seconds = MIN_DELAY_SECONDS
+    while 2 * delay_seconds <= min(elapsed_ms // 1000, MAX_DELAY_SECONDS):
+        delay_seconds *= 2
+    return delay_seconds
 
 
 def build_deferral_publication(
@@ -52,7 +56,6 @@ def build_deferral_publication(
         message_id=message_id,
         kind="later",
         reply_to=delivery.reply_to,
-        expiration_ms=None,
         priority=delivery.priority,
     )
 
@@ -61,7 +64,7 @@ def wrap_delivery(
     delivery: Delivery, message_id: str, first_seen_ms: int, detail: str = "", identity: str = ""
 ) -> bytes:
     """Return an envelope with the delivery's body and sender, which `unwrap_delivery` restores."""
-    # truncated below to the maximum length of a service name
+    # Any string can be a broker user's name, but the envelope must remain a valid record.
     user = delivery.user_id if is_valid_message_id(delivery.user_id) else ""
     record = DeadLetter(
         id=message_id,

@@ -6,6 +6,7 @@ from collections.abc import Awaitable
 from typing import Self, TypeVar
 
 from meshq.runtime.tasks import resolve_future
+from meshq_sidecar.inbound.admission.limits import MIN_SERVICE_TIME_SECONDS
 from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
 
 T = TypeVar("T")
@@ -29,6 +30,7 @@ class Place:
         self._line = line
         self.has_slot = False
         self.changed: asyncio.Future[None] | None = None
+        """Resolved when the place gets the slot or the room for which it is waiting."""
 
     def __enter__(self) -> Self:
         return self
@@ -62,6 +64,7 @@ class CallLine:
     def __init__(self, slots: ConcurrencyLimiter) -> None:
         self._slots = slots
         self._lookahead = 0
+        """How many calls may wait for a slot."""
         self.is_open = False
         self._waiting: OrderedDict[Place, None] = OrderedDict()
         self._upcoming: OrderedDict[Place, None] = OrderedDict()
@@ -69,7 +72,9 @@ class CallLine:
         slots.add_source(self._grant_next, self._waiting, self._upcoming)
 
     def configure(self, is_open: bool, service_time_seconds: float | None) -> None:
-        per_slot = LOOKAHEAD_SECONDS / max(service_time_seconds, 0.001) if service_time_seconds is not None else 0.0
+        per_slot = 0.0
+        if service_time_seconds is not None:
+            per_slot = LOOKAHEAD_SECONDS / max(service_time_seconds, MIN_SERVICE_TIME_SECONDS)
         self.is_open = is_open
         self._lookahead = min(MAX_LOOKAHEAD_CALLS, int(self._slots.limit * per_slot))
         self._admit_upcoming()
@@ -87,7 +92,9 @@ class CallLine:
     @property
     def prefetch(self) -> int:
         """How many calls the broker may deliver at once; 0 if it must deliver none."""
-        return max(1, min(MAX_CALL_PREFETCH, max(self.room, self._lookahead))) if self.is_open else 0
+        if not self.is_open:
+            return 0
+        return min(MAX_CALL_PREFETCH, max(1, self.room, self._lookahead))
 
     def enter(self) -> Place:
         place = Place(self)
@@ -100,7 +107,8 @@ class CallLine:
 
     async def reserve(self, place: Place, timeout: float | None) -> bool:
         """Wait until a call can be admitted to `place`, or the line closes. Return False after `timeout` seconds."""
-        changed = place.changed = asyncio.get_running_loop().create_future()
+        changed = asyncio.get_running_loop().create_future()
+        place.changed = changed
         self._upcoming[place] = None
         self._slots.dispatch()
         self._admit_upcoming()
@@ -129,7 +137,8 @@ class CallLine:
             self._admit_upcoming()
 
     def _grant_next(self) -> bool:
-        place = (self._waiting or self._upcoming).popitem(False)[0]
+        places = self._waiting or self._upcoming
+        place, _ = places.popitem(last=False)
         self._slots.acquire()
         place.has_slot = True
         if place.changed is not None:
@@ -138,7 +147,7 @@ class CallLine:
 
     def _admit_upcoming(self) -> None:
         while self._upcoming and (self.room > 0 or not self.is_open):
-            place = self._upcoming.popitem(False)[0]
+            place, _ = self._upcoming.popitem(last=False)
             if self.is_open:
                 self.add(place)
             if place.changed is not None:

@@ -36,7 +36,7 @@ class ConsumerTimeoutCheck:
         error = self._find_error(source)
         if not error:
             self.forget(source.queue)
-        elif self.broker.has_queue_consumer_timeouts is not None:
+        elif self.broker.has_queue_consumer_timeouts is not None:  # it is unknown before the first connection
             if error not in self._errors.values():
                 logger.error("jobs and events stay in their queue: %s", error)
             self._errors[source.queue] = error
@@ -45,11 +45,14 @@ class ConsumerTimeoutCheck:
     def forget(self, queue: str) -> None:
         self._errors.pop(queue, None)
 
+    def _get_longest_timeout(self, source: QueueSource) -> float:
+        if source.timeout:
+            return source.timeout
+        return self.app_timeouts.longest if source.path is None else self.app_timeouts.find(source.path)
+
     def _find_error(self, source: QueueSource) -> str:
         """Return why the queue must not be consumed, and the fix, or "" if its consumer timeout is long enough."""
-        timeout = source.timeout or (
-            self.app_timeouts.longest if source.path is None else self.app_timeouts.find(source.path)
-        )
+        timeout = self._get_longest_timeout(source)
         required_seconds = timeout + CONSUMER_TIMEOUT_MARGIN_SECONDS
         if required_seconds <= self.broker_timeout or source.holds_results:
             return ""

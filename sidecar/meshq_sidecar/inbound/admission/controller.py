@@ -37,8 +37,16 @@ from meshq_sidecar.inbound.queue_source import QueueSource
 
 logger = logging.getLogger(__name__)
 
-_WHOLE_SHARE = 2**32
-"""Shares are integers, so that their sum returns to exactly 0."""
+_SHARE_BITS = 32
+_WHOLE_SHARE = 1 << _SHARE_BITS
+"""All of the open requests and the memory. Parked jobs' shares are integers, so that their sum returns to exactly 0."""
+
+
+class _Level(NamedTuple):
+    """The parked jobs that have one budget. Large parents have their own, so that they cannot hold up small jobs."""
+
+    depth: int
+    is_large: bool
 
 
 class Prefetch(NamedTuple):
@@ -101,7 +109,8 @@ class Admission:
         self._clock = clock
         self._metrics = metrics
         self._service = settings.service
-        self._max_concurrency = concurrency = settings.max_concurrency
+        concurrency = settings.max_concurrency
+        self._max_concurrency = concurrency
         self._connection_limit = settings.app_max_open
         self._is_limit_set = settings.app_concurrency is not None
         self._has_scaling_policy = False
@@ -115,12 +124,10 @@ class Admission:
         self.circuit_breaker = CircuitBreaker()
         # The SDK declares its concurrency, so an app without a port starts at the maximum limit. So does an app with
         # long jobs whose concurrency is configured, because its first measurement could take hours.
-        is_known = settings.app_port is None or (
-            self.timeouts.longest > DEFAULT_APP_TIMEOUT_SECONDS and self._is_limit_set
-        )
-        self.adaptive_limit = AdaptiveConcurrencyLimit(
-            concurrency, settings.app_timeout_seconds, concurrency if is_known else INITIAL_LIMIT
-        )
+        has_long_jobs = self.timeouts.longest > DEFAULT_APP_TIMEOUT_SECONDS
+        starts_at_maximum = settings.app_port is None or (has_long_jobs and self._is_limit_set)
+        initial_limit = concurrency if starts_at_maximum else INITIAL_LIMIT
+        self.adaptive_limit = AdaptiveConcurrencyLimit(concurrency, settings.app_timeout_seconds, initial_limit)
         self._service_time = ServiceTime(counters, self.slots, clock, concurrency)
         self.stop_reason = AdmissionReason.NOT_READY
         self.call_line = CallLine(self.slots)
@@ -136,8 +143,9 @@ class Admission:
         self._generation = 0
         self.parked: dict[Slot, float] = {}
         """The running jobs that wait for their children, and since when (monotonic seconds). They occupy no slot."""
-        self._parked_shares = Counter[tuple[int, bool]]()
+        self._parked_shares = Counter[_Level]()
         self._parked_in_prefetch: set[Slot] = set()
+        """The parked jobs that count toward the prefetch of the current consumers."""
         self.long_job_limit: int | None = None
         """The number of durable messages that may run concurrently; None unless slow jobs limit the prefetch."""
         self._listeners: list[Callable[[], None]] = []
@@ -179,7 +187,7 @@ class Admission:
         try:
             while True:
                 await self._service_time.wait_for_sample()
-                self._service_time.sample(bool(self._get_long_jobs()))
+                self._service_time.sample(has_long_jobs=bool(self._get_long_jobs()))
                 self.memory.tick()
                 self._find_slow_jobs(self._service_time.seconds or 0.0)
                 self._update()
@@ -200,27 +208,32 @@ class Admission:
     @property
     def status(self) -> AdmissionStatus:
         """The number of jobs and events that may run concurrently, and what determines it."""
-        circuit = self.circuit_breaker.state
-        adaptive = self.adaptive_limit
-        limits = [
-            (AdmissionReason.NONE, min(self._max_concurrency, self.slots.max_open), True),
-            (self.stop_reason, 0, bool(self.stop_reason)),
-            (AdmissionReason.APP_CAPACITY, self.capacity.current_capacity, True),
-            (AdmissionReason.CIRCUIT_OPEN, 0, circuit is CircuitState.OPEN),
-            (AdmissionReason.CONSUMER_TIMEOUT, 0, bool(self.consumer_timeouts.error)),
-            (AdmissionReason.APP_CONNECTIONS, self._connection_limit, True),
-            (AdmissionReason.OPEN_STREAMS, max(0, self.slots.max_open - self.slots.open_streams), True),
-            (AdmissionReason.ADAPTIVE_LIMIT, adaptive.limit, not adaptive.has_capacity),
-        ]
-        reason, limit, _ = min([row for row in limits if row[2]], key=lambda row: row[1])
+        lowest = min(self._list_limits(), key=lambda status: status.limit)
+        if not lowest.limit:
+            return lowest
         # These stop or slow the consumers, even if they do not lower the limit.
-        if limit and circuit is CircuitState.HALF_OPEN:
+        if self.circuit_breaker.state is CircuitState.HALF_OPEN:
             return AdmissionStatus(AdmissionReason.CIRCUIT_HALF_OPEN, limit=1)
-        if limit and self.memory.is_full:
-            return AdmissionStatus(AdmissionReason.MEMORY, 1 if self.memory.is_over_budget else limit)
-        if limit and self.long_job_limit is not None and len(self._slow_jobs) >= self.long_job_limit:
-            return AdmissionStatus(AdmissionReason.LONG_JOBS, limit)
-        return AdmissionStatus(reason, limit)
+        if self.memory.is_full:
+            return AdmissionStatus(AdmissionReason.MEMORY, limit=1 if self.memory.is_over_budget else lowest.limit)
+        if self.long_job_limit is not None and len(self._slow_jobs) >= self.long_job_limit:
+            return AdmissionStatus(AdmissionReason.LONG_JOBS, lowest.limit)
+        return lowest
+
+    def _list_limits(self) -> Iterator[AdmissionStatus]:
+        """Yield the limits that apply now. Of equal ones, `status` reports the first."""
+        yield AdmissionStatus(AdmissionReason.NONE, min(self._max_concurrency, self.slots.max_open))
+        if self.stop_reason:
+            yield AdmissionStatus(self.stop_reason, limit=0)
+        yield AdmissionStatus(AdmissionReason.APP_CAPACITY, self.capacity.current_capacity)
+        if self.circuit_breaker.state is CircuitState.OPEN:
+            yield AdmissionStatus(AdmissionReason.CIRCUIT_OPEN, limit=0)
+        if self.consumer_timeouts.error:
+            yield AdmissionStatus(AdmissionReason.CONSUMER_TIMEOUT, limit=0)
+        yield AdmissionStatus(AdmissionReason.APP_CONNECTIONS, self._connection_limit)
+        yield AdmissionStatus(AdmissionReason.OPEN_STREAMS, max(0, self.slots.max_open - self.slots.open_streams))
+        if not self.adaptive_limit.has_capacity:
+            yield AdmissionStatus(AdmissionReason.ADAPTIVE_LIMIT, self.adaptive_limit.limit)
 
     def get_prefetch(self, source: QueueSource) -> Prefetch:
         """Return how a durable queue is to be consumed, as long as its memory budget has room."""
@@ -233,9 +246,9 @@ class Admission:
             return Prefetch(limit=0)
         if source.is_shared:
             return Prefetch(self._get_shared_prefetch(), self._generation)
-        return Prefetch(
-            1 if self.circuit_breaker.state is CircuitState.HALF_OPEN and not source.ordered else fixed_limit
-        )
+        if self.circuit_breaker.state is CircuitState.HALF_OPEN and not source.ordered:
+            return Prefetch(limit=1)
+        return Prefetch(fixed_limit)
 
     def _get_shared_prefetch(self) -> int:
         limit = 1 if self.circuit_breaker.state is CircuitState.HALF_OPEN else self._durable_prefetch
@@ -250,11 +263,12 @@ class Admission:
             return slot
         is_suspect = message.request.crash_count > 0
         line = self._quarantined if is_suspect else self._waiting
-        if line or (is_suspect and self._running_suspect) or not (self.slots.has_capacity and self._may_grant()):
+        is_behind_others = line or (is_suspect and self._running_suspect is not None)
+        if not is_behind_others and self.slots.has_capacity and self._may_grant():
+            self._grant(slot)
+        else:
             slot.decided = asyncio.get_running_loop().create_future()
             line[slot] = None
-        else:
-            self._grant(slot)
         return slot
 
     def list_running(self) -> list[Slot]:
@@ -274,7 +288,7 @@ class Admission:
         line = self._quarantined if self._quarantined and self._running_suspect is None else self._waiting
         if not (line and self._may_grant()):
             return False
-        slot = line.popitem(False)[0]
+        slot, _ = line.popitem(last=False)
         if slot.decided is not None and not slot.decided.done():
             self._grant(slot)
             slot.decided.set_result(None)
@@ -297,7 +311,8 @@ class Admission:
     @contextmanager
     def park(self, lease: Lease) -> Iterator[None]:
         """Free a running job's slot for the duration of the block, and then take it back, even beyond the limit."""
-        if (slot := next((slot for slot in self._running if slot.message.lease is lease), None)) is None:
+        slot = next((slot for slot in self._running if slot.message.lease is lease), None)
+        if slot is None:
             yield
             return
         self.parked[slot] = self._clock.monotonic()
@@ -329,25 +344,39 @@ class Admission:
         """
         if not self.parked:
             return False
-        level = depth, _ = _get_level(request)
-        return self._parked_shares[level] > _WHOLE_SHARE >> min(depth + 1, 32)
+        level = _get_level(request)
+        halvings = min(level.depth + 1, _SHARE_BITS)
+        return self._parked_shares[level] > _WHOLE_SHARE >> halvings
 
     def _get_share(self, slot: Slot) -> int:
-        # A full memory budget stops the consumers until half of it is free.
-        size = len(slot.message.request.body or b"")
-        size = 0 if size < SMALL_BODY_BYTES else 2 * BODY_COPIES_IN_MEMORY * size
-        return _WHOLE_SHARE * size // self.memory.max_bytes + _WHOLE_SHARE // self.slots.max_open + 1
+        """Return the part of `_WHOLE_SHARE` that a parked job uses: one open request, plus the memory for its body."""
+        request_share = _WHOLE_SHARE // self.slots.max_open + 1
+        body_bytes = len(slot.message.request.body or b"")
+        if body_bytes < SMALL_BODY_BYTES:
+            return request_share
+        # The body counts twice, because a full memory budget stops the consumers until half of it is free.
+        memory_bytes = 2 * BODY_COPIES_IN_MEMORY * body_bytes
+        return request_share + _WHOLE_SHARE * memory_bytes // self.memory.max_bytes
 
     # --- feedback -----------------------------------------------------------------------------------------------------
 
     def release(self, slot: Slot) -> None:
+        """Free a slot or a place in the waiting line, and adjust the limits to the attempt's outcome."""
         if not slot.is_granted:
-            (self._quarantined if slot.message.request.crash_count else self._waiting).pop(slot, None)
+            line = self._quarantined if slot.message.request.crash_count else self._waiting
+            line.pop(slot, None)
             return
         del self._running[slot]
         if self.parked:
             self._unpark(slot)
         self._end_isolation(slot)
+        self._learn_from_outcome(slot)
+        if slot in self._slow_jobs:
+            self._on_slow_job_end()
+        self.slots.release()
+        self.slots.dispatch()
+
+    def _learn_from_outcome(self, slot: Slot) -> None:
         outcome = slot.outcome
         if slot.parked_seconds and isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.TIMEOUT:
             outcome = None  # the children were slow, which says nothing about this app
@@ -363,14 +392,13 @@ class Admission:
             self.adaptive_limit.on_cancel()
         if outcome is not None and not is_deferral(slot.message.request, outcome, self._clock.mesh_ms()):
             self._update_circuit(outcome)
+
+    def _on_slow_job_end(self) -> None:
         # Resubscribing is expensive, so it waits for the next sample unless there is no consumer, or no next sample.
-        if slot in self._slow_jobs and (
-            len(self._slow_jobs) >= (self.long_job_limit or 0) or not self._get_long_jobs()
-        ):
+        has_consumer = len(self._slow_jobs) < (self.long_job_limit or 0)
+        if not has_consumer or not self._get_long_jobs():
             self._find_slow_jobs(SLOW_JOB_SECONDS)
             self._update()
-        self.slots.release()
-        self.slots.dispatch()
 
     def _end_isolation(self, slot: Slot) -> None:
         if self._running_suspect is slot:
@@ -379,18 +407,20 @@ class Admission:
             self._trial = None
 
     def _update_circuit(self, outcome: HttpResponse | RequestFailure) -> None:
-        if not is_breaker_failure(outcome):
-            if not self.circuit_breaker.record_success():
+        if is_breaker_failure(outcome):
+            seconds = self.circuit_breaker.record_failure()
+            if seconds is None:
                 return
-            logger.info("circuit breaker closed: the app has recovered; consuming jobs and events again")
-        elif (seconds := self.circuit_breaker.record_failure()) is not None:
             logger.warning(
                 "circuit breaker opened: the app failed repeatedly; pausing jobs and events for %g s", seconds
             )
             self._metrics.count("circuit_opened")
             self._timers.call_later(seconds, self._half_open_circuit)
         else:
-            return
+            has_closed = self.circuit_breaker.record_success()
+            if not has_closed:
+                return
+            logger.info("circuit breaker closed: the app has recovered; consuming jobs and events again")
         self._trial = None
         self._update()
 
@@ -399,11 +429,13 @@ class Admission:
         self._update()
 
     def _get_long_jobs(self) -> list[Slot]:
+        """Return the running messages that have a long timeout, and are not parked."""
         return [
             slot for slot in self._running if slot.timeout > DEFAULT_APP_TIMEOUT_SECONDS and slot not in self.parked
         ]
 
     def _find_slow_jobs(self, service_time_seconds: float) -> None:
+        """Update `long_job_limit` and the slow jobs: the long jobs that have run for `SLOW_JOB_SECONDS`."""
         cutoff = self._clock.monotonic() - SLOW_JOB_SECONDS
         slow_jobs = {slot for slot in self._get_long_jobs() if slot.started_at <= cutoff}
         limit = None
@@ -418,14 +450,18 @@ class Admission:
 
     def _update(self) -> None:
         if not self._is_taking_messages():
-            for line in (self._waiting, self._quarantined):
-                while line:
-                    if (decided := line.popitem(False)[0].decided) is not None:
-                        resolve_future(decided, result=None)
+            self._refuse_waiting_slots()
         self._apply_concurrency_limit()
         self._update_prefetch()
         for listener in self._listeners:
             listener()
+
+    def _refuse_waiting_slots(self) -> None:
+        for line in (self._waiting, self._quarantined):
+            while line:
+                slot, _ = line.popitem(last=False)
+                if slot.decided is not None:
+                    resolve_future(slot.decided, result=None)
 
     def _apply_concurrency_limit(self) -> None:
         limits_calls = self._is_limit_set or self._has_scaling_policy or self.capacity.is_limited_by_app
@@ -441,15 +477,14 @@ class Admission:
         maximum = compute_prefetch(self._max_concurrency, service_time_seconds=0.0)
         if not self.memory.is_full and should_resubscribe(self._durable_prefetch, desired, maximum, seconds):
             self._durable_prefetch = desired
-        if self._parked_in_prefetch and 2 * len(self._parked_in_prefetch) >= min(
-            self._get_shared_prefetch(), self.memory.max_prefetch
-        ):
+        # Once parked jobs fill half of the prefetch, the consumers resubscribe, which makes room for the children.
+        prefetch = min(self._get_shared_prefetch(), self.memory.max_prefetch)
+        if self._parked_in_prefetch and 2 * len(self._parked_in_prefetch) >= prefetch:
             self._parked_in_prefetch.clear()
             self._generation += 1
 
 
-def _get_level(request: Request) -> tuple[int, bool]:
-    """Return a job's depth in its tree, and whether it is large. Large parents must not hold up small jobs."""
+def _get_level(request: Request) -> _Level:
     lineage = request.durable.lineage
     depth = 0 if lineage is None else lineage.depth
-    return depth, len(request.body or b"") >= SMALL_BODY_BYTES
+    return _Level(depth, is_large=len(request.body or b"") >= SMALL_BODY_BYTES)

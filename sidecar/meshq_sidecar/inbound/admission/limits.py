@@ -48,7 +48,8 @@ class CapacityThrottle:
             raise ValueError(
                 f"capacity: {capacity} is more than MESHQ_APP_CONCURRENCY, {self._max_concurrency}: raise that setting"
             )
-        self.current_capacity = self._requested_capacity = self._max_concurrency if capacity is None else capacity
+        self._requested_capacity = self._max_concurrency if capacity is None else capacity
+        self.current_capacity = self._requested_capacity
         self._is_requested = capacity is not None
         self._on_change()
 
@@ -62,11 +63,11 @@ class CapacityThrottle:
         Returns:
             Whether the capacity is still below the requested limit.
         """
-        capacity = (
-            max(1, self.current_capacity // 2)
-            if overloaded
-            else self.current_capacity + max(1, self._requested_capacity // CAPACITY_RECOVERY_STEPS)
-        )
+        if overloaded:
+            capacity = max(1, self.current_capacity // 2)
+        else:
+            step = max(1, self._requested_capacity // CAPACITY_RECOVERY_STEPS)
+            capacity = self.current_capacity + step
         self._set_current_capacity(min(capacity, self._requested_capacity))
         return self.current_capacity < self._requested_capacity
 
@@ -87,6 +88,8 @@ MAX_PREFETCH_SECONDS = 1.0
 """Maximum amount of work to prefetch, in seconds of the app's processing time."""
 SLOW_MESSAGE_SECONDS = 10.0
 """Processing time per message at or above which the prefetch is reduced to about the app's concurrency limit."""
+MIN_SERVICE_TIME_SECONDS = 0.001
+"""A shorter processing time is treated as this one, which avoids a division by zero."""
 SAMPLE_INTERVAL_SECONDS = 1.0
 FIRST_SAMPLE_CHECK_COUNT = 16
 """Number of checks, during the first sample interval, of whether the app has handled enough messages to sample."""
@@ -105,11 +108,10 @@ def compute_prefetch(capacity: int, service_time_seconds: float | None) -> int:
         capacity: The app's concurrency limit.
         service_time_seconds: The app's processing time per message. If None (unknown), no extra work is prefetched.
     """
-    extra_messages_per_slot = (
-        0.0
-        if service_time_seconds is None
-        else min(DURABLE_PREFETCH_FACTOR - 1.0, MAX_PREFETCH_SECONDS / max(service_time_seconds, 0.001))
-    )
+    extra_messages_per_slot = 0.0
+    if service_time_seconds is not None:
+        message_count = MAX_PREFETCH_SECONDS / max(service_time_seconds, MIN_SERVICE_TIME_SECONDS)
+        extra_messages_per_slot = min(DURABLE_PREFETCH_FACTOR - 1.0, message_count)
     return min(MAX_PREFETCH, capacity + int(capacity * extra_messages_per_slot))
 
 
@@ -128,7 +130,8 @@ class ServiceTime:
         self._slots = slots
         self._clock = clock
         self._max_concurrency = max_concurrency
-        self._busy_seconds, self._handled_count = counters.totals
+        self._busy_seconds = counters.total_busy_seconds
+        self._handled_count = counters.total_handled_count
         self._last_progress_at = clock.monotonic()
         """Monotonic time at which the app last completed a message or was idle."""
 
@@ -142,13 +145,15 @@ class ServiceTime:
         check_count = FIRST_SAMPLE_CHECK_COUNT if self.seconds is None else 1
         for _ in range(check_count):
             await asyncio.sleep(SAMPLE_INTERVAL_SECONDS / check_count)
-            if self._counters.totals[1] - self._handled_count >= 2 * self._max_concurrency:
+            if self._counters.total_handled_count - self._handled_count >= 2 * self._max_concurrency:
                 return
 
     def sample(self, has_long_jobs: bool) -> None:
         now = self._clock.monotonic()
-        busy_seconds, handled_count = self._counters.totals
-        if completed_count := handled_count - self._handled_count:
+        busy_seconds = self._counters.total_busy_seconds
+        handled_count = self._counters.total_handled_count
+        completed_count = handled_count - self._handled_count
+        if completed_count:
             mean_seconds = (busy_seconds - self._busy_seconds) / completed_count
             self.seconds = max(mean_seconds, SERVICE_TIME_DECAY * (self.seconds or 0.0))
         elif self.seconds is None and has_long_jobs:
@@ -172,10 +177,8 @@ def should_resubscribe(prefetch: int, desired_prefetch: int, max_prefetch: int, 
     """
     if prefetch == desired_prefetch:
         return False
-    if (
-        0 in (prefetch, desired_prefetch)
-        or desired_prefetch == max_prefetch
-        or (desired_prefetch < prefetch and service_time_seconds >= SLOW_MESSAGE_SECONDS)
-    ):
-        return True
-    return desired_prefetch >= 2 * prefetch or 2 * desired_prefetch <= prefetch
+    starts_or_stops = prefetch == 0 or desired_prefetch == 0
+    reaches_maximum = desired_prefetch == max_prefetch
+    relieves_slow_app = desired_prefetch < prefetch and service_time_seconds >= SLOW_MESSAGE_SECONDS
+    doubles_or_halves = desired_prefetch >= 2 * prefetch or 2 * desired_prefetch <= prefetch
+    return starts_or_stops or reaches_maximum or relieves_slow_app or doubles_or_halves

@@ -44,8 +44,10 @@ class IntakeBudget:
         self._on_change = on_change
         self.budget = MemoryBudget(max_bytes, lambda: asyncio.get_running_loop().call_soon(self._check_overflow))
         """The underlying budget, to which the HTTP client and the streams charge their buffers."""
-        self._message_count = self._byte_count = 0
-        """Number of messages and of bytes received since the prefetch limit was last updated."""
+        self._message_count = 0
+        """Number of messages received since the prefetch limit was last updated."""
+        self._byte_count = 0
+        """Size of the messages and responses received since then."""
         self._estimated_message_bytes = 0.0
         self._budget_share_per_queue = 1.0
         """Fraction of the memory budget that one queue may fill with prefetched messages.
@@ -80,10 +82,8 @@ class IntakeBudget:
         size = len(outcome.body) if isinstance(outcome, HttpResponse) else 0
         self._byte_count += size
         if size >= SMALL_BODY_BYTES:
-            delivery.attachment = (
-                delivery.attachment,
-                MemoryReservation(self.budget, BODY_COPIES_IN_MEMORY * size),
-            )
+            reservation = MemoryReservation(self.budget, BODY_COPIES_IN_MEMORY * size)
+            delivery.attachment = (delivery.attachment, reservation)  # keeps any earlier reservation alive too
             if self.budget.reserved_bytes > self.budget.max_bytes and not self.is_over_budget:
                 self.is_over_budget = True
                 self._mark_full()
@@ -102,26 +102,19 @@ class IntakeBudget:
             self.is_full = True
             self._budget_share_per_queue /= 2
             self._update_max_prefetch()
-            self.budget.call_when_available(
-                self.budget.max_bytes // 2, partial(call_soon_if_open, asyncio.get_running_loop(), self._resume)
-            )
+            resume_soon = partial(call_soon_if_open, asyncio.get_running_loop(), self._resume)
+            self.budget.call_when_available(self.budget.max_bytes // 2, resume_soon)
         self._on_change()
 
     def _update_max_prefetch(self) -> None:
         if self._message_count:
-            self._estimated_message_bytes = max(
-                self._byte_count / self._message_count, MESSAGE_SIZE_DECAY * self._estimated_message_bytes
-            )
+            mean_bytes = self._byte_count / self._message_count
+            self._estimated_message_bytes = max(mean_bytes, MESSAGE_SIZE_DECAY * self._estimated_message_bytes)
             self._message_count = 0
             self._byte_count = 0
-        self.max_prefetch = max(
-            1,
-            int(
-                self._budget_share_per_queue
-                * self.budget.max_bytes
-                / max(SMALL_BODY_BYTES, BODY_COPIES_IN_MEMORY * self._estimated_message_bytes)
-            ),
-        )
+        bytes_per_queue = self._budget_share_per_queue * self.budget.max_bytes
+        bytes_per_message = max(SMALL_BODY_BYTES, BODY_COPIES_IN_MEMORY * self._estimated_message_bytes)
+        self.max_prefetch = max(1, int(bytes_per_queue / bytes_per_message))
 
     def _resume(self) -> None:
         self.is_full = False

@@ -71,6 +71,9 @@ class ConcurrencyLimiter:
             while self.in_flight < self._limit and idle_source_count < len(self._request_sources):
                 start_next_request, queues = self._request_sources[0]
                 self._request_sources.rotate(-1)
-                idle_source_count = 0 if any(queues) and start_next_request() else idle_source_count + 1
+                if any(queues) and start_next_request():
+                    idle_source_count = 0
+                else:
+                    idle_source_count += 1
         finally:
             self._dispatching = False

@@ -21,7 +21,7 @@ class InboundCall:
     """When the app received the call, in monotonic seconds."""
     interruption: CancelRequest | Release | None = None
     task: "asyncio.Task[object] | None" = None
-    """The call's task, while the layer `interrupt` can handle its cancellation."""
+    """The call's task, while the layer `decide` can handle its cancellation."""
     idle_since: float | None = None
     """When a gRPC stream gave up its slot before its response had begun, in monotonic seconds."""
     is_streaming: bool = False
@@ -35,7 +35,7 @@ class InboundCall:
     def cancel(self) -> None:
         """Stop the call, because its caller is no longer waiting."""
         self.interrupt(CancelRequest())
-        self.interruption = CancelRequest()
+        self.interruption = CancelRequest()  # also for a call that has started, or was already interrupted
         if not self.may_finish:
             self.lease.abort()
 

@@ -35,9 +35,12 @@ class DeduplicateCalls:
         if message.call is None or not message.request.has_idempotency_key:
             return inner(message)
         message.call.may_finish = True
-        return self._run_once(inner, message) if should_deduplicate(message.request) else self._run(inner, message)
+        if should_deduplicate(message.request):
+            return self._run_once(inner, message)
+        return self._run_without_storing(inner, message)
 
-    async def _run(self, inner: Serve, message: Message) -> Attempt:
+    async def _run_without_storing(self, inner: Serve, message: Message) -> Attempt:
+        """Run a call whose key is not deduplicated. The app may still finish its response after the caller has left."""
         attempt = await inner(message)
         self._try_record(message, attempt, max_bytes=0, store=noop)
         return attempt
@@ -53,7 +56,7 @@ class DeduplicateCalls:
             raise ProblemError(claim)
         if isinstance(claim, StoredResponse):
             message.call.place.leave()
-            return await self._repeat(message, claim)
+            return await self._repeat_response(message, claim)
         if claim.retry_state:
             message = replace(message, request=replace(request, retry_state=claim.retry_state))
         token = claim.token
@@ -78,23 +81,23 @@ class DeduplicateCalls:
     ) -> bool:
         """Record a successful streamed response while it is forwarded. Return False for any other outcome."""
         response = attempt.outcome
-        if not (
-            isinstance(response, HttpResponse) and response.stream and completes_key(response.status, durable=False)
-        ):
+        if not isinstance(response, HttpResponse) or response.stream is None:
+            return False
+        if not completes_key(response.status, durable=False):
             return False
         grace_seconds = message.source.get_timeout(message.request, self._context.admission.timeouts)
         recorder = ResponseRecorder(response, max_bytes, self._recording_budget, grace_seconds, store)
         attempt.outcome = response._replace(stream=recorder.forwarded_body)
         return True
 
-    async def _repeat(self, message: Message, stored: StoredResponse) -> Attempt:
+    async def _repeat_response(self, message: Message, stored: StoredResponse) -> Attempt:
         self._context.admission.memory.reserve_response(message.lease.delivery, stored.response)
         upload = message.body_stream
         digest = get_header(stored.response.headers, UPLOAD_DIGEST_HEADER)
         if isinstance(upload, HashedBody) and digest:  # only its length was known when the key was looked up
             assert message.call is not None
             message.call.started_at = self._context.clock.monotonic()  # it can no longer move to another instance
-            upload.start(upload.read)
+            upload.start(upload.read)  # discards the body, of which only the hash is needed
             await wait_until_done(upload)
             if upload.digest != digest:
                 raise ProblemError(explain_broken_upload(self._context, upload) if upload.error else KEY_REUSED_PROBLEM)

@@ -20,12 +20,12 @@ async def run_grpc_call(context: InboundContext, inner: Serve, message: Message,
     request = message.request
     call = message.call
     upload = message.body_stream
-    if remaining_ms is not None and 0 < (parse_timeout_ms(request.headers) or 0) <= MAX_TIMEOUT_MS:
-        headers = [header for header in request.headers if header[0] != b"grpc-timeout"]
-        message = replace(
-            message, request=replace(request, headers=[*headers, (b"grpc-timeout", b"%dm" % remaining_ms)])
-        )
-    may_be_watch = context.admission.is_default_call_limit and parse_timeout_ms(request.headers) is None
+    timeout_ms = parse_timeout_ms(request.headers)
+    if remaining_ms is not None and timeout_ms and timeout_ms <= MAX_TIMEOUT_MS:
+        headers = [(name, value) for name, value in request.headers if name != b"grpc-timeout"]
+        headers.append((b"grpc-timeout", b"%dm" % remaining_ms))
+        message = replace(message, request=replace(request, headers=headers))
+    may_be_watch = context.admission.is_default_call_limit and timeout_ms is None
     if call is None or (upload is None and not may_be_watch):
         return await inner(message)
     watcher = context.tasks.start(_free_slot_when_idle(context, call, upload, message.source.topic), "watch a stream")
@@ -41,19 +41,29 @@ async def run_grpc_call(context: InboundContext, inner: Serve, message: Message,
 async def _free_slot_when_idle(
     context: InboundContext, call: InboundCall, upload: BodyStream | None, topic: str
 ) -> None:
-    """A gRPC server sends its headers only with its first message, for which a stream may wait for hours."""
-    received_bytes = -1
+    """Once the call is idle, count it as an open stream instead of a running request, until cancelled.
+
+    A gRPC server sends its headers only with its first message, for which a stream may wait for hours.
+    """
     if upload is None:
         await asyncio.sleep(WATCH_AFTER_SECONDS)
-    while upload is not None and not (upload.is_starved and upload.written_bytes == received_bytes):
-        if upload.is_closed:
-            return
-        received_bytes = upload.written_bytes
-        await asyncio.sleep(STREAM_DELAY_SECONDS)
+    elif not await _wait_until_idle(upload):
+        return
     call.idle_since = context.clock.monotonic()
     context.add_open_streams(topic, count=1)
     call.place.leave()
     try:
         await asyncio.Event().wait()
     finally:
-        context.add_open_streams(topic, -1)
+        context.add_open_streams(topic, count=-1)
+
+
+async def _wait_until_idle(upload: BodyStream) -> bool:
+    """Wait until the app has read all data and no more arrives. Return False if the upload ends first."""
+    previous_bytes = None
+    while not (upload.is_starved and upload.written_bytes == previous_bytes):
+        if upload.is_closed:
+            return False
+        previous_bytes = upload.written_bytes
+        await asyncio.sleep(STREAM_DELAY_SECONDS)
+    return True

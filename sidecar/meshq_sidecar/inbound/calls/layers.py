@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from meshq.core.delivery.decisions import (
     NOT_READY,
+    CallDecision,
     CancelRequest,
     StartAttempt,
     decide_after_call,
@@ -34,37 +35,44 @@ async def decide(context: InboundContext, inner: Serve, message: Message) -> Att
     """Turn the app's response, an interruption or a lower layer's `ProblemError` into the reply to the caller."""
     call = message.call
     request = message.request
-    upload = message.body_stream
     assert call is not None
     attempt = None
     if context.admission.stop_reason:
         call.interrupt(NOT_READY)
     if not call.is_interrupted:
-        task = call.task = asyncio.current_task()
+        task = asyncio.current_task()
+        assert task is not None
+        call.task = task
         try:
             attempt = await inner(message)
         except ProblemError as error:
             return Attempt(request, error.problem)
         except asyncio.CancelledError:
-            if call.interruption is None or task is None or task.uncancel():
+            # Absorb only the interruption's own cancellation. Any other is the sidecar's shutdown.
+            if call.interruption is None or task.uncancel() > 0:
                 raise
         finally:
             call.task = None
     if attempt is None:
-        return Attempt(request, call.interruption, outcome=None, started_at=context.clock.monotonic())
+        return Attempt(request, call.interruption, started_at=context.clock.monotonic())
     outcome = attempt.outcome
     if attempt.decision is not None or outcome is None:
         return attempt
     if isinstance(outcome, HttpResponse):
         attempt.decision = outcome
-    elif call.interruption is not None:
+    elif call.is_interrupted:
         attempt.decision = CancelRequest()
-    elif upload is not None and upload.error:  # the app is not to blame
-        attempt.decision = explain_broken_upload(context, upload)
     else:
-        can_resend = upload is None or not upload.is_started
-        attempt.decision = decide_after_call(request, outcome, context.policy.retry_policy.attempts, can_resend)
+        attempt.decision = _decide_after_failure(context, message, outcome)
     return attempt
+
+
+def _decide_after_failure(context: InboundContext, message: Message, failure: RequestFailure) -> CallDecision:
+    upload = message.body_stream
+    if upload is not None and upload.error:  # the app is not to blame
+        return explain_broken_upload(context, upload)
+    can_resend = upload is None or not upload.is_started
+    return decide_after_call(message.request, failure, context.policy.retry_policy.attempts, can_resend)
 
 
 def explain_broken_upload(context: InboundContext, upload: BodyStream) -> Problem:
@@ -79,23 +87,29 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
     clock = context.clock
     assert call is not None
     with call.place as place:
-        if not (place.has_slot or await place.acquire_slot(MAX_WAIT_SECONDS)):
-            return Attempt(request, NOT_READY, outcome=None, started_at=clock.monotonic())
+        if not place.has_slot and not await place.acquire_slot(MAX_WAIT_SECONDS):
+            return Attempt(request, NOT_READY, started_at=clock.monotonic())
         remaining_ms = context.get_remaining_ms(request, message.received_at)
         decision = decide_before_call(request, message.selector, context.identity.version, remaining_ms)
         if not isinstance(decision, StartAttempt):
-            return Attempt(request, decision, outcome=None, started_at=clock.monotonic())
+            return Attempt(request, decision, started_at=clock.monotonic())
         call.started_at = clock.monotonic()
-        is_grpc = request.protocol == GRPC
-        attempt = await (run_grpc_call(context, inner, message, remaining_ms) if is_grpc else inner(message))
-        if isinstance(outcome := attempt.outcome, HttpResponse):
-            context.admission.memory.reserve_response(message.lease.delivery, outcome)
-            if (body := outcome.stream) is not None:
-                call.app_body = body
-                topic = message.source.topic
-                context.add_open_streams(topic, count=1)
-                body.add_done_callback(lambda _: context.add_open_streams(topic, -1))
+        if request.protocol == GRPC:
+            attempt = await run_grpc_call(context, inner, message, remaining_ms)
+        else:
+            attempt = await inner(message)
+        response = attempt.outcome
+        if isinstance(response, HttpResponse):
+            context.admission.memory.reserve_response(message.lease.delivery, response)
+            if response.stream is not None:
+                call.app_body = response.stream
+                _count_as_open_stream(context, message.source.topic, response.stream)
         return attempt
+
+
+def _count_as_open_stream(context: InboundContext, topic: str, body: BodyStream) -> None:
+    context.add_open_streams(topic, count=1)
+    body.add_done_callback(lambda _: context.add_open_streams(topic, count=-1))
 
 
 class IsolatePoisonRequests:
@@ -114,10 +128,10 @@ class IsolatePoisonRequests:
         self._last_suspect_at = 0.0
 
     def __call__(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
-        is_suspect = self._detector.has_recent_crash(self._clock.monotonic()) and self._detector.get_crash_count(
-            message.request
-        )
-        return self._run_suspect(inner, message) if is_suspect else self._run(inner, message)
+        has_recent_crash = self._detector.has_recent_crash(self._clock.monotonic())
+        if has_recent_crash and self._detector.get_crash_count(message.request) > 0:
+            return self._run_suspect(inner, message)
+        return self._run(inner, message)
 
     async def _run(self, inner: Serve, message: Message) -> Attempt:
         attempt = await inner(message)
@@ -133,28 +147,29 @@ class IsolatePoisonRequests:
         """Many apps reject a request by closing its connection, so that alone is no evidence of a crash."""
         if not await self._context.has_app_died():
             return
-        if (seconds := self._detector.record_crash(request, in_flight, self._clock.monotonic())) is not None:
+        seconds = self._detector.record_crash(request, in_flight, self._clock.monotonic())
+        if seconds is not None:
             logger.warning(
                 "poison request detected: the app crashes on every %s %s; blocking it for %g s",
-                request.method, request.target.partition(b"?")[0].decode("latin-1"), seconds,
-            )  # fmt: skip
+                request.method,
+                request.target.partition(b"?")[0].decode("latin-1"),
+                seconds,
+            )
 
     async def _run_suspect(self, inner: Serve, message: Message) -> Attempt:
         request = message.request
         arrived_at = self._clock.monotonic()
         assert message.call is not None
-        while not (reason := self._detector.get_block_reason(request, self._clock.monotonic())):
+        while True:
+            block_reason = self._detector.get_block_reason(request, self._clock.monotonic())
+            if block_reason:
+                problem = Problem(Code.BAD_GATEWAY, block_reason, retryable=False)
+                return Attempt(request, problem, started_at=self._clock.monotonic())
             if self._may_start_suspect(request, arrived_at):
                 self._last_suspect_at = self._clock.monotonic()
                 return await self._run(inner, message)
             message.call.place.leave()
             await asyncio.sleep(SUSPECT_POLL_SECONDS)
-        return Attempt(
-            request,
-            Problem(Code.BAD_GATEWAY, reason, retryable=False),
-            outcome=None,
-            started_at=self._clock.monotonic(),
-        )
 
     def _may_start_suspect(self, request: Request, arrived_at: float) -> bool:
         """A suspect runs alone if it can, so that a crash harms no other call and identifies its cause."""
@@ -163,4 +178,6 @@ class IsolatePoisonRequests:
             return True
         crash_count = self._detector.get_crash_count(request)
         has_waited = self._clock.monotonic() - max(arrived_at, self._last_suspect_at) >= SUSPECT_DELAY_SECONDS
-        return has_waited and not any(0 < other.crash_count < crash_count for other in running)  # on its last attempt
+        # A call that has survived a crash is on its last attempt, so a likelier cause must not run beside it.
+        endangers_retry = any(0 < other.crash_count < crash_count for other in running)
+        return has_waited and not endangers_retry

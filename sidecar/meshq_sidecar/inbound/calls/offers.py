@@ -13,7 +13,9 @@ MAX_WAITING_CALLERS = 10_000
 @dataclass(slots=True)
 class _Offer:
     waiting_count: int
+    """How many waiting calls the caller has reported since the last offer."""
     places: list[Place] = field(default_factory=list)
+    """The places that are being held for the caller."""
     is_answered: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -32,7 +34,8 @@ class RoomOffers:
             offer.waiting_count = waiting_count
             offer.is_answered.set()
         elif waiting_count and len(self._offers) < MAX_WAITING_CALLERS:
-            offer = self._offers[reply_to] = _Offer(waiting_count)
+            offer = _Offer(waiting_count)
+            self._offers[reply_to] = offer
             self.tasks.start(self._serve(reply_to, offer), "offer room to a caller")
 
     def take_place(self, reply_to: str) -> Place | None:
@@ -41,9 +44,10 @@ class RoomOffers:
         return offer.places.pop(0) if offer is not None and offer.places else None
 
     async def _serve(self, reply_to: str, offer: _Offer) -> None:
+        """Wait for room, offer it, and free the places that the caller has not used, while it reports waiting calls."""
         while offer.waiting_count:
             first_place = Place(self._line)
-            await self._line.reserve(first_place, None)
+            await self._line.reserve(first_place, timeout=None)
             count = min(offer.waiting_count, MAX_CALL_PREFETCH, 1 + max(0, self._line.room))
             offer.waiting_count = 0
             offer.places = [first_place]

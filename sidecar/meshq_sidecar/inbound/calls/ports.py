@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable
 
-from meshq.core.errors import Code, Problem, ProblemError, problem_error
+from meshq.core.errors import Code, problem_error
 from meshq.core.http import FailureKind, RequestFailure
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
@@ -26,11 +26,13 @@ async def _deliver(context: InboundContext, inner: Serve, message: Message) -> A
         if message.call.is_interrupted:
             return Attempt(message.request, message.call.interruption)
     attempt = await inner(message)
-    if not _is_refused(attempt) or await context.has_app_died() or message.call.is_interrupted:
+    if not _is_refused(attempt):
+        return attempt
+    if await context.has_app_died() or message.call.is_interrupted:
         return attempt
     attempt = await inner(message)  # the app may have restarted just before that probe
     if _is_refused(attempt):
-        raise ProblemError(Problem(Code.BAD_GATEWAY, f"the app is healthy, but refuses connections to port {port}"))
+        raise problem_error(Code.BAD_GATEWAY, f"the app is healthy, but refuses connections to port {port}")
     return attempt
 
 

@@ -57,7 +57,7 @@ class CallQueue:
 
     def reconcile(self) -> None:
         prefetch = 0 if self._is_full or not self._has_share() else self._line.prefetch
-        if not prefetch or prefetch >= 2 * self._prefetch:
+        if not prefetch or prefetch >= 2 * self._prefetch:  # a smaller change is not worth a new subscription
             self._unsubscribe()
         if prefetch and self._subscription is None:
             self._prefetch = prefetch
@@ -100,12 +100,16 @@ class CallQueue:
         elif self._subscription is None:
             self.reconcile()
         if has_room and has_backlog and self._subscription is not None:
-            self._reserved_places.append(place)
-            await asyncio.sleep(LOOKAHEAD_SECONDS)
-            if place not in self._reserved_places:
-                return
+            await self._keep_for_next_call(place)
+        else:
+            place.leave()
+
+    async def _keep_for_next_call(self, place: Place) -> None:
+        self._reserved_places.append(place)
+        await asyncio.sleep(LOOKAHEAD_SECONDS)
+        if place in self._reserved_places:  # no call has arrived
             self._reserved_places.remove(place)
-        place.leave()
+            place.leave()
 
     def _unsubscribe(self) -> None:
         if self._subscription is not None:

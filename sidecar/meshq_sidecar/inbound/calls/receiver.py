@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Iterator
 from functools import partial
+from http import HTTPStatus
 from types import SimpleNamespace
 from typing import cast
 
@@ -54,7 +55,9 @@ _MAY_HAVE_STARTED = Problem(
     retryable=False,
 )
 _NO_REPLY_ADDRESS = Problem(Code.BAD_GATEWAY, "the call needs its caller's grant, but has no valid reply address")
-_NO_DELIVERY = SimpleNamespace(redelivered=False)
+_NO_DELIVERY = cast(Delivery, SimpleNamespace(redelivered=False))
+"""Replaces the settled delivery of a call whose response is streamed, so that the real one can be freed."""
+_NOT_MODIFIED = int(HTTPStatus.NOT_MODIFIED)
 _NOT_REQUEUED = Problem(Code.UNAVAILABLE, "an instance could neither start the call nor requeue it")
 
 
@@ -93,18 +96,19 @@ class CallReceiver:
     # --- the life of a call -------------------------------------------------------------------------------------------
 
     async def _serve_queued(self, call: InboundCall, queue: CallQueue, has_backlog: bool) -> None:
-        with _Registration(self._calls, call):
-            try:
-                hold = await self._claim(call)
-            except ClaimFailedError:
-                self._calls[call].lease.delivery.requeue()
-                return
+        try:
+            hold = await self._claim(call)
             if hold is None:
                 await self._settle_unclaimed(call, queue, has_backlog)
                 return
-            queue.acknowledge(self._calls[call].lease.delivery, has_backlog)
-            if isinstance(await self._serve_held(call, hold), Release):
+            queue.acknowledge(call.lease.delivery, has_backlog)
+            decision = await self._serve_held(call, hold)
+            if isinstance(decision, Release):
                 self._context.counters.record_requeue(self._calls[call].source.topic)
+        except ClaimFailedError:
+            call.lease.delivery.requeue()
+        finally:
+            self._forget(call)
 
     async def _settle_unclaimed(self, call: InboundCall, queue: CallQueue, has_backlog: bool) -> None:
         """Serve a queued call that has no caller to ask, and drop any other copy that has got no grant."""
@@ -119,8 +123,14 @@ class CallReceiver:
         queue.acknowledge(message.lease.delivery, has_backlog)
 
     async def _serve_direct(self, call: InboundCall, hold: Hold) -> None:
-        with _Registration(self._calls, call):
+        try:
             await self._serve_held(call, hold)
+        finally:
+            self._forget(call)
+
+    def _forget(self, call: InboundCall) -> None:
+        del self._calls[call]
+        call.place.leave()
 
     async def _claim(self, call: InboundCall) -> Hold | None:
         """Return the appointment for a queued copy, or None if there is none or the call has no caller to ask."""
@@ -131,19 +141,23 @@ class CallReceiver:
             return None
         if is_expired(self._context.get_remaining_ms(request, message.received_at)):
             self._metrics.count("expired")
-        elif not message.reply_to:
+            return None
+        if not message.reply_to:
             call.place.leave()
             await self._dead_letter(message, _NO_REPLY_ADDRESS)
-        elif delivery.can_settle:
-            # A call that was moved from a stopped version's queue has this service as its publisher.
-            is_moved = delivery.user_id == self._context.identity.service and not message.sender.verified
-            user = None if is_moved else message.sender.verified_name or delivery.user_id
-            origin = Origin(message.sender.verified_name, user, message.reply_to)
-            if self._context.policy.check_caller(message.sender):  # it must not block the queue by staying silent
-                call.place.leave()
-                delivery.ack()
-            return await call.place.keep_during(self.holder.claim(origin, request, call.cancel))
-        return None
+            return None
+        if not delivery.can_settle:
+            return None
+        user: str | None = message.sender.verified_name or delivery.user_id
+        if delivery.user_id == self._context.identity.service and not message.sender.verified:
+            # This service has moved the call from a stopped version's queue, so its caller's user is unknown.
+            user = None
+        origin = Origin(message.sender.verified_name, user, message.reply_to)
+        is_denied = self._context.policy.check_caller(message.sender) is not None
+        if is_denied:  # such a caller must not block the queue by staying silent
+            call.place.leave()
+            delivery.ack()
+        return await call.place.keep_during(self.holder.claim(origin, request, call.cancel))
 
     async def _serve_held(self, call: InboundCall, hold: Hold) -> CallDecision:
         """Pass the call to the app, and reply to its caller."""
@@ -152,16 +166,17 @@ class CallReceiver:
         try:
             if upload is not None:
                 self._calls[call] = replace(self._calls[call], body_stream=upload)
-            decision, served_by = self._get_decision(await self._serve(self._calls[call]))
+            decision, served_by = self._count_decision(await self._serve(self._calls[call]))
             call.place.leave()
-            if hold.stream is not None or (isinstance(decision, HttpResponse) and self._needs_stream(call, decision)):
+            needs_stream = isinstance(decision, HttpResponse) and self._needs_stream(call, decision)
+            if needs_stream or hold.stream is not None:
                 await self._stream(call, hold, decision, served_by)
             elif isinstance(decision, Release):
                 self.holder.release(hold, decision.reason, decision.crash_count)
-            elif not isinstance(decision, DropRequest):
+            elif isinstance(decision, (HttpResponse, Problem)):
                 message = self._calls[call]
                 self.holder.reply(hold, self._encode_reply(message.request, decision, served_by), message.lease)
-            elif not isinstance(decision, CancelRequest):
+            elif not isinstance(decision, CancelRequest):  # it has expired, which its caller may not know yet
                 self.holder.release(hold, ReleaseReason.LOST)
             return decision
         finally:
@@ -175,12 +190,11 @@ class CallReceiver:
         call.is_streaming = True
         if isinstance(decision, HttpResponse) and decision.stream is not None:
             # A stream can last for hours, so free the request's body and its share of the memory budget.
-            call.lease = Lease(cast(Delivery, _NO_DELIVERY))
+            call.lease = Lease(_NO_DELIVERY)
             self._calls[call] = replace(self._calls[call], request=request, lease=call.lease)
+        head: Response | ErrorReply
         if isinstance(decision, HttpResponse):
-            head: Response | ErrorReply = self._build_response(
-                request, decision._replace(body=b"", trailers=()), served_by
-            )
+            head = self._build_response(request, decision._replace(body=b"", trailers=()), served_by)
             body = decision.to_stream()
         else:
             problem = decision if isinstance(decision, Problem) else Problem(Code.UNAVAILABLE, "the call was cancelled")
@@ -199,7 +213,7 @@ class CallReceiver:
         decision: CallDecision = _MAY_HAVE_STARTED
         served_by = ""
         if not message.lease.delivery.redelivered or is_safe_to_retry(message.request):
-            decision, served_by = self._get_decision(await self._serve(message))
+            decision, served_by = self._count_decision(await self._serve(message))
         if isinstance(decision, Release):
             if self._try_republish(message, decision):
                 return
@@ -208,11 +222,12 @@ class CallReceiver:
             return
         if message.reply_to:
             record = self._encode_reply(message.request, decision, served_by)
-            self.holder.peers.send((topology.REPLIES_EXCHANGE, message.reply_to, ""), record, message.lease)
+            self._send_without_hold(message.reply_to, record, owner=message.lease)
         elif isinstance(decision, Problem):
             await self._dead_letter(message, decision)
 
-    def _get_decision(self, attempt: Attempt) -> tuple[CallDecision, str]:
+    def _count_decision(self, attempt: Attempt) -> tuple[CallDecision, str]:
+        """Count a released or dropped call in the metrics. Return the attempt's `decision` and `served_by`."""
         decision = attempt.decision
         if not isinstance(decision, HttpResponse):
             assert isinstance(decision, Problem | Release | DropRequest)
@@ -228,20 +243,19 @@ class CallReceiver:
         """Handle the calls or the frames that a caller has sent to this instance's reply queue."""
         if not isinstance(records[0], Request):
             self._on_frames(records, delivery)
-        elif (source := self._direct_sources.get(delivery.published_to)) is None:  # sent with the permission to reply
+            return
+        source = self._direct_sources.get(delivery.published_to)
+        if source is None:  # it was sent with the permission to reply, not to call
             self._metrics.count("forged_call")
-        else:
-            try:
-                self._on_direct_calls(source, [_parse_call(record, source) for record in records], delivery)
-            except DecodeError as error:
-                logger.error("dropping an invalid call from the fast path: %s", error)
-                self._metrics.count("undecodable")
+            return
+        try:
+            self._on_direct_calls(source, [_parse_call(record, source) for record in records], delivery)
+        except DecodeError as error:
+            logger.error("dropping an invalid call from the fast path: %s", error)
+            self._metrics.count("undecodable")
 
     def _on_frames(self, records: list[Record], delivery: Delivery) -> None:
-        caller = topology.parse_reply_service(delivery.reply_to)
-        sender = self._context.identify_sender(
-            Request(id="", method="", target=b"", headers=[], caller=caller), delivery
-        )
+        sender = self._context.identify_sender(delivery, caller=topology.parse_reply_service(delivery.reply_to))
         origin = Origin(sender.verified_name, delivery.user_id, sender.authorize_reply_to(delivery.reply_to))
         for frame in records:
             match frame:
@@ -260,17 +274,19 @@ class CallReceiver:
             call = InboundCall(Place(self._line), Lease(delivery))
             message = self._build_message(source, request, selector, delivery, call)
             origin = Origin(message.sender.verified_name, delivery.user_id, message.reply_to)
-            if (hold := self.holder.accept(origin, request, call.cancel)) is None:
+            hold = self.holder.accept(origin, request, call.cancel)
+            if hold is None:
                 continue
-            place = self._offers.take_place(message.reply_to) if has_memory else None
-            if place is not None or (has_memory and self._line.has_room):
-                call.place = place or call.place
-                self._line.add(call.place)
-                self._calls[call] = message
-                self._context.counters.record_fast_path_call(source.topic)
-                self._tasks.start(self._serve_direct(call, hold), "serve a call")
-            else:
+            offered_place = self._offers.take_place(message.reply_to) if has_memory else None
+            if offered_place is not None:
+                call.place = offered_place
+            elif not (has_memory and self._line.has_room):
                 self.holder.release(hold, ReleaseReason.NOT_READY)
+                continue
+            self._line.add(call.place)
+            self._calls[call] = message
+            self._context.counters.record_fast_path_call(source.topic)
+            self._tasks.start(self._serve_direct(call, hold), "serve a call")
 
     def _on_queued_call(self, source: QueueSource, delivery: Delivery, place: Place | None) -> None:
         call = InboundCall(place or Place(self._line), Lease(delivery))
@@ -278,7 +294,8 @@ class CallReceiver:
             record, *others = decode_delivery(delivery, source)
             if others:
                 raise DecodeError("a message in a call queue must hold only one call")
-            message = self._build_message(source, *_parse_call(record, source), delivery, call)
+            request, selector = _parse_call(record, source)
+            message = self._build_message(source, request, selector, delivery, call)
         except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
             call.place.leave()
             self._reject_undecodable(source, delivery, error)
@@ -289,7 +306,7 @@ class CallReceiver:
             call.place.leave()
             self._requeue(message)
             return
-        sent_ms = message.request.call.sent_ms or get_sent_ms(message.request)
+        sent_ms = request.call.sent_ms or get_sent_ms(request)
         self._calls[call] = message
         has_backlog = sent_ms is not None and self._clock.mesh_ms() - sent_ms >= LOOKAHEAD_SECONDS * 1000
         self._tasks.start(self._serve_queued(call, self._queues[source.topic], has_backlog), "serve a call")
@@ -297,7 +314,7 @@ class CallReceiver:
     def _build_message(
         self, source: QueueSource, request: Request, selector: Selector | None, delivery: Delivery, call: InboundCall
     ) -> Message:
-        sender = self._context.identify_sender(request, delivery)
+        sender = self._context.identify_sender(delivery, request.caller, request.verified_caller)
         reply_to = "" if request.mirrored else sender.authorize_reply_to(delivery.reply_to)
         options = request.call
         accepts_stream = options.accepts_stream and options.needs_grant and reply_to != ""
@@ -331,10 +348,11 @@ class CallReceiver:
         delivery = message.lease.delivery
         self._metrics.count("requeued:not-ready")
         # The flag that a requeue sets would suggest that a call without a caller has started.
-        if message.request.call.needs_grant or delivery.redelivered or not self._try_republish(message, NOT_READY):
-            delivery.requeue()
-        else:
+        needs_republish = not (message.request.call.needs_grant or delivery.redelivered)
+        if needs_republish and self._try_republish(message, NOT_READY):
             delivery.ack()
+        else:
+            delivery.requeue()
 
     def _try_republish(self, message: Message, release: Release) -> bool:
         """Put a call that has no caller at the end of its queue. Return False if the broker accepts no messages."""
@@ -346,16 +364,18 @@ class CallReceiver:
         copy = replace(
             request.republished_by(self._context.broker.user, message.sender.verified_name),
             remaining_ms=remaining_ms,
-            attempt=request.attempt + (release.reason is ReleaseReason.RETRY),
             crash_count=max(request.crash_count, release.crash_count),
-            selector_misses=request.selector_misses + (release.reason is ReleaseReason.SELECTOR),
         )
-        exchange, key, _ = topology.call_destination(message.source.topic)
+        if release.reason is ReleaseReason.RETRY:
+            copy = replace(copy, attempt=request.attempt + 1)
+        elif release.reason is ReleaseReason.SELECTOR:
+            copy = replace(copy, selector_misses=request.selector_misses + 1)
+        destination = topology.call_destination(message.source.topic)
         self._context.counters.record_requeue(message.source.topic)
         return self._context.broker.send(
             Publication(
-                exchange=exchange,
-                routing_key=key,
+                exchange=destination.exchange,
+                routing_key=destination.key,
                 body=encode(copy),
                 message_id=request.id,
                 kind="call",
@@ -384,18 +404,24 @@ class CallReceiver:
             "call: upgrade its sidecar"
         )
         reply = ErrorReply.from_problem(call_id, Problem(Code.UNAVAILABLE, detail), self._served_by)
-        self.holder.peers.send((topology.REPLIES_EXCHANGE, reply_to, ""), encode(reply))
+        self._send_without_hold(reply_to, encode(reply))
         delivery.ack()
 
     # --- replies ------------------------------------------------------------------------------------------------------
 
+    def _send_without_hold(self, reply_to: str, record: bytes, owner: object = None) -> None:
+        route = topology.REPLIES_EXCHANGE, reply_to, ""  # without a message ID, an unroutable reply is not returned
+        self.holder.peers.send(route, record, owner)
+
     def _needs_stream(self, call: InboundCall, response: HttpResponse) -> bool:
+        if response.stream is not None:
+            return True
         message = self._calls[call]
-        size = len(response.body) + MESSAGE_GROWTH_MARGIN_BYTES
+        if not message.accepts_stream:
+            return False
         has_http1_trailers = bool(response.trailers) and not message.request.protocol
-        return response.stream is not None or (
-            message.accepts_stream and (has_http1_trailers or not self._context.broker.accepts_size(size))
-        )
+        fits_in_one_message = self._context.broker.accepts_size(len(response.body) + MESSAGE_GROWTH_MARGIN_BYTES)
+        return has_http1_trailers or not fits_in_one_message
 
     def _encode_reply(self, request: Request, decision: HttpResponse | Problem, served_by: str) -> bytes:
         if isinstance(decision, HttpResponse):
@@ -403,7 +429,8 @@ class CallReceiver:
         return encode(ErrorReply.from_problem(request.id, decision, self._served_by))
 
     def _build_response(self, request: Request, response: HttpResponse, served_by: str) -> Response:
-        headers = filter_response_headers(response.headers, request.method == "HEAD" or response.status == 304)
+        keep_content_length = request.method == "HEAD" or response.status == _NOT_MODIFIED
+        headers = filter_response_headers(response.headers, keep_content_length)
         return Response(
             id=request.id,
             status=response.status,
@@ -425,7 +452,7 @@ class CallReceiver:
 
     @property
     def consumer_count(self) -> int:
-        return sum([queue.is_subscribed for queue in self._queues.values()])
+        return sum(queue.is_subscribed for queue in self._queues.values())
 
     def list_calls(self) -> Iterator[tuple[InboundCall, Message]]:
         return iter(self._calls.items())
@@ -438,9 +465,9 @@ class CallReceiver:
             if message.source.topic == topic and not _is_external(message.request)
         ]
         queue = self._queues.get(topic)
-        return sum([call.app_body is None and call.idle_since is None for call in held]) - (
-            0 if queue is None else queue.unacked_count
-        )
+        awaiting_count = sum(call.app_body is None and call.idle_since is None for call in held)
+        unacked_count = 0 if queue is None else queue.unacked_count
+        return awaiting_count - unacked_count
 
     @property
     def is_idle(self) -> bool:
@@ -466,18 +493,3 @@ def _parse_call(record: Record, source: QueueSource) -> tuple[Request, Selector 
 
 def _is_external(request: Request) -> bool:
     return not (request.call.needs_grant or request.mirrored)
-
-
-class _Registration:
-    """Forgets a call, and frees its place, at the end of a `with` block."""
-
-    def __init__(self, calls: dict[InboundCall, Message], call: InboundCall) -> None:
-        self._calls = calls
-        self._call = call
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, *_: object) -> None:
-        del self._calls[self._call]
-        self._call.place.leave()

@@ -35,6 +35,7 @@ class ResponseRecorder:
         self._grace_seconds = grace_seconds
         self._on_done = on_done
         self._recording = bytearray() if (self._source.length or 0) <= max_bytes else None
+        """The body so far; None if only the status is recorded."""
         self._grace_timer: asyncio.TimerHandle | None = None
         self.forwarded_body = BodyStream(self._source.length)
         self.forwarded_body.on_writable = self._forward
@@ -58,7 +59,7 @@ class ResponseRecorder:
         if self._recording is None or not data:
             return
         if len(self._recording) + len(data) > self._max_bytes or not self._budget.has_capacity(len(data)):
-            self._take_recording()
+            self._take_recording()  # and discard it
         else:
             self._budget.reserve(len(data), "")
             self._recording += data
@@ -87,12 +88,10 @@ class ResponseRecorder:
             self._on_done(RequestFailure(FailureKind.CONNECTION_BROKEN, "the response is incomplete"))
             self.forwarded_body.abort(self._source.error)
             return
-        whole = HttpResponse(
-            response.status, response.headers, bytes(recording or b""), stream=None, trailers=self._source.trailers
-        )
-        self._on_done(
-            RequestFailure(FailureKind.TOO_LARGE, "the response is too large to store", whole.effective_status)
-            if recording is None
-            else whole
-        )
+        whole = HttpResponse(response.status, response.headers, bytes(recording or b""), trailers=self._source.trailers)
+        if recording is None:
+            detail = "the response is too large to store"
+            self._on_done(RequestFailure(FailureKind.TOO_LARGE, detail, whole.effective_status))
+        else:
+            self._on_done(whole)
         self.forwarded_body.end(self._source.trailers)

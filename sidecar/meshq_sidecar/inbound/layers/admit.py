@@ -1,16 +1,16 @@
 """Starts a message when the app has capacity for it."""
 
-import asyncio
 from collections.abc import Awaitable
 
 from meshq.core.delivery.decisions import Requeue, SendToDeadLetters, is_expired
 from meshq.core.errors import Code, problem_error
 from meshq.core.protocol import dead_letters
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.message import Attempt, Message, Serve
+from meshq_sidecar.inbound.message import Attempt, Message, Serve, end_early
 
 
 async def admit(context: InboundContext, inner: Serve, message: Message) -> Attempt:
+    """Wait for a slot at the app, and hold it during the attempt."""
     with context.admission.request_slot(message) as slot:
         if slot.decided is not None:
             await slot.decided
@@ -31,6 +31,7 @@ def commit(inner: Serve, message: Message) -> Awaitable[Attempt]:
 
 
 def check_deadline(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
+    """Dead-letter a message whose deadline has passed."""
     request = message.request
     if request.deadline_ms is None and request.remaining_ms is None:
         return inner(message)
@@ -39,4 +40,4 @@ def check_deadline(context: InboundContext, inner: Serve, message: Message) -> A
         return inner(message)
     detail = f"the deadline passed {-remaining_ms / 1000:g} s before processing could start"
     decision = SendToDeadLetters(dead_letters.DEADLINE_EXCEEDED, detail)
-    return asyncio.sleep(0, Attempt(request, decision, outcome=None, started_at=context.clock.monotonic()))
+    return end_early(Attempt(request, decision, started_at=context.clock.monotonic()))

@@ -33,6 +33,7 @@ logger = logging.getLogger(__name__)
 
 FINISHED_TTL_SECONDS = RetentionLimits().unfinished_job_ttl
 """How long a call whose body was deleted stays marked as finished. It exceeds the longest delay plus all retries."""
+_BODY_FAILURE = RequestFailure(FailureKind.CANCELLED, "the stored body could not be read")
 
 
 class _ResponseTooLargeError(Exception):
@@ -58,11 +59,9 @@ class StoredBodies:
         """Delete the stored body of a message that has completed or was cancelled, unless other messages share it."""
         attempt = await inner(message)
         request = message.request
-        if (
-            request.blob is not None
-            and not request.mirrored
-            and isinstance(attempt.decision, Completion | CancelRequest)
-        ):
+        if request.blob is None or request.mirrored:
+            return attempt
+        if isinstance(attempt.decision, Completion | CancelRequest):
             key = self._authorize(message, request.blob)
             if key is not None and key.kind != BlobKind.EVENT:
                 self._claim_check.start_cleanup(self._mark_and_delete(key))
@@ -85,7 +84,8 @@ class StoredBodies:
         key = BlobKey.parse(ref.key)
         sender = message.sender.verified_name if self._verifies_callers else message.sender.name
         if message.source.holds_results:  # the id of a callback extends that of its call
-            is_own = key.belongs_to(sender, BlobKind.RESULT, self._service, request.id.rpartition("-")[0])
+            call_id, _, _ = request.id.rpartition("-")
+            is_own = key.belongs_to(sender, BlobKind.RESULT, self._service, call_id)
         elif message.source.holds_jobs:  # a mirrored copy has an id of its own
             call_id = key.message_id if request.mirrored else request.id
             is_own = key.belongs_to(sender, BlobKind.CALL, self._service, call_id)
@@ -97,12 +97,11 @@ class StoredBodies:
 
     def load_body(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         """Stream a stored body to the app. Without an object store, such a message waits until one is configured."""
-        return (
-            inner(message) if message.request.blob is None else self._stream_body(inner, message, message.request.blob)
-        )
+        blob = message.request.blob
+        return inner(message) if blob is None else self._stream_body(inner, message, blob)
 
     async def _stream_body(self, inner: Serve, message: Message, ref: BlobRef) -> Attempt:
-        failure = Attempt(message.request, decision=None, outcome=_BODY_FAILURE, started_at=self._clock.monotonic())
+        failure = Attempt(message.request, outcome=_BODY_FAILURE, started_at=self._clock.monotonic())
         if self._authorize(message, ref) is None:
             failure.decision = SendToDeadLetters(dead_letters.BODY_DENIED, str(BlobDeniedError()))
             return failure
@@ -136,17 +135,20 @@ class StoredBodies:
             self._is_store_unavailable = True
             return deferral
         try:
-            if await self._store.get_offset(self._get_mark_name(BlobKey.parse(ref.key))) is None:
-                return SendToDeadLetters(dead_letters.BODY_LOST, str(error))
+            finished_mark = await self._store.get_offset(self._get_mark_name(BlobKey.parse(ref.key)))
         except StoreUnavailableError:
             return deferral
+        if finished_mark is None:
+            return SendToDeadLetters(dead_letters.BODY_LOST, str(error))
         return DropRequest()  # a duplicate of a finished job, whose result was sent for the first copy
 
     # --- the response -------------------------------------------------------------------------------------------------
 
     async def store_response(self, inner: Serve, message: Message) -> Attempt:
+        """Read a job's streamed response to its end, into memory or into the object store."""
         attempt = await inner(replace(message, accepts_stream=bool(message.reply_to)))
-        if isinstance(response := attempt.outcome, HttpResponse) and response.stream is not None:
+        response = attempt.outcome
+        if isinstance(response, HttpResponse) and response.stream is not None:
             message.lease.abort = response.stream.cancel
             head_at = self._clock.monotonic()
             attempt.outcome = await self._read_response(message, attempt, response, response.stream)
@@ -156,31 +158,9 @@ class StoredBodies:
     async def _read_response(
         self, message: Message, attempt: Attempt, response: HttpResponse, stream: BodyStream
     ) -> HttpResponse | RequestFailure:
-        """Buffer a streamed response up to MESHQ_MAX_BODY, and store a larger one, which keeps its `stream`."""
-        timeout = message.source.get_timeout(message.request, self._timeouts)
-        first_chunks: list[bytes] = []
-
-        async def read_all() -> AsyncIterator[bytes]:
-            while first_chunks:
-                yield first_chunks.pop(0)
-            async for chunk in chunks:
-                if stream.read_bytes > self._max_stream_body:
-                    raise _ResponseTooLargeError
-                yield chunk
-
+        """Return the response once it has been read, or why that has failed."""
         try:
-            if (stream.length or 0) > self._max_stream_body:
-                raise _ResponseTooLargeError
-            async with aclosing(read_paced(stream, timeout, self._max_body)) as chunks:
-                while (stream.length or stream.read_bytes) <= self._max_body:
-                    if not (chunk := await anext(chunks, b"")):
-                        return response._replace(body=b"".join(first_chunks), stream=None)
-                    first_chunks.append(chunk)
-                if not is_completed(response.status):
-                    return RequestFailure(FailureKind.TOO_LARGE, "the response exceeds MESHQ_MAX_BODY", response.status)
-                key = self._claim_check.make_key(BlobKind.RESULT, message.sender.name, message.request.id)
-                attempt.result_blob = await self._claim_check.put(key, read_all(), stream.length)
-                return response
+            return await self._buffer_or_store(message, attempt, response, stream)
         except _ResponseTooLargeError:
             detail = f"the response exceeds the limit of {self._max_stream_body} bytes (MESHQ_MAX_STREAM_BODY)"
             return RequestFailure(FailureKind.TOO_LARGE, detail)
@@ -193,5 +173,33 @@ class StoredBodies:
         finally:
             stream.cancel()
 
+    async def _buffer_or_store(
+        self, message: Message, attempt: Attempt, response: HttpResponse, stream: BodyStream
+    ) -> HttpResponse | RequestFailure:
+        """Buffer a streamed response up to MESHQ_MAX_BODY, and store a larger one, which keeps its `stream`."""
+        if stream.length is not None and stream.length > self._max_stream_body:
+            raise _ResponseTooLargeError
+        timeout = message.source.get_timeout(message.request, self._timeouts)
+        buffered: list[bytes] = []
+        async with aclosing(read_paced(stream, timeout, self._max_body)) as chunks:
+            while (stream.length or stream.read_bytes) <= self._max_body:
+                chunk = await anext(chunks, b"")
+                if not chunk:
+                    return response._replace(body=b"".join(buffered), stream=None)
+                buffered.append(chunk)
+            if not is_completed(response.status):
+                return RequestFailure(FailureKind.TOO_LARGE, "the response exceeds MESHQ_MAX_BODY", response.status)
+            key = self._claim_check.make_key(BlobKind.RESULT, message.sender.name, message.request.id)
+            body = self._chain_chunks(stream, buffered, chunks)
+            attempt.result_blob = await self._claim_check.put(key, body, stream.length)
+            return response
 
-_BODY_FAILURE = RequestFailure(FailureKind.CANCELLED, "the stored body could not be read")
+    async def _chain_chunks(
+        self, stream: BodyStream, buffered: list[bytes], remaining: AsyncIterator[bytes]
+    ) -> AsyncIterator[bytes]:
+        while buffered:
+            yield buffered.pop(0)  # frees each chunk once it is stored
+        async for chunk in remaining:
+            if stream.read_bytes > self._max_stream_body:
+                raise _ResponseTooLargeError
+            yield chunk

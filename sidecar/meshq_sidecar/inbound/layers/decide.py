@@ -43,7 +43,8 @@ def _explain_404(message: Message, decision: SendToDeadLetters) -> SendToDeadLet
     subscription = parse_subscription_name(message.lease.delivery.queue)
     if path is None or subscription is None or decision.status != HTTPStatus.NOT_FOUND:
         return decision
+    _, name = subscription
     return decision._replace(
-        detail=f"the app returned 404 for {path.decode('latin-1')}, the path of subscription {subscription[1]}: "
+        detail=f"the app returned 404 for {path.decode('latin-1')}, the path of subscription {name}: "
         "correct the path, or delete the subscription"
     )

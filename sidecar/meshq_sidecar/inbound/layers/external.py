@@ -31,11 +31,11 @@ async def translate(context: InboundContext, message_format: Format, inner: Serv
         return Attempt(request, Forward(queue="", delay_seconds=delay_seconds))
     attempt = await inner(replace(message, request=request))
     response = attempt.decision.response if isinstance(attempt.decision, Completion) else attempt.outcome
+    if not isinstance(response, HttpResponse | Problem):
+        return attempt
     # Such a client receives error responses too. But some publishers set `reply_to` without consuming replies, so the
     # retry policy's decision stands unless the reply is delivered.
-    if isinstance(response, HttpResponse | Problem) and await _reply(
-        context, message_format, message, request, response
-    ):
+    if await _reply(context, message_format, message, request, response):
         attempt.decision = Completion(response)
     return attempt
 
@@ -47,6 +47,7 @@ async def _reply(
     request: Request,
     response: HttpResponse | Problem,
 ) -> bool:
+    """Return whether the client expects a reply, and the broker has confirmed it."""
     reply = message_format.encode_reply(request, message.lease.delivery.reply_to, response)
     if reply is None:
         return False

@@ -6,10 +6,8 @@ through the job's record, where it also outlasts a retry or a crash, instead of 
 
 import asyncio
 import logging
-from contextlib import suppress
 from dataclasses import dataclass
 from secrets import token_hex
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -50,6 +48,8 @@ logger = logging.getLogger(__name__)
 LEASE_MS = 10_000
 """How long the job of a dead holder waits. A lease is renewed after a third of this time."""
 
+RENEW_BEFORE_EXPIRY_MS = LEASE_MS * 2 // 3
+MAX_CAUSE_BYTES = 100
 _READ = Read()
 
 
@@ -58,13 +58,15 @@ class HeldJob:
     """A job whose message is in this instance."""
 
     message: Message
-    task: Any = None
+    task: asyncio.Task[object] | None = None
     """The message's task, while `watch` can handle its interruption."""
     report: Report | None = None
     """The latest report, while this message has the record's lease."""
     final_report: Report | None = None
+    """The report that `record_outcome` writes once the result has been confirmed."""
     cancelled_by: str = ""
     is_interrupted: bool = False
+    """Whether `task` was cancelled because the job was."""
     children: dict[tuple[str, str], str] | None = None
     """The `DurableOptions.submission` of each child that is not known to have finished, by service and ID."""
     children_task: asyncio.Task[None] | None = None
@@ -85,6 +87,7 @@ class JobTracker:
         self._version = str(identity.version)
         self._instance = identity.instance
         self._holder = token_hex(4)
+        """Identifies this process in the records of the jobs that it has claimed."""
         self._jobs: dict[Lease, HeldJob] = {}
         self._claimed: dict[tuple[str, str], HeldJob] = {}
         """By caller and job ID. The record cannot tell two messages in one process apart."""
@@ -101,7 +104,8 @@ class JobTracker:
         """Renew a job's lease while its message is in this instance, and give the lease up if the message leaves."""
         if not message.reply_to:  # a mirrored copy, or a message from an external client
             return await inner(message)
-        job = self._jobs[message.lease] = HeldJob(message)
+        job = HeldJob(message)
+        self._jobs[message.lease] = job
         if self._poller is None or self._poller.done():
             self._poller = self._tasks.start(self._poll(), "watch jobs for cancellation")
         try:
@@ -115,13 +119,15 @@ class JobTracker:
         """Record a job as finished. Its result must have been confirmed, because its other messages are then dropped."""
         if (job := self._jobs.get(message.lease)) is None:
             return
-        report = job.final_report
+        unwritten = job.final_report
         job.report = None
         try:
-            if report and await self._updates.submit(message.sender.name, (message.request.id, report)) is not None:
-                report = None
+            if unwritten is not None:
+                records = await self._updates.submit(message.sender.name, (message.request.id, unwritten))
+                if records is not None:
+                    unwritten = None
         finally:
-            self._release(job, report)  # after an outage or at shutdown, it is written in the background
+            self._release(job, unwritten)  # after an outage or at shutdown, it is written in the background
 
     async def watch(self, inner: Serve, message: Message) -> Attempt:
         """End an attempt if the job is cancelled, and report how the attempt has ended."""
@@ -129,20 +135,17 @@ class JobTracker:
             return await inner(message)
         job.message = message
         job.task = asyncio.current_task()
+        assert job.task is not None
         try:
             if message.backoff_seconds:
                 await asyncio.sleep(message.backoff_seconds)
                 message = replace(message, backoff_seconds=0)
             attempt = await inner(message)
-            if isinstance(attempt.decision, SendToDeadLetters):  # it may be a copy, or have been cancelled just now
-                message.lease.activate()
-                with suppress(StoreUnavailableError):
-                    record = await self._context.store.get_job(self._service, message.sender.name, message.request.id)
-                    has_failed_too = job.report is not None and record is not None and record.state == JobState.FAILED
-                    if not has_failed_too and (refusal := self._refuse(job, attempt.request, record)) is not None:
-                        attempt.decision = refusal
+            if isinstance(attempt.decision, SendToDeadLetters):
+                await self._reconsider_dead_letter(job, attempt)
         except asyncio.CancelledError:
-            if not job.is_interrupted or job.task.uncancel():
+            # Absorb only the interruption's own cancellation. Any other comes from the message's consumer.
+            if not job.is_interrupted or job.task.uncancel() > 0:
                 raise
             attempt = Attempt(message.request)
         finally:
@@ -153,13 +156,31 @@ class JobTracker:
         if job.cancellation_task is not None:  # after a crash, the redelivered message starts it again
             await job.cancellation_task
         if job.cancelled_by and not isinstance(attempt.decision, Completion):
-            self._context.metrics.count("cancelled")
-            attempt.decision = CancelRequest()
-            attempt.started_at = attempt.started_at or self._clock.monotonic()
-            if job.cancelled_by == CANCELLED_BY_CALLER:  # it needs no callback for what it has requested itself
-                attempt.request = attempt.request.with_delivery(callback=b"")
+            self._mark_cancelled(job, attempt)
         self._report_attempt(job, attempt)
         return attempt
+
+    async def _reconsider_dead_letter(self, job: HeldJob, attempt: Attempt) -> None:
+        """Change the decision if the record shows that the message is a copy, or has just been cancelled."""
+        message = job.message
+        message.lease.activate()
+        try:
+            record = await self._context.store.get_job(self._service, message.sender.name, message.request.id)
+        except StoreUnavailableError:
+            return
+        has_failed_too = job.report is not None and record is not None and record.state == JobState.FAILED
+        if has_failed_too:
+            return
+        refusal = self._refuse(job, attempt.request, record)
+        if refusal is not None:
+            attempt.decision = refusal
+
+    def _mark_cancelled(self, job: HeldJob, attempt: Attempt) -> None:
+        self._context.metrics.count("cancelled")
+        attempt.decision = CancelRequest()
+        attempt.started_at = attempt.started_at or self._clock.monotonic()
+        if job.cancelled_by == CANCELLED_BY_CALLER:  # it needs no callback for what it has requested itself
+            attempt.request = attempt.request.with_delivery(callback=b"")
 
     async def claim(self, inner: Serve, message: Message) -> Attempt:
         """Start an attempt only if the record allows it, and with the attempt number that the record assigns."""
@@ -167,7 +188,8 @@ class JobTracker:
             return await inner(message)
         request = message.request
         caller = message.sender.name
-        if self._claimed.setdefault((caller, request.id), job) is not job:
+        claimant = self._claimed.setdefault((caller, request.id), job)
+        if claimant is not job:  # this process has another message of the same job
             return Attempt(request, RetryAfterDelay(request, DEFERRAL_SECONDS))
         claim = self._build_claim(request)
         running = claim.to_report()
@@ -176,25 +198,34 @@ class JobTracker:
         except asyncio.CancelledError:  # the claim may have been granted, and must not look like a crash
             self._release(job, replace(running, state=JobState.QUEUED, lease_until_ms=0, attempt=request.attempt - 1))
             raise
-        record = None if records is None else records.get(request.id)
-        if record is not None and (record.holder != self._holder or not record.lease_until_ms or record.cancelled_by):
-            self._release(job, report=None)
-            refusal = self._refuse(job, request, record)  # None if the other lease has expired since
-            return self._turn_away(
-                message, request, RetryAfterDelay(request, delay_seconds=1) if refusal is None else refusal
-            )
-        job.report = running
-        if records is None:
-            self._report(job, job.report)
-        elif record is not None:
-            request = replace(request, attempt=record.attempt)
-            request = request.with_delivery(deferrals=max(request.durable.deferrals, record.deferrals))
-            if record.crashes and (decision := self._decide_after_crash(request)) is not None:
-                job.report = replace(job.report, attempt=max(1, record.attempt - 1))
-                return self._turn_away(message, request, decision)
-            message = replace(message, request=request)
-            job.report = replace(job.report, attempt=record.attempt)
-        return await inner(message)
+        if records is None:  # the store is unavailable, so the job starts, and is reported in the background
+            self._report(job, running)
+            return await inner(message)
+        record = records.get(request.id)
+        if record is None:  # the claim was granted as requested
+            job.report = running
+            return await inner(message)
+        is_granted = record.holder == self._holder and record.lease_until_ms and not record.cancelled_by
+        if is_granted:
+            return await self._continue_from_record(inner, message, job, running, record)
+        self._release(job, report=None)
+        refusal = self._refuse(job, request, record)
+        if refusal is None:  # the other lease has expired since
+            refusal = RetryAfterDelay(request, delay_seconds=1)
+        return self._turn_away(message, request, refusal)
+
+    async def _continue_from_record(
+        self, inner: Serve, message: Message, job: HeldJob, running: Report, record: JobRecord
+    ) -> Attempt:
+        """Run a claimed job whose record may know of more attempts, deferrals or crashes than its message."""
+        request = replace(message.request, attempt=record.attempt)
+        request = request.with_delivery(deferrals=max(request.durable.deferrals, record.deferrals))
+        decision = self._decide_after_crash(request) if record.crashes else None
+        if decision is not None:
+            job.report = replace(running, attempt=max(1, record.attempt - 1))  # this attempt has not started
+            return self._turn_away(message, request, decision)
+        job.report = replace(running, attempt=record.attempt)
+        return await inner(replace(message, request=request))
 
     async def check(self, message: Message) -> Attempt | None:
         """Turn a message away as `claim` would, without claiming it. Raises `StoreUnavailableError`."""
@@ -203,7 +234,8 @@ class JobTracker:
         request = message.request
         caller = message.sender.name
         await self._writer.write_earlier(self._service, caller, [request.id])
-        refusal = self._refuse(job, request, await self._context.store.get_job(self._service, caller, request.id))
+        record = await self._context.store.get_job(self._service, caller, request.id)
+        refusal = self._refuse(job, request, record)
         return None if refusal is None else self._turn_away(message, request, refusal)
 
     async def record_limit(self, message: Message, limit: str, due_ms: int) -> None:
@@ -217,7 +249,8 @@ class JobTracker:
 
     def on_progress(self, message_id: str, progress: Progress) -> None:
         """Record the progress of the running job with this ID, if there is one."""
-        if (job := self.find_running(message_id)) and job.report:
+        job = self.find_running(message_id)
+        if job is not None and job.report is not None:
             self._report(job, replace(job.report, progress_percent=progress.percent, progress_message=progress.message))
 
     def add_child(self, job: HeldJob, service: str, child_id: str, submission: str) -> None:
@@ -236,17 +269,22 @@ class JobTracker:
             logger.error("failed to cancel the children of job %s: %s; use `meshq jobs cancel`", job_id, error)
 
     def _turn_away(self, message: Message, request: Request, decision: DurableDecision) -> Attempt:
-        """A redelivered job waits here for one lease period, and so keeps its turn and its delivery count."""
+        """End an attempt before it has started.
+
+        A redelivered job waits here for one lease period, and so keeps its turn and its delivery count.
+        """
+        if not (isinstance(decision, RetryAfterDelay) and message.lease.delivery.redelivered):
+            return Attempt(request, decision)
         has_time = self._clock.monotonic() < message.received_at + LEASE_MS / 1000
-        is_immediate = isinstance(decision, RetryAfterDelay) and not decision.delay_seconds
-        is_brief = isinstance(decision, RetryAfterDelay) and decision.delay_seconds <= LEASE_MS // 1000 + 1
-        stays = message.lease.delivery.redelivered and (is_immediate or (has_time and is_brief))
-        return Attempt(request, decision, retries_in_place=stays)
+        is_immediate = decision.delay_seconds == 0
+        is_brief = decision.delay_seconds <= LEASE_MS // 1000 + 1
+        return Attempt(request, decision, retries_in_place=is_immediate or (has_time and is_brief))
 
     def _refuse(self, job: HeldJob, request: Request, record: JobRecord | None) -> DurableDecision | None:
         """Return what to do with a message that the record does not allow to run, or None if it does."""
         now_ms = self._clock.mesh_ms()
-        if self._claimed.get((job.message.sender.name, request.id), job) is not job:
+        claimant = self._claimed.get((job.message.sender.name, request.id))
+        if claimant is not None and claimant is not job:
             return RetryAfterDelay(request, DEFERRAL_SECONDS)
         decision = decide_start(record, self._build_claim(request), request.attempt, now_ms)
         if record is None or decision is StartDecision.START:
@@ -260,8 +298,9 @@ class JobTracker:
             self._context.metrics.count("copy_dropped")
             return DropRequest()
         # The message must outlast the other one, whose holder may yet die. A job that has just started may end soon.
-        wait_ms = min(record.lease_until_ms - now_ms, now_ms - record.started_ms)
-        if not record.lease_until_ms:
+        if record.lease_until_ms:
+            wait_ms = min(record.lease_until_ms - now_ms, now_ms - record.started_ms)
+        else:
             wait_ms = record.due_ms + SUCCESSOR_GRACE_MS - now_ms
         return RetryAfterDelay(request, max(0, wait_ms) // 1000 + 1)
 
@@ -278,6 +317,7 @@ class JobTracker:
     # --- reports ------------------------------------------------------------------------------------------------------
 
     def _is_alone(self, request: Request) -> bool:
+        """Return whether this job would be to blame if the instance died now."""
         admission = self._context.admission
         # Suspects run one at a time.
         return request.crash_count > 0 or admission.slots.in_flight + len(admission.parked) <= 1
@@ -301,8 +341,12 @@ class JobTracker:
     def _report_attempt(self, job: HeldJob, attempt: Attempt) -> None:
         """Give up the lease of a job that continues, or prepare the report that `record_outcome` writes."""
         now_ms = self._clock.mesh_ms()
-        report = job.report or replace(self._build_claim(attempt.request).to_report(), attempt=None)
-        status = None if attempt.outcome is None else attempt.outcome.status or 0
+        report = job.report
+        if report is None:  # the job was not claimed, so the record keeps its attempt number
+            report = replace(self._build_claim(attempt.request).to_report(), attempt=None)
+        status = None
+        if attempt.outcome is not None:
+            status = attempt.outcome.status or 0  # 0 stands for no response
         released = replace(report, lease_until_ms=0, status=status)
         finished = replace(released, overrides_lease=True, finished_ms=now_ms)
         match attempt.decision:
@@ -364,8 +408,11 @@ class JobTracker:
         now_ms = self._clock.mesh_ms()
         for job in self._claimed.values():
             report = job.report
+            if report is None:
+                continue
             is_alone = job.final_report is None and self._is_alone(job.message.request)
-            if report and (report.is_alone != is_alone or report.lease_until_ms < now_ms + LEASE_MS * 2 // 3):
+            is_due = report.lease_until_ms < now_ms + RENEW_BEFORE_EXPIRY_MS
+            if is_due or report.is_alone != is_alone:
                 self._report(job, replace(report, lease_until_ms=now_ms + LEASE_MS, is_alone=is_alone))
 
     async def _interrupt_cancelled_jobs(self) -> None:
@@ -375,21 +422,25 @@ class JobTracker:
         reads = [self._reads.submit(job.message.sender.name, (job.message.request.id, _READ)) for job in jobs]
         for job, read in zip(jobs, reads, strict=True):
             request = job.message.request
-            lease = job.message.lease
-            record = (await read or {}).get(request.id)
-            if record is None or lease not in self._jobs:
+            records = await read
+            record = None if records is None else records.get(request.id)
+            if record is None or job.message.lease not in self._jobs:
                 continue
-            if not isinstance(self._refuse(job, request, record), CancelRequest):
-                continue
-            if lease.is_active:
-                lease.abort()
-                if job.report is not None and self._context.app_client.is_cancelled(request.id):
-                    # The job keeps its slot until the app stops, but its outcome is already certain.
-                    self._report_attempt(job, Attempt(request, CancelRequest()))
-                    self._release(job, job.final_report)
-            elif job.task is not None and not job.task.cancelling():
-                lease.activate()
-                job.is_interrupted = job.task.cancel()
+            if isinstance(self._refuse(job, request, record), CancelRequest):
+                self._interrupt(job, request)
+
+    def _interrupt(self, job: HeldJob, request: Request) -> None:
+        """Abort the request to the app if the job is running, and otherwise end the job's wait."""
+        lease = job.message.lease
+        if lease.is_active:
+            lease.abort()
+            if job.report is not None and self._context.app_client.is_cancelled(request.id):
+                # The job keeps its slot until the app stops, but its outcome is already certain.
+                self._report_attempt(job, Attempt(request, CancelRequest()))
+                self._release(job, job.final_report)
+        elif job.task is not None and not job.task.cancelling():
+            lease.activate()
+            job.is_interrupted = job.task.cancel()
 
 
 def _split_at_repeated_jobs(batch: list[tuple[str, JobUpdate]]) -> list[dict[str, JobUpdate]]:
@@ -399,14 +450,18 @@ def _split_at_repeated_jobs(batch: list[tuple[str, JobUpdate]]) -> list[dict[str
     """
     writes: list[dict[str, JobUpdate]] = [{}]
     for job_id, update in batch:
-        if writes[-1].setdefault(job_id, update) is not update:
+        first_update = writes[-1].setdefault(job_id, update)
+        if first_update is not update:
             writes.append({job_id: update})
     return writes
 
 
 def _describe_cause(outcome: HttpResponse | RequestFailure | None) -> str | None:
-    """Leave out the exception's message, which may hold user data: the calling service can read the record."""
+    """Return the cause of a failure for the job's record, or None if the attempt has not reached the app.
+
+    It omits the exception's message, which may hold user data: the calling service can read the record.
+    """
     if outcome is None:
         return None
     cause = parse_cause(outcome.headers) if isinstance(outcome, HttpResponse) else None
-    return "" if cause is None else truncate_middle(cause.summary, max_bytes=100)
+    return "" if cause is None else truncate_middle(cause.summary, MAX_CAUSE_BYTES)

@@ -21,6 +21,9 @@ MAX_DELAY_SECONDS = 600
 """A job returns at least this often, to notice a cancellation or a changed limit."""
 MAX_BACKOFF_SECONDS = 30
 """The longest delay of a job that gets no turn, for example because the store is unavailable."""
+MAX_BACKOFF_DOUBLINGS = 10
+"""Bounds the exponent of that delay, which comes from the message."""
+RENEW_INTERVAL_SECONDS = PERMIT_LEASE_MS / 1000 / 4
 
 
 class _Permit(NamedTuple):
@@ -54,13 +57,11 @@ class JobLimiter:
         request = message.request
         limits = self._context.policy.limits
         if self._context.admission.has_too_many_parents(request):
-            return self._defer(message, None, "the number of jobs that wait for children (MESHQ_APP_MAX_OPEN)")
-        if (
-            limits
-            and request.is_job
-            and (allowances := find_allowances(limits, request.target, request.durable.labels))
-        ):
-            return self._take(inner, message, _Permit(token_hex(6), allowances))
+            return self._defer(message, limit="the number of jobs that wait for children (MESHQ_APP_MAX_OPEN)")
+        if limits and request.is_job:
+            allowances = find_allowances(limits, request.target, request.durable.labels)
+            if allowances:
+                return self._take(inner, message, _Permit(token_hex(6), allowances))
         return inner(message)
 
     async def _take(self, inner: Serve, message: Message, permit: _Permit) -> Attempt:
@@ -68,18 +69,20 @@ class JobLimiter:
         request = message.request
         lease = message.lease
         try:
-            if (refusal := await self._jobs.check(message)) is not None:  # it must not use up an allowance
+            refusal = await self._jobs.check(message)
+            if refusal is not None:  # it must not use up an allowance
                 return refusal
             turn = await store.use_allowances(
                 self._context.identity.service, AllowanceAction.TAKE, permit.allowances, permit.id, request.durable.turn
             )
         except StoreUnavailableError:
-            return await self._defer(message, None, "")
+            return await self._defer(message)
         if turn is not None:
             description = next(item.description for item in permit.allowances if item.name == turn.allowance)
-            return await self._defer(message, turn, description)
+            return await self._defer(message, limit=description, turn=turn)
         message = replace(message, request=request.with_delivery(turn=None))  # a retry needs a new turn
-        if not (allowances := [item for item in permit.allowances if item.concurrency]):
+        allowances = [item for item in permit.allowances if item.concurrency]
+        if not allowances:  # a rate limit has nothing to renew or release
             return await inner(message)
         self._permits[lease] = permit._replace(allowances=allowances)
         if self._renewer is None or self._renewer.done():
@@ -89,18 +92,23 @@ class JobLimiter:
         finally:
             self._update(AllowanceAction.RELEASE, self._permits.pop(lease))
 
-    async def _defer(self, message: Message, turn: Turn | None, limit: str) -> Attempt:
+    async def _defer(self, message: Message, *, limit: str = "", turn: Turn | None = None) -> Attempt:
+        """Retry a job at its turn or, without one, after a random backoff. Its record shows `limit` as the reason."""
         request = message.request
         now_ms = self._context.clock.mesh_ms()
         if turn is None:
-            delay_seconds = 1 + int(min(2 ** min(request.durable.hops, 10), MAX_BACKOFF_SECONDS) * self._context.rng())
+            max_seconds = min(2 ** min(request.durable.hops, MAX_BACKOFF_DOUBLINGS), MAX_BACKOFF_SECONDS)
+            delay_seconds = 1 + int(max_seconds * self._context.rng())
+            due_ms = now_ms + delay_seconds * 1000
         else:
-            # The remainder comes first, so that the jobs of a long backlog do not all return at the same time.
             request = request.with_delivery(turn=turn)
-            delay_seconds = max(0, turn.at_ms - now_ms) // 1000
-            delay_seconds = delay_seconds and (delay_seconds - 1) % MAX_DELAY_SECONDS + 1
+            due_ms = turn.at_ms
+            delay_seconds = max(0, due_ms - now_ms) // 1000
+            if delay_seconds > MAX_DELAY_SECONDS:
+                # The remainder comes first, so that the jobs of a long backlog do not all return at the same time.
+                delay_seconds = delay_seconds % MAX_DELAY_SECONDS or MAX_DELAY_SECONDS
         if limit:
-            await self._jobs.record_limit(message, limit, now_ms + delay_seconds * 1000 if turn is None else turn.at_ms)
+            await self._jobs.record_limit(message, limit, due_ms)
         return Attempt(request, RetryAfterDelay(request, delay_seconds, is_throttled=True))
 
     @contextmanager
@@ -120,15 +128,15 @@ class JobLimiter:
 
     async def _renew_permits(self) -> None:
         while self._permits:
-            await asyncio.sleep(PERMIT_LEASE_MS / 4000)
+            await asyncio.sleep(RENEW_INTERVAL_SECONDS)
             for permit in self._permits.values():
                 if permit.id not in self._suspended:
                     self._update(AllowanceAction.HOLD, permit)
 
     def _update(self, action: AllowanceAction, permit: _Permit) -> None:
-        async def write() -> None:
-            with suppress(StoreUnavailableError):  # the permit is renewed again, or expires
-                await self._context.store.use_allowances(service, action, permit.allowances, permit.id)
+        self._context.tasks.start(self._write(action, permit), "update a permit")
 
+    async def _write(self, action: AllowanceAction, permit: _Permit) -> None:
         service = self._context.identity.service
-        self._context.tasks.start(write(), "update a permit")
+        with suppress(StoreUnavailableError):  # the permit is renewed again, or expires
+            await self._context.store.use_allowances(service, action, permit.allowances, permit.id)

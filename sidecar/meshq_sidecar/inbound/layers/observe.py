@@ -12,19 +12,26 @@ from meshq_sidecar.inbound.telemetry import AttemptRecord
 async def observe(context: InboundContext, inner: Serve, message: Message) -> Attempt:
     attempt = await inner(message)
     record = AttemptRecord(
-        span_key=message.call or message.lease, request=attempt.request, source=message.source, sender=message.sender, received_at=message.received_at, started_at=attempt.started_at,
-        duration_seconds=attempt.duration_seconds, outcome=attempt.outcome, decision=attempt.decision, served_by=attempt.served_by,
+        span_key=message.call or message.lease,
+        request=attempt.request,
+        source=message.source,
+        sender=message.sender,
+        received_at=message.received_at,
+        started_at=attempt.started_at,
+        duration_seconds=attempt.duration_seconds,
+        outcome=attempt.outcome,
+        decision=attempt.decision,
+        served_by=attempt.served_by,
         upload=None if message.call is None else message.body_stream,
-    )  # fmt: skip
+    )
     context.telemetry.emit(record)
     return attempt
 
 
 async def trace(tracer: Tracer, inner: Serve, message: Message) -> Attempt:
     """Start the attempt's span, and pass its context to the app. The attempt's record ends the span."""
-    request = tracer.start_attempt(
-        message.call or message.lease, message.request, message.source.topic, message.received_at
-    )
+    span_key = message.call or message.lease
+    request = tracer.start_attempt(span_key, message.request, message.source.topic, message.received_at)
     attempt = await inner(replace(message, request=request))
     attempt.request = message.request  # a retry is not a child of this span
     if isinstance(attempt.decision, RetryAfterDelay):

@@ -7,15 +7,11 @@ used, because it includes requeues of messages that never started.
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from meshq.core.delivery.decisions import (
-    MAX_RETRY_AFTER_SECONDS,
-    Requeue,
-    RetryAfterDelay,
-    SendToDeadLetters,
-)
+from meshq.core.delivery.decisions import MAX_RETRY_AFTER_SECONDS, Requeue, RetryAfterDelay, SendToDeadLetters
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import Request
@@ -25,6 +21,15 @@ from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
 ATTEMPT_COUNT_TTL_SECONDS = 2.0 * MAX_RETRY_AFTER_SECONDS
 """Lifetime of a message's attempt count in the store. It exceeds any delay between two attempts."""
+
+
+class _StoreKeys(NamedTuple):
+    """The keys of the numbers that are stored for one message."""
+
+    attempts: str
+    deferrals: str
+    first_deferred_ms: str
+    due_ms: str
 
 
 async def resume_attempts(context: InboundContext, inner: Serve, message: Message) -> Attempt:
@@ -40,14 +45,15 @@ async def resume_attempts(context: InboundContext, inner: Serve, message: Messag
         attempt = Attempt(message.request, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail))
     else:
         attempt = await inner(message)
-    if isinstance(attempt.decision, Requeue):
+    decision = attempt.decision
+    if isinstance(decision, Requeue):
         if attempt.outcome is not None:  # the app refused the connection. Retry until a health check stops the consumer
-            _store_count(context, message, message.request, message.request.attempt - 1)
+            _store_count(context, message, message.request, count=message.request.attempt - 1)
             attempt.decision = RetryAfterDelay(attempt.request, delay_seconds=1)
-    elif isinstance(retry := attempt.decision, RetryAfterDelay):
-        if retry.is_deferral:
-            due_ms = context.clock.mesh_ms() + retry.delay_seconds * 1000
-            _store_count(context, message, retry.request, message.request.attempt, due_ms)
+    elif isinstance(decision, RetryAfterDelay):
+        if decision.is_deferral:
+            due_ms = context.clock.mesh_ms() + decision.delay_seconds * 1000
+            _store_count(context, message, decision.request, count=message.request.attempt, due_ms=due_ms)
     elif message.source.format is not None:  # an external client's next message may be identical
         _store_count(context, message, message.request.with_delivery(deferrals=0, first_deferred_ms=0), count=0)
     return attempt
@@ -66,25 +72,31 @@ async def _take_over(context: InboundContext, message: Message) -> tuple[Message
 
 
 def count_attempt(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
-    _store_count(context, message, message.request, message.request.attempt)
+    _store_count(context, message, message.request, count=message.request.attempt)
     return inner(message)
 
 
 def _store_count(context: InboundContext, message: Message, request: Request, count: int, due_ms: int = 0) -> None:
-    # Most messages succeed at once, and should not cost a write.
-    if message.lease.delivery.redelivered or request.attempt > 1:
-        values = count, request.durable.deferrals, request.durable.first_deferred_ms, due_ms
-        was_deferred = request.durable.deferrals or message.request.durable.deferrals
-        for key, value in zip(_get_keys(message), values if was_deferred else [count], strict=False):
-            context.tasks.start(_write(context, key, value), "store an attempt count")
+    """Store the message's attempt count, and the deferrals of `request`, in the background."""
+    if request.attempt == 1 and not message.lease.delivery.redelivered:
+        return  # most messages succeed at once, and should not cost a write
+    keys = _get_keys(message)
+    values = {keys.attempts: count}
+    if request.durable.deferrals or message.request.durable.deferrals:
+        values[keys.deferrals] = request.durable.deferrals
+        values[keys.first_deferred_ms] = request.durable.first_deferred_ms
+        values[keys.due_ms] = due_ms
+    for key, value in values.items():
+        context.tasks.start(_write(context, key, value), "store an attempt count")
 
 
-async def _write(context: InboundContext, key: str, count: int) -> None:
+async def _write(context: InboundContext, key: str, value: int) -> None:
     with suppress(StoreUnavailableError):  # the next instance will undercount
-        await context.store.put_offset(key, count, ATTEMPT_COUNT_TTL_SECONDS)
+        await context.store.put_offset(key, value, ATTEMPT_COUNT_TTL_SECONDS)
 
 
-def _get_keys(message: Message) -> list[str]:
-    parts = message.sender.idempotency_scope, message.request.durable.submission, *map(str, message.lease.attempt_key)
-    key = ":".join(("attempts", message.lease.delivery.queue, *parts))
-    return [key, f"{key}:deferrals", f"{key}:first-deferred", f"{key}:due"]
+def _get_keys(message: Message) -> _StoreKeys:
+    queue = message.lease.delivery.queue
+    attempt_key = ":".join(str(part) for part in message.lease.attempt_key)
+    key = f"attempts:{queue}:{message.sender.idempotency_scope}:{message.request.durable.submission}:{attempt_key}"
+    return _StoreKeys(key, f"{key}:deferrals", f"{key}:first-deferred", f"{key}:due")

@@ -1,19 +1,14 @@
 """The layers that apply only to a subscription's queues."""
 
-import asyncio
 from collections.abc import Awaitable, Callable
 
-from meshq.core.delivery.decisions import (
-    DropRequest,
-    Forward,
-    SendToDeadLetters,
-)
+from meshq.core.delivery.decisions import DropRequest, Forward, SendToDeadLetters
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import Request
 from meshq.core.subscriptions.routing import EventSplitter
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.message import Attempt, Message, Serve
+from meshq_sidecar.inbound.message import Attempt, Message, Serve, end_early
 
 
 async def split(context: InboundContext, splitter: EventSplitter, inner: Serve, message: Message) -> Attempt:
@@ -29,7 +24,7 @@ def limit_deliveries(inner: Serve, message: Message) -> Awaitable[Attempt]:
     delivery = message.lease.delivery
     if delivery.redelivered and (delivery.delivery_count or 0) >= DELIVERY_LIMIT:
         detail = f"the message was delivered {DELIVERY_LIMIT} times without an outcome"
-        return asyncio.sleep(0, Attempt(message.request, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail)))
+        return end_early(Attempt(message.request, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail)))
     return inner(message)
 
 
