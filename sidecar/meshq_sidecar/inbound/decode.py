@@ -62,6 +62,8 @@ def _decode(context: InboundContext, source: QueueSource, delivery: Delivery) ->
             records.append((record, None))
         elif source.holds_results and not _is_own(context, delivery):  # only a retried callback is a request
             raise DecodeError(f"unexpected {type(record).__name__} from user {delivery.user_id!r} in the results queue")
+        elif isinstance(record, Request) and not record.target.isascii():  # it would become an invalid job
+            raise DecodeError("the path has non-ASCII bytes, which a durable message may not have")
         else:
             records.append(parse_request(record, source))
     return records
