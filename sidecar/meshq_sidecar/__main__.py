@@ -9,7 +9,7 @@ import sys
 from collections.abc import Sequence
 
 from meshq.runtime.extras import require_cli_extra
-from meshq.settings import EXIT_INVALID_SETTINGS, InvalidSettingsError, with_instance_defaults
+from meshq.settings import EXIT_INVALID_SETTINGS, InvalidSettingsError, Settings, with_instance_defaults
 from meshq.settings.loader import load_sidecar_settings
 
 
@@ -28,19 +28,23 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 print(f"meshq-sidecar: {message}", file=sys.stderr)
             sys.exit(EXIT_INVALID_SETTINGS)
         if args:
-            from meshq_sidecar import hooks
-
-            try:
-                return hooks.drain(settings) if args == ["drain"] else hooks.wait(settings)
-            except OSError as error:
-                sys.exit(f"meshq-sidecar {args[0]}: the sidecar is not responding: {error}")
+            _run_hook(args[0], settings)
+            return
         gc.disable()  # imports create little garbage; `run` re-enables the collector
-        from meshq_sidecar.runner import (
-            run,
-            run_standby,
-        )  # imported late, so that invalid settings are reported quickly
+        # Imported late, so that invalid settings are reported quickly.
+        from meshq_sidecar.runner import run, run_standby
 
     sys.exit(run(with_instance_defaults(settings)) if is_complete else run_standby(settings))
+
+
+def _run_hook(name: str, settings: Settings) -> None:
+    from meshq_sidecar import hooks
+
+    hook = hooks.drain if name == "drain" else hooks.wait
+    try:
+        hook(settings)
+    except OSError as error:
+        sys.exit(f"meshq-sidecar {name}: the sidecar is not responding: {error}")
 
 
 if __name__ == "__main__":

@@ -82,6 +82,8 @@ ADMIN_LIMITS = HttpLimits(
 """Strict limits for the admin port, which any pod can reach: few connections, no pipelining and no bodies."""
 MIN_SHUTDOWN_GRACE_SECONDS = 1.0
 """Minimum time that a stopping sidecar waits for the app's outbound calls to complete."""
+IDLE_SHUTDOWN_GRACE_SECONDS = 0.1
+"""The time that it waits for other open requests, if the app has no outbound calls."""
 DEREGISTER_TIMEOUT_SECONDS = 0.5
 """Time allowed for deregistering at shutdown. If it is exceeded, the registry removes the instance by lease expiry."""
 
@@ -159,7 +161,8 @@ class Sidecar:
         self._response_budget = ResponseBufferBudget(settings.max_memory // 4)
         self.app = LocalApp(settings, self._membership, self._admission, self._response_budget)
         self._init_dns()
-        self._init_outbound(tracer)
+        self._init_sender(tracer)
+        self._init_outbound()
         self._init_inbound(rng)
         self._init_subscriptions(rng)
         self._init_status()
@@ -167,6 +170,7 @@ class Sidecar:
         self._init_admin_api(was_pod_ready)
 
     def _own(self, component: ClosableT) -> ClosableT:
+        """Close `component` when the sidecar stops."""
         self._exit_stack.push_async_callback(component.close)
         return component
 
@@ -175,7 +179,7 @@ class Sidecar:
         resolvers = [(server, DNS_PORT) for server in self._upstream_resolvers]
         self._dns_server = DnsServer(build_zone(self.settings), lambda: self.watcher.snapshot, resolvers, self._clock)
 
-    def _init_outbound(self, tracer: Tracer | None) -> None:
+    def _init_sender(self, tracer: Tracer | None) -> None:
         settings = self.settings
         broker = self._broker
         clock = self._clock
@@ -184,7 +188,7 @@ class Sidecar:
         self._backlog_limiter = BacklogLimiter(self._queue_depths.get, self.watcher)
         self._blob_store = backends.create_blob_store(settings.blob_url, settings.mesh)
         claim_check = ClaimCheck(settings.service, self._blob_store, settings.stream_idle_seconds, settings.result_ttl)
-        self._sender = sender = Sender(
+        self._sender = Sender(
             service=settings.service,
             instance=settings.instance,
             broker=broker,
@@ -203,21 +207,26 @@ class Sidecar:
         )
         self.watcher.on_change(self._activate_dependencies)
         if settings.access_log:
-            sender.journal.listeners.append(access_log.log_entry)
+            self._sender.journal.listeners.append(access_log.log_entry)
+
+    def _init_outbound(self) -> None:
+        settings = self.settings
+        clock = self._clock
+        tasks = self._tasks
+        sender = self._sender
         self.requests_api = self._own(
             RequestsApi(
                 store=self._store,
                 clock=clock,
                 service=settings.service,
-                claim_check=claim_check,
-                secret=broker.secret,
+                claim_check=sender.claim_check,
+                secret=self._broker.secret,
                 result_ttl=settings.result_ttl,
             )
         )
-        self._spool_forwarder = forwarder = (
-            None
-            if self.spool is None
-            else SpoolForwarder(
+        self._spool_forwarder: SpoolForwarder | None = None
+        if self.spool is not None:
+            self._spool_forwarder = SpoolForwarder(
                 spool=self.spool,
                 publisher=sender.publisher,
                 clock=clock,
@@ -225,17 +234,18 @@ class Sidecar:
                 own_topic=self._own_topic,
                 identity=str(self._identity),
             )
-        )
-        self._durable_sender = durable = DurableSender(
-            sender.publisher, forwarder, always_spool=settings.ack == "spool"
-        )
+        durable = DurableSender(sender.publisher, self._spool_forwarder, always_spool=settings.ack == "spool")
+        self._durable_sender = durable
         client = RequestReplyClient(sender)
         self._exit_stack.callback(client.inbox.endpoint.reset_all, "the calling sidecar is stopping")
         workers = DivertToWorkers(sender, client, durable, settings.max_body) if settings.call else None
         sinks = DivertToSinks(durable, settings.publish) if settings.publish else None
-        record_job = self.requests_api.on_accepted
         adopt = AdoptChildren(
-            settings.service, self._store, tasks, lambda: self._receiver, self.requests_api.get_outcome
+            settings.service,
+            self._store,
+            tasks,
+            get_receiver=lambda: self._receiver,
+            get_outcome=self.requests_api.get_outcome,
         )
         send_call = build_call_stack(
             sender=sender,
@@ -243,7 +253,7 @@ class Sidecar:
             durable_sender=durable,
             tasks=tasks,
             get_queue_stats=self._queue_depths.get,
-            record=record_job,
+            record=self.requests_api.on_accepted,
             divert_to_workers=workers,
             adopt_children=adopt,
         )
@@ -254,7 +264,7 @@ class Sidecar:
         for topic in self._membership.awaited_topics:
             self._sender.activate(topic)
 
-    def _init_inbound(self, rng: Callable[[], float]) -> None:
+    def _build_inbound_context(self, rng: Callable[[], float]) -> InboundContext:
         settings = self.settings
         broker = self._broker
         clock = self._clock
@@ -262,16 +272,15 @@ class Sidecar:
         app = self.app
         name = str(self._identity)
         verifies_callers = broker.user == settings.service
-        on_unversioned_call = self._membership.current_version_writer.on_unversioned_call
-        self._app_client = AppClient(
+        app_client = AppClient(
             select_client=app.select_client,
             clock=clock,
             settings=settings,
             admission=self._admission,
             on_connection_refused=app.on_connection_refused,
-            on_unversioned_call=on_unversioned_call,
+            on_unversioned_call=self._membership.current_version_writer.on_unversioned_call,
         )
-        context = InboundContext(
+        return InboundContext(
             broker=broker,
             publisher=sender.publisher,
             store=self._store,
@@ -280,22 +289,26 @@ class Sidecar:
             identity=self._identity,
             verifies_callers=verifies_callers,
             policy=InboundPolicy(
-                settings.service,
-                self._membership,
-                settings.retry,
-                settings.max_body,
-                max(settings.max_body, settings.max_stream_body),
+                service=settings.service,
+                snapshot_source=self._membership,
+                default_retry_policy=settings.retry,
+                max_body_bytes=settings.max_body,
+                max_stream_bytes=max(settings.max_body, settings.max_stream_body),
                 verifies_callers=verifies_callers,
             ),
             releases=ReleaseRouter(
                 self._membership, lambda: self.registration.instance, clock, self.metrics, self._counters
             ),
             admission=self._admission,
-            app_client=self._app_client,
+            app_client=app_client,
             has_app_died=app.health.has_died,
             is_port_exposed=app.is_port_exposed,
             idempotency_guard=IdempotencyGuard(
-                self._store, clock, self.metrics, name, settings.app_timeout_seconds + LEASE_MARGIN_SECONDS
+                self._store,
+                clock,
+                self.metrics,
+                owner=name,
+                lease_seconds=settings.app_timeout_seconds + LEASE_MARGIN_SECONDS,
             ),
             settlement=Settlement(sender, name, self._spool_forwarder),
             telemetry=Telemetry(sender, self._counters, self._admission),
@@ -306,20 +319,32 @@ class Sidecar:
             rng=rng,
             tasks=self._tasks,
         )
+
+    def _init_inbound(self, rng: Callable[[], float]) -> None:
+        settings = self.settings
+        sender = self._sender
+        app = self.app
+        context = self._build_inbound_context(rng)
+        self._app_client = context.app_client
         self._own(self._tasks)  # again, for the tasks that start during the shutdown
         holder = Holder(sender, self._admission.memory.budget, self._tasks)
         client = self.caller.request_reply_client
-        client.inbox.endpoint.idle_timeout = holder.streams.idle_timeout = settings.stream_idle_timeout
-        self._receiver = receiver = self._own(
-            Receiver(context, settings, holder, self._served_topics, sender.claim_check)
-        )
+        client.inbox.endpoint.idle_timeout = settings.stream_idle_timeout
+        holder.streams.idle_timeout = settings.stream_idle_timeout
+        receiver = Receiver(context, settings, holder, self._served_topics, sender.claim_check)
+        self._receiver = self._own(receiver)
         self._own(app)
         self._exit_stack.callback(holder.streams.reset_all, "the instance stopped before the call had finished")
         self.watcher.on_change(self._admission.on_snapshot)
         self.watcher.on_change(receiver.on_snapshot)
-        topics = self._own_topic, self._served_topics
         self._service_queues = ServiceQueues(
-            broker, receiver.consumers, settings.service, *topics, settings.durable, settings.ordered
+            broker=self._broker,
+            consumers=receiver.consumers,
+            service=settings.service,
+            own_topic=self._own_topic,
+            served_topics=self._served_topics,
+            has_durable_queues=settings.durable,
+            has_ordered_queues=settings.ordered,
         )
         stop_admission = partial(self._membership.state_machine.update, draining=True)
         self._drain_controller = DrainController(receiver, self._tasks, stop_admission, lambda: app.health.is_healthy)
@@ -345,7 +370,7 @@ class Sidecar:
         )
         self._subscription_manager = self._own(manager)
         self._orphan_cleaner = OrphanCleaner(
-            broker, registry, clock, manager, lambda: states.status.state is InstanceState.READY
+            broker, registry, clock, manager, is_ready=lambda: states.status.state is InstanceState.READY
         )
         self._shovel = StoppedVersionShovel(publisher, clock, self._identity)
         self.watcher.on_change(manager.on_snapshot)
@@ -380,17 +405,7 @@ class Sidecar:
 
     def _init_api(self, listeners: SidecarPorts | None) -> None:
         settings = self.settings
-        limits = HttpLimits(
-            max_buffered_bytes=settings.max_memory // 4,
-            max_unread_stream_bytes=settings.max_memory // 2,
-            max_body=settings.max_body,
-            max_stream_body=settings.max_stream_body,
-            body_timeout=settings.stream_idle_seconds,
-            min_body_bytes_per_second=0,
-            stream_write_timeout=settings.stream_idle_seconds,
-            max_header_bytes=settings.max_header,
-        )
-        server = Server(limits, self._response_budget, http2_factory=accept_http2)
+        server = Server(_build_app_port_limits(settings), self._response_budget, http2_factory=accept_http2)
         self._listeners = listeners or SidecarListeners(server, Server(ADMIN_LIMITS), self._dns_server)
         self._subscriptions_api = SubscriptionsApi(
             self._subscription_manager,
@@ -401,8 +416,13 @@ class Sidecar:
             namespace=settings.namespace,
             drain_timeout=settings.drain_timeout,
         )
-        pause_states = self._membership.app_pause, self._membership.operator_pause
-        self_api = SelfApi(self._status.as_json, *pause_states, self.registration, self._admission.capacity.set_limit)
+        self_api = SelfApi(
+            get_status=self._status.as_json,
+            app_pause=self._membership.app_pause,
+            operator_pause=self._membership.operator_pause,
+            registration=self.registration,
+            set_capacity=self._admission.capacity.set_limit,
+        )
         has_received_key = self._app_client.has_received_key
         api_router = ApiRouter(
             has_api_token=bool(settings.api_token),
@@ -420,22 +440,12 @@ class Sidecar:
                 exchange, self._outbound_proxy.handle
             ),
         )
-        passthrough = PassthroughProxy(
-            partial(
-                Client,
-                max_response=settings.max_body,
-                max_header=settings.max_header,
-                stream_idle_timeout=settings.stream_idle_seconds,
-                is_local=False,
-            ),
-            partial(create_http2_client, max_response=settings.max_body, max_header=settings.max_header),
-        )
         self._capture = Capture(settings, server, self.caller, self.watcher)
         self._outbound_proxy = OutboundProxy(
             settings,
             self.caller,
             api_router.handle,
-            self._own(passthrough),
+            self._own(_create_passthrough_proxy(settings)),
             has_received_key=has_received_key,
             get_in_flight_requests=self._receiver.list_running_requests,
         )
@@ -474,6 +484,21 @@ class Sidecar:
             PortUnavailableError: A port cannot be opened.
         """
         settings = self.settings
+        await self._open_ports()
+        await self._connect()
+        await self._start_serving()
+        logger.info(
+            "started %s %s as instance %s: listening on port %d, admin port %d, %s",
+            settings.service,
+            settings.service_version,
+            settings.instance,
+            settings.port,
+            settings.admin_port,
+            "no mesh DNS" if self._listeners.dns_error else f"DNS port {settings.dns_port}",
+        )
+
+    async def _open_ports(self) -> None:
+        settings = self.settings
         await self._listeners.open(settings, self._outbound_proxy, self._admin_api)
         if not (self._listeners.dns_error or self._upstream_resolvers):
             logger.warning(
@@ -482,6 +507,10 @@ class Sidecar:
             )
         if settings.namespace and isinstance(self._listeners, SidecarListeners):
             await self._capture.open()
+
+    async def _connect(self) -> None:
+        """Connect to the store, the registry and the broker."""
+        settings = self.settings
         self.caller.request_reply_client.open(self._receiver.calls.on_records)
         await self._service_queues.open()  # before opening the broker, so that its first connection declares everything
         if settings.app_port is not None:
@@ -494,6 +523,10 @@ class Sidecar:
         self._tasks.start(self._shovel.run(), "move messages from stopped versions")
         self._tasks.start(self._admission.run(), "measure the app's service time")
         await self._broker.open()
+
+    async def _start_serving(self) -> None:
+        """Create the subscriptions, start the tasks that need the broker, and begin to probe the app."""
+        settings = self.settings
         self._tasks.start(self._share_policy(), "look up the route policy and reply to route lookups")
         self._tasks.start(
             self._service_queues.report_depths(self._registry, self._store, settings.instance, self.app.serving),
@@ -524,13 +557,9 @@ class Sidecar:
             self._tasks.start(self.app.serve_over_links(self._service_queues), "serve the app's links")
         else:
             self._tasks.start(self.app.health.run(), "probe the app")
-        logger.info(
-            "started %s %s as instance %s: listening on port %d, admin port %d, %s",
-            settings.service, settings.service_version, settings.instance, settings.port, settings.admin_port,
-            "no mesh DNS" if self._listeners.dns_error else f"DNS port {settings.dns_port}",
-        )  # fmt: skip
 
     async def _share_policy(self) -> None:
+        """Learn this service's route policy whenever it is unknown, and reply to other sidecars' route lookups."""
         sender = self._sender
         membership = self._membership
         watcher = self.watcher
@@ -593,14 +622,18 @@ class Sidecar:
     async def stop(self) -> None:
         await run_with_timeout(self.registration.deregister(), DEREGISTER_TIMEOUT_SECONDS)
         self._capture.release()
-        await self._listeners.close(MIN_SHUTDOWN_GRACE_SECONDS if len(self.caller.request_reply_client) else 0.1)
+        has_calls = len(self.caller.request_reply_client) > 0
+        await self._listeners.close(MIN_SHUTDOWN_GRACE_SECONDS if has_calls else IDLE_SHUTDOWN_GRACE_SECONDS)
         await self._capture.close()
         await self._tasks.close()  # first, so that no request changes a subscription during shutdown
         await self._exit_stack.aclose()
 
     def _get_dns_status(self) -> dict[str, Any]:
-        status = {"port": self.settings.dns_port, "resolvers": list(self._upstream_resolvers)}
-        return {**status, "error": self._listeners.dns_error or "ok"}
+        return {
+            "port": self.settings.dns_port,
+            "resolvers": list(self._upstream_resolvers),
+            "error": self._listeners.dns_error or "ok",
+        }
 
     @property
     def failed_checks(self) -> dict[str, str]:
@@ -610,15 +643,41 @@ class Sidecar:
 
 def create_tracer(settings: Settings, clock: Clock) -> Tracer | None:
     """Return a tracer, or None if no OpenTelemetry collector is configured."""
+    service_name, _ = names.split_namespace(settings.service)
     resource_attributes = {
-        "service.name": names.split_namespace(settings.service)[0],
-        **({"service.namespace": settings.namespace} if settings.namespace else {}),
+        "service.name": service_name,
         "service.version": str(settings.service_version),
         "service.instance.id": settings.instance,
     }
-    return backends.create_tracer(
-        os.environ, resource_attributes, clock, "meshq" if settings.broker_url == "embedded:" else "rabbitmq"
+    if settings.namespace:
+        resource_attributes["service.namespace"] = settings.namespace
+    messaging_system = "meshq" if settings.broker_url == "embedded:" else "rabbitmq"
+    return backends.create_tracer(os.environ, resource_attributes, clock, messaging_system)
+
+
+def _build_app_port_limits(settings: Settings) -> HttpLimits:
+    return HttpLimits(
+        max_buffered_bytes=settings.max_memory // 4,
+        max_unread_stream_bytes=settings.max_memory // 2,
+        max_body=settings.max_body,
+        max_stream_body=settings.max_stream_body,
+        body_timeout=settings.stream_idle_seconds,
+        min_body_bytes_per_second=0,
+        stream_write_timeout=settings.stream_idle_seconds,
+        max_header_bytes=settings.max_header,
     )
+
+
+def _create_passthrough_proxy(settings: Settings) -> PassthroughProxy:
+    create_http1 = partial(
+        Client,
+        max_response=settings.max_body,
+        max_header=settings.max_header,
+        stream_idle_timeout=settings.stream_idle_seconds,
+        is_local=False,
+    )
+    create_http2 = partial(create_http2_client, max_response=settings.max_body, max_header=settings.max_header)
+    return PassthroughProxy(create_http1, create_http2)
 
 
 def _create_snapshot_cache(settings: Settings) -> SnapshotCache | None:

@@ -8,7 +8,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from typing import Any
-from urllib.parse import parse_qs
+from urllib.parse import parse_qsl
 
 from meshq.core.delivery.timeouts import QUEUE_CONSUMER_TIMEOUT_SECONDS
 from meshq.core.errors import Code, Problem
@@ -114,13 +114,11 @@ class DrainController:
         if len(self._prestop_hook_tasks) > MAX_WAITING_PRESTOP_HOOKS:
             oldest_exchange = next(iter(self._prestop_hook_tasks))
             self._prestop_hook_tasks.pop(oldest_exchange).cancel()
-            oldest_exchange.respond(
-                Problem(
-                    Code.UNAVAILABLE,
-                    f"too many requests are waiting for the drain: "
-                    f"this one was displaced by {MAX_WAITING_PRESTOP_HOOKS} newer ones",
-                ).as_response()
+            detail = (
+                "too many requests are waiting for the drain: "
+                f"this one was displaced by {MAX_WAITING_PRESTOP_HOOKS} newer ones"
             )
+            oldest_exchange.respond(Problem(Code.UNAVAILABLE, detail).as_response())
 
     def _respond_when_drained(self, exchange: HttpExchange, start_seconds: float) -> asyncio.Task[Any] | None:
         """Respond with 200 once drained, or with 504 after the time in `?timeout=`.
@@ -130,7 +128,8 @@ class DrainController:
         Returns:
             The waiting task, or None if the request was invalid.
         """
-        raw_timeout = parse_qs(exchange.request.target.partition(b"?")[2].decode("latin-1")).get("timeout", [""])[-1]
+        _, _, query = exchange.request.target.partition(b"?")
+        raw_timeout = dict(parse_qsl(query.decode("latin-1"))).get("timeout")
         try:
             timeout_seconds = parse_duration_ms(raw_timeout) / 1000 if raw_timeout else DEFAULT_WAIT_SECONDS
         except ValueError as error:
@@ -144,7 +143,8 @@ class DrainController:
 
     async def _respond(self, exchange: HttpExchange, timeout_seconds: float, start_seconds: float) -> None:
         start_seconds = min(start_seconds, timeout_seconds)
-        if not await self.wait(start_seconds) and not self.is_draining:
+        await self.wait(start_seconds)
+        if not self.is_draining:
             timeout_seconds = start_seconds
         if await self.wait(timeout_seconds - start_seconds):
             exchange.respond(drain_response(200, in_flight=0, drained=True))

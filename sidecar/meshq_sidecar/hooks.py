@@ -16,7 +16,7 @@ REQUEST_TIMEOUT_SECONDS = 5.0
 
 def drain(settings: Settings) -> None:
     headers = {"Meshq-Token": settings.api_token} if settings.api_token else {"Meshq-Api": "1"}
-    _send(Request(f"http://127.0.0.1:{settings.port}/v1/self/drain", b"", headers))
+    _send(Request(f"http://127.0.0.1:{settings.port}/v1/self/drain", data=b"", headers=headers))
 
 
 def wait(settings: Settings) -> None:

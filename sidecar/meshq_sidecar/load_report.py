@@ -33,25 +33,14 @@ class LoadReporter:
         status = self.status
         load = self.status.get_load()
         slots = min(load.capacity, status.settings.app_max_open)
-        slots = min(slots, status.receiver.admission.long_job_limit or slots)
-        inbound_stats = dict.fromkeys(status.topics, InboundStats())
-        inbound_stats |= self.inbound_counters.get_stats_by_topic(self.clock.monotonic())
-        parked_counts = Counter(slot.message.source.topic for slot in status.receiver.admission.parked)
-        for topic, stats in inbound_stats.items():
-            count = status.receiver.calls.count_uncounted(topic)
-            inbound_stats[topic] = replace(
-                stats,
-                unacked_streams=min(stats.open_streams, max(0, -count) + parked_counts[topic]),
-                uncounted_in_flight=max(0, count),
-                fast_path_rate=self.inbound_counters.measure_fast_path_rate(topic, self.clock.monotonic()),
-            )
+        if long_job_limit := status.receiver.admission.long_job_limit:
+            slots = min(slots, long_job_limit)
+        spooled_counts = {} if status.spool_forwarder is None else status.spool_forwarder.spool_counts.counts_by_topic
         admission = status.receiver.admission.status
         report = LoadReport(
-            inbound_stats={topic: stats for topic, stats in inbound_stats.items() if stats != InboundStats()},
+            inbound_stats=self._collect_inbound_stats(),
             outbound_stats=status.request_reply_client.stats.get_by_topic(),
-            spooled_counts={}
-            if status.spool_forwarder is None
-            else status.spool_forwarder.spool_counts.counts_by_topic,
+            spooled_counts=spooled_counts,
             slots=slots,
             retrying_counts=self.inbound_counters.count_pending_retries(self.clock.monotonic()),
             awaited_topics=status.membership.awaited_topics,
@@ -64,11 +53,31 @@ class LoadReporter:
             capture_problem=self.get_capture().problem,
             capture_stats=self.get_capture().stats.encode(),
             # Reading the socket tables takes milliseconds, and matters only while the mesh has no work for the app.
-            has_direct_traffic=not load.in_flight
-            and self._direct_traffic is not None
-            and self._direct_traffic.is_present(status.app.list_ports()),
+            has_direct_traffic=not load.in_flight and self._has_direct_traffic(),
         )
         return truncate_report(report)
+
+    def _collect_inbound_stats(self) -> dict[str, InboundStats]:
+        """Return the statistics of each topic that has any."""
+        receiver = self.status.receiver
+        now = self.clock.monotonic()
+        stats_by_topic = dict.fromkeys(self.status.topics, InboundStats())
+        stats_by_topic |= self.inbound_counters.get_stats_by_topic(now)
+        parked_counts = Counter(slot.message.source.topic for slot in receiver.admission.parked)
+        for topic, stats in stats_by_topic.items():
+            difference = receiver.calls.count_uncounted(topic)
+            # The broker counts these as in flight, although they occupy no slot.
+            overcounted = max(0, -difference) + parked_counts[topic]
+            stats_by_topic[topic] = replace(
+                stats,
+                unacked_streams=min(stats.open_streams, overcounted),
+                uncounted_in_flight=max(0, difference),
+                fast_path_rate=self.inbound_counters.measure_fast_path_rate(topic, now),
+            )
+        return {topic: stats for topic, stats in stats_by_topic.items() if stats != InboundStats()}
+
+    def _has_direct_traffic(self) -> bool:
+        return self._direct_traffic is not None and self._direct_traffic.is_present(self.status.app.list_ports())
 
     def _get_unready_reason(self) -> NotReadyStatus | None:
         checks = self.status.run_readiness_checks()

@@ -82,20 +82,34 @@ class LocalApp:
 
     def list_ports(self) -> set[int]:
         """Return the ports to which the sidecar delivers calls."""
-        return {*filter(None, (self._settings.app_port, self._grpc_port)), *self._exposed_ports}
+        configured_ports = {port for port in (self._settings.app_port, self._grpc_port) if port}
+        return configured_ports | self._exposed_ports
 
     def is_port_exposed(self, target_port: str) -> bool:
         """Return whether a captured call may go to a `CallOptions.target_port`."""
         return self._resolve_port(target_port) in self.list_ports()
 
     def select_client(self, request: Request) -> HttpClient:
-        """Return the transport for a request. An explicit HTTP/2 request follows gRPC if both are for one port."""
-        if request.is_durable or self._grpc_port is None or not (request.protocol or request.call.target_port):
+        """Return the transport for a request."""
+        if request.is_durable or self._grpc_port is None:
             return self.links
+        call = request.call
+        if call.target_port:
+            return self._select_for_captured_call(request)
+        if call.protocol:
+            return self._select_for_http2_call(request)
+        return self.links
+
+    def _select_for_http2_call(self, request: Request) -> HttpClient:
+        """Use HTTP/2 for gRPC, and for another call only if its port is known to accept HTTP/2."""
         listener = self._find_listener(request)
-        if not request.call.target_port:
-            is_http2_port = listener.port == self._grpc_port and self._get_http2_client(listener).has_connected
-            return self._get_http2_client(listener) if request.protocol == GRPC or is_http2_port else self.links
+        is_http2_port = listener.port == self._grpc_port and self._get_http2_client(listener).has_connected
+        if request.protocol == GRPC or is_http2_port:
+            return self._get_http2_client(listener)
+        return self.links
+
+    def _select_for_captured_call(self, request: Request) -> HttpClient:
+        listener = self._find_listener(request)
         if request.protocol:
             return self._get_http2_client(listener)
         is_for_link = self._is_link_only and self.links.is_serving and listener.port == self._settings.app_port
@@ -108,7 +122,9 @@ class LocalApp:
         """
         hosts, port = self._find_listener(request)
         probed_port = self._grpc_port if self._probes_grpc else self._settings.app_port
-        if probed_port in (None, port) and (hosts == self._hosts or not self._may_be_loopback_only):
+        is_probed_port = probed_port is None or probed_port == port
+        is_probed_host = hosts == self._hosts or not self._may_be_loopback_only
+        if is_probed_port and is_probed_host:
             self.health.on_connection_refused()
             return 0.0
         self.health.request_probe()
@@ -138,7 +154,8 @@ class LocalApp:
     def _find_listener(self, request: Request) -> _Listener:
         if not request.is_durable and request.call.target_port:
             return _Listener(self._pod_hosts, self._resolve_port(request.call.target_port))
-        return _Listener(self._hosts, (self._grpc_port if request.protocol == GRPC else self._settings.app_port) or 0)
+        port = self._grpc_port if request.protocol == GRPC else self._settings.app_port
+        return _Listener(self._hosts, port or 0)
 
     def _get_http1_client(self, listener: _Listener) -> Client:
         if listener not in self._http1_clients:
@@ -229,9 +246,9 @@ class LocalApp:
         timeout = settings.app_health_timeout
         if self._probes_grpc:
             port = self._grpc_port or port
-            service = unquote(settings.app_health.partition("?service=")[2])
+            _, _, service = settings.app_health.partition("?service=")
             client = self._get_http2_client(_Listener(self._hosts, port))
-            result = await probe_grpc(client, service, timeout, settings.app_token)
+            result = await probe_grpc(client, unquote(service), timeout, settings.app_token)
         else:
             result = await probe(
                 port,
@@ -245,15 +262,12 @@ class LocalApp:
             )
         if self._may_be_loopback_only:
             connect = _Listener(self._pod_hosts, port).create_connector()
-            self._may_be_loopback_only = not (await probe(port, path="", timeout=timeout, connect=connect)).healthy
+            pod_result = await probe(port, path="", timeout=timeout, connect=connect)
+            self._may_be_loopback_only = not pod_result.healthy
         if result.status == HTTPStatus.TOO_MANY_REQUESTS:
             return HealthCheckResult(overloaded=True)
-        if (
-            result.detail
-            and result.status is None
-            and LOCALHOST not in self._hosts
-            and not self.health.was_ever_healthy
-        ):
+        is_unreachable = result.detail and result.status is None
+        if is_unreachable and LOCALHOST not in self._hosts and not self.health.was_ever_healthy:
             return HealthCheckResult(
                 f"{result.detail} (if it listens only on loopback, annotate it with meshq.io/app-port)"
             )

@@ -31,8 +31,9 @@ from meshq_sidecar.app import Sidecar, create_tracer
 
 logger = logging.getLogger(__name__)
 
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
-"""The mallopt(3) parameter numbers, from malloc.h."""
+# The mallopt(3) parameter numbers, from malloc.h.
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
 MMAP_THRESHOLD_BYTES = 8 * 2**20
 """Allocation size at or above which glibc uses mmap, and so returns freed memory to the system immediately.
 
@@ -41,6 +42,8 @@ Message bodies stay below it (MESHQ_MAX_BODY), because a new mapping costs a pag
 TRIM_THRESHOLD_BYTES = 32 * 2**20
 """Free memory that glibc may keep at the top of the heap for the next bodies, until the periodic trim."""
 HEAP_TRIM_INTERVAL_SECONDS = 30
+GC_THRESHOLDS = (10_000, 20, 50)
+"""The garbage collector's thresholds for its three generations."""
 
 
 class Component(Protocol):
@@ -140,22 +143,43 @@ def _freeze_and_tune_gc() -> None:
     collections. Without `gc.freeze`, these would keep rescanning modules and constants.
     """
     gc.freeze()
-    gc.set_threshold(10_000, 20, 50)
+    gc.set_threshold(*GC_THRESHOLDS)
     gc.enable()
 
 
 def _set_malloc_thresholds() -> None:
     """Let glibc reuse the memory of large bodies. Fixed thresholds also turn off its own unbounded adjustment."""
-    with suppress(AttributeError):
+    with suppress(AttributeError):  # the C library is not glibc
         ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
         ctypes.CDLL(None).mallopt(M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
 
 
 def _trim_heap_periodically() -> None:
     """Return free heap memory to the system. glibc retains it otherwise, for example after a connection spike."""
-    with suppress(AttributeError):
+    with suppress(AttributeError):  # the C library is not glibc
         ctypes.CDLL(None).malloc_trim(0)
         asyncio.get_running_loop().call_later(HEAP_TRIM_INTERVAL_SECONDS, _trim_heap_periodically)
+
+
+def _create_with_backends(settings: Settings, create_component: ComponentFactory) -> Component:
+    clock = SystemClock()
+    tls_files = (settings.tls_ca, settings.tls_cert, settings.tls_key)
+    get_broker_password = make_password_reader(os.environ, "MESHQ_BROKER_URL", "brokerUrl")
+    get_registry_password = make_password_reader(os.environ, "MESHQ_REGISTRY_URL", "registryUrl")
+    broker = backends.create_broker(
+        url=settings.broker_url,
+        name=f"meshq {settings.service} {settings.instance}",
+        service=settings.service,
+        clock=clock,
+        tls_files=tls_files,
+        get_password=get_broker_password,
+    )
+    with _without_opentelemetry():
+        registry = backends.create_registry(
+            settings.registry_url, settings.mesh, clock, tls_files, get_registry_password
+        )
+    store = backends.create_store(settings.registry_url, settings.mesh, clock, tls_files, get_registry_password)
+    return create_component(settings, broker, registry, store, clock, tracer=create_tracer(settings, clock))
 
 
 async def _run(
@@ -169,26 +193,8 @@ async def _run(
     log_warnings([*find_unknown_variables(os.environ), *find_ineffective_settings(settings)])
     _set_malloc_thresholds()
     _bypass_own_dns_port(settings.dns_port)
-    clock = SystemClock()
-    tls_files = (settings.tls_ca, settings.tls_cert, settings.tls_key)
     try:
-        client_name = f"meshq {settings.service} {settings.instance}"
-        reload_broker_url = make_password_reader(os.environ, "MESHQ_BROKER_URL", "brokerUrl")
-        reload_registry_url = make_password_reader(os.environ, "MESHQ_REGISTRY_URL", "registryUrl")
-        broker = backends.create_broker(
-            url=settings.broker_url,
-            name=client_name,
-            service=settings.service,
-            clock=clock,
-            tls_files=tls_files,
-            get_password=reload_broker_url,
-        )
-        with _without_opentelemetry():
-            registry = backends.create_registry(
-                settings.registry_url, settings.mesh, clock, tls_files, reload_registry_url
-            )
-        store = backends.create_store(settings.registry_url, settings.mesh, clock, tls_files, reload_registry_url)
-        component = create_component(settings, broker, registry, store, clock, tracer=create_tracer(settings, clock))
+        component = _create_with_backends(settings, create_component)
     except (ValueError, OSError, InvalidSettingsError, StorageUnavailableError) as error:
         print(f"{name}: {error}", file=sys.stderr)
         return EXIT_INVALID_SETTINGS

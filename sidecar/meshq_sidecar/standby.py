@@ -96,7 +96,7 @@ class Standby:
         return None
 
     async def close(self) -> None:
-        await self._listeners.close(0)
+        await self._listeners.close(timeout=0)
 
     def handle(self, exchange: HttpExchange) -> None:
         if (exchange.request.method, exchange.request.target) == (b"POST", b"/v1/self/drain"):

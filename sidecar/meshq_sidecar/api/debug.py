@@ -30,14 +30,7 @@ from meshq.core.diagnostics.tap import (
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpRequest, HttpResponse, RequestFailure, get_header, json_response
 from meshq.core.protocol.message import Request, is_valid_message_id
-from meshq.interfaces import (
-    BROADCAST_START,
-    BroadcastChannel,
-    Clock,
-    HttpExchange,
-    Registry,
-    RegistryUnavailableError,
-)
+from meshq.interfaces import BROADCAST_START, BroadcastChannel, Clock, HttpExchange, Registry, RegistryUnavailableError
 from meshq.messaging.calls.client import RequestReplyClient
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.identity import InstanceIdentity
@@ -58,12 +51,8 @@ class DebugRequestLimiter:
 
     def submit(self, exchange: HttpExchange, build_response: Callable[[], Awaitable[HttpResponse]]) -> None:
         if self._in_flight_count == MAX_CONCURRENT_REQUESTS:
-            exchange.respond(
-                Problem(
-                    Code.UNAVAILABLE,
-                    f"{MAX_CONCURRENT_REQUESTS} requests to this debug endpoint are already in progress",
-                ).as_response()
-            )
+            detail = f"{MAX_CONCURRENT_REQUESTS} requests to this debug endpoint are already in progress"
+            exchange.respond(Problem(Code.UNAVAILABLE, detail).as_response())
         else:
             self._in_flight_count += 1
             self._tasks.start(self._respond(exchange, build_response), self._task_name)
@@ -90,7 +79,8 @@ class TraceApi:
 
     def handle(self, exchange: HttpExchange) -> None:
         """Handle a request whose path starts with `TRACE_PATH`."""
-        message_id = exchange.request.target.partition(b"?")[0][len(TRACE_PATH) :].decode("latin-1")
+        path, _, _ = exchange.request.target.partition(b"?")
+        message_id = path.removeprefix(TRACE_PATH).decode("latin-1")
         if is_valid_message_id(message_id):
             self.limiter.submit(exchange, partial(self._build_response, message_id))
         else:
@@ -158,10 +148,8 @@ class TapApi:
     async def _build_response(self, request: HttpRequest) -> HttpResponse:
         token = (get_header(request.headers, b"meshq-token") or b"").decode("latin-1")
         now = self._clock.monotonic()
-        if (
-            not self._is_token_authorized(token)
-            and now >= self._authorizations_read_at + TAP_AUTHORIZATION_REFRESH_SECONDS
-        ):
+        may_refresh = now >= self._authorizations_read_at + TAP_AUTHORIZATION_REFRESH_SECONDS
+        if may_refresh and not self._is_token_authorized(token):
             self._authorizations_read_at = now
             with suppress(RegistryUnavailableError):
                 _, self._tap_authorizations = await self._registry.read_broadcasts(
@@ -169,15 +157,15 @@ class TapApi:
                 )
         if self._is_token_authorized(token):
             return await self._poll_tap(request.target)
-        return Problem(
-            Code.DENIED, "tapping requires a token that the control API has authorized: run `meshq tap`"
-        ).as_response()
+        detail = "tapping requires a token that the control API has authorized: run `meshq tap`"
+        return Problem(Code.DENIED, detail).as_response()
 
     def _is_token_authorized(self, token: str) -> bool:
         return is_tap_authorized(self._tap_authorizations, self._identity.service, token, self._clock.mesh_ms())
 
     async def _poll_tap(self, target: bytes) -> HttpResponse:
-        query = dict(parse_qsl(target.partition(b"?")[2].decode("latin-1")))
+        _, _, raw_query = target.partition(b"?")
+        query = dict(parse_qsl(raw_query.decode("latin-1")))
         now = self._clock.monotonic()
         name = query.pop("tap", "")
         try:
@@ -188,7 +176,8 @@ class TapApi:
         if (tap := self._taps.get(name)) is None:
             if not is_valid_message_id(name) or len(self._taps) == MAX_TAPS:
                 return Problem(Code.OVERLOADED, f"{MAX_TAPS} taps are already open").as_response()
-            tap = self._taps[name] = Tap(tap_options, self._identity.version, now)
+            tap = Tap(tap_options, self._identity.version, now)
+            self._taps[name] = tap
             if len(self._taps) == 1:
                 self._journal.listeners.append(self._on_journal_entry)
             logger.info(
@@ -212,9 +201,8 @@ class TapApi:
 
     def _expire_idle_taps(self, now: float) -> None:
         """Remove taps that are no longer polled. Clients do not close them explicitly."""
-        if any(now > tap.last_poll_at + IDLE_TIMEOUT_SECONDS for tap in self._taps.values()):
-            self._taps = {
-                name: tap for name, tap in self._taps.items() if now <= tap.last_poll_at + IDLE_TIMEOUT_SECONDS
-            }
-            if not self._taps:
-                self._journal.listeners.remove(self._on_journal_entry)
+        idle_names = [name for name, tap in self._taps.items() if now > tap.last_poll_at + IDLE_TIMEOUT_SECONDS]
+        for name in idle_names:
+            del self._taps[name]
+        if idle_names and not self._taps:
+            self._journal.listeners.remove(self._on_journal_entry)

@@ -67,9 +67,8 @@ class SidecarListeners:
     async def open(self, settings: Settings, outbound_proxy: AppPortHandlers, admin_api: AdminApi) -> None:
         async def serve(handler: HttpHandler, port: int, setting_name: str) -> None:
             stream_filter = partial(outbound_proxy.should_stream, port)
-            await _listen_on_loopback(
-                partial(self._server.listen, handler=handler, stream_filter=stream_filter), port, setting_name
-            )
+            listen = partial(self._server.listen, handler=handler, stream_filter=stream_filter)
+            await _listen_on_loopback(listen, port, setting_name)
 
         try:
             await serve(outbound_proxy.handle, settings.port, "MESHQ_PORT")
@@ -80,7 +79,7 @@ class SidecarListeners:
             await self._listen_for_dns(settings)
             await listen_for_admin(self._admin_server, settings.admin_port, admin_api)
         except PortUnavailableError:
-            await self.close(0)
+            await self.close(timeout=0)
             raise
 
     async def _listen_for_dns(self, settings: Settings) -> None:
@@ -111,8 +110,10 @@ async def listen_for_admin(server: HttpServer, port: int, admin_api: AdminApi) -
     Raises:
         PortUnavailableError: The port cannot be opened.
     """
-    for host in ("0.0.0.0", "::") if has_ipv6_loopback() else ("0.0.0.0",):
-        await listen_at(lambda host, port: server.listen(host, port, admin_api.handle), host, port, "MESHQ_ADMIN_PORT")
+    listen = partial(server.listen, handler=admin_api.handle)
+    await listen_at(listen, "0.0.0.0", port, "MESHQ_ADMIN_PORT")
+    if has_ipv6_loopback():
+        await listen_at(listen, "::", port, "MESHQ_ADMIN_PORT")
 
 
 async def _listen_on_loopback(listen: ListenFunction, port: int, setting_name: str) -> None:
@@ -144,7 +145,12 @@ async def listen_at(listen: ListenFunction, host: str, port: int, setting_name: 
 
 def build_zone(settings: Settings) -> Zone:
     """Return the zone of mesh DNS. Its SRV records prefer port 80, and then the first host port."""
-    port = 80 if 80 in settings.host_ports else (*settings.host_ports, settings.port)[0]
+    if 80 in settings.host_ports:
+        port = 80
+    elif settings.host_ports:
+        port = settings.host_ports[0]
+    else:
+        port = settings.port
     return Zone(settings.domain, port, has_ipv6_loopback(), settings.namespace)
 
 

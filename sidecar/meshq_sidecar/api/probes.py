@@ -91,5 +91,6 @@ class PodProbes:
         is_outage = bool(checks["broker"] or checks["registry"]) and not self._broker.state.is_rejected
         if self._was_ready or self._is_mesh_optional or is_outage:
             checks = {name: error for name, error in checks.items() if name not in SERVER_CHECKS}
-        self._was_ready = self._was_ready or not any(checks.values())
+        if not any(checks.values()):
+            self._was_ready = True
         return checks

@@ -29,24 +29,24 @@ class ProgressApi:
         Raises:
             ProblemError: The body is invalid.
         """
-        message_id, _, resource = (
-            target.partition(b"?")[0][len(MESSAGES_PATH_PREFIX) :].decode("latin-1").partition("/")
-        )
+        path, _, _ = target.partition(b"?")
+        message_id, _, resource = path.removeprefix(MESSAGES_PATH_PREFIX).decode("latin-1").partition("/")
         if resource != "progress":
             exchange.respond(not_found_response("use PUT /v1/messages/<Meshq-Message-Id>/progress"))
         elif exchange.request.method != b"PUT":
             exchange.respond(method_not_allowed_response(b"PUT", "use PUT to report progress"))
         else:
             progress = _parse_body(exchange.request.body or b"")
-            if self.receiver.awaits_response(message_id):
-                self.receiver.jobs.on_progress(message_id, progress)
-                exchange.respond(HttpResponse(204, headers=[]))
-            else:
-                detail = (
-                    f"the app is not processing the message {message_id[:64]!r}: the attempt has ended or was "
-                    "cancelled, or this is not its Meshq-Message-Id"
-                )
-                exchange.respond(not_found_response(detail))
+            exchange.respond(self._record(message_id, progress))
+
+    def _record(self, message_id: str, progress: Progress) -> HttpResponse:
+        if not self.receiver.awaits_response(message_id):
+            return not_found_response(
+                f"the app is not processing the message {message_id[:64]!r}: the attempt has ended or was "
+                "cancelled, or this is not its Meshq-Message-Id"
+            )
+        self.receiver.jobs.on_progress(message_id, progress)
+        return HttpResponse(204, headers=[])
 
 
 def _parse_body(body: bytes) -> Progress:

@@ -11,9 +11,10 @@ import logging
 from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable
 from contextlib import suppress
-from itertools import islice, takewhile
+from itertools import islice
 from typing import Any
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from meshq.core.blobs import BlobRef
@@ -82,6 +83,12 @@ MAX_EVENT_STREAMS = 1000
 EVENT_POLL_SECONDS = 0.5
 EVENT_KEEPALIVE_SECONDS = 15.0
 """The interval of comments in an idle event stream, which keep proxies from closing it (HTML Standard, section 9.2.7)."""
+_KEEPALIVE_COMMENT = b":\n\n"
+
+
+class _AcceptedCall(Struct, frozen=True):
+    callee: str
+    accepted_ms: int
 
 
 class RequestsApi:
@@ -110,9 +117,10 @@ class RequestsApi:
         self._claim_check = claim_check
         self._secret = secret
         self._service = service
-        self._unrecorded_calls: OrderedDict[str, tuple[str, int]] = OrderedDict()
-        """Maps call ids to the called service and the acceptance time, for calls that are not yet in the store."""
+        self._unrecorded_calls: OrderedDict[str, _AcceptedCall] = OrderedDict()
+        """The calls that are not yet in the store, by ID."""
         self._recorded_calls: OrderedDict[str, str] = OrderedDict()
+        """Maps the IDs of the latest calls that were written to the store to the called service."""
         self._read_semaphore = asyncio.Semaphore(MAX_CONCURRENT_READS)
         self._flush_loop = FlushLoop(
             "record accepted calls", self._unrecorded_calls, self._flush, FLUSH_INTERVAL_SECONDS
@@ -134,28 +142,35 @@ class RequestsApi:
     def on_accepted(self, request: Request, callee: str) -> None:
         """Record a durable call that the broker or the spool has accepted."""
         self._job_writer.put_accepted(request, callee)
-        self._unrecorded_calls[request.id] = callee, request.durable.accepted_ms
+        self._unrecorded_calls[request.id] = _AcceptedCall(callee, request.durable.accepted_ms)
         if len(self._unrecorded_calls) > MAX_UNRECORDED_CALLS:
             self._unrecorded_calls.popitem(last=False)
         self._flush_loop.wake()
 
     def get_callee(self, call_id: str) -> str:
         """Return the service that a call was sent to, or "" if this sidecar did not accept the call."""
-        return self._unrecorded_calls.get(call_id, ("", 0))[0] or self._recorded_calls.get(call_id, "")
+        if call_id in self._unrecorded_calls:
+            return self._unrecorded_calls[call_id].callee
+        return self._recorded_calls.get(call_id, "")
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         method = exchange.request.method
-        call_id = target.partition(b"?")[0][len(REQUESTS_PATH_PREFIX) :].decode("latin-1")
+        path, _, _ = target.partition(b"?")
+        call_id = path.removeprefix(REQUESTS_PATH_PREFIX).decode("latin-1")
         if method not in (b"GET", b"HEAD", b"DELETE"):
-            exchange.respond(
-                method_not_allowed_response(b"GET, HEAD, DELETE", "use GET to read the outcome, or DELETE to cancel")
-            )
-        elif not is_valid_message_id(call_id):
+            hint = "use GET to read the outcome, or DELETE to cancel"
+            exchange.respond(method_not_allowed_response(b"GET, HEAD, DELETE", hint))
+            return
+        if not is_valid_message_id(call_id):
             exchange.respond(_not_found_response(call_id))
+            return
+        if method == b"DELETE":
+            pending_response = self._cancel(call_id)
+        elif method == b"HEAD":
+            pending_response = self.get_outcome(call_id)
         else:
-            accept = (get_header(exchange.request.headers, b"accept") or b"") if method == b"GET" else b""
-            pending_response = self._cancel(call_id) if method == b"DELETE" else self.get_status(call_id, accept)
-            self._tasks.start(self._respond(exchange, call_id, pending_response), "handle /v1/requests")
+            pending_response = self.get_status(call_id, get_header(exchange.request.headers, b"accept") or b"")
+        self._tasks.start(self._respond(exchange, call_id, pending_response), "handle /v1/requests")
 
     async def _respond(self, exchange: HttpExchange, call_id: str, pending_response: Awaitable[HttpResponse]) -> None:
         try:
@@ -215,17 +230,17 @@ class RequestsApi:
                     return
                 data = _to_event_data(call_id, outcome, status)
                 if data != last_data or self._clock.monotonic() >= keepalive_at:
-                    stream.write(b":\n\n" if data == last_data else b"data: %b\n\n" % data)
+                    stream.write(_KEEPALIVE_COMMENT if data == last_data else b"data: %b\n\n" % data)
                     last_data = data
                     keepalive_at = self._clock.monotonic() + EVENT_KEEPALIVE_SECONDS
                 if status != b"pending":
                     stream.end()
-                elif not self._is_draining:
-                    await asyncio.sleep(EVENT_POLL_SECONDS)
-                    with suppress(StoreUnavailableError):  # the stream continues when the store is back
-                        outcome = await self._read_outcome(call_id, with_stored_body=False)
-                    continue
-                return
+                    return
+                if self._is_draining:
+                    return
+                await asyncio.sleep(EVENT_POLL_SECONDS)
+                with suppress(StoreUnavailableError):  # the stream continues when the store is back
+                    outcome = await self._read_outcome(call_id, with_stored_body=False)
         finally:
             self._event_streams.discard(stream)
             stream.abort("the job's state is no longer available from this sidecar")
@@ -250,9 +265,8 @@ class RequestsApi:
         if not (record.expired or _is_dead_lettered(record)):
             return None
         job = await self._read_job(call_id, callee)
-        if not job.is_reopened or job.state == JobState.FAILED or (record.expired and job.is_finished):
-            return None
-        return job
+        has_ended_again = job.state == JobState.FAILED or (record.expired and job.is_finished)
+        return job if job.is_reopened and not has_ended_again else None
 
     async def _read_job(self, call_id: str, callee: str) -> JobRecord:
         acceptance = self._job_writer.get(callee, self._service, call_id)
@@ -266,7 +280,8 @@ class RequestsApi:
         callee = self.get_callee(call_id) if record is None else record.callee
         if not callee:
             return _not_found_response(call_id)
-        if (job := await self._read_pending_job(call_id, callee, record)) is not None:
+        job = await self._read_pending_job(call_id, callee, record)
+        if job is not None:
             if job.state == JobState.CANCELLED:
                 return _cancelled_response()
             if job.is_finished:  # its result is on the way
@@ -274,18 +289,18 @@ class RequestsApi:
             return _pending_response(call_id, job.describe(self._clock.mesh_ms()))
         assert record is not None
         self._recorded_calls.pop(call_id, None)
+        return await self._read_result(record, with_stored_body=with_stored_body)
+
+    async def _read_result(self, record: RequestRecord, *, with_stored_body: bool) -> HttpResponse:
         if record.expired:
-            return problem_response(
-                410,
-                "Gone",
-                "the job's result is no longer stored: it is older than MESHQ_RESULT_TTL",
-                Code.RESPONSE_NOT_STORED,
-            )
+            detail = "the job's result is no longer stored: it is older than MESHQ_RESULT_TTL"
+            return problem_response(410, "Gone", detail, Code.RESPONSE_NOT_STORED)
         if record.status is not None:
             return _not_stored_response(record.status)
         assert record.result is not None
         message = _decode_result(record.result)
-        if with_stored_body and (blob := get_result_blob(message)) is not None:
+        blob = get_result_blob(message)
+        if with_stored_body and blob is not None:
             return await self._open_stored_result(message, blob, record.callee)
         return _result_response(message)
 
@@ -325,8 +340,8 @@ class RequestsApi:
         for _ in range(0, len(self._unrecorded_calls), FLUSH_BATCH_SIZE):
             batch = dict(islice(self._unrecorded_calls.items(), FLUSH_BATCH_SIZE))
             call_ids_by_service: defaultdict[str, list[str]] = defaultdict(list)
-            for call_id, (callee, _) in batch.items():
-                call_ids_by_service[callee].append(call_id)
+            for call_id, call in batch.items():
+                call_ids_by_service[call.callee].append(call_id)
             try:
                 for callee, call_ids in call_ids_by_service.items():
                     await self._store.record_accepted(self._service, callee, call_ids, PENDING_CALL_TTL_SECONDS)
@@ -341,13 +356,18 @@ class RequestsApi:
             self._stop_recording(batch)
         return True
 
-    def _list_unrecorded_before(self, cutoff_ms: float) -> dict[str, tuple[str, int]]:
-        return dict(takewhile(lambda item: item[1][1] < cutoff_ms, self._unrecorded_calls.items()))
+    def _list_unrecorded_before(self, cutoff_ms: float) -> dict[str, _AcceptedCall]:
+        calls = {}
+        for call_id, call in self._unrecorded_calls.items():
+            if call.accepted_ms >= cutoff_ms:
+                break
+            calls[call_id] = call
+        return calls
 
-    def _stop_recording(self, calls: dict[str, tuple[str, int]]) -> None:
-        for call_id, (callee, _) in calls.items():
+    def _stop_recording(self, calls: dict[str, _AcceptedCall]) -> None:
+        for call_id, call in calls.items():
             self._unrecorded_calls.pop(call_id, None)
-            self._recorded_calls[call_id] = callee
+            self._recorded_calls[call_id] = call.callee
         while len(self._recorded_calls) > MAX_RECORDED_CALLS:
             self._recorded_calls.popitem(last=False)
 
@@ -389,9 +409,12 @@ def _to_event_data(call_id: str, outcome: HttpResponse, status: bytes) -> bytes:
     """Convert a response of `get_outcome` to one line of JSON. `status` is its Meshq-Request-Status."""
     if status == b"pending":
         return json.dumps(json.loads(outcome.body or b"")).encode()
-    state, reason = (get_header(outcome.headers, name) for name in (b"meshq-job-state", b"meshq-request-reason"))
-    fields = {"status": status, "state": state, "reason": reason}
-    return json.dumps({"id": call_id} | {name: value.decode() for name, value in fields.items() if value}).encode()
+    event = {"id": call_id, "status": status.decode()}
+    if state := get_header(outcome.headers, b"meshq-job-state"):
+        event["state"] = state.decode()
+    if reason := get_header(outcome.headers, b"meshq-request-reason"):
+        event["reason"] = reason.decode()
+    return json.dumps(event).encode()
 
 
 def _not_stored_response(status: int) -> HttpResponse:

@@ -81,7 +81,8 @@ class ApiRouter:
         path = target.partition(b"?")[0]
         if exchange.request.method not in READ_METHODS and path.startswith(_CSRF_PROTECTED_PATHS):
             check_csrf_header(parsed_headers, self.has_api_token)
-        if (stream := exchange.request.stream) is not None and not path.startswith(PUBLISH_PREFIX):
+        stream = exchange.request.stream
+        if stream is not None and not path.startswith(PUBLISH_PREFIX):
             stream.cancel()
             if not stream.is_tunnel:
                 raise problem_error(
@@ -95,22 +96,24 @@ class ApiRouter:
             self.progress_handler(exchange, parsed_headers, target)
         elif path == SUBSCRIPTIONS_PATH or path.startswith(SUBSCRIPTIONS_PATH + b"/"):
             self.subscriptions_handler(exchange, parsed_headers, target)
-        elif route := self._routes.get(SERVICES_PATH if path.startswith(SERVICES_PATH + b"/") else path):
-            methods, handler = route
-            if exchange.request.method in methods:
-                handler(exchange, parsed_headers, target)
-            else:
-                allowed_methods = b", ".join(methods)
-                exchange.respond(
-                    method_not_allowed_response(allowed_methods, f"this path allows only {allowed_methods.decode()}")
-                )
+        elif path.startswith(SERVICES_PATH + b"/"):
+            self._dispatch(SERVICES_PATH, exchange, parsed_headers, target)
+        elif path in self._routes:
+            self._dispatch(path, exchange, parsed_headers, target)
         else:
-            exchange.respond(
-                not_found_response(
-                    "the API is under /v1/: services, self, link, publish/<event>, subscriptions, requests/<id>, "
-                    "messages/<id>/progress; calls go to /v1/call/<service>[@<selector>]/<path>"
-                )
+            hint = (
+                "the API is under /v1/: services, self, link, publish/<event>, subscriptions, requests/<id>, "
+                "messages/<id>/progress; calls go to /v1/call/<service>[@<selector>]/<path>"
             )
+            exchange.respond(not_found_response(hint))
+
+    def _dispatch(self, route: bytes, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
+        methods, handler = self._routes[route]
+        if exchange.request.method in methods:
+            handler(exchange, parsed_headers, target)
+        else:
+            allowed = b", ".join(methods)
+            exchange.respond(method_not_allowed_response(allowed, f"this path allows only {allowed.decode()}"))
 
 
 def check_csrf_header(parsed_headers: SplitHeaders, has_api_token: bool) -> None:
@@ -177,14 +180,12 @@ class AdminApi:
         elif path == TAP_PATH:
             self.tap_handler(exchange)
         else:
-            exchange.respond(
-                HttpResponse(200, [(b"Content-Type", self.metrics_content_type.encode())], self.render_metrics())
-            )
+            headers = [(b"Content-Type", self.metrics_content_type.encode())]
+            exchange.respond(HttpResponse(200, headers, self.render_metrics()))
 
 
 def _build_checks_response(checks: dict[str, str]) -> HttpResponse:
     ready = not any(checks.values())
     body = {"ready": ready, "checks": {name: error or "ok" for name, error in checks.items()}}
-    return HttpResponse(
-        200 if ready else 503, [(b"Content-Type", b"application/json")], json.dumps(body, indent=1).encode() + b"\n"
-    )
+    status = 200 if ready else 503
+    return HttpResponse(status, [(b"Content-Type", b"application/json")], json.dumps(body, indent=1).encode() + b"\n")

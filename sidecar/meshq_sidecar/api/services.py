@@ -61,7 +61,7 @@ class ServicesApi:
             ProblemError: The query string is invalid, or there are too many blocking queries.
         """
         path, _, query = target.partition(b"?")
-        service_name = path[len(PATH) + 1 :].decode("latin-1")
+        service_name = path.removeprefix(PATH).removeprefix(b"/").decode("latin-1")
         wait_seconds = self._get_wait_seconds(query.decode("latin-1"))
         if wait_seconds <= 0 or self._closed:
             exchange.respond(self._get_response(service_name))
@@ -88,7 +88,9 @@ class ServicesApi:
             raise problem_error(
                 Code.BAD_REQUEST, f"index: {index} is not a valid revision; use the value of Meshq-Index"
             )
-        return wait_seconds if index == max(self._snapshot.revision, 0) > 0 else 0.0
+        revision = self._snapshot.revision
+        is_up_to_date = revision > 0 and index == revision
+        return wait_seconds if is_up_to_date else 0.0
 
     def _respond_to_blocking_queries(self) -> None:
         for exchange in list(self._blocking_queries):

@@ -53,10 +53,10 @@ class SidecarStatus:
     def run_readiness_checks(self) -> dict[str, str]:
         """Return each `/readyz` check's name and error, where "" means that the check passed."""
         broker_state = self.broker.state
-        checks = {
-            "broker": broker_state.error
-            or ("" if broker_state.can_publish and broker_state.can_consume else "connecting")
-        }
+        checks = {"broker": broker_state.error}
+        is_connected = broker_state.can_publish and broker_state.can_consume
+        if not is_connected and not broker_state.error:
+            checks["broker"] = "connecting"
         checks |= self.membership.run_readiness_checks()
         if self.is_serving():
             checks["app"] = "" if self.app.health.is_healthy else self.app.health.unhealthy_reason
@@ -73,9 +73,8 @@ class SidecarStatus:
 
     def get_load(self) -> InstanceLoad:
         capacity = min(self.receiver.admission.capacity.current_capacity, self.settings.app_max_open)
-        return InstanceLoad(
-            self.receiver.in_flight - len(self.receiver.admission.parked), capacity if self.is_serving() else 0
-        )
+        in_flight = self.receiver.in_flight - len(self.receiver.admission.parked)
+        return InstanceLoad(in_flight=in_flight, capacity=capacity if self.is_serving() else 0)
 
     def get_learned_capacity(self) -> int | None:
         """Return the concurrency limit measured from the app's behaviour, or None if it is not below the setting."""
@@ -84,8 +83,6 @@ class SidecarStatus:
 
     def as_json(self) -> dict[str, Any]:
         priority_support = self.broker.priority_support
-        spool = self.spool
-        forwarder = self.spool_forwarder
         return {
             **self.membership.as_json(),
             "topics": list(self.topics) if self.is_serving() else [],
@@ -98,25 +95,36 @@ class SidecarStatus:
             "admission": self.receiver.admission.status._asdict() if self.is_serving() else None,
             "pending": len(self.request_reply_client) + len(self.durable_sender),
             "checks": {name: error or "ok" for name, error in self.run_readiness_checks().items()},
-            "identity": "authenticated"
-            if self.broker.user == self.settings.service
-            else "claimed: the broker user name differs from the service name, so the broker cannot verify it",
+            "identity": self._describe_identity(),
             "dns": self.get_dns_status(),
             "priorities": None if priority_support is None else priority_support.value,
             "largestMessage": self.broker.max_message_bytes,
             "links": len(self.app.links),
             "circuit": self.receiver.admission.circuit_breaker.state.value,
             "subscriptions": len(self.subscription_manager),
-            "spool": None
-            if spool is None or forwarder is None
-            else {
-                "waiting": spool.message_count,
-                "bytes": spool.size_bytes,
-                "error": spool.error or forwarder.error or "ok",
-            },
-            "blobStore": self.blob_store and {"url": self.settings.blob_url, "error": self.blob_store.error or "ok"},
+            "spool": self._describe_spool(),
+            "blobStore": self._describe_blob_store(),
             "meshq": __version__,
         }
+
+    def _describe_identity(self) -> str:
+        if self.broker.user == self.settings.service:
+            return "authenticated"
+        return "claimed: the broker user name differs from the service name, so the broker cannot verify it"
+
+    def _describe_spool(self) -> dict[str, Any] | None:
+        if self.spool is None or self.spool_forwarder is None:
+            return None
+        return {
+            "waiting": self.spool.message_count,
+            "bytes": self.spool.size_bytes,
+            "error": self.spool.error or self.spool_forwarder.error or "ok",
+        }
+
+    def _describe_blob_store(self) -> dict[str, Any] | None:
+        if self.blob_store is None:
+            return None
+        return {"url": self.settings.blob_url, "error": self.blob_store.error or "ok"}
 
     def register_gauges(self, gauges: Metrics) -> None:
         broker = self.broker
@@ -253,12 +261,10 @@ class SelfApi:
         self.app_pause.resume()
         if (operator_pause := self.operator_pause.as_json()) is not None:
             reason_suffix = f" ({operator_pause['reason']})" if operator_pause["reason"] else ""
-            until_text = (
-                f"until {operator_pause['until']}" if operator_pause["until"] else "until an operator resumes it"
-            )
+            until = operator_pause["until"] or "an operator resumes it"
             raise problem_error(
                 Code.DENIED,
-                f"an operator paused this instance{reason_suffix}, {until_text}; the app cannot end that pause: "
+                f"an operator paused this instance{reason_suffix}, until {until}; the app cannot end that pause: "
                 f"run `meshq resume {self.registration.instance.id}`",
             )
         exchange.respond(json_response(self.get_status()))

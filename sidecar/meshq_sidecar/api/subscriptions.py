@@ -62,7 +62,8 @@ class SubscriptionsApi:
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         method = exchange.request.method
-        name = unquote(target.partition(b"?")[0][len(PATH) + 1 :].decode("latin-1"))
+        path, _, _ = target.partition(b"?")
+        name = unquote(path.removeprefix(PATH).removeprefix(b"/").decode("latin-1"))
         if method in READ_METHODS:
             exchange.respond(self._get(name))
         elif not name:
@@ -112,24 +113,33 @@ class SubscriptionsApi:
             previous_record, subscription_json = await self.subscription_manager.put(subscription)
         except SubscriptionConflictError as error:
             return conflict_response(str(error))
-        if (timeout := subscription.timeout or 0.0) > max(self.drain_timeout, DEFAULT_APP_TIMEOUT_SECONDS):
+        timeout = subscription.timeout or 0.0
+        if timeout > max(self.drain_timeout, DEFAULT_APP_TIMEOUT_SECONDS):
             # Injection cannot see a timeout that the app sets at run time.
             logger.warning(
                 "subscription %s has a timeout of %g s, but a shutdown interrupts its messages after %g s: raise "
                 "MESHQ_DRAIN_TIMEOUT, which in Kubernetes follows terminationGracePeriodSeconds",
-                name, timeout, self.drain_timeout,
-            )  # fmt: skip
+                name,
+                timeout,
+                self.drain_timeout,
+            )
         self.orphan_cleaner.on_subscription_changed()
         if previous_record is not None and previous_record.subscription.source != subscription.source:
             await self.orphan_cleaner.on_subscription_removed(previous_record, replaced=True)
-        status = 202 if subscription_json["state"] == "pending" else 201 if previous_record is None else 200
+        if subscription_json["state"] == "pending":
+            status = 202
+        elif previous_record is None:
+            status = 201
+        else:
+            status = 200
         response = json_response(subscription_json, status)
         response.headers.append((b"Location", PATH + b"/" + name.encode()))
         return response
 
     async def _delete(self, name: str) -> HttpResponse:
         try:
-            if (deleted_record := await self.subscription_manager.delete(name)) is not None:
+            deleted_record = await self.subscription_manager.delete(name)
+            if deleted_record is not None:
                 await self.orphan_cleaner.on_subscription_removed(deleted_record)
                 return HttpResponse(204, headers=[])
             remaining_event_count = await self.orphan_cleaner.remove(name)

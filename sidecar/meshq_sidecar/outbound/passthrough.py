@@ -9,13 +9,7 @@ import socket
 from collections.abc import Callable
 
 from meshq.core.errors import Code, Problem
-from meshq.core.http import (
-    FailureKind,
-    HttpRequest,
-    HttpResponse,
-    RequestFailure,
-    split_headers,
-)
+from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, split_headers
 from meshq.core.ip import is_forbidden_address
 from meshq.http.client_pool import ClientPool
 from meshq.interfaces import HttpClient, HttpExchange
@@ -67,7 +61,8 @@ class PassthroughProxy:
             _respond(exchange, _to_response(outcome, host))
 
         pool = self._http2_pool if request.protocol else self._pool
-        exchange.on_disconnect(pool.request((ip, port), upstream_request, REQUEST_TIMEOUT_SECONDS, on_outcome))
+        cancel = pool.request((ip, port), upstream_request, REQUEST_TIMEOUT_SECONDS, on_outcome)
+        exchange.on_disconnect(cancel)
 
 
 def _respond(exchange: HttpExchange, response: HttpResponse) -> None:
@@ -83,7 +78,8 @@ async def _resolve(host: str, port: int) -> str | Problem:
         address_infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except OSError as error:
         return Problem(Code.BAD_GATEWAY, f"cannot resolve {host}: {error.strerror or error}")
-    ip = str(address_infos[0][4][0])
+    *_, socket_address = address_infos[0]
+    ip = str(socket_address[0])
     try:
         forbidden = is_forbidden_address(ip) or _is_local_address(ip)
     except OSError as error:  # no IPv6 here, or too many open files

@@ -74,7 +74,7 @@ class OutboundProxy:
         settings: The sidecar's configuration.
         caller: Sends the calls.
         api_handler: Handles requests to the sidecar's own API.
-        passthrough: Forwards requests to hosts outside the mesh.
+        passthrough_proxy: Forwards requests to hosts outside the mesh.
         has_received_key: Returns whether the app received this idempotency key from another service.
         get_in_flight_requests: Returns the inbound requests that the app is processing.
     """
@@ -86,7 +86,7 @@ class OutboundProxy:
         api_handler: ApiHandler,
         passthrough_proxy: PassthroughProxy,
         has_received_key: Callable[[bytes], bool] = lambda idempotency_key: False,
-        get_in_flight_requests: Callable[[], Iterable[Request]] = tuple,
+        get_in_flight_requests: Callable[[], Iterable[Request]] = lambda: (),
     ) -> None:
         self._caller = caller
         self._api_handler = api_handler
@@ -113,10 +113,8 @@ class OutboundProxy:
             raise problem_error(Code.MISDIRECTED, CONNECT_UNSUPPORTED_DETAIL)
         parsed_headers = split_headers(request.headers)
         self._check_origin(exchange, parsed_headers)
-        if self._api_token and not compare_digest(
-            parsed_headers.control_headers.get(b"meshq-token", b""), self._api_token
-        ):
-            raise problem_error(Code.DENIED, "this sidecar requires a token: send its MESHQ_API_TOKEN as Meshq-Token")
+        if self._api_token:
+            self._check_token(parsed_headers)
         if target.startswith(b"/") or target == b"*":
             self._route_by_host(exchange, parsed_headers, target)
         else:
@@ -172,11 +170,9 @@ class OutboundProxy:
             destination = split_path(target).address
         if not isinstance(destination, Address):
             return destination is HostKind.EXTERNAL  # the sidecar's own API needs complete bodies
-        return self._caller.should_stream(
-            parse_call(
-                request, _qualify(destination, self._namespace), target, prefix=b"", presplit_headers=parsed_headers
-            )
-        )
+        address = _qualify(destination, self._namespace)
+        call = parse_call(request, address, target, prefix=b"", presplit_headers=parsed_headers)
+        return self._caller.should_stream(call)
 
     def _route_by_host(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         ignores_host = target.startswith(_HOST_INDEPENDENT_PREFIXES)
@@ -201,7 +197,7 @@ class OutboundProxy:
         url = _parse_absolute_url(target)
         name = url.hostname or ""
         port = url.port or 80
-        if {name, f"{name}:{port}"} & self._passthrough_hosts:
+        if name in self._passthrough_hosts or f"{name}:{port}" in self._passthrough_hosts:
             self._passthrough_proxy.forward(exchange, name, port, to_origin_form(target))
             return
         destination = self._parse_host(url.netloc, self._domain)
@@ -219,14 +215,7 @@ class OutboundProxy:
     def _handle_localhost_request(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         if target.startswith(PATH_PREFIX):
             address, path, prefix = split_path(target)
-            self._call(
-                exchange=exchange,
-                parsed_headers=parsed_headers,
-                address=address,
-                target=path,
-                mode=BY_PATH,
-                prefix=prefix,
-            )
+            self._call(exchange, parsed_headers, address, path, BY_PATH, prefix=prefix)
         elif exchange.request.protocol == GRPC:
             detail = f"set the channel's authority to <service>.{self._domain}, or connect to a port of MESHQ_INTERCEPT"
             raise problem_error(Code.BAD_ADDRESS, f"the gRPC call names no service: {detail}")
@@ -248,10 +237,10 @@ class OutboundProxy:
     ) -> None:
         inbound_request = self._find_inbound_request(parsed_headers)
         # Ignore a `Prefer` header that the app copied from its inbound request: it was meant for the app.
-        transparent = mode.transparent or (
-            inbound_request is not None
-            and parsed_headers.inspected_headers.get(b"prefer") == get_header(inbound_request.headers, b"prefer")
-        )
+        is_prefer_copied = False
+        if inbound_request is not None:
+            inbound_prefer = get_header(inbound_request.headers, b"prefer")
+            is_prefer_copied = parsed_headers.inspected_headers.get(b"prefer") == inbound_prefer
         call = parse_call(
             request=exchange.request,
             address=_qualify(address, self._namespace),
@@ -259,12 +248,11 @@ class OutboundProxy:
             prefix=prefix,
             presplit_headers=parsed_headers,
             route=mode.metric_label,
-            transparent=transparent,
+            transparent=mode.transparent or is_prefer_copied,
             accepts_stream=exchange.accepts_stream,
         )
-        if (
-            idempotency_key := parsed_headers.inspected_headers.get(b"idempotency-key")
-        ) is not None and self._has_received_idempotency_key(idempotency_key):
+        idempotency_key = parsed_headers.inspected_headers.get(b"idempotency-key")
+        if idempotency_key is not None and self._has_received_idempotency_key(idempotency_key):
             call = replace(call, key_forwarded=True)
         if call.durable is None:
             # An app that forwards all headers has not asked for ordering, which a request-reply call rejects.
@@ -273,7 +261,8 @@ class OutboundProxy:
         elif call.deadline_ms is not None and self._is_propagated_deadline(call.deadline_ms):
             call = replace(call, deadline_ms=None)
         exchange.release_request()
-        exchange.on_disconnect(self._caller.call(call, exchange.respond))
+        cancel = self._caller.call(call, exchange.respond)
+        exchange.on_disconnect(cancel)
 
     def _is_propagated_deadline(self, deadline_ms: int) -> bool:
         return any(request.deadline_ms == deadline_ms for request in self._get_in_flight_requests())
@@ -285,6 +274,11 @@ class OutboundProxy:
             return None
         return next((request for request in self._get_in_flight_requests() if request.id.encode() == message_id), None)
 
+    def _check_token(self, parsed_headers: SplitHeaders) -> None:
+        token = parsed_headers.control_headers.get(b"meshq-token", b"")
+        if not compare_digest(token, self._api_token):
+            raise problem_error(Code.DENIED, "this sidecar requires a token: send its MESHQ_API_TOKEN as Meshq-Token")
+
     def _check_origin(self, exchange: HttpExchange, parsed_headers: SplitHeaders, *, check_host: bool = False) -> None:
         """Reject cross-origin requests from web pages.
 
@@ -293,14 +287,13 @@ class OutboundProxy:
         """
         if not self._checks_origin:
             return
-        method, _, headers, *_ = exchange.request
-        origin, host = (
-            parsed_headers.inspected_headers.get(name, b"").decode("latin-1") for name in (b"origin", b"host")
-        )
+        headers = exchange.request.headers
+        origin = parsed_headers.inspected_headers.get(b"origin", b"").decode("latin-1")
+        host = parsed_headers.inspected_headers.get(b"host", b"").decode("latin-1")
         cross_origin = self._is_foreign_origin(origin, self._domain) if origin else is_cross_site(headers)
         if check_host and host and not cross_origin:
             cross_origin = self._is_foreign_origin(f"http://{host}", self._domain)
-        if cross_origin and (is_preflight(method, headers) or not has_preflighted_header(headers)):
+        if cross_origin and (is_preflight(exchange.request.method, headers) or not has_preflighted_header(headers)):
             raise problem_error(
                 Code.DENIED,
                 f"a page of another website ({_quote_truncated(origin or host)}) may not call the sidecar; "

@@ -4,10 +4,7 @@ from functools import lru_cache
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.topology import NAME_PREFIX, parse_queue_name
-from meshq.interfaces import (
-    Publication,
-    Spool,
-)
+from meshq.interfaces import Publication, Spool
 
 MAX_STARTUP_SCAN_RECORDS = 10_000
 """Maximum number of spooled messages from an earlier process that are counted at startup (about 0.1 s of work).
@@ -50,5 +47,7 @@ class SpoolCounts:
 
 @lru_cache(maxsize=1024)  # apps send to the same few destinations repeatedly
 def _get_topic(exchange: str, routing_key: str) -> str | None:
-    parsed_queue_name = parse_queue_name(f"{NAME_PREFIX}{routing_key}") if exchange == topology.CALLS_EXCHANGE else None
+    if exchange != topology.CALLS_EXCHANGE:
+        return None
+    parsed_queue_name = parse_queue_name(f"{NAME_PREFIX}{routing_key}")
     return None if parsed_queue_name is None else parsed_queue_name.topic

@@ -73,11 +73,15 @@ FAILURE_DETAILS = {
     PublishOutcome.DENIED: "the broker denied permission to publish to this destination",
 }
 MAX_DESTINATIONS = 1_000
-MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 1.0, 5.0
-"""Bounds of the exponential backoff after a failed publication."""
-MIN_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS = 0.05, 5.0
-"""Bounds of the interval between checks of whether the broker is available again."""
-UNTIL_SENT = RetryWindow({PublishOutcome.UNAVAILABLE: math.inf, PublishOutcome.FULL: math.inf})
+"""Maximum number of destinations whose rejection score is remembered."""
+MIN_BACKOFF_SECONDS = 1.0
+"""The first delay of the exponential backoff after a failed publication."""
+MAX_BACKOFF_SECONDS = 5.0
+MIN_POLL_INTERVAL_SECONDS = 0.05
+"""The first interval between checks of whether the broker is available again."""
+MAX_POLL_INTERVAL_SECONDS = 5.0
+NOT_SENT_OUTCOMES = (PublishOutcome.UNAVAILABLE, PublishOutcome.FULL)
+UNTIL_SENT = RetryWindow(dict.fromkeys(NOT_SENT_OUTCOMES, math.inf))
 SUSPENSION_SECONDS = 60.0
 """How long a destination is suspended when its messages can be neither forwarded nor dead-lettered."""
 
@@ -115,7 +119,8 @@ class _Window:
         outcome.add_done_callback(self._completed.put_nowait)
 
     async def next_outcome(self) -> tuple[_Attempt, PublishOutcome]:
-        attempt = self._attempts.pop(outcome := await self._completed.get())
+        outcome = await self._completed.get()
+        attempt = self._attempts.pop(outcome)
         self._size_bytes -= len(attempt.record.publication.body)
         self._ordering_scopes -= attempt.ordering_scopes
         return attempt, outcome.result()
@@ -151,7 +156,7 @@ class SpoolForwarder:
         self._publisher = publisher
         self._clock = clock
         self._metrics = metrics
-        self._service = parse_topic(own_topic)[0]
+        self._service, _ = parse_topic(own_topic)
         self._unreported_key = topology.unreported_dead_letter_key(own_topic)
         self._dead_letter_queue = topology.dead_letter_queue(own_topic)
         self._identity = identity
@@ -199,10 +204,11 @@ class SpoolForwarder:
         with suppress(TimeoutError):
             async with TimeLimit(timeout):
                 while self._has_backlog():
-                    await _cleared(self._spool_changed).wait()
-        if left := self._spool.message_count:
+                    self._spool_changed.clear()
+                    await self._spool_changed.wait()
+        if count := self._spool.message_count:
             logger.warning(
-                "shutting down before the spool is empty: %d messages stay in the spool for the next start", left
+                "shutting down before the spool is empty: %d messages stay in the spool for the next start", count
             )
 
     async def run(self) -> None:
@@ -224,7 +230,8 @@ class SpoolForwarder:
                     restart_at += random.uniform(MIN_BACKOFF_SECONDS, max_seconds)
                     failure_count += 1
                 while self._window:  # further failures are not scored, because they may have the same cause
-                    self._settle_success(*await self._window.next_outcome())
+                    attempt, outcome = await self._window.next_outcome()
+                    self._settle_success(attempt, outcome)
                 await asyncio.sleep(restart_at - loop.time())
                 self._window.limit = 1
                 self._spool.rewind()
@@ -236,7 +243,8 @@ class SpoolForwarder:
             for _ in range(MAX_SENDS_PER_ITERATION):
                 while (record := self._spool.read_next()) is None:
                     self._spool_changed.set()  # for `drain`: the last records may have been suspended or corrupt
-                    await _cleared(self._spool_changed).wait()
+                    self._spool_changed.clear()
+                    await self._spool_changed.wait()
                 await self._send(_Attempt(record, get_ordering_scopes(record.publication)))
             await asyncio.sleep(0)
 
@@ -246,13 +254,17 @@ class SpoolForwarder:
         can_publish = True
         while True:
             while not self._window.has_room(attempt):
-                await _cleared(self._capacity_changed).wait()
-            if self._suspension.skip(attempt.record) or (can_publish and await self._try_publish(attempt)):
+                self._capacity_changed.clear()
+                await self._capacity_changed.wait()
+            if self._suspension.skip(attempt.record):
+                return
+            if can_publish and await self._try_publish(attempt):
                 return
             self._retry_error = ""
             seconds = backoff_seconds(poll_count, MIN_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS)
-            await wait_for_event(_cleared(self._capacity_changed), seconds)
-            poll_count = poll_count + 1
+            self._capacity_changed.clear()
+            await wait_for_event(self._capacity_changed, seconds)
+            poll_count += 1
             can_publish = self._publisher.broker.state.can_publish
 
     async def _try_publish(self, attempt: _Attempt) -> bool:
@@ -263,9 +275,10 @@ class SpoolForwarder:
         except (ValueError, OverflowError) as error:
             self._start_dead_letter(attempt, f"the message cannot be encoded for the broker: {error}")
         else:
-            if outcome.done() and outcome.result() in UNTIL_SENT.seconds:
+            immediate_outcome = outcome.result() if outcome.done() else None
+            if immediate_outcome in NOT_SENT_OUTCOMES:
                 return False
-            if not outcome.done() or outcome.result() is not PublishOutcome.EXPIRED:
+            if immediate_outcome is not PublishOutcome.EXPIRED:
                 self._window.add(attempt, outcome)
                 return True
             self._start_dead_letter(attempt, DEADLINE_PASSED_DETAIL)
@@ -283,20 +296,20 @@ class SpoolForwarder:
                     was_alone = self._window.limit == 1
                     if self._settle_success(attempt, outcome):
                         self._window.limit = min(self._window.limit + 1, MAX_IN_FLIGHT)
-                    elif outcome in UNTIL_SENT.seconds or (outcome is PublishOutcome.UNKNOWN and not was_alone):
+                    elif outcome in NOT_SENT_OUTCOMES or (outcome is PublishOutcome.UNKNOWN and not was_alone):
                         return True  # the connection or another message may be the cause
                     elif outcome is PublishOutcome.TOO_LARGE and not attempt.dead_letter_detail:
                         self._start_dead_letter(attempt, FAILURE_DETAILS[outcome])
                     elif self._add_rejection(attempt, outcome) < MAX_REJECTION_SCORE:
                         self._retry_error = self._describe_failure(attempt, outcome)
                         return True
-                    elif attempt.dead_letter_detail:
+                    elif attempt.dead_letter_detail:  # the dead letter has been rejected too often as well
                         self._suspend(attempt.record, self._describe_failure(attempt, outcome))
                         suspension_timeout.reschedule(self._suspension.ends_at)
                     elif was_alone:
                         self._start_dead_letter(attempt, FAILURE_DETAILS[outcome])
                     else:
-                        return False
+                        return False  # resend it alone, to be sure that this message is the cause
         self._suspension = _Suspension()
         return False
 
@@ -306,9 +319,8 @@ class SpoolForwarder:
             is_optional = not attempt.dead_letter_detail and may_be_unroutable(attempt.record.publication)
             if outcome is not PublishOutcome.UNROUTABLE or not is_optional:
                 return False
-            self._metrics.count(
-                "result_unroutable" if attempt.record.publication.kind == "result" else "event_unrouted"
-            )
+            is_result = attempt.record.publication.kind == "result"
+            self._metrics.count("result_unroutable" if is_result else "event_unrouted")
             self._remove(attempt.record)
         if self._rejection_scores:
             self._rejection_scores.pop(self._get_attempted_destination(attempt), None)
@@ -329,6 +341,7 @@ class SpoolForwarder:
         """Add a failure to its destination's rejection score, and return the new score."""
         scores = self._rejection_scores
         destination = self._get_attempted_destination(attempt)
+        # Reinserting keeps the least recently rejected destination first.
         scores[destination] = scores.pop(destination, 0) + REJECTION_WEIGHTS.get(outcome, 1)
         if len(scores) > MAX_DESTINATIONS:
             del scores[next(iter(scores))]
@@ -350,7 +363,8 @@ class SpoolForwarder:
             suspension.destinations.add(_get_destination(record.publication))
         self._errors_by_sequence[record.sequence] = error
         suspension.sequences.add(record.sequence)
-        suspension.ends_at = suspension.ends_at or asyncio.get_running_loop().time() + SUSPENSION_SECONDS
+        if suspension.ends_at is None:
+            suspension.ends_at = asyncio.get_running_loop().time() + SUSPENSION_SECONDS
         self._spool_changed.set()
 
     def _start_dead_letter(self, attempt: _Attempt, detail: str) -> None:
@@ -392,11 +406,6 @@ class SpoolForwarder:
             logger.error("dead-lettered message %s for %s: %s", original.message_id, original.routing_key, detail)
             self._metrics.count(f"dead_lettered:{reason}")
         return outcome
-
-
-def _cleared(event: asyncio.Event) -> asyncio.Event:
-    event.clear()
-    return event
 
 
 def _get_destination(publication: Publication) -> ExchangeAndKey:

@@ -62,7 +62,7 @@ class ActiveSubscription:
         self._exit_stack = AsyncExitStack()
 
     def start(self, create_copier: Callable[[ReplaySpec], ReplayCopier]) -> None:
-        self._exit_stack.callback(self._consume_only, ())
+        self._exit_stack.callback(self._consume_only, queues=())
         if self.subscription.mode is SubscriptionMode.REPLAY:
             self.replay_copier = create_copier(build_replay_spec(self.subscription, self.queues[0], self.record.major))
             self._exit_stack.push_async_callback(self.replay_copier.release_lease)
@@ -78,7 +78,8 @@ class ActiveSubscription:
         if self.replay_copier is not None and not is_declared_by_other_version(get_service(), self.declaration):
             await self.replay_copier.clear_position()
         forwarded_queues = self.declaration.forwarded_queues(self.identity.service, get_service().majors)
-        topologies = [self.topology, *map(subscription_topology, {*self.version_queues, *forwarded_queues})]
+        other_queues = {*self.version_queues, *forwarded_queues}
+        topologies = [self.topology] + [subscription_topology(queue) for queue in other_queues]
         if is_declared_by_other_version(get_service(), self.declaration):  # the snapshot may have changed meanwhile
             for topology in topologies:
                 self.broker.forget_topology(topology)
@@ -132,7 +133,8 @@ def build_queue_source(
     main_queue = subscription_queue(identity.service, subscription.name, subscription.source)
     if queue == subscription.external_queue:
         return source._replace(retry_queue=main_queue)
-    if (parsed_name := parse_subscription_queue(queue)) is not None and parsed_name.major is not None:
+    parsed_name = parse_subscription_queue(queue)
+    if parsed_name is not None and parsed_name.major is not None:
         return source._replace(event_splitter=None, forwarded_from_queue=main_queue, split_queue=split_queue(queue))
     if event_splitter is not None:
         return source._replace(split_queue=split_queue(version_queue(queue, identity.version.major)))

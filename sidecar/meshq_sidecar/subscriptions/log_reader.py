@@ -26,11 +26,11 @@ logger = logging.getLogger(__name__)
 
 MAX_UNCONFIRMED_COPIES = 200
 """Maximum number of messages read from the event log whose copies the broker has not confirmed yet."""
-RETRY_DELAY_SECONDS, CONFIRM_WINDOW_FULL_RETRY_SECONDS = 1.0, 0.05
-"""Delay before a failed publication is retried.
-
-The shorter delay applies if it failed only because too many messages were awaiting a publisher confirm.
-"""
+RETRY_DELAY_SECONDS = 1.0
+"""Delay before a failed publication is retried."""
+CONFIRM_WINDOW_FULL_RETRY_SECONDS = 0.05
+"""The delay if it failed only because too many messages were awaiting a publisher confirm."""
+CHECKSUM_BITS = 32
 FINAL_OUTCOMES = {PublishOutcome.CONFIRMED, PublishOutcome.TOO_LARGE}
 VERIFY_TIMEOUT_SECONDS = 5.0
 """Time after which an event counts as missing. The broker reports no error for an offset beyond the end of a log."""
@@ -45,6 +45,7 @@ class _PendingCopy:
     publication: Publication
     confirmed: bool = False
     may_be_queued: bool = False
+    """Whether a publication got no confirm, so that the copy may have reached the queue."""
 
 
 class LogReader:
@@ -128,7 +129,8 @@ class LogReader:
     def _on_delivery(self, delivery: Delivery) -> None:
         if self.closed:
             return
-        offset = self._last_offset = _get_offset(delivery, self._last_offset + 1)
+        offset = _get_offset(delivery, default=self._last_offset + 1)
+        self._last_offset = offset
         message_id = delivery.message_id if is_valid_external_id(delivery.message_id) else f"log-{offset}"
         body = _build_copy_body(
             delivery=delivery,
@@ -138,19 +140,16 @@ class LogReader:
             replay_started_ms=self._replay_started_ms,
             user=self._publisher.broker.user,
         )
-        pending_copy = _PendingCopy(
-            delivery,
-            offset,
-            Publication(
-                exchange=topology.DELAY_EXCHANGE,
-                routing_key=self._routing_key,
-                body=body,
-                message_id=message_id,
-                kind="event",
-                priority=delivery.priority,
-                reports_late_confirm=True,
-            ),
+        publication = Publication(
+            exchange=topology.DELAY_EXCHANGE,
+            routing_key=self._routing_key,
+            body=body,
+            message_id=message_id,
+            kind="event",
+            priority=delivery.priority,
+            reports_late_confirm=True,
         )
+        pending_copy = _PendingCopy(delivery, offset, publication)
         self._unacked_copies.append(pending_copy)
         self._unsent_copies.append(pending_copy)
         self._wakeup.set()
@@ -161,35 +160,51 @@ class LogReader:
         Each failure halves the limit and each success adds one, because resending a full window would further slow an
         overloaded broker. A late confirm cancels a resend, and a closed reader only waits for it.
         """
-        in_flight = self._in_flight_copies
         limit = MAX_UNCONFIRMED_COPIES
         while not self.closed or not all(copy.confirmed for copy in self._unacked_copies):
-            while self._unsent_copies and len(in_flight) < limit:
-                copy = self._unsent_copies.popleft()
-                if copy.confirmed or (self.closed and copy.may_be_queued):
-                    continue
-                outcome = self._publisher.publish_once(copy.publication, partial(self._mark_confirmed, copy))
-                outcome.add_done_callback(lambda _: self._wakeup.set())
-                in_flight[outcome] = copy
-                if outcome.done() and not copy.confirmed:  # it was not sent
-                    break
+            self._send_copies(limit)
             await self._wakeup.wait()
-            if failures := {outcome.result() for outcome in in_flight if outcome.done()} - FINAL_OUTCOMES:
-                is_full = failures == {PublishOutcome.FULL}
-                await asyncio.sleep(CONFIRM_WINDOW_FULL_RETRY_SECONDS if is_full else RETRY_DELAY_SECONDS)
+            await self._pause_after_failures()
             self._wakeup.clear()
-            for outcome in [outcome for outcome in in_flight if outcome.done()]:
-                copy = in_flight.pop(outcome)
-                if outcome.result() is PublishOutcome.TOO_LARGE:  # only a native AMQP message can be so large
-                    event_id = copy.publication.message_id
-                    logger.error("skipping event %s in a stream replay: it is larger than the broker accepts", event_id)
-                    self._mark_confirmed(copy)
+            for outcome in self._list_finished_publications():
+                copy = self._in_flight_copies.pop(outcome)
+                self._settle_copy(copy, outcome.result())
                 if copy.confirmed:
                     limit = min(MAX_UNCONFIRMED_COPIES, limit + 1)
                 else:
                     limit = max(1, limit // 2)
-                    copy.may_be_queued |= outcome.result() is PublishOutcome.UNKNOWN
-                    self._unsent_copies.append(copy)
+
+    def _send_copies(self, limit: int) -> None:
+        while self._unsent_copies and len(self._in_flight_copies) < limit:
+            copy = self._unsent_copies.popleft()
+            if copy.confirmed or (self.closed and copy.may_be_queued):
+                continue
+            outcome = self._publisher.publish_once(copy.publication, partial(self._mark_confirmed, copy))
+            outcome.add_done_callback(lambda _: self._wakeup.set())
+            self._in_flight_copies[outcome] = copy
+            if outcome.done() and not copy.confirmed:  # it was not sent
+                return
+
+    def _list_finished_publications(self) -> list[asyncio.Future[PublishOutcome]]:
+        return [outcome for outcome in self._in_flight_copies if outcome.done()]
+
+    async def _pause_after_failures(self) -> None:
+        failures = {outcome.result() for outcome in self._list_finished_publications()} - FINAL_OUTCOMES
+        if failures == {PublishOutcome.FULL}:
+            await asyncio.sleep(CONFIRM_WINDOW_FULL_RETRY_SECONDS)
+        elif failures:
+            await asyncio.sleep(RETRY_DELAY_SECONDS)
+
+    def _settle_copy(self, copy: _PendingCopy, outcome: PublishOutcome) -> None:
+        """Skip a copy that is too large, and queue any other unconfirmed one for resending."""
+        if outcome is PublishOutcome.TOO_LARGE:  # only a native AMQP message can be so large
+            event_id = copy.publication.message_id
+            logger.error("skipping event %s in a stream replay: it is larger than the broker accepts", event_id)
+            self._mark_confirmed(copy)
+        elif not copy.confirmed:
+            if outcome is PublishOutcome.UNKNOWN:
+                copy.may_be_queued = True
+            self._unsent_copies.append(copy)
 
     def _mark_confirmed(self, copy: _PendingCopy) -> None:
         copy.confirmed = True
@@ -200,7 +215,7 @@ class LogReader:
 
 async def log_contains(broker: Broker, log_stream: str, fingerprint: int) -> bool:
     """Return whether the event log still has the message with this fingerprint, at the same offset."""
-    offset = fingerprint >> 32
+    offset = fingerprint >> CHECKSUM_BITS
     deliveries: asyncio.Queue[Delivery] = asyncio.Queue()
 
     def receive(delivery: Delivery) -> None:
@@ -219,7 +234,9 @@ async def log_contains(broker: Broker, log_stream: str, fingerprint: int) -> boo
 
 def _fingerprint(delivery: Delivery, offset: int) -> int:
     """Combine a message's offset and checksum in one number, so that the store updates them atomically."""
-    return offset << 32 | crc32(delivery.body, crc32(ascii(delivery.message_id).encode()))
+    id_checksum = crc32(ascii(delivery.message_id).encode())
+    checksum = crc32(delivery.body, id_checksum)
+    return (offset << CHECKSUM_BITS) | checksum
 
 
 def _get_offset(delivery: Delivery, default: int) -> int:

@@ -20,10 +20,7 @@ from meshq.core.errors import Code, problem_error
 from meshq.core.protocol.declarations import Topology, dead_letter_topology
 from meshq.core.registry.instances import ServiceRecord, Snapshot
 from meshq.core.subscriptions import declarations
-from meshq.core.subscriptions.model import (
-    Subscription,
-    build_subscription_topology,
-)
+from meshq.core.subscriptions.model import Subscription, build_subscription_topology
 from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.interfaces import Broker, BrokerState, Clock, Registry, RegistryUnavailableError, Store
 from meshq.messaging.publisher import Publisher
@@ -133,12 +130,13 @@ class SubscriptionManager:
     @property
     def error(self) -> str:
         """Description of the subscriptions whose mode conflicts with another major version's; "" if there are none."""
+        errors = [error for _, error in self._blocked.values()]
         # Versions that start simultaneously miss each other's declarations. The higher one then reports the conflict.
-        race_conflicts = (
-            declarations.find_mode_conflict(self.service_record, active.declaration, below_major=self.major)
-            for active in self._active.values()
-        )
-        return "; ".join(filter(None, [*(error for _, error in self._blocked.values()), *race_conflicts]))
+        for active in self._active.values():
+            conflict = declarations.find_mode_conflict(self.service_record, active.declaration, below_major=self.major)
+            if conflict:
+                errors.append(conflict)
+        return "; ".join(errors)
 
     def list_records(self) -> list[SubscriptionRecord]:
         return [active.record for active in self._active.values()]
@@ -187,7 +185,8 @@ class SubscriptionManager:
             await self._activate([active])
             await self._sync_with_registry(active.record)
             self._reconcile_needed.set()
-            return previous.record if previous else None, views.as_json(active, self.broker.state, confirmed=confirmed)
+            previous_record = None if previous is None else previous.record
+            return previous_record, views.as_json(active, self.broker.state, confirmed=confirmed)
 
     async def delete(self, name: str) -> SubscriptionRecord | None:
         """Delete the subscription from this instance, and from the broker unless another major version declares it.
@@ -240,7 +239,9 @@ class SubscriptionManager:
             else:
                 self._blocked.pop(subscription.name, None)
                 created.append(self._build(subscription, created_by_app=False))
-        topologies = [dead_letter_topology(self.topic), *(active.topology for active in created)] if created else []
+        topologies = [active.topology for active in created]
+        if created:
+            topologies.insert(0, dead_letter_topology(self.topic))
         # Declare each topology separately, so that it can be withdrawn separately, but concurrently to save round
         # trips. There is no timeout, because an instance that became ready before its bindings would miss events.
         await asyncio.gather(*map(self.broker.declare, topologies))
@@ -316,10 +317,15 @@ class SubscriptionManager:
             ProblemError: A broker permission is missing.
         """
         confirmed = await run_with_timeout(self.broker.declare(active.topology), BROKER_TIMEOUT_SECONDS)
-        if error := views.describe_rejection(active, self.broker.state) or await self._check_external_queue(active):
-            await active.undeclare(lambda: self.service_record)
-            raise problem_error(Code.DENIED, error) if "ACCESS_REFUSED" in error else SubscriptionConflictError(error)
-        return confirmed
+        error = views.describe_rejection(active, self.broker.state)
+        if not error:
+            error = await self._check_external_queue(active)
+        if not error:
+            return confirmed
+        await active.undeclare(lambda: self.service_record)
+        if "ACCESS_REFUSED" in error:
+            raise problem_error(Code.DENIED, error)
+        raise SubscriptionConflictError(error)
 
     async def _check_external_queue(self, active: ActiveSubscription) -> str:
         """Return why the subscription's external queue cannot be consumed, or ""."""

@@ -104,7 +104,10 @@ class OrphanCleaner:
         """
         records = await self._sync_records()
         await self._release_drained_orphans({record.record_key: record for record in records})
-        for record in (candidate for candidate in records if candidate.is_orphaned) if self.is_ready() else ():
+        if not self.is_ready():
+            return
+        orphans = [record for record in records if record.is_orphaned]
+        for record in orphans:
             backlog_count = await self._count_backlog(record)
             replaced = record.is_dispatched_by_event and self._is_app_fully_subscribed
             if backlog_count and replaced:
@@ -133,17 +136,24 @@ class OrphanCleaner:
     async def _release_drained_orphans(self, records: Mapping[str, SubscriptionRecord]) -> None:
         """Stop consuming orphaned subscriptions that are empty or declared again. `sweep` later deletes empty ones."""
         for record_key, (record, started_at) in list(self._draining_orphans.items()):
-            own_queues, _ = self._split_own_and_shared_queues(record)
-            latest_record = records.get(record_key)
-            if (
-                latest_record is None
-                or latest_record.idle_ms < 1000 * (self.clock.monotonic() - started_at - REPORT_INTERVAL_SECONDS / 2)
-                or (
-                    latest_record.is_orphaned and all(stats.ready == 0 for stats in await self.broker.stats(own_queues))
-                )
-            ):
+            if await self._is_drain_over(record, records.get(record_key), started_at):
                 del self._draining_orphans[record_key]
                 self.subscription_manager.release_orphan(record.subscription)
+
+    async def _is_drain_over(
+        self, record: SubscriptionRecord, latest_record: SubscriptionRecord | None, started_at: float
+    ) -> bool:
+        if latest_record is None:
+            return True
+        elapsed_seconds = self.clock.monotonic() - started_at
+        # The margin excludes a report that was already on its way when the drain began.
+        is_declared_again = latest_record.idle_ms < 1000 * (elapsed_seconds - REPORT_INTERVAL_SECONDS / 2)
+        if is_declared_again:
+            return True
+        if not latest_record.is_orphaned:
+            return False
+        own_queues, _ = self._split_own_and_shared_queues(record)
+        return all(stats.ready == 0 for stats in await self.broker.stats(own_queues))
 
     async def remove(self, name: str) -> int | None:
         """Remove the orphaned subscription with this name if its queues are empty.
@@ -154,14 +164,15 @@ class OrphanCleaner:
         Raises:
             RegistryUnavailableError: The subscription records cannot be read or written.
         """
-        orphans = [
-            record for record in await self._sync_records() if record.is_orphaned and record.subscription.name == name
-        ]
+        records = await self._sync_records()
+        orphans = [record for record in records if record.is_orphaned and record.subscription.name == name]
+        if not orphans:
+            return None
         backlogs = [(record, await self._count_backlog(record)) for record in orphans]
         for record, backlog_count in backlogs:
             if backlog_count == 0:
                 await self._delete_orphan(record)
-        return sum(backlog_count or 0 for _, backlog_count in backlogs) if backlogs else None
+        return sum(backlog_count or 0 for _, backlog_count in backlogs)
 
     async def _sync_records(self) -> list[SubscriptionRecord]:
         """Report this instance's subscriptions to the registry, and return all those recorded for its major version."""
@@ -208,16 +219,17 @@ class OrphanCleaner:
         try:
             for queue in own_queues:
                 await self.broker.delete_queue(queue)
-            await self.broker.undeclare(
-                Topology(bindings=tuple(binding for binding in bindings if binding.destination in shared_queues))
-            )
+            shared_bindings = tuple(binding for binding in bindings if binding.destination in shared_queues)
+            await self.broker.undeclare(Topology(bindings=shared_bindings))
         except BrokerUnavailableError:
             await self.registry.sync_subscriptions(self._service, [record])
             return
         logger.warning(
             "removed orphaned subscription %s (%s): no instance of %s declares it, and its queue was empty",
-            record.subscription.name, record.subscription.events, format_topic(self._topic),
-        )  # fmt: skip
+            record.subscription.name,
+            record.subscription.events,
+            format_topic(self._topic),
+        )
 
     def _log_orphan(self, record: SubscriptionRecord, backlog_count: int) -> None:
         now = self.clock.monotonic()
@@ -228,5 +240,10 @@ class OrphanCleaner:
         logger.error(
             "subscription %s (%s) is orphaned: no instance of %s declares it, and events are accumulating in its queue "
             "(%d so far). Subscribe with this name again, or drop them with `meshq subscriptions remove %s %s`",
-            name, record.subscription.events, format_topic(self._topic), backlog_count, self._service, name,
-        )  # fmt: skip
+            name,
+            record.subscription.events,
+            format_topic(self._topic),
+            backlog_count,
+            self._service,
+            name,
+        )

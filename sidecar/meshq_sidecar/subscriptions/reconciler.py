@@ -12,11 +12,7 @@ from meshq.interfaces import Broker, Clock
 from meshq.messaging.sender import SnapshotSource
 from meshq.runtime.tasks import run_with_timeout
 from meshq_sidecar.inbound.identity import InstanceIdentity
-from meshq_sidecar.subscriptions.active import (
-    BROKER_TIMEOUT_SECONDS,
-    ActiveSubscription,
-    undeclare_all,
-)
+from meshq_sidecar.subscriptions.active import BROKER_TIMEOUT_SECONDS, ActiveSubscription, undeclare_all
 
 logger = logging.getLogger(__name__)
 
@@ -49,10 +45,8 @@ class QueueReconciler:
         if not subscriptions or self.snapshot_source.snapshot is EMPTY_SNAPSHOT:
             return
         while missing_queues := self._find_missing_queues(subscriptions):  # the snapshot may change during each round
-            topologies = map(subscription_topology, missing_queues)
-            if not await run_with_timeout(
-                asyncio.gather(*map(self.broker.declare, topologies)), BROKER_TIMEOUT_SECONDS
-            ):
+            declarations = [self.broker.declare(subscription_topology(queue)) for queue in missing_queues]
+            if not await run_with_timeout(asyncio.gather(*declarations), BROKER_TIMEOUT_SECONDS):
                 self.request_reconcile()
                 return  # otherwise, events could be forwarded to a missing queue
             for queue, active in missing_queues.items():
@@ -78,12 +72,12 @@ class QueueReconciler:
             return False
         routes = self._build_routes(subscriptions)
         stopped_majors = self._stopped_versions.majors
-        absent_majors = {
-            queue: majors
-            for active in subscriptions
-            for queue in active.queues + active.version_queues
-            if (majors := routes.absent_consumers(queue) - stopped_majors - {self.identity.version.major})
-        }
+        absent_majors = {}
+        for active in subscriptions:
+            for queue in active.queues + active.version_queues:
+                majors = routes.absent_consumers(queue) - stopped_majors - {self.identity.version.major}
+                if majors:
+                    absent_majors[queue] = majors
         queue_stats = await self.broker.stats(list(absent_majors)) if absent_majors else []
         awaited_majors = {major for stats in queue_stats if stats.ready for major in absent_majors[stats.queue]}
         self._stopped_versions.update(self.service_record, awaited_majors, self.clock.monotonic())
@@ -98,11 +92,13 @@ class QueueReconciler:
 
     def _find_missing_queues(self, subscriptions: Sequence[ActiveSubscription]) -> dict[str, ActiveSubscription]:
         majors = sorted(self.service_record.majors)
+        if len(majors) == 1:  # a single version needs no queue for its share
+            return {}
         return {
             queue: active
             for active in subscriptions
             for queue in active.declaration.version_queues(self.identity.service, majors)
-            if len(majors) > 1 and queue not in active.version_queues
+            if queue not in active.version_queues
         }
 
     def _build_routes(self, subscriptions: Sequence[ActiveSubscription]) -> EventRoutes:

@@ -39,6 +39,8 @@ It takes the subscription's queue, and a mapping from each event log to the numb
 
 LEASE_SECONDS = 15.0
 """A leader that cannot renew its lease stops copying when it expires."""
+RELEASED_LEASE_SECONDS = 0.1
+"""A leader releases its lease by shortening it to this time."""
 STANDBY_INTERVAL_SECONDS = 5.0
 """Interval between attempts to take over the lease."""
 POLL_INTERVAL_SECONDS = 1.0
@@ -144,7 +146,7 @@ class ReplayCopier:
         if self._reader is not None:
             await self._store_offset(self._reader)
             await self._position.restore()
-        await self._acquire_lease(0.1)
+        await self._acquire_lease(RELEASED_LEASE_SECONDS)
 
     async def _store_offset(self, reader: LogReader) -> None:
         if (last_offset := reader.confirmed_offset) is not None:
@@ -165,7 +167,7 @@ class ReplayCopier:
             await self._reset_position()
             with suppress(RegistryUnavailableError):
                 await self._on_progress(self._replay_spec.queue, None)
-            await self._acquire_lease(0.1)
+            await self._acquire_lease(RELEASED_LEASE_SECONDS)
 
     async def _reset_position(self) -> None:
         await self._position.put(self._replay_spec.store_key, NO_OFFSET)
@@ -218,34 +220,24 @@ class ReplayCopier:
         self._reader = None
         log_stats = await self._broker.stats([self._replay_spec.log_stream])
         if not log_stats:
-            if self._broker.state.can_consume:
-                status = (
-                    f"waiting for a log: add {format_topic(self._replay_spec.event_topic)} to MESHQ_LOG_EVENTS of any sidecar to create it"
-                    if self._replay_spec.event_topic
-                    else f"waiting for the stream {self._replay_spec.log_stream}, which does not exist"
-                )
-                self._set_status(status, logging.WARNING)
-            else:
-                self._set_status("waiting for the broker")
+            self._report_missing_log()
             return
         if not await self._can_trust_offset():
             if not (self._broker.state.can_consume and self._is_leader):
                 return
             logger.warning("the restored offset does not match %s; copying the whole log", self._replay_spec.log_stream)
-            await self._position.put(self._replay_spec.store_key, 0)
+            await self._position.put(self._replay_spec.store_key, value=0)
         await self._position.restore()
         await self._reset_if_start_changed()
-        offset = self._position.get(self._replay_spec.store_key)
-        start_position = (
-            self._replay_spec.start_position if offset is None or offset == NO_OFFSET else _decode_position(offset)
-        )
+        start_position = self._get_start_position()
         if start_position == "next":
-            await self._position.put(self._replay_spec.store_key, -self._clock.mesh_ms())
+            await self._position.put(self._replay_spec.store_key, -self._clock.mesh_ms())  # see `NO_OFFSET`
         started_ms = await self._get_start_time_ms()
-        log_length = log_stats[0].ready if start_position == "next" or log_stats[0].ready == 0 else None
+        has_nothing_to_copy = start_position == "next" or log_stats[0].ready == 0
+        log_length = log_stats[0].ready if has_nothing_to_copy else None
         await self._report_progress(COPY_INCOMPLETE_MARKER if log_length is None else log_length)
         self._set_status("copying")
-        reader = self._reader = LogReader(
+        reader = LogReader(
             publisher=self._publisher,
             clock=self._clock,
             replay_spec=self._replay_spec,
@@ -253,16 +245,39 @@ class ReplayCopier:
             replay_started_ms=started_ms,
             progress_event=self._changed_event,
         )
+        self._reader = reader
         try:
             await self._track_progress(reader, log_length)
         finally:
             reader.close()
 
+    def _report_missing_log(self) -> None:
+        spec = self._replay_spec
+        if not self._broker.state.can_consume:
+            self._set_status("waiting for the broker")
+        elif spec.event_topic:
+            advice = f"add {format_topic(spec.event_topic)} to MESHQ_LOG_EVENTS of any sidecar to create it"
+            self._set_status(f"waiting for a log: {advice}", logging.WARNING)
+        else:
+            self._set_status(f"waiting for the stream {spec.log_stream}, which does not exist", logging.WARNING)
+
+    def _get_start_position(self) -> ReplayStart:
+        offset = self._position.get(self._replay_spec.store_key)
+        if offset is None or offset == NO_OFFSET:
+            return self._replay_spec.start_position
+        if offset >= 0:
+            return offset
+        started_ms = -offset
+        # In whole seconds, rounded down: RabbitMQ knows no finer times.
+        return format_timestamp(datetime.fromtimestamp(started_ms // 1000, UTC))
+
     async def _can_trust_offset(self) -> bool:
         """Check an offset that the store has lost against the event log, which may have been recreated too."""
         spec = self._replay_spec
         position = self._position
-        if spec.store_key not in await position.refresh(was_leader=True) or (position.get(spec.store_key) or 0) <= 0:
+        lost_keys = await position.refresh(was_leader=True)
+        offset = position.get(spec.store_key) or 0
+        if spec.store_key not in lost_keys or offset <= 0:
             return True
         fingerprint = position.get(spec.fingerprint_key)
         return fingerprint is not None and await log_contains(self._broker, spec.log_stream, fingerprint)
@@ -320,10 +335,3 @@ class ReplayCopier:
             logger.log(
                 level, "replay of %s into %s: %s", self._replay_spec.source_name, self._replay_spec.queue, status
             )
-
-
-def _decode_position(stored_offset: int) -> ReplayStart:
-    # In whole seconds, rounded down: RabbitMQ knows no finer times.
-    return (
-        stored_offset if stored_offset >= 0 else format_timestamp(datetime.fromtimestamp(-stored_offset // 1000, UTC))
-    )

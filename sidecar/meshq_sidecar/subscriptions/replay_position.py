@@ -41,9 +41,14 @@ class ReplayPosition:
         """
         spec = self._spec
         keys = spec.store_key, spec.started_at_key, spec.start_position_key, spec.fingerprint_key
-        stored = {key: value for key in keys if (value := await self._store.get_offset(key)) is not None}
+        stored = {}
+        for key in keys:
+            value = await self._store.get_offset(key)
+            if value is not None:
+                stored[key] = value
         is_same_replay = stored.get(spec.started_at_key) == self.get(spec.started_at_key)
-        if was_leader and is_same_replay and stored.get(spec.store_key, 0) < self._values.get(spec.store_key, -1):
+        is_store_behind = stored.get(spec.store_key, 0) < self._values.get(spec.store_key, -1)
+        if was_leader and is_same_replay and is_store_behind:
             stored.pop(spec.store_key, None)
             stored.pop(spec.fingerprint_key, None)
         self._values |= stored

@@ -12,7 +12,11 @@ def as_json(active: ActiveSubscription, state: BrokerState, *, confirmed: bool =
     detail = describe_outage(state) or describe_rejection(active, state)
     if not (detail or confirmed):
         detail = "the broker has not responded yet"
-    body = active.subscription.as_json() | ({"state": "pending", "detail": detail} if detail else {"state": "active"})
+    body = active.subscription.as_json()
+    if detail:
+        body |= {"state": "pending", "detail": detail}
+    else:
+        body |= {"state": "active"}
     if active.replay_copier is not None:
         body["replay"] = active.replay_copier.status
     return body
@@ -20,11 +24,18 @@ def as_json(active: ActiveSubscription, state: BrokerState, *, confirmed: bool =
 
 def describe_outage(state: BrokerState) -> str:
     """Return why the broker is unavailable, or "" if it is available."""
-    return "" if state.can_consume else state.error or "the connection to the broker is not ready"
+    if state.can_consume:
+        return ""
+    return state.error or "the connection to the broker is not ready"
 
 
 def describe_rejection(active: ActiveSubscription, state: BrokerState) -> str:
     """Return the broker's error if it mentions one of the subscription's queues, otherwise ""."""
-    queues = filter(None, [*active.queues, active.subscription.external_queue])
-    mentions_queue = any(re.search(rf"(?<![\w.-]){re.escape(queue)}(?!\.?[\w-])", state.error) for queue in queues)
+    queues = [*active.queues, active.subscription.external_queue]
+    mentions_queue = any(_mentions(state.error, queue) for queue in queues if queue)
     return state.error if state.can_consume and mentions_queue else ""
+
+
+def _mentions(text: str, queue: str) -> bool:
+    """Return whether `text` has the whole queue name, and not only a longer name that contains it."""
+    return re.search(rf"(?<![\w.-]){re.escape(queue)}(?!\.?[\w-])", text) is not None
