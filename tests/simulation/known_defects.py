@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from tests.simulation import analysis, invariants
 from tests.simulation.analysis import BROKER_FAULTS, REDIS_DOWN, REDIS_LOSS, Wait
-from tests.simulation.history import History
+from tests.simulation.history import History, Replica
 from tests.simulation.invariants import Check, Finding
 from tests.simulation.scenario import MAX_ATTEMPTS, SLOTS, TENANT_CONCURRENCY, Scenario
 
@@ -133,12 +133,18 @@ def lost_job_record_is_invented(history: History, finding: Finding) -> bool:
 def unwritten_state_ends_with_its_pod(history: History, finding: Finding) -> bool:
     """Only a job's holder records its state. If that exits during a Redis outage, a finished job stays unfinished."""
     job = finding.message
-    ends = [(each.ended_at, each.replica) for each in job.attempts]
-    ends += [(letter.at, each) for letter in job.dead_letters for each in history.list_ready("work", letter.at)]
+    holders = [each.replica for each in job.attempts if each.ended_at > job.last_seen_at - 1]
+    if not holders:  # any instance may have dead-lettered it
+        holders = history.list_ready("work", job.last_seen_at)
+
+    def lacks_redis(holder: Replica, at: float) -> bool:
+        outages = history.find_periods(REDIS_DOWN, at - 1, at + 1)  # a write is retried once a second
+        return any(outage.replica in (None, holder) for outage in outages)
+
     return any(
-        outage.replica in (None, holder) and holder.gone_at <= min(outage.ended_at + 1, finding.at)
-        for at, holder in ends
-        for outage in history.find_periods(REDIS_DOWN, at, at + 1)
+        all(lacks_redis(holder, at) for at in _list_seconds(job.last_seen_at, holder.gone_at))
+        for holder in holders
+        if job.last_seen_at - invariants.ROUNDING_SECONDS <= holder.gone_at <= finding.at
     )
 
 
