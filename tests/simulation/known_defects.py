@@ -72,7 +72,8 @@ def overload_ejects_healthy_instance(history: History, finding: Finding) -> bool
     timeouts = [each for each in history.attempts if each.message.name.startswith("overload") and not each.status]
     recent = [each.replica for each in timeouts if finding.at - 30 < each.ended_at <= finding.at]
     idle = [each for each in history.list_ready("work", finding.at) if not analysis.is_full(history, each, finding.at)]
-    return not finding.message.is_durable and any(recent.count(replica) >= 3 for replica in idle)
+    has_peer = len(history.list_ready("work", finding.at)) > 1
+    return has_peer and not finding.message.is_durable and any(recent.count(replica) >= 3 for replica in idle)
 
 
 # --- limits, child jobs and job records -------------------------------------------------------------------------------
@@ -123,10 +124,17 @@ def children_outlive_waiting_parent(_: History, finding: Finding) -> bool:
     return not any(each.is_open(parent.cancel_confirmed_at) and not each.status for each in parent.attempts)
 
 
-@known_defect(invariants.job_reaches_final_state, seed=0, options="jobs,redis-flush")
+@known_defect(invariants.job_reaches_final_state, invariants.free_capacity_is_used, seed=0, options="jobs,redis-flush")
 def lost_job_record_is_invented(history: History, finding: Finding) -> bool:
-    """The caller's sidecar reports a job whose outcome Redis has lost as pending for ever."""
-    return history.had(REDIS_LOSS, since=finding.message.last_seen_at - invariants.ROUNDING_SECONDS)
+    """The caller's sidecar reports a job whose outcome Redis has lost as pending for ever.
+
+    A parent that polls such a child occupies a slot if its sidecar has seen the child finish.
+    """
+    jobs = [finding.message]
+    if finding.wait is not None:
+        parents = [each.message for each in history.list_open(finding.at) if not each.is_working(finding.at)]
+        jobs = [child for parent in parents for child in parent.children if child.last_seen_at < finding.at]
+    return any(history.had(REDIS_LOSS, job.last_seen_at - invariants.ROUNDING_SECONDS, finding.at) for job in jobs)
 
 
 @known_defect(invariants.listed_state_is_true, seed=1, options="jobs,redis-outage,restart")
