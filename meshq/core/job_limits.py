@@ -33,11 +33,10 @@ ASSUMED_DURATION_MS = 200
 """The time for which a permit is assumed to be held, until one has been released."""
 MAX_SPACING_MS = 5000
 """The longest time between two turns for a permit, and so the longest time for which a free permit stays unused."""
-UNUSED_TURNS_MS, UNUSED_IDLE_TURNS_MS = 30_000, 2000
-"""A schedule is discarded if no job has returned for so long, because its jobs were cancelled or purged.
-
-While the allowance is in use, the jobs may instead be waiting behind a burst of new ones.
-"""
+UNUSED_IDLE_TURNS_MS = 2000
+"""A schedule is discarded if no job has returned for so long, because its jobs were cancelled or purged."""
+UNUSED_TURNS_MS = 30_000
+"""The same while the allowance is in use, when the jobs may instead be waiting behind a burst of new ones."""
 
 _MS_BY_UNIT = {"s": 1000, "m": 60_000, "h": 3_600_000}
 
@@ -64,7 +63,7 @@ class Allowance(NamedTuple):
 
 
 def find_allowances(limits: Iterable[JobLimit], target: bytes, labels: str) -> list[Allowance]:
-    """Return the allowances that a job with this request target and these `Request.labels` needs."""
+    """Return the allowances that a job with this request target and these `DurableOptions.labels` needs."""
     path = target.partition(b"?")[0] + b"/"
     values = split_labels(labels)
     allowances = [
@@ -81,15 +80,25 @@ def find_allowances(limits: Iterable[JobLimit], target: bytes, labels: str) -> l
 def _build_allowances(limit: JobLimit, value: str) -> list[Allowance]:
     from hashlib import blake2s  # imported late: it loads OpenSSL
 
-    def build(kind: str, interval_ms: float, concurrency: int) -> Allowance:
-        name = blake2s(repr((limit.path.rstrip("/"), limit.label, value, interval_ms)).encode(), digest_size=10)
-        label = f" for {limit.label}={value}" if value else f" for jobs without {limit.label}" if limit.label else ""
-        path = f" on {limit.path}" if limit.path else ""
-        return Allowance(name.hexdigest(), interval_ms, concurrency, kind + label + path)
+    scope = ""
+    if value:
+        scope = f" for {limit.label}={value}"
+    elif limit.label:
+        scope = f" for jobs without {limit.label}"
+    if limit.path:
+        scope += f" on {limit.path}"
 
-    allowances = [build(f"concurrency {limit.concurrency}", 0, limit.concurrency)] if limit.concurrency else []
+    def build(kind: str, *, interval_ms: float = 0, concurrency: int = 0) -> Allowance:
+        identity = repr((limit.path.rstrip("/"), limit.label, value, interval_ms))
+        name = blake2s(identity.encode(), digest_size=10).hexdigest()
+        return Allowance(name, interval_ms, concurrency, description=kind + scope)
+
+    allowances = []
+    if limit.concurrency:
+        allowances.append(build(f"concurrency {limit.concurrency}", concurrency=limit.concurrency))
     if rate := re.fullmatch(RATE_PATTERN, limit.rate):
-        allowances.append(build(f"rate {limit.rate}", _MS_BY_UNIT[rate[2]] / int(rate[1]), 0))
+        count, unit = rate.groups()
+        allowances.append(build(f"rate {limit.rate}", interval_ms=_MS_BY_UNIT[unit] / int(count)))
     return allowances
 
 
@@ -99,6 +108,11 @@ class AllowanceAction(StrEnum):
     TAKE = "take"  # start a job if all allowances permit it, and otherwise give it a turn
     HOLD = "hold"  # renew the job's permits, or restore them even beyond the limit
     RELEASE = "release"
+
+
+class _Permit(NamedTuple):
+    taken_ms: int
+    expires_ms: int
 
 
 @dataclass(slots=True)
@@ -115,13 +129,22 @@ class Bucket:
     """The longest time between two turns of the schedule."""
     duration_ms: float = 0
     """The moving average of the time for which a permit is held."""
-    permits: dict[str, tuple[int, int]] = field(default_factory=dict)
-    """When each permit was taken, and when it expires."""
+    permits: dict[str, _Permit] = field(default_factory=dict)
 
     @property
     def idle_at_ms(self) -> float:
         """When the bucket can be deleted."""
-        return max(self.next_start_ms, self.free_turn_ms, *(expiry for _, expiry in self.permits.values()))
+        expiries_ms = [permit.expires_ms for permit in self.permits.values()]
+        return max(self.next_start_ms, self.free_turn_ms, *expiries_ms)
+
+
+class _FreeTurn(NamedTuple):
+    """The next turn in the schedule of an allowance that keeps a job from starting."""
+
+    at_ms: float
+    spacing_ms: float
+    allowance: Allowance
+    bucket: Bucket
 
 
 def use_allowances(
@@ -129,60 +152,71 @@ def use_allowances(
 ) -> Turn | None:
     """Apply `Store.use_allowances` to the buckets, in place."""
     for _, bucket in buckets:
-        bucket.permits = {name: times for name, times in bucket.permits.items() if times[1] > now_ms}
-    if action is AllowanceAction.TAKE and (next_turn := _schedule(buckets, turn, now_ms)) is not None:
-        return next_turn
+        bucket.permits = {name: held for name, held in bucket.permits.items() if held.expires_ms > now_ms}
+    if action is AllowanceAction.TAKE:
+        next_turn = _schedule(buckets, turn, now_ms)
+        if next_turn is not None:
+            return next_turn
     for allowance, bucket in buckets:
-        taken_ms = bucket.permits.pop(permit, (0, 0))[0]
+        held = bucket.permits.pop(permit, None)
         if not allowance.concurrency:
             if action is AllowanceAction.TAKE:
                 bucket.next_start_ms = max(bucket.next_start_ms, now_ms) + allowance.interval_ms
         elif action is not AllowanceAction.RELEASE:
-            bucket.permits[permit] = taken_ms or now_ms, now_ms + PERMIT_LEASE_MS
-        elif taken_ms:
-            duration_ms = max(1, now_ms - taken_ms)
-            bucket.duration_ms = (3 * (bucket.duration_ms or duration_ms) + duration_ms) / 4
+            taken_ms = now_ms if held is None else held.taken_ms
+            bucket.permits[permit] = _Permit(taken_ms, expires_ms=now_ms + PERMIT_LEASE_MS)
+        elif held is not None:
+            duration_ms = max(1, now_ms - held.taken_ms)
+            average_ms = bucket.duration_ms or duration_ms
+            bucket.duration_ms = (3 * average_ms + duration_ms) / 4
     return None
 
 
 def _schedule(buckets: Sequence[tuple[Allowance, Bucket]], turn: Turn | None, now_ms: int) -> Turn | None:
     """Return None if the job may start, and otherwise its turn in the schedule that makes it wait the longest."""
-    latest: tuple[float, float, Allowance, Bucket] | None = None
+    free_turns = []
     for allowance, bucket in buckets:
         spacing_ms = allowance.interval_ms or _get_permit_spacing_ms(allowance, bucket, now_ms)
         own_turn_ms = turn.at_ms if turn is not None and turn.allowance == allowance.name else 0
         if 0 < own_turn_ms <= now_ms + EARLY_MS:
             bucket.returned_ms = now_ms
-        is_idle = not bucket.permits and bucket.next_start_ms + EARLY_MS < now_ms
-        patience_ms = (UNUSED_IDLE_TURNS_MS if is_idle else UNUSED_TURNS_MS) + 2 * bucket.spacing_ms
-        is_unused = now_ms - bucket.returned_ms > patience_ms
-        # The last case: the jobs have become much faster, so the schedule would leave permits idle.
-        if bucket.free_turn_ms <= now_ms or is_unused or 4 * spacing_ms < bucket.spacing_ms:
+        if _is_schedule_obsolete(bucket, spacing_ms, now_ms):
             bucket.free_turn_ms = now_ms
             bucket.returned_ms = now_ms
             bucket.spacing_ms = 0
         if now_ms + EARLY_MS < own_turn_ms <= bucket.free_turn_ms:
-            return turn
+            return turn  # the job has returned too early, and keeps its turn
         if allowance.concurrency:
             is_free = len(bucket.permits) < allowance.concurrency
             earliest_ms = now_ms + spacing_ms
         else:
-            tolerance_ms = 0 if turn is None else max(TOLERANCE_MS, spacing_ms / 2 if own_turn_ms else 0)
+            tolerance_ms: float = 0 if turn is None else TOLERANCE_MS
+            if own_turn_ms:
+                tolerance_ms = max(tolerance_ms, spacing_ms / 2)
             is_free = bucket.next_start_ms - tolerance_ms <= now_ms
             earliest_ms = bucket.next_start_ms
-        turn_ms = max(bucket.free_turn_ms, earliest_ms)
-        if not is_free and (latest is None or turn_ms > latest[0]):
-            latest = turn_ms, spacing_ms, allowance, bucket
-    if latest is None:
+        if not is_free:
+            free_turns.append(_FreeTurn(max(bucket.free_turn_ms, earliest_ms), spacing_ms, allowance, bucket))
+
+    if not free_turns:
         return None
-    turn_ms, spacing_ms, allowance, bucket = latest
-    bucket.free_turn_ms = turn_ms + spacing_ms
-    bucket.spacing_ms = max(bucket.spacing_ms, spacing_ms)
-    return Turn(allowance=allowance.name, at_ms=ceil(turn_ms))
+    latest = max(free_turns, key=lambda free_turn: free_turn.at_ms)
+    latest.bucket.free_turn_ms = latest.at_ms + latest.spacing_ms
+    latest.bucket.spacing_ms = max(latest.bucket.spacing_ms, latest.spacing_ms)
+    return Turn(allowance=latest.allowance.name, at_ms=ceil(latest.at_ms))
+
+
+def _is_schedule_obsolete(bucket: Bucket, spacing_ms: float, now_ms: int) -> bool:
+    has_ended = bucket.free_turn_ms <= now_ms
+    is_idle = not bucket.permits and bucket.next_start_ms + EARLY_MS < now_ms
+    timeout_ms = UNUSED_IDLE_TURNS_MS if is_idle else UNUSED_TURNS_MS
+    is_unused = now_ms - bucket.returned_ms > timeout_ms + 2 * bucket.spacing_ms
+    is_too_sparse = 4 * spacing_ms < bucket.spacing_ms  # the jobs have become much faster, so permits would be idle
+    return has_ended or is_unused or is_too_sparse
 
 
 def _get_permit_spacing_ms(allowance: Allowance, bucket: Bucket, now_ms: int) -> float:
     """Nobody knows when a permit will be free, so jobs return twice as often as permits have been released."""
-    youngest_age_ms = now_ms - max((taken_ms for taken_ms, _ in bucket.permits.values()), default=now_ms)
+    youngest_age_ms = now_ms - max((permit.taken_ms for permit in bucket.permits.values()), default=now_ms)
     duration_ms = max(bucket.duration_ms or ASSUMED_DURATION_MS, youngest_age_ms)
     return min(duration_ms / allowance.concurrency / 2, MAX_SPACING_MS)

@@ -297,8 +297,12 @@ def build_listing(query: JobQuery, jobs: Iterable[Job], gaps: Iterable[HistoryGa
     """Build a page from matching jobs in any order, and from the gaps of the histories that were searched."""
     page = sorted(jobs, key=lambda job: job.cursor, reverse=True)[: query.limit]
     oldest_ms = page[-1].record.created_ms if len(page) == query.limit else query.since_ms
-    evicted_ms, missed_ms = (max(times) for times in zip(HistoryGaps(), *gaps, strict=True))
-    if query.states and not query.states & FINISHED_STATES:
+    evicted_ms = 0
+    missed_ms = 0
+    for history_gaps in gaps:
+        evicted_ms = max(evicted_ms, history_gaps.evicted_ms)
+        missed_ms = max(missed_ms, history_gaps.missed_ms)
+    if query.states and query.states.isdisjoint(FINISHED_STATES):  # only finished jobs are evicted
         evicted_ms = 0
     page_gaps = HistoryGaps(
         evicted_ms=evicted_ms if evicted_ms >= oldest_ms else 0,

@@ -157,11 +157,9 @@ class BodyStream:
         if self.outcome is StreamOutcome.ABORTED:
             return Status.UNAVAILABLE
         status = find_status(self.trailers)
-        return (
-            (Status.UNKNOWN if self.outcome is StreamOutcome.COMPLETED else Status.CANCELLED)
-            if status is None
-            else status
-        )
+        if status is not None:
+            return status
+        return Status.UNKNOWN if self.outcome is StreamOutcome.COMPLETED else Status.CANCELLED
 
     def add_done_callback(self, callback: "Callable[[BodyStream], object]") -> None:
         """Call `callback` with the stream once `outcome` is set, immediately if it already is."""
@@ -281,7 +279,8 @@ class BodyStream:
         # Dropping the callbacks breaks the reference cycles with the writer and the reader.
         self.on_writable = _ignore
         self.on_cancel = _ignore
-        self._on_readable = None if self._on_readable is None else _ignore
+        if self._on_readable is not None:
+            self._on_readable = _ignore  # not None, so that `is_started` stays true
         callbacks = self._done_callbacks
         self._done_callbacks = []
         for callback in callbacks:

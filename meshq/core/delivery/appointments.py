@@ -103,7 +103,10 @@ class Ledger:
             return Status.ENDED
         caller, _, number = key
         blocks = self._highest_evicted.get(caller)
-        return Status.FORGOTTEN if blocks and number <= blocks.get(number >> BLOCK_BITS, -1) else Status.UNSEEN
+        highest_evicted = blocks.get(number >> BLOCK_BITS) if blocks else None
+        if highest_evicted is not None and number <= highest_evicted:
+            return Status.FORGOTTEN
+        return Status.UNSEEN
 
     def start(self, key: AppointmentKey) -> None:
         self._held.add(key)
@@ -112,11 +115,14 @@ class Ledger:
         self._held.discard(key)
         self._ended[key] = None
         if len(self._ended) > MAX_REMEMBERED_APPOINTMENTS:
-            caller, _, number = self._ended.popitem(False)[0]
+            oldest_key, _ = self._ended.popitem(last=False)
+            caller, _, number = oldest_key
             blocks = self._highest_evicted.get(caller)
             if blocks is None:
                 blocks = OrderedDict()
                 self._highest_evicted[caller] = blocks
-            blocks[number >> BLOCK_BITS] = max(number, blocks.pop(number >> BLOCK_BITS, 0))
+            block = number >> BLOCK_BITS
+            blocks[block] = max(number, blocks.get(block, 0))
+            blocks.move_to_end(block)
             if len(blocks) > MAX_REMEMBERED_BLOCKS:
-                blocks.popitem(False)
+                blocks.popitem(last=False)

@@ -55,9 +55,9 @@ class CircuitBreaker:
     def record_failure(self) -> float | None:
         """Count a failure. If it opens the circuit, return how many seconds to stay open; otherwise return None."""
         self._consecutive_failures += 1
-        if self.state is CircuitState.OPEN or (
-            self.state is CircuitState.CLOSED and self._consecutive_failures < BREAKER_FAILURE_THRESHOLD
-        ):
+        if self.state is CircuitState.OPEN:
+            return None
+        if self.state is CircuitState.CLOSED and self._consecutive_failures < BREAKER_FAILURE_THRESHOLD:
             return None
         self.state = CircuitState.OPEN
         seconds = self._open_seconds

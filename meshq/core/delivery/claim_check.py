@@ -37,7 +37,8 @@ class BlobKey(NamedTuple):
         message_id, _, token = name.partition(".")
         if len(directories) != 3 or not token:
             return cls(writer="", kind="", recipient="", message_id="", token="")
-        return cls(directories[0], directories[1], directories[2], message_id, token)
+        writer, kind, recipient = directories
+        return cls(writer, kind, recipient, message_id, token)
 
     def belongs_to(self, sender: str, kind: BlobKind, recipient: str, message_id: str) -> bool:
         """Return whether this is the key of the message `message_id` from the trusted `sender` to `recipient`.

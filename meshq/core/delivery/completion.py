@@ -12,4 +12,8 @@ def is_completed(status: int | None, *, durable: bool = True) -> bool:
         status: The status of the app's response, or None if the app did not send a response to its end.
         durable: Whether the message is a job or an event, as opposed to a request-reply call.
     """
-    return status is not None and (200 <= status < 300 or status in (303, 304) or (status == 302 and not durable))
+    if status is None:
+        return False
+    if status == 302:
+        return not durable
+    return 200 <= status < 300 or status in (303, 304)

@@ -66,7 +66,7 @@ class Completion(NamedTuple):
 
 
 class RetryAfterDelay(NamedTuple):
-    """Decision: republish the message so that it returns to its queue after `delay` seconds."""
+    """Decision: republish the message so that it returns to its queue after `delay_seconds`."""
 
     request: Request
     delay_seconds: int
@@ -197,18 +197,20 @@ def decide_after_call(
     """
     if isinstance(outcome, HttpResponse):
         return outcome
-    failure_kind, detail, _, possible_starts = outcome
+    failure_kind = outcome.kind
+    detail = outcome.detail
     if failure_kind is FailureKind.CONNECTION_REFUSED and can_resend:
         return NOT_READY
     if failure_kind is FailureKind.TOO_LARGE:
         return Problem(Code.BAD_GATEWAY, detail, retryable=False)
     is_idempotent = is_safe_to_retry(request)
-    crash_count = request.crash_count + possible_starts
-    if can_resend and is_idempotent and crash_count < MAX_CRASHES_PER_CALL and request.attempt < max_attempts:
+    crash_count = request.crash_count + outcome.possible_start_count
+    is_retryable = is_idempotent and crash_count < MAX_CRASHES_PER_CALL
+    if is_retryable and can_resend and request.attempt < max_attempts:
         return Release(ReleaseReason.RETRY, crash_count)
     if failure_kind is FailureKind.TIMEOUT:
         return Problem(Code.DEADLINE, detail, retryable=is_idempotent)
-    return Problem(Code.BAD_GATEWAY, detail, retryable=is_idempotent and crash_count < MAX_CRASHES_PER_CALL)
+    return Problem(Code.BAD_GATEWAY, detail, retryable=is_retryable)
 
 
 RESULT_LIMITS_HINT = "a result needs MESHQ_BLOB_URL to exceed MESHQ_MAX_BODY"
@@ -266,9 +268,8 @@ def _decide_after_response(
         return SendToDeadLetters(dead_letters.REJECTED, f"{detail}: check the path and the app's middleware", response)
     retry_header = get_header(response.headers, b"meshq-retry")
     is_retry_requested = retry_header or get_header(response.headers, b"meshq-retry-state")
-    if retry_header == b"no" or not (
-        is_retry_requested or response.status >= 500 or response.status in (408, 425, 429)
-    ):
+    is_transient = response.status >= 500 or response.status in (408, 425, 429)
+    if retry_header == b"no" or not (is_retry_requested or is_transient):
         return SendToDeadLetters(
             dead_letters.REJECTED, f"the app rejected the message with status {response.status}", response
         )
@@ -292,12 +293,10 @@ MAX_DEFERRED_MS = 24 * 3600 * 1000
 
 def is_deferral(request: Request, outcome: HttpResponse | RequestFailure, now_ms: int) -> bool:
     """Return whether the app has postponed a durable message, which is neither a success nor a failure."""
-    return (
-        isinstance(outcome, HttpResponse)
-        and outcome.status == 429
-        and _get_retry_after(outcome, now_ms) is not None
-        and now_ms - (request.durable.first_deferred_ms or now_ms) < MAX_DEFERRED_MS
-    )
+    if not isinstance(outcome, HttpResponse) or outcome.status != 429 or _get_retry_after(outcome, now_ms) is None:
+        return False
+    first_deferred_ms = request.durable.first_deferred_ms or now_ms
+    return now_ms - first_deferred_ms < MAX_DEFERRED_MS
 
 
 def _describe_redirect(response: HttpResponse) -> str:
@@ -329,7 +328,7 @@ def _get_retry_after(response: HttpResponse, now_ms: int) -> int | None:
     if not text:
         return None
     if text.isascii() and text.isdigit():
-        return min(int(text[:9]), MAX_RETRY_AFTER_SECONDS)
+        return min(int(text[:9]), MAX_RETRY_AFTER_SECONDS)  # `int` rejects very long numbers
     from email.utils import parsedate_to_datetime  # imported lazily: uses 1 MB and is rarely needed
 
     try:

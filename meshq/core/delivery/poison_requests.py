@@ -49,10 +49,10 @@ class PoisonRequestDetector:
 
     def has_recent_crash(self, now: float) -> bool:
         """Return whether the app crashed within the last `SUSPECT_TTL_SECONDS`."""
-        while (
-            self._suspect_requests
-            and next(iter(self._suspect_requests.values())).last_crash_at < now - SUSPECT_TTL_SECONDS
-        ):
+        while self._suspect_requests:
+            oldest = next(iter(self._suspect_requests.values()))
+            if oldest.last_crash_at >= now - SUSPECT_TTL_SECONDS:
+                break
             self._suspect_requests.popitem(last=False)
         return bool(self._suspect_requests)
 
@@ -64,10 +64,7 @@ class PoisonRequestDetector:
 
     def get_crash_count(self, request: Request) -> int:
         """Return how often this request has crashed the app since it last got a response."""
-        return max(
-            (suspect.crash_count for suspect in map(self._suspect_requests.get, _fingerprints(request)) if suspect),
-            default=0,
-        )
+        return max((suspect.crash_count for suspect in self._find_suspects(request)), default=0)
 
     @property
     def is_app_suspect(self) -> bool:
@@ -86,42 +83,35 @@ class PoisonRequestDetector:
             suspect.crash_count += 1
             suspect.last_crash_at = now
             self._suspect_requests.move_to_end(fingerprint)
+            # Another crash adds blame only if the app has responded to some request in between.
             if suspect.response_count_at_crash != self._response_count:
                 suspect.response_count_at_crash = self._response_count
                 suspect.blame_score += max(1 / in_flight, MIN_BLAME_PER_CRASH)
             if suspect.blame_score >= BLOCK_SCORE_THRESHOLD:
-                suspect.block_seconds, suspect.blocked_until = (
-                    min(2 * suspect.block_seconds, MAX_BLOCK_SECONDS),
-                    now + suspect.block_seconds,
-                )
+                suspect.blocked_until = now + suspect.block_seconds
+                suspect.block_seconds = min(2 * suspect.block_seconds, MAX_BLOCK_SECONDS)
         while len(self._suspect_requests) > MAX_SUSPECT_REQUESTS:
             self._suspect_requests.popitem(last=False)
-        return max(
-            (
-                suspect.blocked_until - now
-                for suspect in map(self._suspect_requests.get, _fingerprints(request))
-                if suspect and suspect.blocked_until
-            ),
-            default=None,
-        )
+        block_ends = [suspect.blocked_until for suspect in self._find_suspects(request) if suspect.blocked_until]
+        return max(block_ends) - now if block_ends else None
 
     def get_block_reason(self, request: Request, now: float) -> str:
         """Return why the request is blocked, or "" if it may be delivered.
 
         After the block expires, a request is admitted only if it has not already crashed another instance.
         """
-        for suspect in map(self._suspect_requests.get, _fingerprints(request)):
-            if (
-                suspect is not None
-                and suspect.blame_score >= BLOCK_SCORE_THRESHOLD
-                and (now < suspect.blocked_until or request.crash_count)
-            ):
+        for suspect in self._find_suspects(request):
+            is_poison = suspect.blame_score >= BLOCK_SCORE_THRESHOLD
+            if is_poison and (now < suspect.blocked_until or request.crash_count):
                 return (
                     f"this {request.method} crashed the app all {suspect.crash_count} times that it was delivered, "
                     "while other requests succeed; "
                     f"the sidecar blocks it for another {max(1, round(suspect.blocked_until - now))} s"
                 )
         return ""
+
+    def _find_suspects(self, request: Request) -> list[_SuspectRequest]:
+        return [self._suspect_requests[key] for key in _fingerprints(request) if key in self._suspect_requests]
 
 
 def _fingerprints(request: Request) -> tuple[Hashable, ...]:

@@ -30,7 +30,8 @@ the hashed input.
 
 def build_principal_header(identity: str, credentials: Headers) -> tuple[bytes, bytes]:
     """Return the `PRINCIPAL_HEADER` for a client that the gateway has authenticated."""
-    credentials_digest = hash_parts(*(part for pair in credentials for part in pair))
+    names_and_values = [part for header in credentials for part in header]
+    credentials_digest = hash_parts(*names_and_values)
     return PRINCIPAL_HEADER, f"{hash_parts(identity.encode())}.{credentials_digest}".encode()
 
 
@@ -40,8 +41,11 @@ def hash_credentials(headers: Headers) -> str:
 
 
 def _list_credentials(headers: Headers) -> list[bytes]:
-    lowercase_headers = [(name.lower(), value) for name, value in headers]
-    return [part for pair in lowercase_headers if pair[0] in _CREDENTIAL_HEADERS for part in pair]
+    names_and_values = []
+    for name, value in headers:
+        if name.lower() in _CREDENTIAL_HEADERS:
+            names_and_values += [name.lower(), value]
+    return names_and_values
 
 
 def get_principal(headers: Headers) -> bytes:

@@ -48,7 +48,10 @@ class AppTimeouts:
         self.longest = max([self.default, *prefixes.values()])
 
     def find(self, target: bytes, if_unset: float = DEFAULT_APP_TIMEOUT_SECONDS) -> float:
-        """Return the timeout of the longest prefix that matches whole segments of a request target, in seconds."""
+        """Return the timeout of the longest prefix that matches whole segments of a request target, in seconds.
+
+        `if_unset` applies if no prefix matches and MESHQ_APP_TIMEOUT is unset.
+        """
         if self._prefixes:
             path = target.partition(b"?")[0] + b"/"
             for prefix, seconds in self._prefixes:

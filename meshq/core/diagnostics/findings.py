@@ -6,8 +6,9 @@ from datetime import datetime, timedelta
 from enum import Enum
 from typing import NamedTuple
 
-CONNECTIONS_PER_SIDECAR, CHANNELS_PER_SIDECAR = 2, 7
-"""The number of broker connections and channels that a sidecar opens if its app serves one major version.
+CONNECTIONS_PER_SIDECAR = 2
+CHANNELS_PER_SIDECAR = 7
+"""The number of broker channels that a sidecar opens if its app serves one major version.
 
 docs/how-to/configure-rabbitmq-and-redis.md, "Size the broker", lists the features that need more.
 """
@@ -60,14 +61,12 @@ def check_expiry(message_prefix: str, certificate_name: str, not_after: datetime
         now: The current time.
         hint: How to renew the certificate.
     """
-    expiry_finding = Finding(
-        CheckStatus.FAILED if not_after < now else CheckStatus.WARNING,
-        f"{certificate_name} {'expired' if not_after < now else 'expires'} on {not_after:%Y-%m-%d}",
-        hint,
-    )
-    return finding_for_problem(
-        not_after < now + EXPIRY_WARNING_PERIOD, f"{message_prefix} valid until {not_after:%Y-%m-%d}", expiry_finding
-    )
+    date = f"{not_after:%Y-%m-%d}"
+    if not_after < now:
+        return Finding(CheckStatus.FAILED, f"{certificate_name} expired on {date}", hint)
+    if not_after < now + EXPIRY_WARNING_PERIOD:
+        return Finding(CheckStatus.WARNING, f"{certificate_name} expires on {date}", hint)
+    return ok_finding(f"{message_prefix} valid until {date}")
 
 
 def is_renewal_overdue(not_before: datetime, not_after: datetime, now: datetime) -> bool:
@@ -88,7 +87,10 @@ def suggest_name(name: str, known_names: Iterable[str]) -> str:
     from difflib import get_close_matches  # imported only after a typo
 
     candidates = sorted(set(known_names))
-    if matches := get_close_matches(name[:130], candidates, n=1) or [each for each in candidates if name in each]:
+    matches = get_close_matches(name[:130], candidates, n=1)  # truncated, because the comparison is quadratic
+    if not matches:
+        matches = [candidate for candidate in candidates if name in candidate]
+    if matches:
         return f"; did you mean {matches[0]}?"
     return f"; choose from {abbreviate_list(candidates, max_items=10)}" if candidates else ""
 
@@ -96,4 +98,5 @@ def suggest_name(name: str, known_names: Iterable[str]) -> str:
 def abbreviate_list(names: Iterable[str], max_items: int = 3) -> str:
     """Join the first `max_items` names, as in "a, b, c and 4 more"."""
     items = list(names)
-    return ", ".join(items[:max_items]) + (f" and {len(items) - max_items} more" if len(items) > max_items else "")
+    listed = ", ".join(items[:max_items])
+    return f"{listed} and {len(items) - max_items} more" if len(items) > max_items else listed

@@ -2,16 +2,16 @@
 
 `meshq trace` merges the entries of all instances for one message.
 
-Every call adds two entries, so an entry is stored as a plain tuple of existing values, and becomes a `SendEntry` or
-`AttemptEntry` only when it is read. Failures are stored separately: they are looked up most often, and thousands of
-successes must not evict them.
+Failures are stored separately: they are looked up most often, and thousands of successes must not evict them.
 """
 
 import re
 from collections import deque
 from collections.abc import Callable, Iterator
-from itertools import chain, islice
+from itertools import chain
 from typing import Any, NamedTuple
+
+from msgspec import Struct
 
 from meshq.core.delivery.decisions import (
     CancelRequest,
@@ -53,7 +53,7 @@ DECISION_NAMES = {
 """Maps a decision type to its name in the `decision` field of trace and tap output."""
 
 
-class SendEntry(NamedTuple):
+class SendEntry(Struct, frozen=True, gc=False):
     """A call or event sent by this app. Times are monotonic, in seconds."""
 
     id: str
@@ -69,7 +69,7 @@ class SendEntry(NamedTuple):
     """The delivery delay in seconds, or None for a request-reply call."""
 
 
-class AttemptEntry(NamedTuple):
+class AttemptEntry(Struct, frozen=True, gc=False):
     """A journal entry for one attempt to deliver a message to the app.
 
     It also records a message that the sidecar dropped, rejected or requeued without calling the app.
@@ -93,6 +93,14 @@ class AttemptEntry(NamedTuple):
     """Seconds until the next attempt."""
 
 
+class StreamEntry(NamedTuple):
+    """A journal entry for the end of a call's stream."""
+
+    id: str
+    topic: str
+    summary: StreamSummary
+
+
 class EventEntry(NamedTuple):
     """A journal entry for anything that happened to a message other than a send or a delivery attempt."""
 
@@ -101,6 +109,9 @@ class EventEntry(NamedTuple):
     kind: str
     topic: str
     detail: str
+
+
+_Entry = SendEntry | AttemptEntry | StreamEntry | EventEntry
 
 
 def get_sent_ms(request: Request) -> int | None:
@@ -143,13 +154,13 @@ class Journal:
     """Bounded ring buffers of this instance's recent sends, attempts and other message events."""
 
     def __init__(self) -> None:
-        self._successful_calls: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
+        self._successful_calls: deque[SendEntry] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
         """Request-reply calls that succeeded."""
-        self._durable_or_failed_sends: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
+        self._durable_or_failed_sends: deque[SendEntry] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
         """Durable messages, and request-reply calls that failed."""
-        self._successful_attempts: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
-        self._failed_attempts: deque[tuple[Any, ...]] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
-        self._streams: deque[tuple[str, str, StreamSummary]] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
+        self._successful_attempts: deque[AttemptEntry] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
+        self._failed_attempts: deque[AttemptEntry] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
+        self._streams: deque[StreamEntry] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
         self._events: deque[EventEntry] = deque(maxlen=MAX_ENTRIES_PER_BUFFER)
         self.listeners: list[JournalListener] = []
         """The callbacks that receive each new entry: the access log, if enabled, and every open tap."""
@@ -171,10 +182,19 @@ class Journal:
         covers both, because letters sort after digits.
         """
         entries = self._successful_calls if code < "4" and delay is None else self._durable_or_failed_sends
-        entry = message_id, started_at, ended_at, topic, code, method, path[:MAX_PATH_BYTES], delay
+        entry = SendEntry(
+            id=message_id,
+            started_at=started_at,
+            ended_at=ended_at,
+            topic=topic,
+            code=code,
+            method=method,
+            path=path[:MAX_PATH_BYTES],
+            delay=delay,
+        )
         entries.append(entry)
         if self.listeners:
-            self._notify(SendEntry(*entry), request=None, outcome=None)
+            self._notify(entry, request=None, outcome=None)
 
     def record_attempt(
         self,
@@ -196,26 +216,22 @@ class Journal:
         else:
             code = None if outcome is None else outcome.kind.label
             entries = self._failed_attempts
-        delay = decision.delay_seconds if isinstance(decision, RetryAfterDelay) else 0
-        message_id = request.id
-        attempt = request.attempt
-        replays = request.replays
-        entry = (
-            message_id,
-            get_sent_ms(request),
-            fetched_at,
-            started_at,
-            ended_at,
-            topic,
-            attempt,
-            replays,
-            code,
-            decision_type,
-            delay,
+        entry = AttemptEntry(
+            id=request.id,
+            sent_ms=get_sent_ms(request),
+            fetched_at=fetched_at,
+            started_at=started_at,
+            ended_at=ended_at,
+            topic=topic,
+            attempt=request.attempt,
+            replays=request.replays,
+            code=code,
+            decision=decision_type,
+            delay=decision.delay_seconds if isinstance(decision, RetryAfterDelay) else 0,
         )
         entries.append(entry)
         if self.listeners:
-            self._notify(AttemptEntry(*entry), request, outcome)
+            self._notify(entry, request, outcome)
 
     def _notify(
         self, entry: SendEntry | AttemptEntry, request: Request | None, outcome: HttpResponse | RequestFailure | None
@@ -226,7 +242,7 @@ class Journal:
     def record_stream(self, message_id: str, topic: str, summary: StreamSummary) -> None:
         # The error may come from the other sidecar, so its size in memory must be limited here.
         error = summary.error.encode("ascii", "replace")[:MAX_PATH_BYTES].decode()
-        self._streams.append((message_id, topic, summary._replace(error=error)))
+        self._streams.append(StreamEntry(message_id, topic, summary._replace(error=error)))
 
     def record_event(self, message_id: str, at: float, kind: str, topic: str, detail: str) -> None:
         self._events.append(EventEntry(message_id, at, kind, topic, detail))
@@ -246,18 +262,19 @@ class Journal:
 
         Each batch holds the matches among `SCAN_BATCH_SIZE` journal entries.
         """
-        buffers_and_converters: tuple[tuple[deque[Any], Callable[[Any, MeshTimeConverter], dict[str, Any]]], ...] = (
-            (self._successful_calls, _send_as_json),
-            (self._durable_or_failed_sends, _send_as_json),
-            (self._successful_attempts, _attempt_as_json),
-            (self._failed_attempts, _attempt_as_json),
-            (self._streams, _stream_as_json),
-            (self._events, _event_as_json),
+        buffers = (
+            self._successful_calls,
+            self._durable_or_failed_sends,
+            self._successful_attempts,
+            self._failed_attempts,
+            self._streams,
+            self._events,
         )
-        for entries, to_json in buffers_and_converters:
-            remaining_entries = iter(tuple(entries))  # a copy, because entries are added between yields
-            while batch := list(islice(remaining_entries, SCAN_BATCH_SIZE)):
-                yield [to_json(entry, to_mesh_ms) for entry in batch if matches_id(entry[0], message_id)]
+        for entries in buffers:
+            copied_entries: list[_Entry] = list(entries)  # entries are added between yields
+            for start in range(0, len(copied_entries), SCAN_BATCH_SIZE):
+                batch = copied_entries[start : start + SCAN_BATCH_SIZE]
+                yield [_as_json(entry, to_mesh_ms) for entry in batch if matches_id(entry.id, message_id)]
 
 
 def format_request(method: str, target: bytes) -> str:
@@ -265,8 +282,19 @@ def format_request(method: str, target: bytes) -> str:
     return f"{method} {target.partition(b'?')[0].decode('latin-1')}".strip()
 
 
-def _send_as_json(entry: tuple[Any, ...], to_mesh_ms: MeshTimeConverter) -> dict[str, Any]:
-    send = SendEntry(*entry)
+def _as_json(entry: _Entry, to_mesh_ms: MeshTimeConverter) -> dict[str, Any]:
+    match entry:
+        case SendEntry():
+            return _send_as_json(entry, to_mesh_ms)
+        case AttemptEntry():
+            return _attempt_as_json(entry, to_mesh_ms)
+        case StreamEntry():
+            return _stream_as_json(entry, to_mesh_ms)
+        case EventEntry():
+            return _event_as_json(entry, to_mesh_ms)
+
+
+def _send_as_json(send: SendEntry, to_mesh_ms: MeshTimeConverter) -> dict[str, Any]:
     return {
         "id": send.id,
         "step": "sent",
@@ -280,8 +308,7 @@ def _send_as_json(entry: tuple[Any, ...], to_mesh_ms: MeshTimeConverter) -> dict
     }
 
 
-def _attempt_as_json(entry: tuple[Any, ...], to_mesh_ms: MeshTimeConverter) -> dict[str, Any]:
-    attempt = AttemptEntry(*entry)
+def _attempt_as_json(attempt: AttemptEntry, to_mesh_ms: MeshTimeConverter) -> dict[str, Any]:
     return {
         "id": attempt.id,
         "step": "tried",
@@ -298,7 +325,7 @@ def _attempt_as_json(entry: tuple[Any, ...], to_mesh_ms: MeshTimeConverter) -> d
     }
 
 
-def _stream_as_json(entry: tuple[str, str, StreamSummary], to_mesh_ms: MeshTimeConverter) -> dict[str, Any]:
+def _stream_as_json(entry: StreamEntry, to_mesh_ms: MeshTimeConverter) -> dict[str, Any]:
     message_id, topic, summary = entry
     return {
         "id": message_id,

@@ -44,8 +44,10 @@ _NAME_KEYS = ("name", "key", "type")
 
 
 def redact_text(text: str) -> str:
-    text = _URL_USERINFO.sub(f"{REDACTED}@", _AUTH_SCHEME.sub(rf"\1 {REDACTED}", text))
-    return _SECRET_ASSIGNMENT.sub(rf"\1{REDACTED}", _SECRET_XML_ELEMENT.sub(rf"\1{REDACTED}", text))
+    text = _AUTH_SCHEME.sub(rf"\1 {REDACTED}", text)
+    text = _URL_USERINFO.sub(f"{REDACTED}@", text)
+    text = _SECRET_XML_ELEMENT.sub(rf"\1{REDACTED}", text)
+    return _SECRET_ASSIGNMENT.sub(rf"\1{REDACTED}", text)
 
 
 def redact_headers(headers: Headers) -> list[list[str]]:
@@ -74,12 +76,11 @@ def redact_body(headers: Headers, body: bytes | None) -> str | None:
 def _redact_json(node: Any) -> Any:
     if isinstance(node, dict):
         has_secret_name = any(name.lower() in _NAME_KEYS and _is_secret_name(value) for name, value in node.items())
-        return {
-            name: REDACTED
-            if value is not None and (_is_secret_name(name) or (has_secret_name and name.lower() == "value"))
-            else _redact_json(value)
-            for name, value in node.items()
-        }
+        redacted = {}
+        for name, value in node.items():
+            is_secret = _is_secret_name(name) or (has_secret_name and name.lower() == "value")
+            redacted[name] = REDACTED if is_secret and value is not None else _redact_json(value)
+        return redacted
     if isinstance(node, list):
         return [_redact_json(item) for item in node]
     return redact_text(node) if isinstance(node, str) else node

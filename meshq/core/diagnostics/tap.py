@@ -59,9 +59,11 @@ class TapFilter(NamedTuple):
             version: The handling instance's version, or None if the sender reports the message.
         """
         code = str(entry.code)
-        if self.failed_only and (code < "4" or code in _SUCCESS_CODES):
+        has_succeeded = code < "4" or code in _SUCCESS_CODES  # error codes are words, which sort after digits
+        if self.failed_only and has_succeeded:
             return False
-        if self.status and not (code == self.status or (self.status.endswith("xx") and code[:1] == self.status[0])):
+        is_in_status_class = self.status.endswith("xx") and code.startswith(self.status[0])
+        if self.status not in ("", code) and not is_in_status_class:
             return False
         if entry.ended_at - entry.started_at < self.min_duration_seconds:
             return False
@@ -74,8 +76,10 @@ class TapFilter(NamedTuple):
         if not self.name:
             return True
         name, _, major = bare_topic.rpartition(".v")
-        if name != self.name or self.selector is None:
-            return name == self.name
+        if name != self.name:
+            return False
+        if self.selector is None:
+            return True
         if self.selector.major is not None or version is None:
             return str(self.selector.major) == major
         return self.selector.matches(version)
@@ -84,8 +88,10 @@ class TapFilter(NamedTuple):
 def parse_tap_filter(query: Mapping[str, str]) -> TapFilter:
     """Parse a filter from URL query parameters. Raise ValueError if one is invalid."""
     name, at_sign, selector_text = query.get("of", "").partition("@")
-    if name:
-        (validate_event_name if "." in name else validate_service_name)(name)
+    if "." in name:
+        validate_event_name(name)
+    elif name:
+        validate_service_name(name)
     for flag in ("failed", "payload"):
         if query.get(flag, "false") not in ("true", "false"):
             raise ValueError(f"{flag}: must be true or false")
@@ -151,13 +157,11 @@ class Tap:
         """Capture a journal entry if it matches. `request` is None if the sender reports the message."""
         if request is None and str(entry.code).isdigit():
             return  # the instance that responded reports it
-        if (
-            entry.code is None
-            and isinstance(entry, AttemptEntry)
-            and DECISION_NAMES[entry.decision] in ("retry", "requeued")
-        ):
+        is_returned = isinstance(entry, AttemptEntry) and DECISION_NAMES[entry.decision] in ("retry", "requeued")
+        if is_returned and entry.code is None:
             return  # another instance handles it
-        event, version = ("", None) if request is None else (request.event, self._version)
+        event = "" if request is None else request.event
+        version = None if request is None else self._version
         if not self.filter.matches(entry, event, version):
             return
         if len(self._messages) == MAX_MESSAGES_PER_POLL:
@@ -179,16 +183,7 @@ class Tap:
                 query=b"",
                 payloads=(),
             )
-        payloads: tuple[Payload, ...] = ()
-        if self.filter.include_payload:
-            if request.blob is None:
-                payloads = (_make_payload(request.headers, request.body),)
-            else:
-                payloads = (Payload(request.headers, body=None, size=request.blob.size, is_stored=True),)
-            if isinstance(outcome, HttpResponse) and outcome.stream is not None and request.is_durable:
-                payloads += (Payload(outcome.headers, body=None, size=outcome.stream.read_bytes, is_stored=True),)
-            elif isinstance(outcome, HttpResponse):
-                payloads += (_make_payload(outcome.headers, outcome.body),)
+        payloads = _capture_payloads(request, outcome) if self.filter.include_payload else ()
         caller = request.verified_caller or request.caller
         query = request.target.partition(b"?")[2]
         return TappedMessage(
@@ -208,6 +203,18 @@ class Tap:
         self._dropped_count = 0
         self.last_poll_at = now
         return messages, dropped_count
+
+
+def _capture_payloads(request: Request, outcome: HttpResponse | RequestFailure | None) -> tuple[Payload, ...]:
+    if request.blob is None:
+        request_payload = _make_payload(request.headers, request.body)
+    else:
+        request_payload = Payload(request.headers, body=None, size=request.blob.size, is_stored=True)
+    if not isinstance(outcome, HttpResponse):
+        return (request_payload,)
+    if outcome.stream is not None and request.is_durable:
+        return request_payload, Payload(outcome.headers, body=None, size=outcome.stream.read_bytes, is_stored=True)
+    return request_payload, _make_payload(outcome.headers, outcome.body)
 
 
 def _make_payload(headers: Headers, body: bytes | None) -> Payload:
@@ -234,10 +241,11 @@ def tapped_message_as_json(message: TappedMessage, to_mesh_ms: MeshTimeConverter
         "payload": None,
     }
     if isinstance(entry, AttemptEntry):
-        is_first_attempt = entry.attempt == 1 and not entry.replays and entry.sent_ms is not None
-        wait_seconds = (
-            (started_ms - (entry.sent_ms or 0)) / 1000 if is_first_attempt else entry.started_at - entry.fetched_at
-        )
+        is_first_attempt = entry.attempt == 1 and not entry.replays
+        if is_first_attempt and entry.sent_ms is not None:
+            wait_seconds = (started_ms - entry.sent_ms) / 1000
+        else:
+            wait_seconds = entry.started_at - entry.fetched_at
         result |= {
             "attempt": entry.attempt,
             "decision": DECISION_NAMES[entry.decision],
@@ -251,12 +259,14 @@ def tapped_message_as_json(message: TappedMessage, to_mesh_ms: MeshTimeConverter
 
 
 def _payload_as_json(payload: Payload) -> dict[str, Any]:
-    return {
+    result: dict[str, Any] = {
         "headers": redact_headers(payload.headers),
         "body": redact_body(payload.headers, payload.body),
         "size": payload.size,
-        **({"stored": True} if payload.is_stored else {}),
     }
+    if payload.is_stored:
+        result["stored"] = True
+    return result
 
 
 # --- authorisation ----------------------------------------------------------------------------------------------------

@@ -10,6 +10,7 @@ The Prefer header (RFC 7240) is read for `respond-async` and `wait`. Unknown or 
 the first of two duplicates counts. The header itself is end-to-end and crosses the mesh unchanged.
 """
 
+import math
 import re
 from collections.abc import Callable
 from functools import lru_cache
@@ -121,13 +122,12 @@ def as_response(message: Response | ErrorReply, method: str) -> HttpResponse:
         response = message.as_problem().as_response()
     else:
         # The other sidecar filtered the headers too, but a peer must not be able to forge mesh or framing headers.
-        headers = filter_response_headers(
-            message.headers, keep_content_length=method == "HEAD" or message.status == 304
-        )
-        trailers = (
-            filter_response_headers(list(message.trailers), keep_content_length=False) if message.trailers else ()
-        )
-        response = HttpResponse(message.status, headers, message.body, stream=None, trailers=trailers)
+        omits_body = method == "HEAD" or message.status == 304
+        headers = filter_response_headers(message.headers, keep_content_length=omits_body)
+        response = HttpResponse(message.status, headers, message.body)
+        if message.trailers:
+            trailers = filter_response_headers(list(message.trailers), keep_content_length=False)
+            response = response._replace(trailers=trailers)
         response.headers.append((b"Meshq-Attempt", b"%d" % message.attempt))
     if message.served_by:
         response.headers.append((b"Meshq-Served-By", split_namespace(message.served_by)[0].encode()))
@@ -151,9 +151,9 @@ def split_path(target: bytes) -> PathAddress:
     rest = target[len(PATH_PREFIX) :]
     segment = rest.partition(b"?")[0].partition(b"/")[0]
     path = rest[len(segment) :]
-    return PathAddress(
-        _parse_address_segment(segment), path if path.startswith(b"/") else b"/" + path, PATH_PREFIX + segment
-    )
+    if not path.startswith(b"/"):
+        path = b"/" + path
+    return PathAddress(_parse_address_segment(segment), path, PATH_PREFIX + segment)
 
 
 @lru_cache(maxsize=4096)  # an app calls the same few addresses repeatedly
@@ -233,7 +233,8 @@ def _replace_host(headers: Headers, host: bytes) -> Headers:
     if not is_valid_host(host):
         detail = f"Meshq-Host: {_decode_truncated(host)!r} is not a host name with an optional port"
         raise problem_error(Code.BAD_HEADER, detail)
-    return [(b"Host", host), *(pair for pair in headers if pair[0].lower() != b"host")]
+    other_headers = [(name, value) for name, value in headers if name.lower() != b"host"]
+    return [(b"Host", host), *other_headers]
 
 
 def _apply_grpc_options(call: Call) -> Call:
@@ -261,16 +262,16 @@ def _apply_control_headers(call: Call, control_headers: dict[bytes, bytes]) -> C
 def _parse_job_options(
     headers: Headers, control_headers: dict[bytes, bytes], raw_headers: Headers
 ) -> JobOptions | None:
-    preferences = parse_async_header(control_headers) or parse_prefer(
-        b",".join([value for name, value in headers if name.lower() == b"prefer"])
-    )
+    preferences = parse_async_header(control_headers)
+    if preferences is None:
+        preferences = parse_prefer(_join_header_values(headers, b"prefer"))
     if preferences.respond_async:
         return JobOptions(
-            parse_delay_header(control_headers),
-            parse_callback_header(control_headers),
-            preferences.wait_seconds or 0,
-            _parse_label_headers(raw_headers) if b"meshq-label" in control_headers else "",
-            _decode_truncated(control_headers.get(b"meshq-parent", b"")),
+            delay_seconds=parse_delay_header(control_headers),
+            callback=parse_callback_header(control_headers),
+            wait_seconds=preferences.wait_seconds or 0,
+            labels=_parse_label_headers(raw_headers) if b"meshq-label" in control_headers else "",
+            parent=_decode_truncated(control_headers.get(b"meshq-parent", b"")),
         )
     for name in (b"meshq-delay", b"meshq-callback", b"meshq-label", b"meshq-parent"):
         if name in control_headers:
@@ -279,12 +280,14 @@ def _parse_job_options(
     return None
 
 
+def _join_header_values(headers: Headers, lowercase_name: bytes) -> bytes:
+    """Return all values of a header as one list (RFC 9110, section 5.3)."""
+    return b",".join([value for name, value in headers if name.lower() == lowercase_name])
+
+
 def _parse_label_headers(raw_headers: Headers) -> str:
-    """Parse all Meshq-Label headers as one list (RFC 9110, section 5.3)."""
     try:
-        return parse_labels(
-            b",".join([value for name, value in raw_headers if name.lower() == b"meshq-label"]).decode("latin-1")
-        )
+        return parse_labels(_join_header_values(raw_headers, b"meshq-label").decode("latin-1"))
     except ValueError as error:
         raise problem_error(Code.BAD_HEADER, f"Meshq-Label: {error}") from None
 
@@ -312,16 +315,20 @@ def parse_prefer(value: bytes) -> Preferences:
     preferences: dict[bytes, bytes] = {}
     for preference in _PREFERENCE.findall(value):
         if match := _PREFERENCE_TOKEN.match(preference):
-            preferences.setdefault(match[1].lower(), (match[3] or b"").strip())
+            name, _quote, argument = match.groups(default=b"")
+            preferences.setdefault(name.lower(), argument.strip())
     wait_text = preferences.get(b"wait", b"")
-    return Preferences(
-        b"respond-async" in preferences, min(int(wait_text[:9]), MAX_WAIT_SECONDS) if wait_text.isdigit() else None
-    )
+    wait_seconds = None
+    if wait_text.isdigit():
+        wait_seconds = min(int(wait_text[:9]), MAX_WAIT_SECONDS)  # `int` rejects very long numbers
+    return Preferences(respond_async=b"respond-async" in preferences, wait_seconds=wait_seconds)
 
 
 DEFAULT_TIMEOUT_MS = 30_000
 """The call timeout that applies if neither the caller nor the route policy sets one."""
 MAX_TIMEOUT_MS = 24 * 3_600_000
+MAX_DEADLINE_DIGITS = 15
+"""Keeps a deadline below 2^53, the limit of the wire format."""
 MAX_CALLBACK_LENGTH = 2000
 MAX_CALL_DELAY_SECONDS = 12 * 86_400
 PRIORITIES = {b"low": 1, b"normal": 4, b"high": 8}
@@ -376,7 +383,7 @@ def parse_deadline_header(control_headers: ControlHeaders) -> int | None:
     value = control_headers.get(b"meshq-deadline")
     if value is None:
         return None
-    if not value.isdigit() or len(value) > 15:
+    if not value.isdigit() or len(value) > MAX_DEADLINE_DIGITS:
         raise problem_error(
             Code.BAD_HEADER, f"Meshq-Deadline: {_decode_truncated(value)!r} is not a time in Unix milliseconds"
         )
@@ -415,7 +422,7 @@ def parse_delay_header(control_headers: ControlHeaders) -> int:
     delay_ms = _parse_duration_header("Meshq-Delay", value)
     if delay_ms > MAX_CALL_DELAY_SECONDS * 1000:
         raise problem_error(Code.BAD_HEADER, f"Meshq-Delay: {_decode_truncated(value)} is longer than 12 days")
-    return -(-delay_ms // 1000)
+    return math.ceil(delay_ms / 1000)
 
 
 def parse_priority_header(control_headers: ControlHeaders) -> int | None:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from meshq.core.http import Headers, HttpResponse, RequestFailure, get_header
 
 MAX_TRACEBACK_BYTES = 8000
-MAX_FIELD_BYTES = (200, 1000, 300, MAX_TRACEBACK_BYTES)
+MAX_FIELD_BYTES = {"type": 200, "message": 1000, "location": 300, "traceback": MAX_TRACEBACK_BYTES}
 """The size limit of each field of a `Cause`, in UTF-8 bytes. The sum must fit in `MESSAGE_GROWTH_MARGIN_BYTES`."""
 _OMISSION = " [...] "
 _UNPRINTABLE = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff]")
@@ -30,17 +30,23 @@ class Cause(NamedTuple):
 
     def truncated(self) -> "Cause":
         """Return the cause within `MAX_FIELD_BYTES`, without control characters other than tabs and line feeds."""
-        return Cause(*map(truncate_middle, (_UNPRINTABLE.sub("", text) for text in self), MAX_FIELD_BYTES))
+        fields = {
+            name: truncate_middle(_UNPRINTABLE.sub("", text), MAX_FIELD_BYTES[name])
+            for name, text in self._asdict().items()
+        }
+        return Cause(**fields)
 
     @property
     def summary(self) -> str:
         """The type and the failing line, such as `KeyError at ocr.py:6`."""
         line = self.location.partition(" in ")[0].rpartition("/")[2]
-        return self.type.rpartition(".")[2] + (line and f" at {line}")
+        class_name = self.type.rpartition(".")[2]
+        return f"{class_name} at {line}" if line else class_name
 
     def as_header(self) -> tuple[bytes, bytes]:
         """Return the `Meshq-Cause` header: a JSON object in Base64."""
-        return b"meshq-cause", base64.b64encode(json.dumps(self.truncated()._asdict(), ensure_ascii=False).encode())
+        text = json.dumps(self.truncated()._asdict(), ensure_ascii=False)
+        return b"meshq-cause", base64.b64encode(text.encode())
 
 
 def parse_cause(headers: Headers) -> Cause | None:
@@ -49,7 +55,8 @@ def parse_cause(headers: Headers) -> Cause | None:
         return None
     try:
         fields = json.loads(base64.b64decode(value, validate=True))
-        cause = Cause(*(fields.get(name) or "" for name in Cause._fields)).truncated()
+        known_fields = {name: fields.get(name) or "" for name in Cause._fields}
+        cause = Cause(**known_fields).truncated()
     except (ValueError, RecursionError, AttributeError, TypeError):  # the last two: not an object of strings
         cause = Cause(type="")
     if cause.type:

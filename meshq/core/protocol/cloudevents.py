@@ -143,7 +143,8 @@ def parse_structured_event(
             continue
         text = raw_value if type(raw_value) is str else _attribute_text(name, raw_value)
         try:
-            encoded_value = (text if _UNESCAPED_VALUE.fullmatch(text) is not None else percent_encode(text)).encode()
+            escaped_text = text if _UNESCAPED_VALUE.fullmatch(text) else percent_encode(text)
+            encoded_value = escaped_text.encode()
         except UnicodeEncodeError:  # a lone surrogate
             raise problem_error(
                 Code.BAD_REQUEST, f"the attribute {name[:80]!r} contains a lone surrogate: send valid Unicode text"
@@ -182,7 +183,7 @@ def _to_attribute_name(header_name: bytes) -> str:
     lowercase_name = header_name.lower()
     if not lowercase_name.startswith(b"ce-"):
         return ""
-    name = lowercase_name[3:].decode("latin-1")
+    name = lowercase_name.removeprefix(b"ce-").decode("latin-1")
     if _ATTRIBUTE_NAME_REGEX.fullmatch(name) is None:
         raise problem_error(
             Code.BAD_HEADER,

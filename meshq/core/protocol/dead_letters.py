@@ -67,9 +67,21 @@ QUEUE_GONE = "queue-gone"
 REPLAY_LOOP = "loop"
 """Dead-letter reason: the message was already replayed from the dead-letter queue `MAX_REPLAYS` times."""
 REASONS = (
-    REJECTED, ATTEMPTS_EXHAUSTED, DEADLINE_EXCEEDED, UNDECODABLE, NO_SUCH_VERSION, KEY_REUSED, TOO_LARGE, BAD_REQUEST,
-    DENIED, UNSENDABLE, DELIVERY_LIMIT, QUEUE_GONE, BODY_LOST, BODY_DENIED,
-)  # fmt: skip
+    REJECTED,
+    ATTEMPTS_EXHAUSTED,
+    DEADLINE_EXCEEDED,
+    UNDECODABLE,
+    NO_SUCH_VERSION,
+    KEY_REUSED,
+    TOO_LARGE,
+    BAD_REQUEST,
+    DENIED,
+    UNSENDABLE,
+    DELIVERY_LIMIT,
+    QUEUE_GONE,
+    BODY_LOST,
+    BODY_DENIED,
+)
 """The reasons with which meshq dead-letters a message."""
 
 MAX_REPLAYS = 10
@@ -80,6 +92,8 @@ LOST_TOPIC = "lost"
 
 UNKNOWN_ID = "unknown"
 """The placeholder id of a message that cannot be decoded."""
+_MAX_DEATH_TIME_SECONDS = 2**40
+"""A larger number in an x-death header is not a plausible Unix time."""
 
 
 class DeadLetterEntry(NamedTuple):
@@ -171,11 +185,9 @@ def parse_dead_letter(
         sender=user,
         reply_to=reply_to,
     )
-    return (
-        _complete_unroutable_entry(entry, headers)
-        if stored_in == topology.LOST_QUEUE
-        else _complete_from_x_death(entry, headers)
-    )
+    if stored_in == topology.LOST_QUEUE:
+        return _complete_unroutable_entry(entry, headers)
+    return _complete_from_x_death(entry, headers)
 
 
 def _decode_records(body: bytes, content_type: str) -> tuple[tuple[Record, ...], str]:
@@ -200,7 +212,8 @@ def _get_id(record: Record) -> str | None:
 
 
 def _get_queue_topic(queue: str) -> str | None:
-    return name.topic if (name := parse_queue_name(queue)) else None
+    name = parse_queue_name(queue)
+    return None if name is None else name.topic
 
 
 def _entry_from_record(record: DeadLetter, stored_in: str, reply_to: str) -> DeadLetterEntry:
@@ -226,7 +239,7 @@ def _entry_from_record(record: DeadLetter, stored_in: str, reply_to: str) -> Dea
         sender=record.sender,
         reply_to=reply_to,
         truncated=bool(record.original_size),
-        cause=record.cause and record.cause.truncated(),
+        cause=None if record.cause is None else record.cause.truncated(),
     )
 
 
@@ -280,15 +293,17 @@ def _complete_unroutable_entry(entry: DeadLetterEntry, headers: Mapping[str, Any
 def _get_x_death_entries(headers: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     """Return the entries of RabbitMQ's x-death header: one per queue and reason, the latest first."""
     x_death_entries = headers.get("x-death")
-    return (
-        [death for death in x_death_entries if isinstance(death, Mapping)] if isinstance(x_death_entries, list) else []
-    )
+    if not isinstance(x_death_entries, list):
+        return []
+    return [death for death in x_death_entries if isinstance(death, Mapping)]
 
 
 def _find_delay_destination(x_death_entries: Sequence[Mapping[str, Any]]) -> str:
     for death in x_death_entries:
         keys = death.get("routing-keys")
-        for key in keys if isinstance(keys, list) else ():
+        if not isinstance(keys, list):
+            continue
+        for key in keys:
             if queue := parse_delay_destination(str(key)):
                 return queue
     return ""
@@ -299,4 +314,4 @@ def _get_death_time_ms(death: Mapping[str, Any]) -> int | None:
     if isinstance(time, datetime):
         time = time if time.tzinfo is not None else time.replace(tzinfo=UTC)
         return int(time.timestamp() * 1000)
-    return time * 1000 if type(time) is int and 0 < time < 2**40 else None
+    return time * 1000 if type(time) is int and 0 < time < _MAX_DEATH_TIME_SECONDS else None

@@ -64,6 +64,7 @@ OVERFLOW_DROP_HEAD = ("x-overflow", "drop-head")
 It is used for messages that have a deadline or whose reply is not awaited, and for queues that would otherwise block
 other queues when full.
 """
+SINGLE_ACTIVE_CONSUMER = ("x-single-active-consumer", True)
 CONSUMER_TIMEOUT = ("x-consumer-timeout", int(QUEUE_CONSUMER_TIMEOUT_SECONDS * 1000))
 """The consumer timeout of the queues whose messages can be long jobs.
 
@@ -150,10 +151,10 @@ def shared_topology() -> Topology:
         ExchangeSpec(name)
         for name in (CALLS_EXCHANGE, EVENTS_EXCHANGE, REPLIES_EXCHANGE, DEAD_LETTER_EXCHANGE, DELAY_EXCHANGE)
     ]
-    exchanges += [ExchangeSpec(_delay_exchange(i), internal=True) for i in range(DELAY_LEVELS - 2, -1, -1)]
+    exchanges += [ExchangeSpec(_delay_exchange(level), internal=True) for level in reversed(range(DELAY_LEVELS - 1))]
     exchanges.append(ExchangeSpec(RETURN_EXCHANGE, internal=True, arguments=(("alternate-exchange", LOST_QUEUE),)))
     exchanges.append(ExchangeSpec(LOST_QUEUE, kind="fanout", internal=True))
-    queues = [_delay_queue(i) for i in range(DELAY_LEVELS - 1, -1, -1)]
+    queues = [_delay_queue(level) for level in reversed(range(DELAY_LEVELS))]
     # If this queue rejected messages, the delay queues would stall for all services.
     queues.append(_quorum_queue(LOST_QUEUE, UNLIMITED_DELIVERIES, OVERFLOW_DROP_HEAD))
     return Topology(tuple(exchanges), tuple(queues), (*_delay_bindings(), Binding(LOST_QUEUE, LOST_QUEUE, key="")))
@@ -173,7 +174,7 @@ def _delay_bindings() -> Iterator[Binding]:
     destination. Each level tests its own bit: on 1 the message waits in that level's queue, and on 0 it passes straight
     to the next level.
     """
-    for level in range(DELAY_LEVELS - 1, -1, -1):
+    for level in reversed(range(DELAY_LEVELS)):
         higher_bits = "*." * (DELAY_LEVELS - 1 - level)
         yield Binding(_delay_exchange(level), DELAY_QUEUES[level], f"{higher_bits}1.#")
         yield Binding(_delay_exchange(level), _next_delay_exchange(level), f"{higher_bits}0.#", to_exchange=True)
@@ -220,16 +221,16 @@ def service_topology(topic: str, ordered: bool = False) -> Topology:
             _delay_return_binding(work_queue_name, work_queue_name),
         ),
     )
-    for partition in range(PARTITION_COUNT if ordered else 0):
-        topology += _key_queue_topology(key_queue(topic, partition), partition_routing_key(topic, partition))
+    if ordered:
+        for partition in range(PARTITION_COUNT):
+            topology += _key_queue_topology(key_queue(topic, partition), partition_routing_key(topic, partition))
     return topology + call_topology(topic)  # last, so that the call queue's existence implies the others'
 
 
 def _key_queue_topology(name: str, key: str) -> Topology:
     """Return the topology for one partition queue, which holds messages with an ordering key.
 
-    The queue has no dead-letter exchange, because expired request-reply calls must be discarded, not dead-lettered.
-    Durable messages do not expire in this queue, and the sidecar itself dead-letters those that fail.
+    The queue needs no dead-letter exchange: its messages do not expire, and the sidecar dead-letters those that fail.
     """
     queue = _quorum_queue(name, UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH, CONSUMER_TIMEOUT, SINGLE_ACTIVE_CONSUMER)
     return Topology(queues=(queue,), bindings=(Binding(CALLS_EXCHANGE, name, key), _delay_return_binding(name, name)))
@@ -244,9 +245,6 @@ def results_topology(service: str) -> Topology:
     binding = Binding(REPLIES_EXCHANGE, queue.name, results_routing_key(service))
     unreported = Binding(DEAD_LETTER_EXCHANGE, queue.name, unreported_dead_letter_key(f"{service}.*"))
     return Topology(queues=(queue,), bindings=(binding, unreported, _delay_return_binding(queue.name, queue.name)))
-
-
-SINGLE_ACTIVE_CONSUMER = ("x-single-active-consumer", True)
 
 
 def _delay_return_binding(queue: str, destination: str) -> Binding:
@@ -270,13 +268,10 @@ def subscription_topology(
         bindings: The bindings through which new messages arrive.
         single_active_consumer: Whether the queue has a single active consumer.
     """
-    spec = _quorum_queue(
-        queue,
-        UNLIMITED_DELIVERIES,
-        OVERFLOW_REJECT_PUBLISH,
-        CONSUMER_TIMEOUT,
-        *([SINGLE_ACTIVE_CONSUMER] if single_active_consumer else []),
-    )
+    arguments: Arguments = (OVERFLOW_REJECT_PUBLISH, CONSUMER_TIMEOUT)
+    if single_active_consumer:
+        arguments += (SINGLE_ACTIVE_CONSUMER,)
+    spec = _quorum_queue(queue, UNLIMITED_DELIVERIES, *arguments)
     return Topology(queues=(spec,), bindings=(*bindings, _delay_return_binding(queue, queue)))
 
 

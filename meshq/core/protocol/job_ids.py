@@ -14,22 +14,30 @@ import re
 
 from meshq.core.protocol.fields import MESSAGE_ID_REGEX
 
-_JOB_ID = re.compile("[0-9a-f]{48}")
+_JOB_ID_DIGITS = 48
+_SERVICES_HASH_DIGITS = 12
+_PROOF_HASH_DIGITS = 20
+_PROOF_HASH = slice(_SERVICES_HASH_DIGITS, _SERVICES_HASH_DIGITS + _PROOF_HASH_DIGITS)
+_JOB_ID = re.compile(f"[0-9a-f]{{{_JOB_ID_DIGITS}}}")
 
 
 def make_nonce(proof: str, caller: str, callee: str) -> str:
-    """Return the first 32 digits of a job's ID."""
-    proof_hash = _hash(proof, digits=20)
-    return _hash(f"{caller} {callee} {proof_hash}", digits=12) + proof_hash
+    """Return the first two parts of a job's ID."""
+    proof_hash = _hash(proof, _PROOF_HASH_DIGITS)
+    return _hash(f"{caller} {callee} {proof_hash}", _SERVICES_HASH_DIGITS) + proof_hash
 
 
 def is_job_between(job_id: str, caller: str, callee: str) -> bool:
-    return job_id[:12] == _hash(f"{caller} {callee} {job_id[12:32]}", digits=12)
+    proof_hash = job_id[_PROOF_HASH]
+    return job_id.startswith(_hash(f"{caller} {callee} {proof_hash}", _SERVICES_HASH_DIGITS))
 
 
 def may_use_id(message_id: str, proof: str) -> bool:
     """Return whether a request with this proof may have this ID. Only the ID of a job needs one."""
-    return len(message_id) != 48 or message_id[12:32] == _hash(proof, digits=20) or not _JOB_ID.fullmatch(message_id)
+    if len(message_id) != _JOB_ID_DIGITS:
+        return True
+    has_proof = message_id[_PROOF_HASH] == _hash(proof, _PROOF_HASH_DIGITS)
+    return has_proof or not _JOB_ID.fullmatch(message_id)
 
 
 def is_valid_external_id(text: str) -> bool:

@@ -24,7 +24,7 @@ CONSUMER_TAG = "meshq"
 
 DELAY_LEVELS = 20
 """The number of delay queues. Queue i holds a message for 2^i seconds, so the longest delay is about 12 days."""
-MAX_DELAY_SECONDS = 2**DELAY_LEVELS - 1
+MAX_DELAY_SECONDS: int = 2**DELAY_LEVELS - 1
 
 DELAY_QUEUES = tuple(f"{DELAY_EXCHANGE}.{level}" for level in range(DELAY_LEVELS))
 
@@ -35,6 +35,8 @@ Each partition has one active consumer, so at most this many instances handle su
 """
 
 
+MAX_SHORT_STRING_BYTES = 255
+"""AMQP's limit for the names of queues and exchanges, for routing keys, and for most message properties."""
 NAME_PREFIX = "meshq."
 _AUTHENTICATED_EPOCH_SUFFIX = "-auth"
 
@@ -83,7 +85,8 @@ def reply_queue_from_key(reply_to: str) -> str:
 
     External AMQP clients need it because they reply through the default exchange.
     """
-    return reply_queue(*reply_to.split("."))
+    service, instance, epoch = reply_to.split(".")
+    return reply_queue(service, instance, epoch)
 
 
 def inbox_routing_key(service: str, inbox: int) -> str:
@@ -171,7 +174,9 @@ def split_queue(queue: str) -> str:
 def broadcast_queue(topic: str, name: str, instance: str) -> str:
     """Return the name of an instance's `broadcast` queue, shortened if it would not fit in a delay routing key."""
     queue = f"meshq.{topic}.on.{name}.{instance}"
-    return queue if len(queue) <= 255 - 2 * DELAY_LEVELS else f"meshq.{topic}.on.{name}.{crc32(instance.encode()):08x}"
+    if len(delay_routing_key(seconds=0, destination=queue)) <= MAX_SHORT_STRING_BYTES:
+        return queue
+    return f"meshq.{topic}.on.{name}.{crc32(instance.encode()):08x}"
 
 
 def event_routing_key(event_topic: str, partition: int = 0) -> str:
@@ -201,7 +206,8 @@ def delay_routing_key(seconds: int, destination: str) -> str:
     """
     if not 0 <= seconds <= MAX_DELAY_SECONDS:
         raise ValueError(f"a delay of {seconds} s is not between 0 and {MAX_DELAY_SECONDS} s")
-    return f"{'.'.join(f'{seconds:0{DELAY_LEVELS}b}')}.{destination}"
+    bits = f"{seconds:0{DELAY_LEVELS}b}"
+    return ".".join([*bits, destination])
 
 
 def delayed_event_destination(event_key: str) -> str:
@@ -225,9 +231,8 @@ def call_destination(topic: str) -> Destination:
 
 def work_destination(topic: str, ordering_key: str, delay: int = 0) -> Destination:
     """Return the destination of a durable call that is delivered after `delay` seconds."""
-    target = _calls_exchange_destination(
-        partition_routing_key(topic, get_partition(ordering_key)) if ordering_key else work_routing_key(topic)
-    )
+    key = partition_routing_key(topic, get_partition(ordering_key)) if ordering_key else work_routing_key(topic)
+    target = _calls_exchange_destination(key)
     if delay:
         return Destination(DELAY_EXCHANGE, delay_routing_key(delay, target.queue), target.queue)
     return target
@@ -276,7 +281,8 @@ def parse_subscription_queue(queue: str) -> SubscriptionQueue | None:
     match = _SUBSCRIPTION_QUEUE_REGEX.fullmatch(queue)
     if match is None:
         return None
-    partition, major = (None if text is None else int(text) for text in match.group("partition", "major"))
+    partition = int(match["partition"]) if match["partition"] else None
+    major = int(match["major"]) if match["major"] else None
     return SubscriptionQueue(match["service"], match["name"], match["base"], partition, major)
 
 
@@ -352,7 +358,8 @@ def parse_partition(queue: str) -> int | None:
 def is_partition_queue(queue: str) -> bool:
     """Return whether the queue holds messages that are ordered by key."""
     parsed_name = parse_subscription_queue(queue)
-    return (parse_partition(queue) if parsed_name is None else parsed_name.partition) is not None
+    partition = parse_partition(queue) if parsed_name is None else parsed_name.partition
+    return partition is not None
 
 
 def is_call_queue(queue: str) -> bool:
@@ -367,7 +374,7 @@ def parse_subscription_name(queue: str) -> tuple[str, str] | None:
         return parsed_name.service, parsed_name.name
     if not is_broadcast_queue(queue):
         return None
-    _, service, _, _, name, *_ = queue.split(".")
+    _prefix, service, _major, _on, name, _instance = queue.split(".")
     return service, name
 
 

@@ -61,7 +61,7 @@ class InboundStats(Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class OutboundStats(Struct, frozen=True, kw_only=True, array_like=True):
-    """Statistics of the request-reply calls to one topic. Calls with an ordering key are not included."""
+    """Statistics of the request-reply calls to one topic."""
 
     sent: Count = 0
     """The cumulative number of calls sent."""

@@ -10,7 +10,7 @@ whenever a message takes no longer under concurrency than alone, the limit grows
 section 3.1), until a message times out.
 """
 
-from math import ceil
+from math import ceil, inf
 
 INITIAL_LIMIT = 3
 """The concurrency limit until the first message completes, assuming that each takes a third of the timeout."""
@@ -34,6 +34,7 @@ class AdaptiveConcurrencyLimit:
     def __init__(self, max_concurrency: int, timeout: float, initial_limit: int = INITIAL_LIMIT) -> None:
         self._max_concurrency = max_concurrency
         self._timeout = timeout
+        self._target_seconds = timeout / 2
         self._proven_concurrency = float(min(initial_limit, max_concurrency))
         """The number of messages that the app is known to process in parallel."""
         self._overload_threshold = float(max_concurrency)
@@ -55,11 +56,9 @@ class AdaptiveConcurrencyLimit:
         return self.limit if self._seconds_per_message is not None and self.limit < self._max_concurrency else None
 
     def on_start(self) -> None:
-        if (
-            not self._in_flight
-            and self._seconds_per_message is not None
-            and self._seconds_per_message * self._max_concurrency <= self._timeout / 2
-        ):
+        average_seconds = self._seconds_per_message
+        was_fast = average_seconds is not None and average_seconds * self._max_concurrency <= self._target_seconds
+        if was_fast and not self._in_flight:
             # The app was fast and is now idle. The next messages may be slower, so measure again.
             self._seconds_per_message = None
             self.limit = int(self._proven_concurrency)
@@ -75,40 +74,39 @@ class AdaptiveConcurrencyLimit:
         self._in_flight -= 1
         timed_out = seconds is None
         seconds = self._timeout if seconds is None else seconds
-        seconds_per_message = seconds / in_flight
-        self._seconds_per_message = seconds_per_message = (
-            seconds_per_message
-            if self._seconds_per_message is None
-            else self._seconds_per_message + (seconds_per_message - self._seconds_per_message) / SMOOTHING_SAMPLES
-        )
+        self._seconds_per_message = _update_average(self._seconds_per_message, seconds / in_flight)
         if in_flight == 1:
-            self._baseline_seconds = (
-                seconds
-                if self._baseline_seconds is None
-                else self._baseline_seconds + (seconds - self._baseline_seconds) / SMOOTHING_SAMPLES
-            )
-        baseline_seconds = seconds_per_message if self._baseline_seconds is None else self._baseline_seconds
+            self._baseline_seconds = _update_average(self._baseline_seconds, seconds)
+        baseline_seconds = self._seconds_per_message if self._baseline_seconds is None else self._baseline_seconds
+
+        is_uncontended = seconds <= UNCONTENDED_LATENCY_FACTOR * baseline_seconds
+        is_slow = seconds * self._max_concurrency > self._target_seconds
         if timed_out:
-            if in_flight > 1:
-                reduced_concurrency = min(in_flight - 1, ceil(in_flight * baseline_seconds / seconds))
-                self._proven_concurrency = self._overload_threshold = min(
-                    self._proven_concurrency, float(reduced_concurrency)
-                )
-        elif (
-            seconds <= UNCONTENDED_LATENCY_FACTOR * baseline_seconds
-            and seconds * self._max_concurrency > self._timeout / 2
-        ):
-            self._proven_concurrency += (
-                1.0 if in_flight > 1 and self._proven_concurrency < self._overload_threshold else ADDITIVE_INCREASE_STEP
-            )
-            self._proven_concurrency = min(self._proven_concurrency, float(self._max_concurrency))
-        throughput_limit = self._timeout / 2 / seconds_per_message if seconds_per_message > 0 else self._max_concurrency
-        self.limit = (
-            self._max_concurrency
-            if throughput_limit >= self._max_concurrency
-            else int(max(self._proven_concurrency, throughput_limit))
-        )
+            self._lower_proven_concurrency(in_flight, baseline_seconds)
+        elif is_uncontended and is_slow:
+            self._raise_proven_concurrency(in_flight)
+
+        throughput_limit = self._target_seconds / self._seconds_per_message if self._seconds_per_message > 0 else inf
+        if throughput_limit >= self._max_concurrency:
+            self.limit = self._max_concurrency
+        else:
+            self.limit = int(max(self._proven_concurrency, throughput_limit))
+
+    def _lower_proven_concurrency(self, in_flight: int, baseline_seconds: float) -> None:
+        if in_flight > 1:  # a message that times out alone shows no overload
+            reduced_concurrency = min(in_flight - 1, ceil(in_flight * baseline_seconds / self._timeout))
+            self._proven_concurrency = min(self._proven_concurrency, reduced_concurrency)
+            self._overload_threshold = self._proven_concurrency
+
+    def _raise_proven_concurrency(self, in_flight: int) -> None:
+        is_slow_start = in_flight > 1 and self._proven_concurrency < self._overload_threshold
+        step = 1.0 if is_slow_start else ADDITIVE_INCREASE_STEP
+        self._proven_concurrency = min(self._proven_concurrency + step, self._max_concurrency)
 
     def on_cancel(self) -> None:
         """Remove a message from the in-flight count without using its latency to adjust the limit."""
         self._in_flight -= 1
+
+
+def _update_average(average: float | None, sample: float) -> float:
+    return sample if average is None else average + (sample - average) / SMOOTHING_SAMPLES

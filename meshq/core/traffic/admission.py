@@ -88,4 +88,8 @@ _CAUSES_AND_FIXES: dict[str, tuple[str, str]] = {
 
 def describe_reasons(reasons: Iterable[str]) -> str:
     """Return `cause: fix` for each reason, as one line. A reason from a newer version of meshq is shown by name."""
-    return "; ".join(": ".join(filter(None, _CAUSES_AND_FIXES.get(reason, (reason,)))) for reason in sorted({*reasons}))
+    descriptions = []
+    for reason in sorted(set(reasons)):
+        cause, fix = _CAUSES_AND_FIXES.get(reason, (reason, ""))
+        descriptions.append(f"{cause}: {fix}" if fix else cause)
+    return "; ".join(descriptions)

@@ -80,7 +80,9 @@ def find_mesh_only_reason(snapshot: Snapshot, port: ServicePort, caller: Capture
         return "split"
     if snapshot.requires_mesh(port.service):
         return "app-settings"
-    return port.mesh_only or ("policy-unknown" if snapshot.is_policy_unknown(port.service) else "")
+    if port.mesh_only:
+        return port.mesh_only
+    return "policy-unknown" if snapshot.is_policy_unknown(port.service) else ""
 
 
 def find_reach(snapshot: Snapshot, port: ServicePort, is_silent: Callable[[Instance], bool]) -> Reach:
@@ -97,7 +99,8 @@ def find_reach(snapshot: Snapshot, port: ServicePort, is_silent: Callable[[Insta
             return Reach.READY
         states[instance.id] = instance.state
     has_unlisted_pod = any(state is InstanceState.READY and pod not in port.unready for pod, state in states.items())
-    if snapshot.stale or has_unlisted_pod or not port.ready <= states.keys():
+    has_unresponsive_pod = not port.ready.issubset(states)
+    if snapshot.stale or has_unlisted_pod or has_unresponsive_pod:
         return Reach.UNREACHABLE
     draining = {pod for pod, state in states.items() if state is InstanceState.DRAINING}
     is_draining = bool(draining) and port.ready <= draining

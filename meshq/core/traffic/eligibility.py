@@ -14,8 +14,12 @@ from meshq.core.registry.instances import Instance
 from meshq.core.registry.route_policy import CLIENT_AFFINITY, Subset
 from meshq.core.selectors import Selector
 
-HEAVIER, LIGHTER = 0, 1
-"""The two sides of a split. With equal weights, the first subset is the heavier."""
+HEAVIER = 0
+"""The side of a split that has the larger weight. With equal weights, it is the first subset."""
+LIGHTER = 1
+_DRAW_RANGE = 2**64
+_GOLDEN_RATIO_STEP = 0x9E3779B97F4A7C15
+"""`_DRAW_RANGE` divided by the golden ratio."""
 
 
 def get_side(split: Sequence[Subset], instance: Instance) -> int:
@@ -26,7 +30,10 @@ def get_side(split: Sequence[Subset], instance: Instance) -> int:
 
 def order_by_weight(split: Sequence[Subset]) -> Sequence[Subset]:
     """Return the subsets so that `HEAVIER` and `LIGHTER` index them."""
-    return split[::-1] if split and split[1].weight > split[0].weight else split
+    if not split:
+        return split
+    first, second = split
+    return (second, first) if second.weight > first.weight else split
 
 
 def pick_side(split: Sequence[Subset], draw: int) -> int:
@@ -34,8 +41,11 @@ def pick_side(split: Sequence[Subset], draw: int) -> int:
     if not split:
         return HEAVIER
     first, second = split
-    is_second = draw % 2**64 * (first.weight + second.weight) < second.weight * 2**64
-    return HEAVIER if is_second == (second.weight > first.weight) else LIGHTER
+    total_weight = first.weight + second.weight
+    picks_second = (draw % _DRAW_RANGE) * total_weight < second.weight * _DRAW_RANGE
+    if second.weight > first.weight:
+        return HEAVIER if picks_second else LIGHTER
+    return LIGHTER if picks_second else HEAVIER
 
 
 def generate_draws(seed: bytes) -> Iterator[int]:
@@ -43,7 +53,7 @@ def generate_draws(seed: bytes) -> Iterator[int]:
 
     Multiples of the golden ratio are evenly spread, and line up with no periodic pattern (Knuth, TAOCP vol. 3, 6.4).
     """
-    return count(hash_key(seed), 0x9E3779B97F4A7C15)
+    return count(start=hash_key(seed), step=_GOLDEN_RATIO_STEP)
 
 
 def hash_key(key: bytes) -> int:
@@ -55,7 +65,9 @@ def get_session(affinity: str, call: Call, calling_instance: str) -> bytes:
     """Return the value that identifies the call's session, or b"" if it has none."""
     if affinity == CLIENT_AFFINITY:
         return (call.client or calling_instance).encode()
-    return (affinity and get_header(call.headers, affinity.removeprefix("header:").encode())) or b""
+    if not affinity:
+        return b""
+    return get_header(call.headers, affinity.removeprefix("header:").encode()) or b""
 
 
 class Eligibility:
@@ -78,11 +90,13 @@ class Eligibility:
         self._may_pass_through = may_pass_through
         if port is not None:
             selected = [instance for instance in ready if port.selects(instance.id, instance.metadata)]
-            if len(selected) < len(ready) and len({get_side(split, instance) for instance in selected}) < 2:
+            selected_sides = {get_side(split, instance) for instance in selected}
+            if len(selected) < len(ready) and selected_sides != {HEAVIER, LIGHTER}:
                 split = ()
             ready = [instance for instance in selected if self._is_endpoint(port, instance)]
         self.split = split
-        self._weights = [subset.weight for subset in order_by_weight(split)] or [1, 0]
+        # Without a split, all instances and all the weight are on the heavier side.
+        self._weights = [subset.weight for subset in order_by_weight(split)] if split else [1, 0]
         self._ready_sides = {get_side(split, instance) for instance in ready}
 
     def may_take(self, instance: Instance, selector: Selector | None, side: int) -> bool:

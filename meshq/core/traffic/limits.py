@@ -63,16 +63,14 @@ def _shrink_record(record: Record, size: int, max_bytes: int) -> Record:
             )
         case DeadLetter():
             with suppress(DecodeError):
-                if len(smaller_body := _without_unwrapped_bodies(record.body)) < len(record.body):
+                smaller_body = _without_unwrapped_bodies(record.body)
+                if len(smaller_body) < len(record.body):
                     return replace(record, body=smaller_body)
             original_size = len(record.body)
             detail = f"{record.detail} (truncated from {original_size} bytes: {_describe_limit(max_bytes)})"
-            return replace(
-                record,
-                detail=detail,
-                body=_truncate_message(record.body, original_size - (size - max_bytes) - MESSAGE_GROWTH_MARGIN_BYTES),
-                original_size=original_size,
-            )
+            excess_bytes = size - max_bytes + MESSAGE_GROWTH_MARGIN_BYTES
+            body = _truncate_message(record.body, original_size - excess_bytes)
+            return replace(record, detail=detail, body=body, original_size=original_size)
         case _:
             return record
 

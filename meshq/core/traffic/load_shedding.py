@@ -6,8 +6,10 @@ reply rate. While the service keeps up, or is unavailable, that rate does not re
 
 from math import ceil, inf
 
-MIN_WINDOW_REPLIES, MIN_WINDOW_SECONDS, MAX_WINDOW_SECONDS = 10, 1.0, 10.0
-"""The bounds of the window over which the reply rate is measured.
+MIN_WINDOW_REPLIES = 10
+MIN_WINDOW_SECONDS = 1.0
+MAX_WINDOW_SECONDS = 10.0
+"""The longest window over which the reply rate is measured.
 
 A window ends once it has the minimum replies and the minimum duration, or when it reaches the maximum duration.
 """
@@ -64,24 +66,28 @@ class LoadShedder:
             now: The current time.
         """
         elapsed = now - self._window_start
-        if elapsed >= MAX_WINDOW_SECONDS or (
-            elapsed >= MIN_WINDOW_SECONDS and self._window_replies >= MIN_WINDOW_REPLIES
-        ):
-            # The service was never idle if every call that completed was already pending at the window's start.
-            was_busy = pending_calls > 0 and self._window_replies <= self._pending_calls_at_window_start
-            self._reply_rate = self._window_replies / elapsed if was_busy else 0.0
-            if not was_busy:
-                self._is_queueing = False
-                self._min_latency = inf
-            self._window_start = now
-            self._pending_calls_at_window_start = pending_calls
-            self._window_replies = 0
-        self._is_queueing = (
-            self._is_queueing or self._last_latency - self._min_latency > QUEUEING_THRESHOLD * remaining_seconds
-        )
-        excess_seconds = (
-            pending_calls / self._reply_rate - MAX_WAIT_FRACTION * remaining_seconds
-            if self._reply_rate and self._is_queueing
-            else 0.0
-        )
+        has_enough_samples = elapsed >= MIN_WINDOW_SECONDS and self._window_replies >= MIN_WINDOW_REPLIES
+        if has_enough_samples or elapsed >= MAX_WINDOW_SECONDS:
+            self._end_window(pending_calls, now)
+
+        queueing_delay = self._last_latency - self._min_latency
+        if queueing_delay > QUEUEING_THRESHOLD * remaining_seconds:
+            self._is_queueing = True
+        if not self._is_queueing or not self._reply_rate:
+            return 0
+        expected_wait = pending_calls / self._reply_rate
+        excess_seconds = expected_wait - MAX_WAIT_FRACTION * remaining_seconds
         return max(0, ceil(min(excess_seconds, remaining_seconds)))
+
+    def _end_window(self, pending_calls: int, now: float) -> None:
+        # The service was never idle if every call that completed was already pending at the window's start.
+        was_busy = pending_calls > 0 and self._window_replies <= self._pending_calls_at_window_start
+        if was_busy:
+            self._reply_rate = self._window_replies / (now - self._window_start)
+        else:
+            self._reply_rate = 0.0
+            self._is_queueing = False
+            self._min_latency = inf
+        self._window_start = now
+        self._pending_calls_at_window_start = pending_calls
+        self._window_replies = 0

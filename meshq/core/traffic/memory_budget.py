@@ -5,7 +5,7 @@ A body counts against the memory budget for as long as it exists. Every object t
 """
 
 from collections.abc import Callable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from meshq.core.errors import Code, Problem
 from meshq.core.http import IDEMPOTENT_METHODS, HttpRequest, HttpResponse
@@ -42,6 +42,12 @@ class MemoryReservation:
         self._budget.release(self._size, self._client)
 
 
+class _Waiter(NamedTuple):
+    size: int
+    client: str
+    callback: Callable[[], None]
+
+
 class MemoryBudget:
     """A memory budget of `max_bytes` for message bodies. A larger body is admitted if nothing else is reserved.
 
@@ -58,15 +64,17 @@ class MemoryBudget:
         self.on_overflow = on_overflow
         self.reserved_bytes = 0
         self._bytes_by_client: dict[str, int] = {}
-        self._waiters: list[tuple[int, str, Callable[[], None]]] = []
+        self._waiters: list[_Waiter] = []
 
     def has_capacity(self, size: int, client: str = "") -> bool:
         """Return whether `size` more bytes fit. An unnamed client ("") is exempt from the per-client share."""
         if not self.reserved_bytes:
             return True
         free_bytes = self.max_bytes - self.reserved_bytes - size
-        client_bytes = self._bytes_by_client.get(client, 0) if client else 0
-        return free_bytes >= (client_bytes + size if client_bytes else 0)
+        client_bytes = self._bytes_by_client.get(client, 0)
+        if not client_bytes:  # the share does not limit a client's first body
+            return free_bytes >= 0
+        return free_bytes >= client_bytes + size
 
     def reserve(self, size: int, client: str) -> None:
         self.reserved_bytes += size
@@ -85,7 +93,7 @@ class MemoryBudget:
 
     def call_when_available(self, size: int, callback: Callable[[], None], client: str = "") -> None:
         """Call `callback` once, when `size` bytes fit. It may run from a finalizer, so it must only schedule work."""
-        self._waiters.append((size, client, callback))
+        self._waiters.append(_Waiter(size, client, callback))
 
     def release(self, size: int, client: str) -> None:
         self.reserved_bytes -= size
@@ -96,11 +104,11 @@ class MemoryBudget:
         if self._waiters:
             waiters = self._waiters
             self._waiters = []
-            for needed_bytes, waiting_client, callback in waiters:
-                if self.has_capacity(needed_bytes, waiting_client):
-                    callback()
+            for waiter in waiters:
+                if self.has_capacity(waiter.size, waiter.client):
+                    waiter.callback()
                 else:
-                    self._waiters.append((needed_bytes, waiting_client, callback))
+                    self._waiters.append(waiter)
 
 
 class ResponseRecipient(Protocol):
@@ -156,16 +164,17 @@ class ResponseBufferBudget(MemoryBudget):
         )
         retryable = request.method.decode("latin-1") in IDEMPOTENT_METHODS
         problem_response = Problem(Code.BAD_GATEWAY, detail, retryable=retryable).as_response()
-        problem_response.headers.extend(pair for pair in response.headers if pair[0] == b"Meshq-Message-Id")
+        problem_response.headers.extend(
+            (name, value) for name, value in response.headers if name == b"Meshq-Message-Id"
+        )
         return problem_response, None
 
     def _evict_slow_readers(self, size: int, client: str) -> bool:
         while self.recipients and not self.has_capacity(size, client):
+            candidates = list(self.recipients)
             # If the budget has space for others, this client is over its share, and evicting them would not help.
-            only_client = client if self.has_capacity(size) else ""
-            candidates = [
-                recipient for recipient in self.recipients if not only_client or recipient.client == only_client
-            ]
+            if self.has_capacity(size):
+                candidates = [recipient for recipient in candidates if recipient.client == client]
             slowest_reader = max(candidates, key=lambda recipient: recipient.unread_bytes, default=None)
             if slowest_reader is None or slowest_reader.unread_bytes <= 2 * size:
                 return False

@@ -13,8 +13,9 @@ MIN_CONSECUTIVE_FAILURES = 5
 MIN_FAILURES_IN_WINDOW = 25
 FAILURE_RATE_FACTOR = 3
 """An outlier's failure rate is more than this multiple of its peers' median."""
-MIN_EJECTION_SECONDS, MAX_EJECTION_SECONDS = 10.0, 300.0
-"""The duration doubles each time, unless the previous ejection ended longer ago than the maximum."""
+MIN_EJECTION_SECONDS = 10.0
+MAX_EJECTION_SECONDS = 300.0
+"""An ejection lasts twice as long as the previous one, unless that ended longer ago than this maximum."""
 
 _WINDOW_MASK = (1 << WINDOW_CALLS) - 1
 _CONSECUTIVE_MASK = (1 << MIN_CONSECUTIVE_FAILURES) - 1
@@ -33,20 +34,21 @@ class Health:
 
     def record(self, has_failed: bool) -> None:
         self.call_count += 1
-        self._failures = (self._failures << 1 | has_failed) & _WINDOW_MASK
+        self._failures = (self._failures << 1) & _WINDOW_MASK
+        if has_failed:
+            self._failures |= 1
 
     @property
     def failure_rate(self) -> float:
         return self._failures.bit_count() / max(1, min(self.call_count, WINDOW_CALLS))
 
     def is_outlier(self, peers: Sequence["Health"]) -> bool:
-        is_failing = (
-            self._failures & _CONSECUTIVE_MASK == _CONSECUTIVE_MASK
-            or self._failures.bit_count() >= MIN_FAILURES_IN_WINDOW
-        )
+        has_failed_in_a_row = (self._failures & _CONSECUTIVE_MASK) == _CONSECUTIVE_MASK
+        is_failing = has_failed_in_a_row or self._failures.bit_count() >= MIN_FAILURES_IN_WINDOW
         if not (is_failing and peers):
             return False
-        median_rate = sorted([peer.failure_rate for peer in peers])[(len(peers) - 1) // 2]
+        peer_rates = sorted(peer.failure_rate for peer in peers)
+        median_rate = peer_rates[(len(peer_rates) - 1) // 2]
         return self.failure_rate > FAILURE_RATE_FACTOR * median_rate
 
     def eject(self, now: float) -> float:

@@ -72,7 +72,7 @@ def add_deprecation_headers(headers: Headers, extra_headers: HeaderPairs) -> Non
     if not extra_headers:
         return
     existing_names = {name.lower() for name, _ in headers}
-    headers += [pair for pair in extra_headers if pair[0] == b"Link" or pair[0].lower() not in existing_names]
+    headers += [(name, value) for name, value in extra_headers if name == b"Link" or name.lower() not in existing_names]
 
 
 MAX_CACHED_ROUTES = 10_000
@@ -194,9 +194,9 @@ class RouteTable:
             resolved_route = _check_access(call.address, snapshot, self._caller) or _resolve(call.address, snapshot)
             if len(self._cache) < MAX_CACHED_ROUTES:
                 self._cache[call.address] = resolved_route
-        if type(resolved_route) is WeightedRoutes:
+        if isinstance(resolved_route, WeightedRoutes):
             return resolved_route.pick(call, random_bytes, self._instance)
-        return resolved_route  # type: ignore[return-value]
+        return resolved_route
 
 
 def resolve_route(address: Address, snapshot: Snapshot) -> Route | Problem:
@@ -209,9 +209,10 @@ def resolve_route(address: Address, snapshot: Snapshot) -> Route | Problem:
 
 
 def explain_unroutable(address: Address, snapshot: Snapshot, key: str = "", *, durable: bool = False) -> Problem:
-    """Return the error for a call that the broker returned as unroutable. `key` is its ordering key."""
+    """Return the error for a call that the broker returned as unroutable. `key` is a job's ordering key."""
     service = snapshot.services.get(address.service)
-    if key and (snapshot is EMPTY_SNAPSHOT or (service is not None and _has_selected_major(service, address.selector))):
+    is_registered = service is not None and _has_selected_major(service, address.selector)
+    if key and (is_registered or snapshot is EMPTY_SNAPSHOT):
         return Problem(
             Code.BAD_HEADER,
             f"Meshq-Key: {format_service(address.service)} accepts no messages with an ordering key: "
@@ -238,16 +239,17 @@ def check_destination_known(address: Address, snapshot: Snapshot) -> Problem | N
     This is for messages that reach their queue only later, so that the broker cannot return them immediately.
     """
     service = snapshot.services.get(address.service)
-    if snapshot is EMPTY_SNAPSHOT or (
-        service is not None and service.majors and _has_selected_major(service, address.selector)
-    ):
+    is_registered = service is not None and service.majors and _has_selected_major(service, address.selector)
+    if is_registered or snapshot is EMPTY_SNAPSHOT:
         return None
     return explain_unroutable(address, snapshot)
 
 
 def check_selector(address: Address, snapshot: Snapshot) -> Problem | None:
     """Return an error if no version satisfies an address's exact or range selector any longer."""
-    route = None if snapshot.stale or snapshot is EMPTY_SNAPSHOT else _resolve(address, snapshot)
+    if snapshot.stale or snapshot is EMPTY_SNAPSHOT:
+        return None
+    route = _resolve(address, snapshot)
     return route if isinstance(route, Problem) and route.code is Code.NO_SUCH_VERSION else None
 
 
@@ -255,8 +257,8 @@ def _check_access(address: Address, snapshot: Snapshot, caller: str) -> Problem 
     if snapshot.get_policy(address.service).is_allowed(caller):
         return None
     name = format_service(address.service)
-    caller = caller and format_service(caller)
-    return Problem(Code.DENIED, f"the route policy of {name} does not allow {caller or 'this caller'} (see `allow`)")
+    caller_name = format_service(caller) if caller else "this caller"
+    return Problem(Code.DENIED, f"the route policy of {name} does not allow {caller_name} (see `allow`)")
 
 
 def _resolve(address: Address, snapshot: Snapshot) -> Route | Problem | WeightedRoutes:
@@ -284,21 +286,36 @@ def _resolve(address: Address, snapshot: Snapshot) -> Route | Problem | Weighted
 
 def _route_captured(service: ServiceRecord, policy: Policy, port: ServicePort) -> Route | Problem | WeightedRoutes:
     """Spread calls over the pods that a Service selects, of any major version, unless the route policy chooses."""
-    running = [each for each in service.instances if each.majors and each.state not in TERMINATING_STATES]
-    selected = [each for each in running if port.selects(each.id, each.metadata)]
-    ready = [each for each in selected if each.state is InstanceState.READY and each.id not in port.unready]
-    ready = [each for each in ready if each.id in port.ready] or ready
-    excluded = {major for each in running for major in each.majors}.difference(*[each.majors for each in selected])
-    chosen = policy.weights or ({} if policy.current is None else {policy.current: 1})
-    weights = {
-        major: weight for major, weight in chosen.items() if weight and major in service.majors.keys() - excluded
-    }
-    weights = weights or Counter([each.version.major for each in ready or selected])
-    if not weights and current_major(service, policy.current) in excluded:  # the selected pods have another version
-        weights = dict.fromkeys(sorted(service.majors.keys() - excluded)[-1:], 1)
+    weights = _get_captured_weights(service, policy, port)
     if port.has_affinity:
         policy = replace(policy, affinity=policy.affinity or CLIENT_AFFINITY)
     return _route_by_weight(service, policy, weights) if weights else _route_unversioned(service, policy)
+
+
+def _get_captured_weights(service: ServiceRecord, policy: Policy, port: ServicePort) -> Mapping[int, int]:
+    """Return the weight of each major version behind a Service, or nothing if the service's default applies."""
+    running = [pod for pod in service.instances if pod.majors and pod.state not in TERMINATING_STATES]
+    selected = [pod for pod in running if port.selects(pod.id, pod.metadata)]
+    running_majors = {major for pod in running for major in pod.majors}
+    selected_majors = {major for pod in selected for major in pod.majors}
+    excluded_majors = running_majors - selected_majors
+    possible_majors = service.majors.keys() - excluded_majors
+
+    policy_weights = policy.weights
+    if not policy_weights and policy.current is not None:
+        policy_weights = {policy.current: 1}
+    weights = {major: weight for major, weight in policy_weights.items() if weight and major in possible_majors}
+    if weights:
+        return weights
+
+    if selected:
+        probably_ready = [pod for pod in selected if pod.state is InstanceState.READY and pod.id not in port.unready]
+        ready = [pod for pod in probably_ready if pod.id in port.ready]
+        best_pods = ready or probably_ready or selected
+        return Counter(pod.version.major for pod in best_pods)
+    if possible_majors and current_major(service, policy.current) in excluded_majors:
+        return {max(possible_majors): 1}  # the Service's pods are absent, and have another version
+    return {}
 
 
 def _route_unversioned(service: ServiceRecord, policy: Policy) -> Route | Problem | WeightedRoutes:
@@ -323,11 +340,10 @@ def _route_by_weight(
     service: ServiceRecord, policy: Policy, weights: Mapping[int, int]
 ) -> Route | Problem | WeightedRoutes:
     routes_by_major = {major: _route_with_fallback(service, policy, major) for major in weights}
-    return (
-        WeightedRoutes(weights, routes_by_major, policy)
-        if len(routes_by_major) > 1
-        else next(iter(routes_by_major.values()))
-    )
+    if len(routes_by_major) > 1:
+        return WeightedRoutes(weights, routes_by_major, policy)
+    (only_route,) = routes_by_major.values()
+    return only_route
 
 
 def _route_to_current(service: ServiceRecord, policy: Policy) -> Route | Problem | WeightedRoutes:
@@ -355,9 +371,8 @@ def _route_with_fallback(service: ServiceRecord, policy: Policy, major: int) -> 
         )
         selected_major = next(available_majors, major)
         if selected_major != major:
-            return _build_route(service, policy, selected_major, metric_event="fallback")._replace(
-                topic_to_activate=_get_topic_to_activate(service, major)
-            )
+            route = _build_route(service, policy, selected_major, metric_event="fallback")
+            return route._replace(topic_to_activate=_get_topic_to_activate(service, major))
     return _route_to_major(service, policy, major)
 
 
@@ -395,7 +410,7 @@ def _build_route(
 
 
 def _get_topic_to_activate(service: ServiceRecord, major: int) -> str:
-    has_instance = any(i.state not in TERMINATING_STATES for i in service.get_instances(major))
+    has_instance = any(instance.state not in TERMINATING_STATES for instance in service.get_instances(major))
     return "" if has_instance else topic_name(service.name, major)
 
 
@@ -413,7 +428,8 @@ def _has_instance_in(
     service: ServiceRecord, major: int, states: frozenset[InstanceState], selector: Selector | None = None
 ) -> bool:
     return any(
-        i.state in states and (selector is None or selector.matches(i.version)) for i in service.get_instances(major)
+        instance.state in states and (selector is None or selector.matches(instance.version))
+        for instance in service.get_instances(major)
     )
 
 
@@ -456,14 +472,14 @@ def _find_matching_major(service: ServiceRecord, selector: Selector) -> int | No
 
 
 def _describe_versions(service: ServiceRecord) -> str:
-    versions = sorted({str(i.version) for i in service.instances if i.state in LIVE_STATES})
+    versions = sorted({str(instance.version) for instance in service.instances if instance.state in LIVE_STATES})
     majors = ", ".join(f"v{major}" for major in sorted(service.majors))
     return f"it has {majors} (ready now: {', '.join(versions) or 'none'})"
 
 
 def _describe_states(service: ServiceRecord, major: int) -> str:
     """Summarise instance states, as in `2 paused, 1 starting`."""
-    states = [i.state.value for i in service.get_instances(major)]
+    states = [instance.state.value for instance in service.get_instances(major)]
     return ", ".join(f"{states.count(state)} {state}" for state in sorted(set(states))) or "there is none"
 
 
@@ -478,7 +494,7 @@ class WeightedPicker:
         total = sum(weights.values())
         self._majors = tuple(weights)
         self._upper_bounds = tuple(end * RANDOM_DRAW_RANGE // total for end in accumulate(weights.values()))
-        self._hash_inputs = tuple((major, major.to_bytes(8, "big"), -1 / weight) for major, weight in weights.items())
+        self._weights = weights
 
     def pick_by_draw(self, draw: int) -> int:
         """Return the major version for `draw`, a random number below `RANDOM_DRAW_RANGE`."""
@@ -488,9 +504,11 @@ class WeightedPicker:
         """Return the major version for `value`, by weighted rendezvous hashing."""
         best_major = self._majors[0]
         best_score = float("inf")
-        for major, salt, scale in self._hash_inputs:
+        for major, weight in self._weights.items():
+            salt = major.to_bytes(8, "big")
             hash_value = int.from_bytes(blake2b(value, digest_size=8, salt=salt).digest(), "big")
-            score = log((hash_value + 0.5) / 2**64) * scale
+            uniform = (hash_value + 0.5) / 2**64
+            score = -log(uniform) / weight
             if score < best_score:
                 best_major = major
                 best_score = score
@@ -513,13 +531,14 @@ def find_unready_addresses(addresses: Iterable[Address], snapshot: Snapshot) -> 
 
 def get_awaited_topics(addresses: Iterable[Address], snapshot: Snapshot) -> tuple[str, ...]:
     """Return the topics that need an instance to serve these addresses. Unknown services are skipped."""
-    routes = (resolve_route(address, snapshot) for address in addresses)
-    topics = (
-        route.topic if isinstance(route, Route) else route.topic_to_activate
-        for route in routes
-        if isinstance(route, Route | NoInstanceProblem)
-    )
-    return tuple(dict.fromkeys(filter(None, topics)))
+    topics = []
+    for address in addresses:
+        route = resolve_route(address, snapshot)
+        if isinstance(route, Route):
+            topics.append(route.topic)
+        elif isinstance(route, NoInstanceProblem) and route.topic_to_activate:
+            topics.append(route.topic_to_activate)
+    return tuple(dict.fromkeys(topics))
 
 
 def _can_serve(address: Address, instance: Instance) -> bool:

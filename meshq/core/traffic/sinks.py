@@ -7,7 +7,7 @@ from typing import NamedTuple, TypeVar
 
 from meshq.core.amqp_fields import validate_key_placeholders
 from meshq.core.names import EventAddress, parse_event, validate_service_name
-from meshq.core.protocol.topology import NAME_PREFIX
+from meshq.core.protocol.topology import MAX_SHORT_STRING_BYTES, NAME_PREFIX
 from meshq.core.validation import MappingReader, parse_each, parse_flag
 
 SINK_KEYS = ("event", "to", "cloudEvents", "celery")
@@ -29,6 +29,10 @@ class EventSink(NamedTuple):
     celery: bool = False
     """Whether the event is sent as a Celery task (interop/celery.py)."""
 
+    @property
+    def name(self) -> str:
+        return str(self.event)
+
 
 class ExternalWorker(NamedTuple):
     """An external AMQP client that serves calls and replies to `reply_to` (MESHQ_CALL)."""
@@ -41,6 +45,10 @@ class ExternalWorker(NamedTuple):
     """The routing key template, such as `order.{type}`."""
     celery: bool = False
     """Whether each call is sent as a Celery task."""
+
+    @property
+    def name(self) -> str:
+        return self.service
 
 
 _Target = TypeVar("_Target", EventSink, ExternalWorker)
@@ -69,7 +77,7 @@ def _parse_list(raw_config: object, parse_entry: Callable[[object], _Target], ex
 
 
 def _find_duplicates(targets: list[_Target]) -> list[str]:
-    counts = Counter(str(target[0]) for target in targets)
+    counts = Counter(target.name for target in targets)
     return [f"{name} has {count} destinations: keep only one" for name, count in counts.items() if count > 1]
 
 
@@ -78,24 +86,26 @@ def _parse_sink(raw_config: object) -> EventSink:
     cloudevents = reader.get("cloudEvents", parse_flag, False)
     is_celery = reader.get("celery", parse_flag, False)
     event = reader.get("event", _parse_event_address, EventAddress(name=""))
-    return EventSink(event, *_parse_destination(reader, "event"), cloudevents, is_celery)
+    exchange, key = _parse_destination(reader, required_key="event")
+    return EventSink(event, exchange, key, cloudevents, is_celery)
 
 
 def _parse_worker(raw_config: object) -> ExternalWorker:
     reader = MappingReader(raw_config, WORKER_KEYS, WORKER_EXAMPLE)
     is_celery = reader.get("celery", parse_flag, False)
     service = reader.get("service", lambda value: validate_service_name(str(value)), "")
-    return ExternalWorker(service, *_parse_destination(reader, "service"), is_celery)
+    exchange, key = _parse_destination(reader, required_key="service")
+    return ExternalWorker(service, exchange, key, is_celery)
 
 
-def _parse_destination(reader: MappingReader, key: str) -> _ExchangeAndKey:
+def _parse_destination(reader: MappingReader, required_key: str) -> _ExchangeAndKey:
     """Parse the `to` key of an entry, after all its other keys have been read.
 
     Raises:
-        MappingValidationError: `to` or the key named by `key` is missing, or any key of the entry was invalid.
+        MappingValidationError: `to` or `required_key` is missing, or any key of the entry was invalid.
     """
     destination = reader.get("to", _parse_queue_or_exchange, ("", ""))
-    reader.require(key, "to")
+    reader.require(required_key, "to")
     reader.raise_if_invalid()
     return destination
 
@@ -110,8 +120,8 @@ def _parse_queue_or_exchange(value: object) -> _ExchangeAndKey:
     if not isinstance(value, Mapping) or set(value) != {"queue"}:
         return _parse_exchange(value)
     queue = value["queue"]
-    if not isinstance(queue, str) or not 0 < len(queue.encode()) <= 255:
-        raise ValueError("a queue name must have 1 to 255 bytes")
+    if not _is_short_string(queue):
+        raise ValueError(f"a queue name must have 1 to {MAX_SHORT_STRING_BYTES} bytes")
     return "", validate_key_placeholders(_validate_external_name(queue))
 
 
@@ -120,9 +130,13 @@ def _parse_exchange(value: object) -> _ExchangeAndKey:
         raise ValueError('expected {queue: orders}, or an exchange and a key: {exchange: shop, key: "order.{type}"}')
     exchange = value["exchange"]
     key = value.get("key", "{type}")
-    if not all(isinstance(text, str) and 0 < len(text.encode()) <= 255 for text in (exchange, key)):
-        raise ValueError("exchange and key must each have 1 to 255 bytes")
+    if not _is_short_string(exchange) or not _is_short_string(key):
+        raise ValueError(f"exchange and key must each have 1 to {MAX_SHORT_STRING_BYTES} bytes")
     return _validate_external_name(exchange), validate_key_placeholders(key)
+
+
+def _is_short_string(value: object) -> bool:
+    return isinstance(value, str) and 0 < len(value.encode()) <= MAX_SHORT_STRING_BYTES
 
 
 def _validate_external_name(name: str) -> str:

@@ -7,7 +7,7 @@ from sys import getsizeof
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.errors import UnavailableError
@@ -291,7 +291,7 @@ def test_journal_is_bounded_and_keeps_failures_longer_than_successes() -> None:
     assert [step["code"] for step in journal.find_steps(ID, 0.0, 0)] == ["no-instance", 500]
     entries = [entry for kind in vars(journal).values() if isinstance(kind, deque) for entry in kind]
     assert len(entries) == 2 * MAX_ENTRIES_PER_BUFFER + 2
-    values = [[entry, *(value for value in entry if not isinstance(value, type))] for entry in entries]
+    values = [[entry, *(value for value in astuple(entry) if not isinstance(value, type))] for entry in entries]
     assert max(sum(map(getsizeof, each)) for each in values) <= MAX_ENTRY_BYTES
     assert 5 * MAX_ENTRIES_PER_BUFFER * MAX_ENTRY_BYTES <= MAX_JOURNAL_BYTES
 
