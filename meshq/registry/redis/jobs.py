@@ -16,7 +16,7 @@ the number of jobs bounds the cost of a scan.
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -49,6 +49,14 @@ FunctionCaller = Callable[[str, str, list[str], Sequence[Any]], Awaitable[list[A
 """Calls a function as `RedisBatcher.call` does."""
 
 
+class _Share(NamedTuple):
+    """One history's part of the mesh-wide limit."""
+
+    max_jobs: int
+    report_due_at: float
+    """In monotonic seconds."""
+
+
 class RedisJobHistory:
     """Implements the job methods of `interfaces.Store`.
 
@@ -71,19 +79,21 @@ class RedisJobHistory:
             round(seconds * 1000)
             for seconds in (retention.unfinished_job_ttl, retention.finished_job_ttl, retention.evicted_job_ttl)
         ]
-        self._shares: dict[str, tuple[int, float]] = {}
-        """Maps the name of a history to its limit, and to the monotonic time at which its next report is due."""
+        self._shares: dict[str, _Share] = {}
+        """By the name of the history."""
+        self._initial_share = _Share(job_history_share(retention, other_jobs=0), report_due_at=0.0)
 
     async def update(
         self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int
     ) -> dict[str, JobRecord]:
         name = f"{service}/{caller}"
-        limit, report_due_at = self._shares.get(name) or (job_history_share(self._retention, other_jobs=0), 0.0)
+        share = self._shares.get(name, self._initial_share)
         keys = [self._index_key(name, kind) for kind in ("unfinished", "finished", "gaps")]
-        args = (self._record_prefix(name), msgspec.msgpack.encode(dict(updates)), limit, lost_until_ms, *self._ttls_ms)
+        encoded_updates = msgspec.msgpack.encode(dict(updates))
+        args = (self._record_prefix(name), encoded_updates, share.max_jobs, lost_until_ms, *self._ttls_ms)
         ((size, noteworthy),) = await self._batcher.call("update_jobs", name, keys, args)
         # A history that is no larger than this update may be new, because Redis has lost its data.
-        if time.monotonic() >= report_due_at or size <= len(updates):
+        if time.monotonic() >= share.report_due_at or size <= len(updates):
             with suppress(StoreUnavailableError):  # the records matter more, and the next update tries again
                 await self._report_size(name, size)
         return dict(_decode_records(noteworthy))
@@ -94,7 +104,8 @@ class RedisJobHistory:
         (other_jobs,) = await self._batcher.call("report_history", QUOTA_HASH_TAG, [self._sizes_key], args)
         if len(self._shares) >= MAX_REMEMBERED_SHARES:
             self._shares.clear()
-        self._shares[name] = job_history_share(self._retention, other_jobs), time.monotonic() + REPORT_INTERVAL_SECONDS
+        max_jobs = job_history_share(self._retention, other_jobs)
+        self._shares[name] = _Share(max_jobs, report_due_at=time.monotonic() + REPORT_INTERVAL_SECONDS)
 
     async def get(self, service: str, caller: str, job_id: str) -> JobRecord | None:
         name = f"{service}/{caller}"
@@ -102,43 +113,53 @@ class RedisJobHistory:
         return _decode_record(value) if value else None
 
     async def search(self, query: JobQuery, now_ms: int) -> JobListing:
-        names = await self._list_histories()
         states = query.states or frozenset(JobState)
-        index_states = {"unfinished": states - FINISHED_STATES, "finished": states & FINISHED_STATES}
+        index_kinds = []
+        if states - FINISHED_STATES:
+            index_kinds.append("unfinished")
+        if states & FINISHED_STATES:
+            index_kinds.append("finished")
+
         jobs: dict[str, Job] = {}  # by ID: a job that finishes during the search is found in both indexes
         gaps = []
         remaining_query = query
-        for name in names:
-            if query.matches_history(*name.partition("/")[::2]):
-                for kind in filter(index_states.__getitem__, index_states):
-                    try:
-                        found, history_gaps = await self._scan(name, kind, remaining_query, now_ms)
-                    except (StoreUnavailableError, ValueError):
-                        await self._list_histories()  # raises if Redis has failed, and not just this history
-                        found = []
-                        history_gaps = HistoryGaps(missed_ms=now_ms)
-                    jobs.update((job.id, job) for job in found)
-                    gaps.append(history_gaps)
-                    if found and len(jobs) >= query.limit:  # only newer jobs can still enter the page
-                        page = build_listing(query, jobs.values(), gaps=()).jobs
-                        jobs = {job.id: job for job in page}
-                        remaining_query = query._replace(since_ms=page[-1].record.created_ms)
+        for name in await self._list_histories(query):
+            for kind in index_kinds:
+                try:
+                    matches, history_gaps = await self._scan(name, kind, remaining_query, now_ms)
+                except (StoreUnavailableError, ValueError):
+                    await self._list_histories(query)  # raises if Redis has failed, and not just this history
+                    gaps.append(HistoryGaps(missed_ms=now_ms))
+                    continue
+                jobs.update((job.id, job) for job in matches)
+                gaps.append(history_gaps)
+                if matches and len(jobs) >= query.limit:  # only newer jobs can still enter the page
+                    page = build_listing(query, jobs.values(), gaps=()).jobs
+                    jobs = {job.id: job for job in page}
+                    remaining_query = query._replace(since_ms=page[-1].record.created_ms)
         return build_listing(query, jobs.values(), gaps)
 
     async def count(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
         counts = dict.fromkeys(JobState, 0)
-        for name in await self._list_histories():
-            if query.matches_history(*name.partition("/")[::2]):
-                for kind in ("unfinished", "finished"):
-                    async for pairs, _ in self._scan_pages(name, kind, query._replace(limit=0), now_ms):
-                        page_counts = dict(zip(pairs[::2], pairs[1::2], strict=True))
-                        for state in counts:
-                            counts[state] += page_counts.get(state.encode(), 0)
+        counting_query = query._replace(limit=0)  # the scan then returns a count for each state, instead of jobs
+        for name in await self._list_histories(query):
+            for kind in ("unfinished", "finished"):
+                async for states_and_counts, _ in self._scan_pages(name, kind, counting_query, now_ms):
+                    page_counts = dict(_to_pairs(states_and_counts))
+                    for state in counts:
+                        counts[state] += page_counts.get(state.encode(), 0)
         return counts
 
-    async def _list_histories(self) -> list[str]:
-        (names,) = await self._call_for_scan("list_histories", QUOTA_HASH_TAG, [self._sizes_key], ())
-        return [name.decode(errors="replace") for name in names]
+    async def _list_histories(self, query: JobQuery) -> list[str]:
+        """Return the names of the histories that can have matching jobs."""
+        (raw_names,) = await self._call_for_scan("list_histories", QUOTA_HASH_TAG, [self._sizes_key], ())
+        names = []
+        for raw_name in raw_names:
+            name = raw_name.decode(errors="replace")
+            service, _, caller = name.partition("/")
+            if query.matches_history(service, caller):
+                names.append(name)
+        return names
 
     async def _scan(self, name: str, kind: str, query: JobQuery, now_ms: int) -> tuple[list[Job], HistoryGaps]:
         """Return at least `query.limit` of the newest matching jobs in one index, if it has that many."""
@@ -147,7 +168,8 @@ class RedisJobHistory:
         async for matches, gap_times in self._scan_pages(name, kind, query, now_ms):
             candidates = (Job(job_id, service, caller, record) for job_id, record in _decode_records(matches))
             jobs += (job for job in candidates if query.matches(job, now_ms))
-            gaps = HistoryGaps(*map(int, gap_times))
+            evicted_ms, missed_ms = gap_times
+            gaps = HistoryGaps(int(evicted_ms), int(missed_ms))
             if len(jobs) >= query.limit:
                 break
         return jobs, gaps
@@ -155,13 +177,17 @@ class RedisJobHistory:
     async def _scan_pages(self, name: str, kind: str, query: JobQuery, now_ms: int) -> AsyncIterator[tuple[Any, Any]]:
         """Yield the matches and the gap times that scan_jobs.lua returns for each page of one index."""
         keys = [self._index_key(name, kind), self._index_key(name, "gaps")]
-        substrings = [*query.label_patterns, *filter(None, (query.parent, query.root))]
-        generation = "" if query.is_child is None else "child" if query.is_child else "top"
+        substrings = query.label_patterns + [job_id for job_id in (query.parent, query.root) if job_id]
+        generation = ""
+        if query.is_child is not None:
+            generation = "child" if query.is_child else "top"
         filters = (query.id_prefix, dict.fromkeys(query.states or JobState, True), now_ms, substrings, generation)
         before = query.before
         while True:
-            bounds = (f"({before}" if before else "+", f"[{query.since_ms:0{CURSOR_TIME_DIGITS}d}")
-            args = (self._record_prefix(name), *bounds, SCAN_PAGE_SIZE, query.limit, *filters)
+            # In a lexicographical range of Redis, "(" excludes a bound, "[" includes it, and "+" is infinity.
+            newest = f"({before}" if before else "+"
+            oldest = f"[{query.since_ms:0{CURSOR_TIME_DIGITS}d}"
+            args = (self._record_prefix(name), newest, oldest, SCAN_PAGE_SIZE, query.limit, *filters)
             ((last_cursor, matches, gap_times),) = await self._call_for_scan("scan_jobs", name, keys, args)
             yield matches, gap_times
             if not last_cursor:
@@ -175,8 +201,13 @@ class RedisJobHistory:
         return f"{self._key_prefix}:jobs:{{{name}}}:{kind}"
 
 
+def _to_pairs(keys_and_values: list[Any]) -> list[tuple[Any, Any]]:
+    """Split the flat array in which a Redis function returns a map."""
+    return [(keys_and_values[index], keys_and_values[index + 1]) for index in range(0, len(keys_and_values), 2)]
+
+
 def _decode_records(ids_and_values: list[bytes]) -> Iterator[tuple[str, JobRecord]]:
-    for job_id, value in zip(ids_and_values[::2], ids_and_values[1::2], strict=True):
+    for job_id, value in _to_pairs(ids_and_values):
         if (record := _decode_record(value)) is not None:
             yield job_id.decode(errors="replace"), record
 
@@ -185,5 +216,5 @@ def _decode_record(value: bytes) -> JobRecord | None:
     """Decode a record, or return None if it is invalid, so that one service cannot break every listing."""
     try:
         return _RECORD_DECODER.decode(value)
-    except (msgspec.DecodeError, RecursionError):
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None

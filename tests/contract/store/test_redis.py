@@ -355,6 +355,15 @@ async def test_blocking_registry_read_does_not_block_store(stores: RedisStoreBac
 # --- keys -------------------------------------------------------------------------------------------------------------------
 
 
+async def test_job_record_with_invalid_utf8_counts_as_missing(stores: RedisStoreBackend) -> None:
+    store = await stores.connect()
+    await asyncio.gather(*(operation() for operation in all_operations(store)))
+    async with stores.redis() as client:
+        (key,) = await client.keys("*:job:*")
+        await client.set(key, b"\x92\xa6queued\xa1\xff")
+    assert await store.get_job("orders", "shop", "r") is None
+
+
 async def test_store_keys_have_hash_tags_and_only_offset_and_quota_keys_lack_a_ttl(
     stores: RedisStoreBackend,
 ) -> None:
