@@ -205,9 +205,10 @@ class Gateway:
 
     def _apply_limits(self, loaded_config: LoadedConfig) -> None:
         max_pending_requests = loaded_config.config.limits.waiting
-        calls = self.sidecar.caller.request_reply_client.calls
-        calls.set_limits(max_pending_requests, self._max_pending_bytes)
-        calls.enable_load_shedding()
+        client = self.sidecar.caller.request_reply_client
+        for calls in (client.calls, client.inbox.external_calls):
+            calls.set_limits(max_pending_requests, self._max_pending_bytes)
+            calls.enable_load_shedding()
         self._proxy.set_max_pending(max_pending_requests)
         self._proxy.live_uploads.limit = loaded_config.config.limits.live_uploads
         max_body_bytes = loaded_config.config.limits.max_body

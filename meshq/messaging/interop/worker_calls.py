@@ -42,9 +42,12 @@ class WorkerClient:
     async def _run(self, call: AwaitedCall, worker: ExternalWorker, properties: dict[str, Any]) -> HttpResponse:
         try:
             while not self._outbox.try_publish(call, partial(self._build_publication, call, properties)):
-                if isinstance(event := await call.receive(), Problem):
+                event = await call.receive()
+                if isinstance(event, Problem):
                     raise ProblemError(event)
-            return await self._await_reply(call, worker)
+            response = await self._await_reply(call, worker)
+            self._calls.record_reply(call, self._sender.clock.monotonic())
+            return response
         except ProblemError as error:
             if error.problem is not DEADLINE_PASSED:
                 raise
