@@ -163,9 +163,7 @@ class JobAdmin:
         if not job.record.is_finished:
             outcome = await cancel_job(store, job.service, job.caller, job.id, CANCELLED_BY_OPERATOR)
         unfinished = [child for _, child in await self._list_descendants(job) if not child.record.is_finished]
-        await cancel_jobs(
-            store, [(child.service, child.caller, child.id) for child in unfinished], CANCELLED_BY_OPERATOR
-        )
+        await cancel_jobs(store, unfinished, CANCELLED_BY_OPERATOR)
         if outcome is CancelOutcome.FINISHED and not unfinished:
             short_id = shorten_id(job.id)
             raise ConflictError(f"job {short_id} has already finished: `meshq jobs show {short_id}` shows its outcome")

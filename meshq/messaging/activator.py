@@ -49,12 +49,10 @@ class Activator:
             self._tasks.start(self._flush(), "broadcast activations")
 
     def _drop_expired_activations(self, now: float) -> None:
-        while (
-            self._activated_at_by_topic
-            and self._activated_at_by_topic[oldest_topic := next(iter(self._activated_at_by_topic))]
-            + ACTIVATION_INTERVAL_SECONDS
-            <= now
-        ):
+        while self._activated_at_by_topic:
+            oldest_topic, activated_at = next(iter(self._activated_at_by_topic.items()))
+            if now < activated_at + ACTIVATION_INTERVAL_SECONDS:
+                break
             del self._activated_at_by_topic[oldest_topic]
 
     async def _flush(self) -> None:

@@ -67,9 +67,8 @@ class BacklogLimiter:
         ready_counts: dict[str, int | None] = {}
         try:
             async with asyncio.timeout(STATS_TIMEOUT_SECONDS):
-                ready_counts = {
-                    stats.queue: stats.ready for stats in await self._get_queue_stats(list(self._queue_depths))
-                }
+                all_stats = await self._get_queue_stats(list(self._queue_depths))
+            ready_counts = {stats.queue: stats.ready for stats in all_stats}
         except (BrokerUnavailableError, TimeoutError) as error:
             logger.debug("failed to read queue lengths: %s", error)
         for queue, depth in list(self._queue_depths.items()):

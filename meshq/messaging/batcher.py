@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
+from msgspec import Struct
+
 from meshq.core.traffic.limits import MAX_BATCH_BYTES, split_into_batches
 from meshq.runtime.tasks import BackgroundTasks, call_logging_errors, resolve_future
 
@@ -50,11 +52,12 @@ class Batcher(Generic[KeyT, ItemT]):
         """Add an item, and return whether its batch is now full. `max_items` overrides the batcher's limit."""
         batch = self._open_batches.get(destination)
         if batch is None or batch.size_bytes + size_bytes > MAX_BATCH_BYTES:
-            batch = self._open_batches[destination] = _Batch(destination)
+            batch = _Batch(destination)
+            self._open_batches[destination] = batch
             self._batches[batch] = None
             if not self._is_scheduled:
                 self._is_scheduled = True
-                asyncio.get_running_loop().call_soon(self._end_iteration, 0)
+                asyncio.get_running_loop().call_soon(self._end_iteration)
         batch.items.append(item)
         batch.size_bytes += size_bytes
         if len(batch.items) < (max_items or self._max_items):
@@ -65,12 +68,13 @@ class Batcher(Generic[KeyT, ItemT]):
     def flush(self, destination: KeyT | None = None) -> None:
         """Send all batches now, or only those for `destination`."""
         for batch in list(self._batches):
-            if (destination is None or batch.destination == destination) and batch in self._batches:  # `send` may flush
+            is_selected = destination is None or batch.destination == destination
+            if is_selected and batch in self._batches:  # `send` may have flushed it
                 del self._batches[batch]
                 self._open_batches.pop(batch.destination, None)
                 call_logging_errors(self._send, batch.destination, batch.items)
 
-    def _end_iteration(self, previous_count: int) -> None:
+    def _end_iteration(self, previous_count: int = 0) -> None:
         if self._should_linger is not None:
             count = sum([len(batch.items) for batch in self._batches])
             if count > previous_count and self._should_linger(count):
@@ -78,6 +82,12 @@ class Batcher(Generic[KeyT, ItemT]):
                 return
         self._is_scheduled = False
         self.flush()
+
+
+class _Submission(Struct, Generic[ItemT, ResultT]):
+    item: ItemT
+    size_bytes: int
+    result: asyncio.Future[ResultT]
 
 
 class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
@@ -102,7 +112,7 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
         self._max_linger_seconds = max_linger_seconds
         self._tasks = tasks
         self._max_items = max_items
-        self._unsent: dict[KeyT, list[tuple[ItemT, int, asyncio.Future[ResultT]]]] = {}
+        self._unsent: dict[KeyT, list[_Submission[ItemT, ResultT]]] = {}
 
     def submit(self, destination: KeyT, item: ItemT, size_bytes: int = 0) -> asyncio.Future[ResultT]:
         """Add an item. It is left out if the returned future is cancelled before its batch starts."""
@@ -110,7 +120,7 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
         if destination not in self._unsent:
             self._unsent[destination] = []
             self._tasks.start(self._send_all(destination), "send batches")
-        self._unsent[destination].append((item, size_bytes, result))
+        self._unsent[destination].append(_Submission(item, size_bytes, result))
         return result
 
     async def _send_all(self, destination: KeyT) -> None:
@@ -118,20 +128,27 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
         while entries := self._unsent[destination]:
             self._unsent[destination] = []
             started_at = loop.time()
-            batches = split_into_batches(entries, lambda entry: entry[1], self._max_items)
+            batches = split_into_batches(entries, lambda entry: entry.size_bytes, self._max_items)
             sends = [self._complete(destination, batch) for batch in batches]
-            await (sends[0] if len(sends) == 1 else asyncio.gather(*sends))
+            if len(sends) == 1:
+                await sends[0]  # saves a task
+            else:
+                await asyncio.gather(*sends)
             if self._max_linger_seconds and 1 < len(entries) < self._max_items:
-                await asyncio.sleep(min(self._max_linger_seconds, (loop.time() - started_at) * (len(entries) - 1)))
+                elapsed_seconds = loop.time() - started_at
+                await asyncio.sleep(min(self._max_linger_seconds, elapsed_seconds * (len(entries) - 1)))
         del self._unsent[destination]
 
-    async def _complete(self, destination: KeyT, batch: list[tuple[ItemT, int, asyncio.Future[ResultT]]]) -> None:
+    async def _complete(self, destination: KeyT, batch: list[_Submission[ItemT, ResultT]]) -> None:
+        items = [entry.item for entry in batch if not entry.result.done()]
+        if not items:
+            return
         try:
-            if items := [item for item, _, future in batch if not future.done()]:
-                result = await self._run(destination, items)
-                for _, _, future in batch:
-                    resolve_future(future, result)
+            result = await self._run(destination, items)
         except Exception as error:  # noqa: BLE001 - it is raised in each caller
-            for _, _, future in batch:
-                if not future.done():
-                    future.set_exception(error)
+            for entry in batch:
+                if not entry.result.done():
+                    entry.result.set_exception(error)
+        else:
+            for entry in batch:
+                resolve_future(entry.result, result)

@@ -5,6 +5,7 @@ import logging
 import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from meshq.core import names
 from meshq.core.blobs import DEFAULT_RETENTION_SECONDS
@@ -25,6 +26,14 @@ QUIET_SECONDS = 0.9 * SWEEP_INTERVAL_SECONDS
 QUIET_RECORD_TTL_SECONDS = 7 * 86400.0
 
 
+class _BlobGroup(NamedTuple):
+    """Identifies the objects whose messages could be in the same queues."""
+
+    kind: str
+    recipient: str
+    may_be_delayed: bool
+
+
 @dataclass(eq=False, kw_only=True)
 class BlobSweeper:
     """Periodically deletes the expired objects that `service` has written.
@@ -42,7 +51,7 @@ class BlobSweeper:
     clock: Clock
     get_snapshot: Callable[[], Snapshot]
     retention: float = DEFAULT_RETENTION_SECONDS
-    has_spooled_messages: Callable[[], bool] = bool
+    has_spooled_messages: Callable[[], bool] = lambda: False
 
     async def run(self) -> None:
         owner = os.urandom(8).hex()
@@ -56,7 +65,7 @@ class BlobSweeper:
             await asyncio.sleep(SWEEP_INTERVAL_SECONDS)
 
     async def _sweep(self) -> None:
-        is_unused: dict[tuple[str, str, bool], bool] = {}
+        is_unused: dict[_BlobGroup, bool] = {}
         deleted_count = 0
         kept_count = 0
         async for info in self.blob_store.list(self.service):
@@ -64,9 +73,9 @@ class BlobSweeper:
             age = self.clock.mesh_ms() / 1000 - info.modified_at
             if age < self.retention or key.kind not in tuple(BlobKind):
                 continue
-            group = key.kind, key.recipient, age < DEFAULT_RETENTION_SECONDS
+            group = _BlobGroup(key.kind, key.recipient, may_be_delayed=age < DEFAULT_RETENTION_SECONDS)
             if group not in is_unused:
-                is_unused[group] = await self._has_been_quiet(*group)
+                is_unused[group] = await self._has_been_quiet(group)
             if is_unused[group]:
                 await self.blob_store.delete(info.key)
                 deleted_count += 1
@@ -75,16 +84,19 @@ class BlobSweeper:
         if deleted_count or kept_count:
             logger.info("deleted %d expired objects, and kept %d that a message may need", deleted_count, kept_count)
 
-    async def _has_been_quiet(self, kind: str, recipient: str, may_be_delayed: bool) -> bool:
+    async def _has_been_quiet(self, group: _BlobGroup) -> bool:
         """Return whether the queues that could hold such a message are empty, and were in the previous sweep."""
-        name = f"sweep:meshq.{self.service}.{kind}.{recipient}.{may_be_delayed:d}"
+        name = f"sweep:meshq.{self.service}.{group.kind}.{group.recipient}.{group.may_be_delayed:d}"
         now = self.clock.mesh_ms() // 1000
-        is_empty = await self._are_queues_empty(kind, recipient, may_be_delayed)
-        empty_since = (await self.store.get_offset(name) or now) if is_empty else 0
+        is_empty = await self._are_queues_empty(group)
+        empty_since = 0
+        if is_empty:
+            empty_since = await self.store.get_offset(name) or now
         await self.store.put_offset(name, empty_since, QUIET_RECORD_TTL_SECONDS)
         return is_empty and now - empty_since >= QUIET_SECONDS
 
-    async def _are_queues_empty(self, kind: str, recipient: str, may_be_delayed: bool) -> bool:
+    async def _are_queues_empty(self, group: _BlobGroup) -> bool:
+        kind, recipient, may_be_delayed = group
         snapshot = self.get_snapshot()
         if snapshot is EMPTY_SNAPSHOT or snapshot.stale or self.has_spooled_messages():
             return False
@@ -92,7 +104,9 @@ class BlobSweeper:
             return False
         queues = {*_list_queues(snapshot, kind, recipient), *_list_dead_letter_queues(snapshot, self.service)}
         if may_be_delayed:
-            queues.update(topology.DELAY_QUEUES, [topology.log_queue(recipient)] if kind == BlobKind.EVENT else ())
+            queues.update(topology.DELAY_QUEUES)
+            if kind == BlobKind.EVENT:
+                queues.add(topology.log_queue(recipient))
         all_stats = await self.get_queue_stats([*queues, topology.LOST_QUEUE])
         # A queue is also omitted if the broker is disconnected. This one always exists.
         if not any(stats.queue == topology.LOST_QUEUE for stats in all_stats):
@@ -129,5 +143,7 @@ def _list_dead_letter_queues(snapshot: Snapshot, service: str) -> list[str]:
 
 def _list_topics(snapshot: Snapshot, service: str) -> list[str]:
     record = snapshot.services.get(service)
-    majors = () if record is None else {*record.majors, *(instance.version.major for instance in record.instances)}
+    if record is None:
+        return []
+    majors = {*record.majors, *(instance.version.major for instance in record.instances)}
     return [names.topic_name(service, major) for major in majors]

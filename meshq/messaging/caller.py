@@ -5,6 +5,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from meshq.core.delivery.idempotency import derive_job_proof, should_deduplicate
@@ -41,6 +42,14 @@ class _Client:
             self.task.get_loop().call_soon(self.task.cancel)
 
 
+class _CallIdentity(Struct, frozen=True):
+    """A call's ID and, for a job, the `proof` and the `submission` of its `DurableOptions`."""
+
+    id: str
+    proof: str = ""
+    submission: str = ""
+
+
 class Caller:
     """Routes each call, passes it to the stack `send`, and records its outcome.
 
@@ -75,7 +84,8 @@ class Caller:
             task = self._tasks.start(self._start_after_lookup(call, client), "send a call")
         else:
             task = self._tasks.start(self._start(call, client), "send a call")
-        client.task = task if call.durable is None or call.durable.wait_seconds else None
+        if call.durable is None or call.durable.wait_seconds:
+            client.task = task
         return client.disconnect
 
     async def call_captured(self, call: Call) -> HttpResponse:
@@ -86,7 +96,7 @@ class Caller:
         """
         responses: list[HttpResponse] = []
         await self._start(call, _Client(responses.append))
-        if not responses:
+        if not responses:  # `_finish` has absorbed a cancellation
             raise asyncio.CancelledError
         return responses[0]
 
@@ -106,67 +116,54 @@ class Caller:
         route = self._routes.find(call, self.sender.snapshots.snapshot, self.sender.random_bytes(16))
         if isinstance(route, Problem):
             self.sender.metrics.count("mirror_dropped")
-        else:
-            send_copy(
-                self.sender,
-                OutboundCall(
-                    id="",
-                    call=replace(call, durable=None, deadline_ms=None),
-                    route=route,
-                    started_at=0.0,
-                    mirror_topic=route.topic,
-                ),
-            )
+            return
+        call = replace(call, durable=None, deadline_ms=None)
+        # There is no original message, and the copy gets an ID of its own.
+        send_copy(self.sender, OutboundCall(id="", call=call, route=route, started_at=0.0, mirror_topic=route.topic))
 
     async def _start_after_lookup(self, call: Call, client: _Client) -> None:
         problem = await self._route_lookup.look_up(call.address.service)
+        if self.sender.snapshots.snapshot is not EMPTY_SNAPSHOT:  # the registry has responded in the meantime
+            problem = None
         if client.is_connected:
-            await self._start(call, client, problem if self.sender.snapshots.snapshot is EMPTY_SNAPSHOT else None)
+            await self._start(call, client, problem)
 
     def _start(self, call: Call, client: _Client, lookup_problem: Problem | None = None) -> Coroutine[Any, Any, None]:
+        """Route and send a call now, and return the coroutine that passes its outcome to the client."""
         sender = self.sender
         random_bytes = sender.random_bytes(16)
         now = sender.clock.monotonic()
         route = lookup_problem or self._routes.find(call, sender.snapshots.snapshot, random_bytes)
-        call_id = random_bytes.hex()
-        proof = ""
-        submission = ""
-        if call.durable is not None and not isinstance(route, Problem) and route.worker is None:
-            call_id, proof, submission = self._identify_job(call, route, call.durable)
+        if call.durable is not None and isinstance(route, Route) and route.worker is None:
+            identity = self._identify_job(call, route, call.durable)
+        else:
+            identity = _CallIdentity(random_bytes.hex())
+        call_id = identity.id
         if sender.tracer is not None:
             call = sender.tracer.start_call(call, call_id)
         if isinstance(route, Problem):
             if isinstance(route, NoInstanceProblem) and route.topic_to_activate:
                 sender.activate(route.topic_to_activate)
-            return self._finish(call=call, call_id=call_id, route=None, started_at=now, pending=route, client=client)
+            return self._finish(call, call_id, client, started_at=now, outcome=route)
         mirror_topic = route.mirror.topic if route.mirror and route.mirror.should_mirror(random_bytes) else ""
-        try:
-            pending = self._send(
-                OutboundCall(
-                    id=call_id,
-                    call=call,
-                    route=route,
-                    started_at=now,
-                    mirror_topic=mirror_topic,
-                    proof=proof,
-                    submission=submission,
-                )
-            )
-        except ProblemError as error:
-            return self._finish(
-                call=call, call_id=call_id, route=None, started_at=now, pending=error.problem, client=client
-            )
-        return self._finish(
-            call=without_headers_and_body(call),
-            call_id=call_id,
+        message = OutboundCall(
+            id=call_id,
+            call=call,
             route=route,
             started_at=now,
-            pending=pending,
-            client=client,
+            mirror_topic=mirror_topic,
+            proof=identity.proof,
+            submission=identity.submission,
         )
+        try:
+            response = self._send(message)
+        except ProblemError as error:
+            return self._finish(call, call_id, client, started_at=now, outcome=error.problem)
+        call = without_headers_and_body(call)
+        return self._finish(call, call_id, client, started_at=now, outcome=response, route=route)
 
-    def _identify_job(self, call: Call, route: Route, job: JobOptions) -> tuple[str, str, str]:
-        """Return the ID, the proof and the `DurableOptions.submission` of a job."""
+    def _identify_job(self, call: Call, route: Route, job: JobOptions) -> _CallIdentity:
+        """Return a random identity, or one whose ID is the same for each submission with the job's idempotency key."""
         caller = self.sender.service
         callee = call.address.service
         secret = self.sender.broker.secret
@@ -179,31 +176,33 @@ class Caller:
             if should_deduplicate(request):
                 submission = proof
                 proof = derive_job_proof(secret, request, route.topic)
-        return make_call_id(secret, make_nonce(proof, caller, callee), callee, job.callback), proof, submission
+        job_id = make_call_id(secret, make_nonce(proof, caller, callee), callee, job.callback)
+        return _CallIdentity(job_id, proof, submission)
 
     async def _finish(
         self,
         call: Call,
         call_id: str,
-        route: Route | None,
-        started_at: float,
-        pending: Awaitable[HttpResponse] | Problem,
         client: _Client,
+        *,
+        started_at: float,
+        outcome: Awaitable[HttpResponse] | Problem,
+        route: Route | None = None,
     ) -> None:
+        topic = "" if route is None else route.topic
         try:
-            response = pending.as_response() if isinstance(pending, Problem) else await pending
+            response = outcome.as_response() if isinstance(outcome, Problem) else await outcome
         except ProblemError as error:
             response = error.problem.as_response()
         except asyncio.CancelledError:
             response = None
         except CallWithdrawnError:
-            self.sender.record_call_finished(call, call_id, route.topic if route else "", "withdrawn", started_at)
+            self.sender.record_call_finished(call, call_id, topic, "withdrawn", started_at)
             raise
         except Exception:
             logger.exception("call %s failed unexpectedly", call_id)
             response = Problem(Code.BAD_GATEWAY, "internal error; see the sidecar's log", retryable=False).as_response()
         client.task = None
-        topic = "" if route is None else route.topic
         if response is None or not client.is_connected:
             self.sender.record_call_finished(call, call_id, topic, "client-closed", started_at)
             if response is not None and response.stream is not None:

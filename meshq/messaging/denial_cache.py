@@ -1,5 +1,7 @@
 """Caches the publish destinations for which the broker denied permission."""
 
+from typing import NamedTuple
+
 from meshq.core.errors import Code, Problem
 from meshq.core.protocol.topology import REPLIES_EXCHANGE, parse_delay_destination, parse_reply_service
 from meshq.interfaces import Clock
@@ -19,6 +21,11 @@ Unauthenticated callers then get no replies, because they can claim a different 
 """
 
 
+class _Denial(NamedTuple):
+    problem: Problem
+    expires_at: float
+
+
 class DenialCache:
     """Caches the destinations for which the broker denied permission to publish.
 
@@ -27,8 +34,8 @@ class DenialCache:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._denials: dict[tuple[str, str], tuple[float, Problem]] = {}
-        """Maps (exchange, permission scope) to the denial's expiry time and error.
+        self._denials: dict[tuple[str, str], _Denial] = {}
+        """Maps (exchange, permission scope) to its denial.
 
         The scope is the result of `_permission_scope`. An empty scope covers the whole exchange.
         """
@@ -40,14 +47,15 @@ class DenialCache:
         """
         now = self._clock.monotonic()
         problem = Problem(Code.DENIED, reason)
-        self._denials = {denied_key: denial for denied_key, denial in self._denials.items() if denial[0] > now}
-        ttl_seconds = REPLY_DENIAL_TTL_SECONDS if exchange in (REPLIES_EXCHANGE, "") else DENIAL_TTL_SECONDS
-        self._denials[exchange, _permission_scope(exchange, routing_key)] = (now + ttl_seconds, problem)
-        if (
-            exchange == REPLIES_EXCHANGE
-            and sum(denied_key == REPLIES_EXCHANGE for denied_key, _ in self._denials) >= MAX_REPLY_DENIALS
-        ):
-            self._denials[REPLIES_EXCHANGE, UNVERIFIED_CALLER_KEY] = (now + ttl_seconds, problem)
+        self._denials = {denied_key: denial for denied_key, denial in self._denials.items() if denial.expires_at > now}
+        is_reply = exchange in (REPLIES_EXCHANGE, "")  # external clients get their replies through the default exchange
+        ttl_seconds = REPLY_DENIAL_TTL_SECONDS if is_reply else DENIAL_TTL_SECONDS
+        denial = _Denial(problem, expires_at=now + ttl_seconds)
+        self._denials[exchange, _permission_scope(exchange, routing_key)] = denial
+        if exchange == REPLIES_EXCHANGE:
+            reply_denial_count = sum(denied_exchange == REPLIES_EXCHANGE for denied_exchange, _ in self._denials)
+            if reply_denial_count >= MAX_REPLY_DENIALS:
+                self._denials[REPLIES_EXCHANGE, UNVERIFIED_CALLER_KEY] = denial
         return problem
 
     def find(self, exchange: str, routing_key: str) -> Problem | None:
@@ -56,9 +64,9 @@ class DenialCache:
             return None
         now = self._clock.monotonic()
         for scope in ("", _permission_scope(exchange, routing_key)):
-            expires_at, problem = self._denials.get((exchange, scope), (0.0, None))
-            if expires_at > now:
-                return problem
+            denial = self._denials.get((exchange, scope))
+            if denial is not None and denial.expires_at > now:
+                return denial.problem
         return None
 
 

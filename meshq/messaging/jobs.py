@@ -8,13 +8,14 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from enum import Enum
 from itertools import islice
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.delivery.results import make_cancelled_result
 from meshq.core.job_updates import Accept, Cancel, Claim, JobUpdate, Report
-from meshq.core.jobs import CANCELLED_BY_CALLER, UNFINISHED_STATES, JobQuery, JobRecord, JobState, get_job_path
+from meshq.core.jobs import CANCELLED_BY_CALLER, UNFINISHED_STATES, Job, JobQuery, JobRecord, JobState, get_job_path
 from meshq.core.names import SERVICE_ID_PATTERN
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode
@@ -99,7 +100,8 @@ class JobWriter:
 
     async def _flush(self) -> bool:
         """Write the updates that are waiting now. Return False if any history could not be written."""
-        return all([await self._flush_history(history) for history in list(self._unwritten)])
+        successes = [await self._flush_history(history) for history in list(self._unwritten)]
+        return all(successes)
 
     async def _flush_history(self, history: tuple[str, str]) -> bool:
         job_ids = list(self._unwritten[history])
@@ -117,7 +119,8 @@ class JobWriter:
         updates = self._unwritten[history]
         lost_until_ms = self._lost_until_ms.get(history, 0)
         batch = {job_id: updates[job_id] for job_id in job_ids if job_id in updates}
-        await self._store.update_jobs(*history, batch, lost_until_ms)
+        service, caller = history
+        await self._store.update_jobs(service, caller, batch, lost_until_ms)
         if self._lost_until_ms.get(history) == lost_until_ms:
             del self._lost_until_ms[history]
         for job_id, update in batch.items():
@@ -129,6 +132,14 @@ def _split(updates: Mapping[str, JobUpdate]) -> Iterable[Mapping[str, JobUpdate]
     items = iter(updates.items())
     while batch := dict(islice(items, MAX_UPDATES_PER_WRITE)):
         yield batch
+
+
+class JobRef(NamedTuple):
+    """Identifies a job whose record has not been read."""
+
+    id: str
+    service: str
+    caller: str
 
 
 class CancelOutcome(Enum):
@@ -175,19 +186,20 @@ async def cancel_children(
         StoreUnavailableError: The store is unavailable.
     """
     query = JobQuery(states=UNFINISHED_STATES, caller=service, parent=parent_id, limit=RetentionLimits().max_jobs)
-    await cancel_jobs(store, [(callee, service, job_id) for callee, job_id in known], CANCELLED_BY_CALLER)
+    known_children = [JobRef(id=job_id, service=callee, caller=service) for callee, job_id in known]
+    await cancel_jobs(store, known_children, CANCELLED_BY_CALLER)
     children = (await store.list_jobs(query, now_ms)).jobs  # including those of earlier attempts
-    await cancel_jobs(store, [(job.service, service, job.id) for job in children], CANCELLED_BY_CALLER)
+    await cancel_jobs(store, children, CANCELLED_BY_CALLER)
 
 
-async def cancel_jobs(store: Store, jobs: Iterable[tuple[str, str, str]], cancelled_by: str) -> None:
-    """Cancel jobs, each given as its service, its caller and its ID, like `cancel_job`."""
+async def cancel_jobs(store: Store, jobs: Iterable[Job | JobRef], cancelled_by: str) -> None:
+    """Cancel jobs in batches, like `cancel_job`."""
     updates: defaultdict[tuple[str, str], dict[str, JobUpdate]] = defaultdict(dict)
-    for service, caller, job_id in jobs:
-        updates[service, caller][job_id] = Cancel(cancelled_by=cancelled_by)
-    for history, history_updates in updates.items():
+    for job in jobs:
+        updates[job.service, job.caller][job.id] = Cancel(cancelled_by=cancelled_by)
+    for (service, caller), history_updates in updates.items():
         for batch in _split(history_updates):
-            await store.update_jobs(*history, batch)
+            await store.update_jobs(service, caller, batch)
 
 
 async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> None:
@@ -223,4 +235,4 @@ async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> 
 
 async def _put_cancelled_result(store: Store, caller: str, callee: str, job_id: str) -> None:
     with suppress(StoreFullError):  # a full store must not prevent a purge
-        await store.put_result(caller, job_id, callee, encode(make_cancelled_result(job_id)), 410)
+        await store.put_result(caller, job_id, callee, encode(make_cancelled_result(job_id)), status=410)

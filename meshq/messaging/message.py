@@ -1,7 +1,6 @@
 """The immutable messages that pass through the outbound stacks."""
 
 from enum import Enum
-from typing import NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -73,7 +72,8 @@ def build_job_request(message: OutboundCall, job: JobOptions, caller: str, now_m
     if not job.callback:
         return request
     # The result becomes a request body, which few servers decompress.
-    return replace(request, headers=[header for header in request.headers if header[0].lower() != b"accept-encoding"])
+    headers = [(name, value) for name, value in request.headers if name.lower() != b"accept-encoding"]
+    return replace(request, headers=headers)
 
 
 def _build_request(message: OutboundCall, caller: str, delivery: CallOptions | DurableOptions) -> Request:
@@ -95,7 +95,7 @@ def _build_request(message: OutboundCall, caller: str, delivery: CallOptions | D
     )
 
 
-class DurableMessage(NamedTuple):
+class DurableMessage(Struct, frozen=True, kw_only=True):
     """A job or an event on its way to the broker."""
 
     request: Request

@@ -55,11 +55,10 @@ def send_copy(sender: Sender, message: OutboundCall) -> None:
         body=encode(copy),
         message_id=copy.id,
         kind="call",
-        reply_to="",
         expiration_ms=timeout_ms,
         priority=call.priority,
     )
-    asyncio.get_running_loop().call_soon(lambda: _count(sender, sender.broker.send(publication)))
+    asyncio.get_running_loop().call_soon(lambda: _count(sender, is_sent=sender.broker.send(publication)))
 
 
 class MirrorJob:
@@ -84,21 +83,23 @@ class MirrorJob:
         topic = message.mirror_topic
         delay = message.request.durable.delay_seconds
         copy = build_mirror_request(message.request, sender.random_bytes(16).hex())
-        exchange, routing_key, _ = destination = work_destination(topic, copy.key, delay)
-        if sender.check_destination(message.service, destination) or (
-            delay and not await self._queues.exists(topic, copy.key)
-        ):
+        destination = work_destination(topic, copy.key, delay)
+        can_send = sender.check_destination(message.service, destination) is None
+        if can_send and delay:
+            can_send = await self._queues.exists(topic, copy.key)
+        if not can_send:
             _count(sender, is_sent=False)
             return
         publication = Publication(
-            exchange=exchange,
-            routing_key=routing_key,
+            exchange=destination.exchange,
+            routing_key=destination.key,
             body=encode(copy),
             message_id=copy.id,
             kind="call",
             priority=message.priority,
         )
-        _count(sender, await sender.publisher.publish_once(publication) is PublishOutcome.CONFIRMED)
+        outcome = await sender.publisher.publish_once(publication)
+        _count(sender, is_sent=outcome is PublishOutcome.CONFIRMED)
 
 
 def _count(sender: Sender, is_sent: bool) -> None:

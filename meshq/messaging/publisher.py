@@ -18,8 +18,11 @@ MAX_OUTAGE_WAIT_SECONDS = 12.0
 Recovery from the loss of a broker node may take 15 s, of which detecting it takes 3 s. Connecting to another node is
 quick, but that node stalls declarations during its leader elections, and new channels during its DNS lookups.
 """
-MIN_FULL_BACKOFF_SECONDS, MAX_FULL_BACKOFF_SECONDS = 0.05, 1.0
-"""Bounds of the backoff of the messages that wait because too many are in flight. Each confirm also ends one wait."""
+MIN_FULL_BACKOFF_SECONDS = 0.05
+MAX_FULL_BACKOFF_SECONDS = 1.0
+"""The longest backoff of a message that waits because too many are in flight. Each confirm also ends one wait."""
+OUTAGE_BACKOFF_SECONDS = 3600.0
+"""Practically endless, because the reconnection wakes the messages, in order."""
 
 
 class RetryWindow(NamedTuple):
@@ -83,17 +86,23 @@ class Publisher:
         Returns:
             The distinct outcomes of the attempts, with the latest one last.
         """
-        started_at = retry_until = self._clock.monotonic()
-        outcomes = [await self.publish_once(publication, on_confirm)]
+        started_at = self._clock.monotonic()
+        retry_until = started_at
         retry_count = 0
-        while outcomes[-1] is not PublishOutcome.CONFIRMED and (outcome := outcomes[-1]) in retry.seconds:
-            since = self._unavailable_since if outcome is PublishOutcome.UNAVAILABLE else None
-            retry_until = max(retry_until, (started_at if since is None else since) + retry.seconds[outcome])
+        outcome = await self.publish_once(publication, on_confirm)
+        outcomes = [outcome]
+        while outcome is not PublishOutcome.CONFIRMED and outcome in retry.seconds:
+            window_start = started_at
+            if outcome is PublishOutcome.UNAVAILABLE and self._unavailable_since is not None:
+                window_start = self._unavailable_since
+            retry_until = max(retry_until, window_start + retry.seconds[outcome])
             if not await self._back_off(outcome, retry, retry_count, retry_until - self._clock.monotonic()):
                 break
             retry_count += 1
-            latest = await self.publish_once(publication, on_confirm)
-            outcomes = [*[earlier for earlier in outcomes if earlier is not latest], latest]
+            outcome = await self.publish_once(publication, on_confirm)
+            if outcome in outcomes:
+                outcomes.remove(outcome)
+            outcomes.append(outcome)
         return outcomes
 
     async def _back_off(
@@ -108,8 +117,8 @@ class Publisher:
         else:
             line = self._waiting_for_retry
             seconds = backoff_seconds(retry_count, retry.min_backoff_seconds, retry.max_backoff_seconds)
-        if self._unavailable_since is not None:  # the reconnection wakes the messages, in order
-            seconds = 3600.0
+        if self._unavailable_since is not None:
+            seconds = OUTAGE_BACKOFF_SECONDS
         woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         line[woken] = None
         try:

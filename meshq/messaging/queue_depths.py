@@ -23,6 +23,7 @@ logger = logging.getLogger(__name__)
 NO_QUEUE = -1
 """The reported depth of a queue that does not exist. An unknown depth is None."""
 CONTROL_REPORT_SECONDS = 10.0
+REPORT_TTL_SECONDS = 3 * CONTROL_REPORT_SECONDS
 
 GetQueueStats = Callable[[Sequence[str]], Awaitable[list[QueueStats]]]
 """`QueueDepths.get`, or `Broker.stats` of a user that may query all queues."""
@@ -41,11 +42,14 @@ class QueueDepths:
         if not self.broker.restricts_stats:
             return await self.broker.stats(queues)
         scopes = list({scope for queue in queues for scope in _get_scopes(queue)})
-        reports = dict(zip(scopes, await asyncio.gather(*map(self._read_report, scopes)), strict=True))
+        results = await asyncio.gather(*[self._read_report(scope) for scope in scopes])
+        reports = dict(zip(scopes, results, strict=True))
         all_stats = []
         for queue in queues:
             service, topic = _get_scopes(queue)
-            report = reports[topic] if queue in (reports[topic] or ()) else reports[service]
+            report = reports[topic]
+            if report is None or queue not in report:
+                report = reports[service]
             if report is None and service not in self._unreported_services:
                 self._unreported_services.add(service)
                 logger.warning(
@@ -53,7 +57,8 @@ class QueueDepths:
                     "broker user may not query it, and the registry has no report. Check that `meshq control` is running",
                     queue,
                 )
-            if (depth := None if report is None else report.get(queue, NO_QUEUE)) != NO_QUEUE:
+            depth = None if report is None else report.get(queue, NO_QUEUE)
+            if depth != NO_QUEUE:
                 all_stats.append(QueueStats(queue, depth))
         return all_stats
 
@@ -75,10 +80,11 @@ async def report_all_queues(
         }
         try:
             for stats in await list_queues():
-                if (service := _get_scopes(stats.queue)[0]) in reports:
+                service, _ = _get_scopes(stats.queue)
+                if service in reports:
                     reports[service][stats.queue] = stats.ready
             for service, depths in reports.items():
-                await registry.put_queue_depths(service, depths, 3 * CONTROL_REPORT_SECONDS)
+                await registry.put_queue_depths(service, depths, REPORT_TTL_SECONDS)
         except (OSError, RegistryUnavailableError) as error:  # a sidecar that needs a report logs a warning
             logger.debug("cannot report queue depths: %s", error)
 

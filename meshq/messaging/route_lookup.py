@@ -61,7 +61,9 @@ class RouteLookup:
     async def _look_up(self, service: str) -> Problem | None:
         snapshot = await fetch_snapshot(self._sender, self._client, service)
         if snapshot is None or service not in snapshot.services:
-            return self._sender.denials.find(CALLS_EXCHANGE, route_lookup_routing_key(service)) or Problem(
+            if denial := self._sender.denials.find(CALLS_EXCHANGE, route_lookup_routing_key(service)):
+                return denial
+            return Problem(
                 Code.UNAVAILABLE,
                 f"the version for {service} is unknown: the registry has not responded yet, and neither its instances "
                 f"nor the control plane sent its routes; an address with a major version ({service}@1) needs no registry",
@@ -118,12 +120,14 @@ async def reply_to_lookups(
 
 def _reply(sender: Sender, snapshot: Snapshot, lookup: Delivery) -> None:
     lookup.ack()
-    service = lookup.published_to[1].partition(".")[0]
+    _, routing_key = lookup.published_to
+    service = routing_key.partition(".")[0]
     reply_to = lookup.reply_to
     caller = parse_reply_service(reply_to)
     # Otherwise a caller could use this service's broker permissions to publish to another service.
     is_own_address = caller == lookup.user_id or sender.broker.user != sender.service
-    if snapshot is EMPTY_SNAPSHOT or not (caller and is_own_address) or sender.denials.find(REPLIES_EXCHANGE, reply_to):
+    may_reply = caller and is_own_address and sender.denials.find(REPLIES_EXCHANGE, reply_to) is None
+    if snapshot is EMPTY_SNAPSHOT or not may_reply:
         return
     body = encode_snapshot(snapshot.select_service(service), sender.clock.mesh_ms())
     reply = encode(

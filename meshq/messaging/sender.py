@@ -41,8 +41,9 @@ BacklogCheck = Callable[[str, str], Problem | None]
 """Function that takes a service and a queue name, and returns an error if the queue is at its backlog limit."""
 
 
-MIN_RESEND_DELAY_SECONDS, RESEND_WINDOW_SECONDS = 0.1, 10.0
-"""Minimum delay before an unroutable call is resent, and the total time for which it is resent.
+MIN_RESEND_DELAY_SECONDS = 0.1
+RESEND_WINDOW_SECONDS = 10.0
+"""The total time for which an unroutable call is resent.
 
 Unroutable calls are resent only while the first instance of the called version is starting and declaring its queues.
 """
@@ -91,8 +92,9 @@ class Sender:
 
     def check_destination(self, service: str, destination: Destination) -> Problem | None:
         """Return an error if publishing to `destination` is not permitted or its queue is at the backlog limit."""
-        denial = self.denials.find(destination.exchange, destination.key)
-        return self.check_backlog(service, destination.queue) if denial is None and destination.queue else denial
+        if denial := self.denials.find(destination.exchange, destination.key):
+            return denial
+        return self.check_backlog(service, destination.queue) if destination.queue else None
 
     def record_demand(self, inner: SendCall, message: OutboundCall) -> Awaitable[HttpResponse]:
         """A layer that records the use of a topic, and triggers scale from zero if the topic has no instance."""
@@ -162,7 +164,7 @@ class Sender:
 
     def record_spooled(self, message_id: str, topic: str) -> None:
         """Record in the journal that a message was spooled."""
-        self.journal.record_event(message_id, self.clock.monotonic(), "spooled", topic, "")
+        self.journal.record_event(message_id, self.clock.monotonic(), kind="spooled", topic=topic, detail="")
 
 
 RANDOM_BUFFER_BYTES = 4096

@@ -33,19 +33,21 @@ def build_call_stack(
     """Return the handler for request-reply calls and jobs."""
     require_queue = RequireQueue(get_queue_stats, sender.clock)
     publish_job: SendDurable = stack(
-        # A delayed job cannot be returned as unroutable. First, so that no body is uploaded for a missing queue.
+        # First, so that no body is uploaded for a delayed job whose queue is missing.
         require_queue,
         # Above the mirror, whose copy then refers to the same stored body.
         StoreLargeBody(sender) if sender.claim_check.is_enabled else None,
-        # These two act once the job is accepted, so they are above the layer that repeats the attempt.
         MirrorJob(sender, require_queue, tasks),
+        # Below the upload, whose end is the job's time of acceptance.
         None if record is None else partial(record_job, record),
+        # Last, so that only the publishing is repeated, and not the upload.
         partial(resend_unroutable, sender),
         to=partial(publish, durable_sender),
     )
     send_job = stack(
-        # First, so that every other layer sees the labels and the lineage that a child inherits.
+        # Above `check_job`, which rejects a child that has not been adopted.
         adopt_children,
+        # Above `divert_to_workers`, because its checks apply to external workers too.
         partial(check_job, sender),
         # Above `record_demand`: the mesh neither scales nor retires an external worker.
         divert_to_workers,
@@ -55,7 +57,7 @@ def build_call_stack(
     send_call = stack(
         divert_to_workers,
         sender.record_demand,
-        # Last, so that only a call that has been admitted is mirrored.
+        # Mirrors a call only after `client` has admitted it.
         partial(mirror_call, sender),
         to=client.call,
     )
@@ -77,6 +79,7 @@ def build_event_stack(
     return stack(
         # First: an event for a sink activates no subscriber, and a sink cannot read the object store.
         divert_to_sinks,
+        # Above the upload, during which the subscribers can already start.
         ActivateSubscribers(sender),
         StoreLargeBody(sender) if sender.claim_check.is_enabled else None,
         to=partial(publish, durable_sender),

@@ -31,12 +31,13 @@ class TopicUsage:
         A topic is due if it was never reported, or if it was used since a report that is at least
         `REPORT_INTERVAL_SECONDS` old.
         """
-        return [
-            topic
-            for topic, sent_at in self._sent_at_by_topic.items()
-            if (reported_at := self._reported_at_by_topic.get(topic)) is None
-            or (sent_at > reported_at and now >= reported_at + REPORT_INTERVAL_SECONDS)
-        ]
+        return [topic for topic in self._sent_at_by_topic if self._is_due(topic, now)]
+
+    def _is_due(self, topic: str, now: float) -> bool:
+        reported_at = self._reported_at_by_topic.get(topic)
+        if reported_at is None:
+            return True
+        return self._sent_at_by_topic[topic] > reported_at and now >= reported_at + REPORT_INTERVAL_SECONDS
 
     def mark_reported(self, topics: list[str], now: float) -> None:
         """Record that `topics` were reported, and stop tracking topics that are no longer used."""

@@ -36,7 +36,7 @@ class DeadLetterJobs:
             record = await self.store.get_job(callee, job.caller, job.id)
         except StoreUnavailableError:
             note = "the job's record is unavailable: the job will not run if it has finished again since this failure"
-            return replay._replace(note="; ".join(filter(None, (replay.note, note))))
+            return replay._replace(note=f"{replay.note}; {note}" if replay.note else note)
         if record is None:
             return replay
         if record.state in (JobState.SUCCEEDED, JobState.CANCELLED):
@@ -45,7 +45,10 @@ class DeadLetterJobs:
 
     async def record_replay(self, letter: DeadLetterEntry, replay: ReplayMessage) -> None:
         callee = topology.parse_job_service(replay.queue)
-        if self.store and callee and replay.reply_to and (job := self._find_job(letter, decode(replay.body))):
+        if self.store is None or not callee or not replay.reply_to:
+            return
+        job = self._find_job(letter, decode(replay.body))
+        if job is not None:
             acceptance = Accept(created_ms=job.durable.accepted_ms, path=get_job_path(job.target), replays=job.replays)
             with suppress(StoreUnavailableError):  # the receiver's claim reopens the record too
                 await self.store.update_jobs(callee, job.caller, {job.id: acceptance})
@@ -59,10 +62,13 @@ class DeadLetterJobs:
 
     def _find_job(self, letter: DeadLetterEntry, records: Sequence[Record]) -> Request | None:
         """Return the job in `records`, unless its sender may have claimed another caller's name."""
-        if letter.request is None or not isinstance(job := records[0], Request) or not job.is_job:
+        if letter.request is None:
             return None
-        is_republished = letter.sender in (topology.parse_job_service(letter.queue), OPERATOR_NAME)
-        is_genuine = job.caller == ((is_republished and letter.request.verified_caller) or letter.sender)
-        return (
-            job if re.fullmatch(SERVICE_ID_PATTERN, job.caller) and (is_genuine or not self.verifies_senders) else None
-        )
+        job = records[0]
+        if not isinstance(job, Request) or not job.is_job or not re.fullmatch(SERVICE_ID_PATTERN, job.caller):
+            return None
+        sender = letter.sender
+        is_republished = sender in (topology.parse_job_service(letter.queue), OPERATOR_NAME)
+        if is_republished and letter.request.verified_caller:
+            sender = letter.request.verified_caller
+        return job if job.caller == sender or not self.verifies_senders else None

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from meshq.control.dead_letters.replay_plan import KIND_REPLAY, ReplayMessage, ReplaySkipped
+from meshq.control.dead_letters.replay_plan import KIND_REPLAY, ReplayMessage, ReplaySkipped, get_queue_service
 from meshq.core.delivery.claim_check import BlobKey, BlobKind
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol import topology
@@ -31,16 +31,20 @@ class DeadLetterBodies:
         self, dead_letter: DeadLetterEntry, replay: ReplayMessage, *, force: bool, dry_run: bool
     ) -> ReplayMessage | ReplaySkipped:
         """Give the replay a copy of the stored body, if its receiver would refuse the original."""
-        if dead_letter.request is None or (ref := dead_letter.request.blob) is None or replay.kind != KIND_REPLAY:
+        ref = None if dead_letter.request is None else dead_letter.request.blob
+        if ref is None or replay.kind != KIND_REPLAY:
             return replay
         (request,) = decode(replay.body)
         assert isinstance(request, Request)
         key = BlobKey.parse(ref.key)
-        kind, recipient = (
-            (BlobKind.EVENT, request.event) if request.event else (BlobKind.CALL, replay.queue.split(".")[1])
-        )
-        # An authenticated sender shows that services have broker users of their own. Otherwise a claim is enough.
-        sender = request.verified_caller if self.is_trusted else "" if dead_letter.sender == key.writer else key.writer
+        kind = BlobKind.EVENT if request.event else BlobKind.CALL
+        recipient = request.event or get_queue_service(replay.queue)
+        if self.is_trusted:
+            sender = request.verified_caller
+        elif dead_letter.sender == key.writer:  # services have their own broker users, so the receiver needs proof
+            sender = ""
+        else:  # they share one, so the receiver accepts the sender's claim
+            sender = key.writer
         if dead_letter.reason != BODY_DENIED and key.belongs_to(sender, kind, recipient, request.id):
             return replay
         if not (force or self._is_genuine(dead_letter, key)):
@@ -60,7 +64,8 @@ class DeadLetterBodies:
 
     async def delete(self, dead_letter: DeadLetterEntry) -> None:
         """Delete the stored body of a call whose dead letter was removed. Events and results may still be needed."""
-        if dead_letter.request is not None and (ref := dead_letter.request.blob) is not None:
+        ref = None if dead_letter.request is None else dead_letter.request.blob
+        if ref is not None:
             key = BlobKey.parse(ref.key)
             if key.kind == BlobKind.CALL and self._is_genuine(dead_letter, key):
                 await self.claim_check.delete(ref.key)
@@ -73,11 +78,11 @@ class DeadLetterBodies:
             owner = dead_letter.sender if self.is_trusted else key.recipient
             sender = request.verified_caller or dead_letter.sender
         else:
-            owner = dead_letter.stored_in.split(".")[1]
+            owner = get_queue_service(dead_letter.stored_in)
             sender = dead_letter.sender
-        return (
-            dead_letter.reason != BODY_DENIED
-            and key.writer in (sender if self.is_trusted else request.caller, OPERATOR_NAME)
-            and request.id.lower().startswith(key.message_id)  # the id of a callback extends that of its call
-            and (key.kind == BlobKind.EVENT or owner in (key.writer, key.recipient))
-        )
+        if not self.is_trusted:
+            sender = request.caller
+        is_from_sender = key.writer in (sender, OPERATOR_NAME)
+        is_for_message = request.id.lower().startswith(key.message_id)  # the id of a callback extends that of its call
+        may_owner_read = key.kind == BlobKind.EVENT or owner in (key.writer, key.recipient)
+        return dead_letter.reason != BODY_DENIED and is_from_sender and is_for_message and may_owner_read

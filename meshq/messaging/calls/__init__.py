@@ -1,1 +1,1 @@
-"""Both ends of a request-reply call: start with `caller` and `holder`. docs/internals/calls.md describes the protocol."""
+"""Both ends of a request-reply call: start with `client` and `holder`. docs/internals/calls.md describes the protocol."""

@@ -6,6 +6,8 @@ import random
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec import Struct
+
 from meshq.core.names import format_service, parse_topic, topic_name
 from meshq.core.registry.capture import ServicePort
 from meshq.core.registry.instances import Instance, InstanceState
@@ -40,6 +42,16 @@ class Restriction(NamedTuple):
 
 
 UNRESTRICTED = Restriction()
+
+
+class _PeerGroup(Struct, frozen=True, kw_only=True):
+    """Identifies the calls that the same instances may take."""
+
+    topic: str
+    selector: Selector | None
+    side: int
+    port: ServicePort | None
+    may_pass_through: bool
 
 
 @dataclass(slots=True, eq=False)
@@ -88,7 +100,8 @@ class Target:
     def on_reply(self) -> None:
         """Record a reply. Its call still counts in `call_count`, as it does in `on_rejected`."""
         self.awaited_since = math.inf
-        self.window += self.call_count >= self.window
+        if self.call_count >= self.window:
+            self.window += 1
 
     def on_rejected(self, now: float) -> None:
         self.window = max(1, self.call_count - 1)
@@ -106,8 +119,8 @@ class Balancer:
         self._targets: dict[tuple[str, int], Target] = {}
         self._ready_by_topic: dict[str, list[Target]] = {}
         """Cached for `_snapshot`."""
-        self._peers: dict[tuple[str, Selector | None, int, ServicePort | None, bool], list[Target]] = {}
-        """The ready instances that may take a call, by its topic, side and restriction. Cached until `refresh`."""
+        self._peers: dict[_PeerGroup, list[Target]] = {}
+        """The ready instances that may take a call. Cached until `refresh`."""
         self._ejected: dict[Target, list[Target]] = {}
         """The ejected instances, each with the group in which it is an outlier."""
 
@@ -122,8 +135,10 @@ class Balancer:
         if len(available) < 2:
             return available[0] if available else None
         idle = [target for target in available if target.call_count < target.capacity]
-        if preferred in idle or len(idle) == 1:
-            return preferred if preferred in idle else idle[0]
+        if preferred in idle:
+            return preferred
+        if len(idle) == 1:
+            return idle[0]
         first, second = random.sample(idle or available, 2)
         return first if first.call_count * second.capacity <= second.call_count * first.capacity else second
 
@@ -133,7 +148,9 @@ class Balancer:
         if restriction.session and peers:
             # Rendezvous hashing (Thaler and Ravishankar 1998): a new instance takes only its share of the sessions.
             return [max(peers, key=lambda target: hash_key(restriction.session + target.id.encode()))]
-        ejected = [target for target in peers if target in self._ejected][: len(peers) // 2]
+        max_ejected = len(peers) // 2
+        ejected = [target for target in peers if target in self._ejected][:max_ejected]
+        # Once its time is up, an ejected instance gets one call at a time, as a probe.
         excluded = [target for target in ejected if now < target.health.ejected_until or target.call_count]
         return [target for target in peers if target not in excluded]
 
@@ -162,21 +179,29 @@ class Balancer:
 
     def _list_peers(self, topic: str, restriction: Restriction, now: float) -> list[Target]:
         ready = self._list_ready(topic)
-        selector = restriction.selector
-        side = HEAVIER
         if restriction is UNRESTRICTED:
             return ready
+        selector = restriction.selector
+        side = HEAVIER
         if selector is None:
             side = pick_side(self._snapshot.get_policy(topic.partition(".")[0]).split, restriction.draw)
-        key = (topic, selector, side, restriction.port, restriction.may_pass_through)
-        if (peers := self._peers.get(key)) is None:
+        group = _PeerGroup(
+            topic=topic,
+            selector=selector,
+            side=side,
+            port=restriction.port,
+            may_pass_through=restriction.may_pass_through,
+        )
+        peers = self._peers.get(group)
+        if peers is None:
             eligibility = self._build_eligibility(topic, restriction, now)
             # A stale snapshot cannot show that an instance has stopped, and none shows that it has lost the broker.
             if self._snapshot.stale or restriction.may_pass_through:
                 ready = [target for target in ready if not target.is_silent(now)]
-            peers = self._peers[key] = [
+            peers = [
                 target for target in ready if target.instance and eligibility.may_take(target.instance, selector, side)
             ]
+            self._peers[group] = peers
         return peers
 
     def _build_eligibility(self, topic: str, restriction: Restriction, now: float) -> Eligibility:
@@ -203,7 +228,7 @@ class Balancer:
                 del self._ejected[target]
                 health.recover()
             return
-        # An instance is only the first to fail if its peers follow.
+        # An ejected instance is readmitted if its peers now fail too, because it was merely the first.
         self._ejected = {each: group for each, group in self._ejected.items() if _is_outlier(each, group)}
         is_enabled = self._snapshot.get_policy(target.service).outlier_detection and not restriction.session
         if not is_enabled or (target in self._ejected and now < health.ejected_until):
@@ -213,10 +238,14 @@ class Balancer:
         if target in group and others_ejected < len(group) // 2 and _is_outlier(target, group):
             self._ejected[target] = group
             self._metrics.count("instance_ejected")
+            ejection_seconds = health.eject(now)
             logger.warning(
                 "ejecting instance %s of %s for %g s: %.0f%% of its recent calls failed, far more than at its peers",
-                target.id, format_service(target.service), health.eject(now), 100 * health.failure_rate,
-            )  # fmt: skip
+                target.id,
+                format_service(target.service),
+                ejection_seconds,
+                100 * health.failure_rate,
+            )
 
     def list_ejected(self) -> tuple[str, ...]:
         """Return the value of `LoadReport.ejected`."""
@@ -227,7 +256,7 @@ class Balancer:
 
     def get(self, topic: str, inbox: int) -> Target:
         """Return the instance that has claimed a call. It may be missing from the snapshot."""
-        self._list_ready(topic)
+        self._list_ready(topic)  # creates the targets of the topic
         service = topic.partition(".")[0]
         return self._targets.get((service, inbox)) or Target(service, inbox)
 
@@ -256,22 +285,26 @@ class Balancer:
     def _list_ready(self, topic: str) -> list[Target]:
         self._forget_stopped_instances()
         targets = self._ready_by_topic.get(topic)
-        if targets is None:
-            name, major = parse_topic(topic)
-            service = self._snapshot.services.get(name)
-            targets = []
-            for instance in () if service is None else service.get_instances(major):
-                capacity = max(1, instance.load.capacity)
-                new_target = Target(name, instance.inbox, str(instance.version), capacity, capacity)
-                target = self._targets.setdefault((name, instance.inbox), new_target) if instance.inbox else None
-                if target is not None:
-                    target.instance = instance
-                if target is not None and instance.state is InstanceState.READY:
-                    target.capacity = capacity
-                    target.window = max(target.window, capacity)
-                    targets.append(target)
-            if service is not None:
-                self._ready_by_topic[topic] = targets
+        if targets is not None:
+            return targets
+        name, major = parse_topic(topic)
+        service = self._snapshot.services.get(name)
+        if service is None:
+            return []  # not cached, because callers can use arbitrary names
+
+        targets = []
+        for instance in service.get_instances(major):
+            if not instance.inbox:
+                continue
+            capacity = max(1, instance.load.capacity)
+            new_target = Target(name, instance.inbox, str(instance.version), capacity=capacity, window=capacity)
+            target = self._targets.setdefault((name, instance.inbox), new_target)
+            target.instance = instance
+            if instance.state is InstanceState.READY:
+                target.capacity = capacity
+                target.window = max(target.window, capacity)
+                targets.append(target)
+        self._ready_by_topic[topic] = targets
         return targets
 
     def _forget_stopped_instances(self) -> None:

@@ -28,7 +28,8 @@ class CallEncoder:
 
     def __init__(self, sender: Sender) -> None:
         self._sender = sender
-        self.numbers = count(1 + (int.from_bytes(sender.random_bytes(8)) >> (64 - NUMBER_BITS)))
+        random_number = int.from_bytes(sender.random_bytes(8)) >> (64 - NUMBER_BITS)
+        self.numbers = count(start=random_number + 1)
         self._draws = generate_draws(sender.instance.encode())
 
     def encode(self, message: OutboundCall) -> PendingCall:

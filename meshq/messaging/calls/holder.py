@@ -8,6 +8,7 @@ from http import HTTPStatus
 from itertools import islice
 from typing import NamedTuple
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from meshq.core.delivery.appointments import AppointmentKey, GrantDecision, Ledger, Status, decide_grant
@@ -33,14 +34,14 @@ OUTAGE_WAIT_SECONDS = 5.0
 MAX_SILENT_CALLERS = 1000
 UNREACHABLE_CALLER_SECONDS = 30.0
 """How long claims are repeated to a reply queue whose node is down. By then, its caller has reconnected to another."""
-MAX_KEPT_REPLIES, MAX_KEPT_BYTES = 10_000, 8 * 2**20
-"""The limits of the replies and releases that are kept for a caller that has missed them."""
+MAX_KEPT_REPLIES = 10_000
+"""How many replies and releases are kept, in case their callers have missed them."""
+MAX_KEPT_BYTES = 8 * 2**20
 IN_TRANSIT_SECONDS = 2.0
 """How long a reply is not repeated to the same address. On a congested connection, each copy would delay the others."""
 
-_UNTIL_CONFIRMED = RetryWindow(
-    dict.fromkeys((PublishOutcome.UNAVAILABLE, PublishOutcome.FULL, PublishOutcome.UNKNOWN, PublishOutcome.REJECTED), 5)
-)
+_TRANSIENT_FAILURES = (PublishOutcome.UNAVAILABLE, PublishOutcome.FULL, PublishOutcome.UNKNOWN, PublishOutcome.REJECTED)
+_UNTIL_CONFIRMED = RetryWindow(seconds=dict.fromkeys(_TRANSIENT_FAILURES, 5.0))
 
 
 class Origin(NamedTuple):
@@ -81,10 +82,13 @@ class _LateClaims(NamedTuple):
     overdue_at: float
 
 
-class _KeptReply(NamedTuple):
+class _KeptReply(Struct, kw_only=True):
+    """An encoded reply or release, with the address and the monotonic time at which it was last sent."""
+
     record: bytes
+    is_release: bool
     reply_to: str
-    repeat_after: float
+    sent_at: float
 
 
 class ClaimFailedError(Exception):
@@ -137,18 +141,20 @@ class Holder:
         loop = asyncio.get_running_loop()
         if (duplicate := self._claims.get(key)) is not None:
             resolve_future(duplicate.hold, result=None)
-        claim = self._claims[key] = _Claim(origin.user, on_reset, loop.create_future())
+        claim = _Claim(origin.user, on_reset, loop.create_future())
+        self._claims[key] = claim
         record = encode(frames.Claim(id=request.id, address=self._get_address(request.call.number)))
         self._sender.metrics.count("call_claimed")
         try:
             if origin.reply_to not in self._silent_addresses:
-                self._send(origin.reply_to, record)
+                self.peers.send_reply(origin.reply_to, record)
                 await asyncio.wait([claim.hold], timeout=CLAIM_TIMEOUT_SECONDS)
             if not claim.hold.done():
                 if len(self._silent_addresses) >= MAX_SILENT_CALLERS:
                     self._silent_addresses.clear()
                 self._silent_addresses.add(origin.reply_to)
-                if not await self._repeat_claim(origin.reply_to, record) and not claim.hold.done():
+                can_publish = await self._repeat_claim(origin.reply_to, record)
+                if not can_publish and not claim.hold.done():
                     raise ClaimFailedError
             return claim.hold.result() if claim.hold.done() else None
         finally:
@@ -163,9 +169,8 @@ class Holder:
         now = self._clock.monotonic()
         if (late := self._late_claims.get(reply_to)) is None:
             task = self._tasks.start(self._publish_late_claims(reply_to), "repeat claims")
-            late = self._late_claims[reply_to] = _LateClaims(
-                records={}, task=task, overdue_at=now + CLAIM_TIMEOUT_SECONDS
-            )
+            late = _LateClaims(records={}, task=task, overdue_at=now + CLAIM_TIMEOUT_SECONDS)
+            self._late_claims[reply_to] = late
         late.records[record] = None
         await asyncio.wait([late.task], timeout=max(0.0, late.overdue_at - now))
         if not self._sender.broker.state.can_publish:
@@ -186,24 +191,26 @@ class Holder:
                         del records[record]
                 else:
                     await asyncio.sleep(CLAIM_TIMEOUT_SECONDS)
-                if len(records) != count or not (could_publish and self._sender.broker.state.can_publish):
+                # The time counts only while no claim comes or goes, although this sidecar's own connection works.
+                was_connected = could_publish and self._sender.broker.state.can_publish
+                if len(records) != count or not was_connected:
                     ends_at = self._clock.monotonic() + UNREACHABLE_CALLER_SECONDS
         finally:
             del self._late_claims[reply_to]
 
     def _start(self, key: AppointmentKey, origin: Origin, on_reset: Callable[[], None]) -> Hold:
         self._ledger.start(key)
-        hold = self._holds[key] = Hold(key, origin.user, origin.reply_to, on_reset)
+        hold = Hold(key, origin.user, origin.reply_to, on_reset)
+        self._holds[key] = hold
         return hold
 
     # --- replying -----------------------------------------------------------------------------------------------------
 
     def reply(self, hold: Hold, record: bytes, owner: object) -> None:
-        """End the appointment with an encoded response or error reply. `owner` is as in `PeerSender.send`."""
+        """End the appointment with an encoded response or error reply. `owner` is as in `PeerSender.send_reply`."""
         self.end(hold)
-        self._send_and_keep(
-            hold.key, _KeptReply(record, hold.reply_to, self._clock.monotonic() + IN_TRANSIT_SECONDS), owner
-        )
+        self.peers.send_reply(hold.reply_to, record, owner)
+        self._keep(hold, record, is_release=False)
 
     def release(self, hold: Hold, reason: ReleaseReason, crash_count: int = 0) -> None:
         """Return the call to its caller. This is binding: the appointment will not start."""
@@ -212,7 +219,8 @@ class Holder:
         record = encode(
             frames.Release(id=call_id, address=self._get_address(number), reason=reason, crash_count=crash_count)
         )
-        self._send_and_keep(hold.key, _KeptReply(record, hold.reply_to, repeat_after=0.0))
+        self.peers.send_reply(hold.reply_to, record)
+        self._keep(hold, record, is_release=True)
 
     async def stream(self, hold: Hold, reply: Response | ErrorReply, body: BodyStream) -> None:
         """Send a reply over the call's stream, and return when the caller has all of it or the stream has broken."""
@@ -242,18 +250,20 @@ class Holder:
             self._ledger.end(hold.key)
             hold.on_reset = noop
 
-    def _send_and_keep(self, key: AppointmentKey, kept: _KeptReply, owner: object = None) -> None:
-        self._send(kept.reply_to, kept.record, owner)
-        self._kept_replies[key] = kept
-        self._kept_bytes += len(kept.record)
+    def _keep(self, hold: Hold, record: bytes, *, is_release: bool) -> None:
+        self._kept_replies[hold.key] = _KeptReply(
+            record=record, is_release=is_release, reply_to=hold.reply_to, sent_at=self._clock.monotonic()
+        )
+        self._kept_bytes += len(record)
         while self._kept_bytes > MAX_KEPT_BYTES or len(self._kept_replies) > MAX_KEPT_REPLIES:
-            self._kept_bytes -= len(self._kept_replies.popitem(False)[1].record)
+            _, oldest = self._kept_replies.popitem(last=False)
+            self._kept_bytes -= len(oldest.record)
 
     # --- frames from callers ------------------------------------------------------------------------------------------
 
     def on_ping(self, reply_to: str) -> None:
         self._silent_addresses.discard(reply_to)
-        self._send(reply_to, encode(frames.Pong(service=self._sender.service, inbox=self._sender.inbox)))
+        self.peers.send_reply(reply_to, encode(frames.Pong(service=self._sender.service, inbox=self._sender.inbox)))
 
     def on_frame(self, frame: frames.CallFrame, origin: Origin) -> None:
         key = origin.service, frame.id, frame.address.number
@@ -262,7 +272,9 @@ class Holder:
         claim = None if copy is None else self._claims.get((origin.service, frame.id, copy))
         if frame.address != self._get_address(frame.address.number):
             return
-        if not origin.reply_to or any(each and each.user not in (None, origin.user) for each in (hold, claim)):
+        is_other_users_hold = hold is not None and hold.user not in (None, origin.user)
+        is_other_users_claim = claim is not None and claim.user not in (None, origin.user)
+        if is_other_users_hold or is_other_users_claim or not origin.reply_to:
             self._sender.metrics.count("forged_reply")
             return
         self._silent_addresses.discard(origin.reply_to)
@@ -275,18 +287,20 @@ class Holder:
                 hold.on_reset()
         match frame:
             case frames.Grant():
-                self._on_grant(frame, key, origin, None if claim is None or claim.hold.done() else claim)
+                open_claim = None if claim is None or claim.hold.done() else claim
+                self._on_grant(frame, key, origin, open_claim)
             case frames.Reset() if claim is not None:
                 resolve_future(claim.hold, result=None)
             case frames.Reset() if self._ledger.get_status(key) is Status.UNSEEN:
                 self._ledger.end(key)  # it has overtaken its call
 
     def _on_grant(self, grant: frames.Grant, key: AppointmentKey, origin: Origin, claim: _Claim | None) -> None:
-        decision = decide_grant(self._ledger.get_status(key), claim is not None)
+        decision = decide_grant(self._ledger.get_status(key), has_copy=claim is not None)
         if claim is not None:
-            claim.hold.set_result(self._start(key, origin, claim.on_reset) if decision is GrantDecision.START else None)
+            hold = self._start(key, origin, claim.on_reset) if decision is GrantDecision.START else None
+            claim.hold.set_result(hold)
         if decision is GrantDecision.RUNNING:
-            self._send(origin.reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
+            self.peers.send_reply(origin.reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
         elif decision is GrantDecision.RELEASE:
             self.release(self._start(key, origin, noop), ReleaseReason.LOST)
         elif decision is GrantDecision.REPEAT_REPLY:
@@ -296,24 +310,25 @@ class Holder:
         kept = self._kept_replies.get(key)
         now = self._clock.monotonic()
         if kept is None or parse_reply_service(kept.reply_to) != parse_reply_service(reply_to):
-            self._send(reply_to, encode(frames.Reset(id=grant.id, address=grant.address, from_caller=False)))
-        elif kept.reply_to == reply_to and now < kept.repeat_after:
-            self._send(reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
+            self.peers.send_reply(reply_to, encode(frames.Reset(id=grant.id, address=grant.address, from_caller=False)))
+            return
+        may_be_in_transit = kept.reply_to == reply_to and now < kept.sent_at + IN_TRANSIT_SECONDS
+        if may_be_in_transit and not kept.is_release:  # a release is as small as the frame that would replace it
+            self.peers.send_reply(reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
         else:
-            self._kept_replies[key] = _KeptReply(kept.record, reply_to, kept.repeat_after and now + IN_TRANSIT_SECONDS)
-            self._send(reply_to, kept.record)
+            kept.reply_to = reply_to
+            kept.sent_at = now
+            self.peers.send_reply(reply_to, kept.record)
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send_room(self, reply_to: str, count: int) -> None:
-        self._send(reply_to, encode(frames.Room(service=self._sender.service, inbox=self._sender.inbox, count=count)))
+        self.peers.send_reply(
+            reply_to, encode(frames.Room(service=self._sender.service, inbox=self._sender.inbox, count=count))
+        )
 
     def _get_address(self, number: int) -> CallAddress:
         return CallAddress(service=self._sender.service, inbox=self._sender.inbox, number=number)
-
-    def _send(self, reply_to: str, record: bytes, owner: object = None) -> None:
-        if reply_to:
-            self.peers.send((REPLIES_EXCHANGE, reply_to, ""), record, owner)
 
     async def _publish_confirmed(self, reply_to: str, record: bytes) -> bool:
         """Return whether the record is in the caller's reply queue, or can never get there."""
@@ -321,4 +336,4 @@ class Holder:
             exchange=REPLIES_EXCHANGE, routing_key=reply_to, body=record, message_id="", kind="reply"
         )
         outcomes = await self._sender.publisher.publish(publication, _UNTIL_CONFIRMED)
-        return outcomes[-1] not in _UNTIL_CONFIRMED.seconds
+        return outcomes[-1] not in _TRANSIENT_FAILURES

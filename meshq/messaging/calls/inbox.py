@@ -21,7 +21,7 @@ from meshq.core.protocol.wire import DecodeError
 from meshq.core.streams import BodyStream
 from meshq.interfaces import Delivery
 from meshq.messaging.calls.balancer import Balancer, Target
-from meshq.messaging.calls.peers import PeerSender
+from meshq.messaging.calls.peers import PeerAddress, PeerSender
 from meshq.messaging.calls.pending import AwaitedCall, NativeReply, PendingCall, Signal
 from meshq.messaging.calls.streams import CALLER_GONE, Stream, StreamEndpoint
 from meshq.messaging.calls.table import CallTable
@@ -121,8 +121,9 @@ class Inbox:
         return self._sender.has_broker and not self.peers.is_blocked
 
     def send_frame(self, to: Target | CallAddress, frame: frames.Frame) -> None:
-        route = CALLS_EXCHANGE, inbox_routing_key(to.service, to.inbox), format_return_id(to.service, to.inbox)
-        self.peers.send(route, encode(frame))
+        routing_key = inbox_routing_key(to.service, to.inbox)
+        return_id = format_return_id(to.service, to.inbox)
+        self.peers.send(PeerAddress(CALLS_EXCHANGE, routing_key, return_id), encode(frame))
 
     def send_reset(self, call_id: str, address: CallAddress) -> None:
         self.send_frame(address, frames.Reset(id=call_id, address=address, from_caller=True, error=CALLER_GONE))
@@ -144,10 +145,12 @@ class Inbox:
             logger.error("failed to decode a message from the reply queue: %s; dropping it", error)
             self._metrics.count("undecodable")
             return
-        if _is_from_caller(records[0]):
-            if self._serve is not None:
-                self._serve(records, delivery)
-            return
+        if not _is_from_caller(records[0]):
+            self._on_records_from_instance(records, delivery)
+        elif self._serve is not None:
+            self._serve(records, delivery)
+
+    def _on_records_from_instance(self, records: list[Record], delivery: Delivery) -> None:
         for record in records:
             match record:
                 case Response() | ErrorReply():
@@ -180,9 +183,11 @@ class Inbox:
         service, queues = self._expected_replies.get(reply.id, ("", ()))
         if call is not None:
             service = call.service
+        # The control plane may reply to a job or a route lookup on a service's behalf.
+        is_expected_user = user_id == service or (call is None and user_id == OPERATOR_NAME)
         if not service or reply.id in self.streams:
             self._metrics.count("late_reply")
-        elif self._verifies_sender and user_id != service and not (call is None and user_id == OPERATOR_NAME):
+        elif self._verifies_sender and not is_expected_user:
             logger.warning(
                 "dropping a reply to a call to service %s: it was sent by unexpected broker user %r", service, user_id
             )
@@ -218,6 +223,7 @@ class Inbox:
             if is_holder or isinstance(frame, frames.Claim):
                 call.post(frame)
                 return
+        # Nothing here awaits the frame, so stop its sender, unless that has ended the call itself.
         if not isinstance(frame, frames.Reset | frames.Release) and service in self._called_services:
             self.send_reset(frame.id, frame.address)
 
@@ -274,7 +280,7 @@ class Inbox:
     # --- broker failures ----------------------------------------------------------------------------------------------
 
     def on_unroutable(self, message_id: str) -> None:
-        if "#" not in message_id:
+        if "#" not in message_id:  # a call to a queue; the other IDs are from `format_return_id`
             if (external_call := self.external_calls.get(message_id)) is not None:
                 external_call.post(Signal.UNROUTABLE)
             if (call := self._calls.get(message_id)) is not None and call.holder is None:

@@ -3,7 +3,9 @@
 import asyncio
 from collections import deque
 
-from meshq.core.protocol.topology import FAST_PATH_KIND
+from msgspec import Struct
+
+from meshq.core.protocol.topology import FAST_PATH_KIND, REPLIES_EXCHANGE
 from meshq.core.traffic.limits import MAX_BATCH_REPLIES, shrink_to_fit
 from meshq.interfaces import BrokerState, Publication
 from meshq.messaging.batcher import Batcher
@@ -12,8 +14,18 @@ from meshq.messaging.sender import Sender
 MAX_UNSENT_BATCHES = 1_000
 """Maximum number of batches that are buffered while the broker is unavailable. Further ones are dropped and counted."""
 
-Route = tuple[str, str, str]
-"""An exchange, a routing key, and the message ID with which the broker is to return an unroutable message, or ""."""
+
+class PeerAddress(Struct, frozen=True):
+    """Where to publish in order to reach another sidecar's reply queue."""
+
+    exchange: str
+    routing_key: str
+    return_id: str = ""
+    """The message ID with which the broker is to return an unroutable message. Without one, it drops the message."""
+
+
+_OwnedRecord = tuple[bytes, object]
+"""An encoded record, and the object that holds its memory reservation."""
 
 
 class PeerSender:
@@ -27,8 +39,8 @@ class PeerSender:
         self._denials = sender.denials
         self._metrics = sender.metrics
         self._is_caller = is_caller
-        self._batcher: Batcher[Route, tuple[bytes, object]] = Batcher(self._send_batch, MAX_BATCH_REPLIES)
-        self._unsent: deque[tuple[Route, list[tuple[bytes, object]]]] = deque()
+        self._batcher: Batcher[PeerAddress, _OwnedRecord] = Batcher(self._send_batch, MAX_BATCH_REPLIES)
+        self._unsent: deque[tuple[PeerAddress, list[_OwnedRecord]]] = deque()
         self._is_drained = asyncio.Event()
         self._broker.on_state_change(self._send_buffered)
 
@@ -46,43 +58,56 @@ class PeerSender:
             self._is_drained.clear()
             await self._is_drained.wait()
 
-    def send(self, route: Route, record: bytes, owner: object = None) -> None:
-        """Send an encoded record at the end of this event loop iteration.
+    def send(self, address: PeerAddress, record: bytes) -> None:
+        """Send an encoded record at the end of this event loop iteration."""
+        self._batcher.add(address, (record, None), len(record))
 
-        `owner` is kept alive until then, together with the memory that it has reserved for the record.
+    def send_reply(self, reply_to: str, record: bytes, owner: object = None) -> None:
+        """Like `send`, to a caller's reply address. Nothing is sent if that is empty.
+
+        `owner` is kept alive until the record is sent, together with the memory that it has reserved for the record.
         """
-        self._batcher.add(route, (record, owner), len(record))
+        if reply_to:
+            self._batcher.add(PeerAddress(REPLIES_EXCHANGE, reply_to), (record, owner), len(record))
 
-    def _send_batch(self, route: Route, records: list[tuple[bytes, object]]) -> None:
-        if self._try_publish(route, records):
+    def _send_batch(self, address: PeerAddress, records: list[_OwnedRecord]) -> None:
+        if self._try_publish(address, records):
             return
         if len(self._unsent) < MAX_UNSENT_BATCHES:
-            self._unsent.append((route, records))
+            self._unsent.append((address, records))
         else:
             self._metrics.count("reply_dropped")
 
     def _send_buffered(self, _: BrokerState) -> None:
-        while self._unsent and self._try_publish(*self._unsent[0]):
+        while self._unsent:
+            address, records = self._unsent[0]
+            if not self._try_publish(address, records):
+                break
             self._unsent.popleft()
         self._is_drained.set()
 
-    def _try_publish(self, route: Route, records: list[tuple[bytes, object]]) -> bool:
-        (exchange, key, return_id) = route
+    def _try_publish(self, address: PeerAddress, records: list[_OwnedRecord]) -> bool:
+        """Publish a batch, or drop one that can never be published. Return False if it must wait for the broker."""
+        if self._denials.find(address.exchange, address.routing_key):  # each attempt would close the channel
+            self._metrics.count("reply_dropped")
+            return True
+
         body = b"".join([record for record, _ in records])
-        if self._denials.find(exchange, key) is not None:  # each attempt would close the channel
-            self._metrics.count("reply_dropped")
-            return True
         max_bytes = self._broker.max_message_bytes
-        reply_to = self._broker.reply_to if self._is_caller else ""
-        if max_bytes is not None and len(body) > max_bytes and len(body := shrink_to_fit(body, max_bytes)) > max_bytes:
-            self._metrics.count("reply_dropped")
-            return True
+        if max_bytes is not None and len(body) > max_bytes:
+            body = shrink_to_fit(body, max_bytes)
+            if len(body) > max_bytes:
+                self._metrics.count("reply_dropped")
+                return True
+
+        if self._is_caller and not self._broker.reply_to:
+            return False
         publication = Publication(
-            exchange=exchange,
-            routing_key=key,
+            exchange=address.exchange,
+            routing_key=address.routing_key,
             body=body,
-            message_id=return_id,
-            kind=FAST_PATH_KIND if return_id else "reply",
-            reply_to=reply_to,
+            message_id=address.return_id,
+            kind=FAST_PATH_KIND if address.return_id else "reply",
+            reply_to=self._broker.reply_to if self._is_caller else "",
         )
-        return bool(reply_to or not self._is_caller) and self._broker.send(publication)
+        return self._broker.send(publication)

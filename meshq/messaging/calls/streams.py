@@ -35,8 +35,9 @@ BULK_FRAME_BYTES = 16 * 1024
 """A frame of this size or more is acknowledged immediately, and counts toward `MAX_BULK_IN_TRANSIT_BYTES`."""
 MAX_BULK_IN_TRANSIT_BYTES = 2**20
 """The maximum unacknowledged bulk data for one peer, over all streams. A small message waits behind no more than this."""
-MIN_WINDOW_BYTES, MAX_WINDOW_BYTES = 64 * 1024, 2**20
-"""The bounds of a stream's window: how much may be sent beyond what the reader has read."""
+MIN_WINDOW_BYTES = 64 * 1024
+"""The initial size of a stream's window: how much may be sent beyond what the reader has read."""
+MAX_WINDOW_BYTES = 2**20
 WINDOW_GROWTH_BUDGET_BYTES = 16 * 2**20
 """How much the windows of all streams together may exceed their minimum."""
 RETRANSMIT_BUDGET_BYTES = 16 * 2**20
@@ -91,7 +92,8 @@ class Stream:
         self.is_closed = False
         self.has_head = False
         self.is_open_ended = False
-        self.last_progress_at = self._opened_at = endpoint.clock.monotonic()
+        self._opened_at = endpoint.clock.monotonic()
+        self.last_progress_at = self._opened_at
         self._endpoint = endpoint
         self._ticks_since_received = 0
         self._ticks_since_sent = 0
@@ -275,10 +277,12 @@ class Stream:
             self.reset("the other sidecar acknowledged a frame that was never sent")
             return
         for _ in range(self._acked_count, received_count):
-            self._acked_count = self._acked_count + 1
+            self._acked_count += 1
             self._ticks_since_acked = 0
             if self._unacked_frames:
-                self._count_in_transit(encoded_frame := self._unacked_frames.popleft(), -1)
+                encoded_frame = self._unacked_frames.popleft()
+                if len(encoded_frame) >= BULK_FRAME_BYTES:
+                    self._add_bulk_in_transit(-len(encoded_frame))
             else:  # it was about to be retransmitted
                 encoded_frame = self._unsent_frames.popleft()
             self._add_retained(-len(encoded_frame))
@@ -336,14 +340,13 @@ class Stream:
         body = self._outgoing_body
         if self._unsent_frames:
             size = len(self._unsent_frames[0])
-        elif (
-            self.is_closed
-            or self._has_sent_end
-            or body is None
-            or not body.is_started
-            or (not (size := self._get_sendable_bytes(body)) and (body.buffered_bytes or not body.is_closed))
-        ):
+        elif self.is_closed or self._has_sent_end or body is None or not body.is_started:
             return _NextFrame.NONE
+        else:
+            size = self._get_sendable_bytes(body)
+            is_end_next = body.is_closed and not body.buffered_bytes
+            if not size and not is_end_next:
+                return _NextFrame.NONE
         return _NextFrame.BULK if size >= BULK_FRAME_BYTES else _NextFrame.SMALL
 
     def _get_sendable_bytes(self, body: BodyStream) -> int:
@@ -367,17 +370,18 @@ class Stream:
                 self._add_end(body)
         if self._unsent_frames:
             encoded_frame = self._unsent_frames.popleft()
-            if len(encoded_frame) > (self._endpoint.broker.max_message_bytes or len(encoded_frame)):
+            max_bytes = self._endpoint.broker.max_message_bytes
+            if max_bytes and len(encoded_frame) > max_bytes:
                 self.reset("a frame exceeds the broker's max_message_size")
                 return
             self._unacked_frames.append(encoded_frame)
-            self._count_in_transit(encoded_frame, sign=1)
+            if len(encoded_frame) >= BULK_FRAME_BYTES:
+                self._add_bulk_in_transit(len(encoded_frame))
             self._endpoint.send_encoded(self.peer, encoded_frame)
 
-    def _count_in_transit(self, encoded_frame: bytes, sign: int) -> None:
-        if len(encoded_frame) >= BULK_FRAME_BYTES:
-            self._bulk_in_transit += sign * len(encoded_frame)
-            self._endpoint.add_bulk_in_transit(self.peer, sign * len(encoded_frame))
+    def _add_bulk_in_transit(self, size: int) -> None:
+        self._bulk_in_transit += size
+        self._endpoint.add_bulk_in_transit(self.peer, size)
 
     def on_connection_changed(self) -> None:
         self._ticks_since_received = 0
@@ -392,9 +396,8 @@ class Stream:
 
     def _release_unacked_frames(self) -> None:
         self._unacked_frames.clear()
-        self._endpoint.add_bulk_in_transit(self.peer, -self._bulk_in_transit)
+        self._add_bulk_in_transit(-self._bulk_in_transit)
         self._endpoint.remove_from_bulk_queue(self)
-        self._bulk_in_transit = 0
 
     # --- timeouts and closing -----------------------------------------------------------------------------------------
 
@@ -403,7 +406,8 @@ class Stream:
         self._ticks_since_received += 1
         self._ticks_since_sent += 1
         self._ticks_since_acked = self._ticks_since_acked + 1 if self._unacked_frames else 0
-        idle_timeout = self._endpoint.idle_timeout or (math.inf if self.is_open_ended else DEFAULT_IDLE_TIMEOUT_SECONDS)
+        default_idle_timeout = math.inf if self.is_open_ended else DEFAULT_IDLE_TIMEOUT_SECONDS
+        idle_timeout = self._endpoint.idle_timeout or default_idle_timeout
         awaits_data = self.has_head or (self._incoming_body is not None and self._incoming_body.is_starved)
         if self._ticks_since_received > PEER_TIMEOUT_TICKS:
             self.time_out(f"the other sidecar has been silent for {PEER_TIMEOUT_TICKS * TICK_SECONDS:g} s")
@@ -424,16 +428,33 @@ class Stream:
         outgoing = self._outgoing_body
         received = incoming.written_bytes if incoming else 0
         sent = outgoing.read_bytes if outgoing else 0
-        response, sizes = (incoming, (sent, received)) if self._endpoint.is_caller else (outgoing, (received, sent))
-        error = (response.error if response else "") or ("" if reason == CALLER_GONE else reason)
-        outcome = StreamOutcome.ABORTED if error else StreamOutcome.CANCELLED if reason else StreamOutcome.COMPLETED
-        grpc_status = find_status(response.trailers) if response else None
-        return StreamSummary(outcome, error, self._opened_at, self._endpoint.clock.monotonic(), *sizes, grpc_status)
+        is_caller = self._endpoint.is_caller
+        response = incoming if is_caller else outgoing
+
+        error = response.error if response else ""
+        if not error and reason != CALLER_GONE:
+            error = reason
+        if error:
+            outcome = StreamOutcome.ABORTED
+        elif reason == CALLER_GONE:
+            outcome = StreamOutcome.CANCELLED
+        else:
+            outcome = StreamOutcome.COMPLETED
+        return StreamSummary(
+            outcome=outcome,
+            error=error,
+            started_at=self._opened_at,
+            ended_at=self._endpoint.clock.monotonic(),
+            request_bytes=sent if is_caller else received,
+            response_bytes=received if is_caller else sent,
+            grpc_status=find_status(response.trailers) if response else None,
+        )
 
     def _close(self, reason: str) -> None:
         if self.is_closed:
             return
-        self.is_closed, self.summary = True, self._summarize(reason)
+        self.is_closed = True
+        self.summary = self._summarize(reason)
         self._unsent_frames.clear()
         self._release_unacked_frames()
         self._add_retained(-self._retained_bytes)
@@ -508,7 +529,9 @@ class StreamEndpoint:
 
     def _register_metrics(self, side: str) -> None:
         self.metrics.register_gauge(
-            f"{side}_open_streams", f"Open streamed responses, uploads and WebSockets of {side} calls", self.__len__
+            f"{side}_open_streams",
+            f"Open streamed responses, uploads and WebSockets of {side} calls",
+            lambda: len(self),
         )
         self.metrics.register_counters(
             f"{side}_streams",
@@ -592,7 +615,7 @@ class StreamEndpoint:
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
-        self._is_flush_scheduled = True
+        self._is_flush_scheduled = True  # the frames that this flush collects need no other one
         try:
             if self._publish_blocked() and self._own_address:
                 self._collect_frames()
@@ -629,7 +652,8 @@ class StreamEndpoint:
                 if not queue:
                     del self._bulk_queues[peer]
                 elif self._bulk_in_transit[peer] < MAX_BULK_IN_TRANSIT_BYTES:
-                    del queue[stream := next(iter(queue))]
+                    stream = next(iter(queue))
+                    del queue[stream]
                     stream.send_next_frame()
                     self._woken_streams[stream] = None
             if not self._woken_streams:
@@ -640,8 +664,10 @@ class StreamEndpoint:
         publications = self._blocked_publications
         while publications:
             publication = publications.popleft()
-            size = len(publication.body)
-            if size <= (self.broker.max_message_bytes or size) and not self.broker.send(publication):
+            max_bytes = self.broker.max_message_bytes
+            if max_bytes and len(publication.body) > max_bytes:
+                continue  # the broker would reject it, so it counts as lost
+            if not self.broker.send(publication):
                 publications.appendleft(publication)
                 return False
         return True

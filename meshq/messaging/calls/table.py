@@ -7,6 +7,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Generic, TypeVar
 
+from msgspec import Struct
+
 from meshq.core.errors import Code, Problem
 from meshq.core.traffic.load_shedding import LoadShedder
 from meshq.interfaces import Clock
@@ -27,8 +29,14 @@ class CallTableFullError(Exception):
     """The table of pending calls has reached its count or byte limit."""
 
 
-class PendingCalls(Generic[T]):
-    """A table of calls that await a reply, bounded in count and bytes.
+class _Row(Struct, Generic[T]):
+    deadline: float
+    size: int
+    entry: T
+
+
+class DeadlineTable(Generic[T]):
+    """The data structure of `CallTable`: entries by call ID and by deadline, bounded in count and bytes.
 
     Deadlines are stored in a heap. A completed call leaves a stale heap entry until its deadline, so the heap is
     rebuilt when most entries are stale. Completing a call costs amortized O(1), and the heap has at most twice as many
@@ -37,8 +45,7 @@ class PendingCalls(Generic[T]):
 
     def __init__(self, max_calls: int, max_bytes: int) -> None:
         self.set_limits(max_calls, max_bytes)
-        self._calls: dict[str, tuple[float, int, T]] = {}
-        """Maps each call ID to its monotonic deadline in seconds, its size in bytes, and the stored entry."""
+        self._calls: dict[str, _Row[T]] = {}
         self._deadline_heap: list[tuple[float, str]] = []
         self.total_bytes = 0
 
@@ -51,7 +58,7 @@ class PendingCalls(Generic[T]):
 
     def __iter__(self) -> Iterator[T]:
         """Iterate over the entries, oldest first."""
-        return (entry for _, _, entry in self._calls.values())
+        return (row.entry for row in self._calls.values())
 
     def add(self, call_id: str, deadline: float, size: int, entry: T) -> None:
         """Add a call to the table.
@@ -70,46 +77,42 @@ class PendingCalls(Generic[T]):
             raise KeyError(call_id)
         if len(self._calls) >= self._max_calls or self.total_bytes + size > self._max_bytes:
             raise CallTableFullError
-        self._calls[call_id] = deadline, size, entry
+        self._calls[call_id] = _Row(deadline, size, entry)
         self.total_bytes += size
         heapq.heappush(self._deadline_heap, (deadline, call_id))
 
     def get(self, call_id: str) -> T | None:
-        record = self._calls.get(call_id)
-        return None if record is None else record[2]
+        row = self._calls.get(call_id)
+        return None if row is None else row.entry
 
     def pop(self, call_id: str) -> T | None:
         """Remove a call and return its entry, or None if it is not in the table."""
-        record = self._calls.pop(call_id, None)
-        if record is None:
+        row = self._calls.pop(call_id, None)
+        if row is None:
             return None
-        _, size, entry = record
-        self.total_bytes -= size
+        self.total_bytes -= row.size
         if len(self._deadline_heap) > 2 * len(self._calls) + _MAX_EXTRA_STALE_HEAP_ENTRIES:
-            self._deadline_heap = [(deadline, other_id) for other_id, (deadline, _, _) in self._calls.items()]
+            self._deadline_heap = [(other.deadline, other_id) for other_id, other in self._calls.items()]
             heapq.heapify(self._deadline_heap)
-        return entry
+        return row.entry
 
     def pop_expired(self, now: float) -> list[T]:
         """Remove and return all calls whose deadline has passed, earliest first."""
         expired_entries: list[T] = []
         while self._deadline_heap and self._deadline_heap[0][0] <= now:
             deadline, call_id = heapq.heappop(self._deadline_heap)
-            record = self._calls.get(call_id)
-            if record is not None and record[0] == deadline:
+            row = self._calls.get(call_id)
+            if row is not None and row.deadline == deadline:
                 self.pop(call_id)
-                expired_entries.append(record[2])
+                expired_entries.append(row.entry)
         return expired_entries
 
     def next_deadline(self) -> float | None:
         """Return the monotonic time at which to call `pop_expired` next, or None if no deadline is pending."""
         return self._deadline_heap[0][0] if self._deadline_heap else None
 
-    def entries(self) -> list[tuple[str, T]]:
-        return [(call_id, entry) for call_id, (_, _, entry) in self._calls.items()]
 
-
-class CallTable(PendingCalls[CallT]):
+class CallTable(DeadlineTable[CallT]):
     """Admits calls, and expires them with a single timer.
 
     Attributes:

@@ -29,8 +29,10 @@ class StoreLargeBody:
         if not fits_broker_limit(len(body), self._sender.broker.max_message_bytes):
             stream = BodyStream.from_bytes(body)
         if stream is not None or request.key:  # a small message must not overtake an upload with its ordering key
-            with self._pending.reserve(len(body) if stream is None else stream.buffered_bytes):
-                async with self._key_locks.hold((message.topic, request.key) if request.key else None):
+            size_bytes = len(body) if stream is None else stream.buffered_bytes
+            lock_key = (message.topic, request.key) if request.key else None
+            with self._pending.reserve(size_bytes):
+                async with self._key_locks.hold(lock_key):
                     if stream is not None:
                         blob = await self._claim_check.upload(self._make_key(message), stream)
         if blob is None:
@@ -38,7 +40,7 @@ class StoreLargeBody:
         # The upload does not count as queue wait.
         request = replace(request, body=None).with_delivery(blob=blob, accepted_ms=self._sender.clock.mesh_ms())
         try:
-            acceptance = await inner(message._replace(request=request, stream=None))
+            acceptance = await inner(replace(message, request=request, stream=None))
         except ProblemError as error:
             if not error.problem.may_be_delivered:
                 self._claim_check.delete_soon(blob.key)

@@ -10,6 +10,7 @@ from typing import Any
 from meshq.core.blobs import BlobRef
 from meshq.core.delivery.claim_check import BlobKey, BlobKind
 from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.delivery.timeouts import DEFAULT_IDLE_TIMEOUT_SECONDS
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.streams import BodyStream
 from meshq.interfaces import BlobError, BlobStore, BlobUnavailableError
@@ -50,7 +51,7 @@ class ClaimCheck:
         self,
         service: str = "",
         store: BlobStore | None = None,
-        idle_timeout: float = 300.0,
+        idle_timeout: float = DEFAULT_IDLE_TIMEOUT_SECONDS,
         result_ttl: float = RetentionLimits().result_ttl,
     ) -> None:
         self._result_ttl = result_ttl

@@ -10,8 +10,10 @@ import json
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any
 from urllib.parse import unquote
+
+from msgspec import Struct
 
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import (
@@ -55,7 +57,7 @@ Without this limit, a request could be amplified a thousandfold.
 _JSON_CONTENT_TYPE = (b"Content-Type", b"application/json")
 
 
-class _PublishContext(NamedTuple):
+class _PublishContext(Struct, frozen=True, kw_only=True):
     """The values that all events of one publish request share, such as the topic and the deadline."""
 
     topic: str
@@ -108,11 +110,12 @@ class EventPublisher:
         """
         address = _parse_event_address(target.partition(b"?")[0], namespace)
         if request.method != b"POST":
-            return asyncio.sleep(0, method_not_allowed_response(b"POST", "publish events with POST"))
+            return _reject_method()
         content_mode = detect_content_mode(get_header(request_headers.headers, b"content-type"))
         context = self._build_context(address, request_headers)
         # `Host` addressed this sidecar, not the subscribers.
-        headers = [(b"Host", b"localhost"), *[pair for pair in request_headers.headers if pair[0].lower() != b"host"]]
+        headers = [(b"Host", b"localhost")]
+        headers += [(name, value) for name, value in request_headers.headers if name.lower() != b"host"]
         if request.stream is not None and content_mode is not ContentMode.BINARY:
             raise problem_error(
                 Code.TOO_LARGE,
@@ -131,9 +134,8 @@ class EventPublisher:
             )
         else:
             event = parse_binary_event(headers, request.body, event_id, defaults)
-        return self._publish_single(
-            self._build_message(event, event_id, context.ordering_key or event.key, context, request.stream), context
-        )
+        message = self._build_message(event, event_id, context.ordering_key or event.key, context, request.stream)
+        return self._publish_single(message, context)
 
     async def _publish_single(self, message: DurableMessage, context: _PublishContext) -> HttpResponse:
         event_id = message.request.id
@@ -158,7 +160,7 @@ class EventPublisher:
                 f"send at most {MAX_BATCH_HEADER_BYTES} bytes of headers",
             )
         key = get_header(headers, b"idempotency-key")
-        headers = [header for header in headers if header[0].lower() != b"idempotency-key"]
+        headers = [(name, value) for name, value in headers if name.lower() != b"idempotency-key"]
         tasks = []
         for index, raw_event in enumerate(parse_batch(body)):
             # Each event gets its own idempotency key, which stays the same when the batch is retried.
@@ -246,8 +248,16 @@ class EventPublisher:
                 context.delay_seconds, topology.delayed_event_destination(routing_key)
             )
         return DurableMessage(
-            request, context.topic, topology.Destination(exchange, routing_key, queue=""), context.priority, stream
+            request=request,
+            topic=context.topic,
+            destination=topology.Destination(exchange, routing_key, queue=""),
+            priority=context.priority,
+            stream=stream,
         )
+
+
+async def _reject_method() -> HttpResponse:
+    return method_not_allowed_response(b"POST", "publish events with POST")
 
 
 async def _respond(exchange: HttpExchange, response: Awaitable[HttpResponse]) -> None:
@@ -271,7 +281,8 @@ async def _build_batch_response(
     body = json.dumps({"topic": topic, "events": rows}, ensure_ascii=False).encode() + b"\n"
     if problems and len(problems) == len(rows):
         rejection = problems[0].as_response()
-        return rejection._replace(body=rejection.body.removesuffix(b"}") + b", " + body[1:])
+        merged_object = rejection.body.removesuffix(b"}") + b", " + body.removeprefix(b"{")
+        return rejection._replace(body=merged_object)
     return HttpResponse(202, [_JSON_CONTENT_TYPE], body)
 
 
@@ -320,5 +331,7 @@ def _filter_structured_headers(common_headers: Headers) -> Headers:
             Code.BAD_HEADER, "Content-Encoding: the sidecar must parse JSON events, so send them uncompressed"
         )
     return [
-        header for header in common_headers if header[0].lower() != b"content-type" and header[0][:3].lower() != b"ce-"
+        (name, value)
+        for name, value in common_headers
+        if name.lower() != b"content-type" and not name.lower().startswith(b"ce-")
     ]

@@ -70,17 +70,14 @@ def publish(durable_sender: DurableSender, message: DurableMessage) -> Awaitable
             "set MESHQ_BLOB_URL, so that larger bodies go to an object store",
         )
     request = message.request
-    (exchange, routing_key, _) = message.destination
-    kind, reply_to = ("event", "") if request.event else ("call", results_routing_key(request.caller))
-    body = encode(request)
+    is_event = request.event != ""
     publication = Publication(
-        exchange=exchange,
-        routing_key=routing_key,
-        body=body,
+        exchange=message.destination.exchange,
+        routing_key=message.destination.key,
+        body=encode(request),
         message_id=request.id,
-        kind=kind,
-        reply_to=reply_to,
-        expiration_ms=None,
+        kind="event" if is_event else "call",
+        reply_to="" if is_event else results_routing_key(request.caller),
         priority=message.priority,
     )
     return durable_sender.send(publication, request.key)

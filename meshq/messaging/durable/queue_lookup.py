@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable
+from typing import NamedTuple
 
 from meshq.core.protocol import topology
 from meshq.interfaces import BrokerUnavailableError, Clock
@@ -15,6 +16,12 @@ MAX_CACHED_QUEUES = 1000
 LOOKUP_TIMEOUT_SECONDS = 2.0
 
 
+class _Lookup(NamedTuple):
+    exists: bool
+    expires_at: float
+    """In monotonic seconds."""
+
+
 class RequireQueue:
     """A layer that looks up the queue of a delayed job, which the broker would report as unroutable too late."""
 
@@ -22,32 +29,34 @@ class RequireQueue:
         self._get_queue_stats = get_queue_stats
         self._clock = clock
         self._locks = KeyLocks()
-        self._cache: dict[str, tuple[float, bool]] = {}
-        """Maps each queue to the monotonic time at which its entry expires, and whether the queue exists."""
+        self._cache: dict[str, _Lookup] = {}
 
     def __call__(self, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
         return self._send_if_queue_exists(inner, message) if message.request.durable.delay_seconds else inner(message)
 
     async def _send_if_queue_exists(self, inner: SendDurable, message: DurableMessage) -> Acceptance:
-        return await inner(message) if await self.exists(message.topic, message.request.key) else Acceptance.UNROUTABLE
+        if not await self.exists(message.topic, message.request.key):
+            return Acceptance.UNROUTABLE
+        return await inner(message)
 
     async def exists(self, topic: str, ordering_key: str) -> bool:
         """Return whether `topic` has a queue for a job. If the lookup fails, the queue is assumed to exist."""
         queue = topology.key_queue(topic, partition=0) if ordering_key else topology.work_queue(topic)
         now = self._clock.monotonic()
         async with self._locks.hold(queue):  # the waiting jobs share one lookup, even a failed one
-            if queue not in self._cache or self._cache[queue][0] <= now:
+            if queue not in self._cache or self._cache[queue].expires_at <= now:
                 if len(self._cache) >= MAX_CACHED_QUEUES:
                     self._cache.clear()
                 self._cache[queue] = await self._look_up(queue, topology.call_queue(topic))
-            return self._cache[queue][1]
+            return self._cache[queue].exists
 
-    async def _look_up(self, queue: str, call_queue: str) -> tuple[float, bool]:
+    async def _look_up(self, queue: str, call_queue: str) -> _Lookup:
         try:
             async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
                 all_stats = await self._get_queue_stats((call_queue, queue))
         except (BrokerUnavailableError, TimeoutError):
-            return self._clock.monotonic(), True
+            return _Lookup(exists=True, expires_at=self._clock.monotonic())
         queues = {stats.queue for stats in all_stats}
         # A service declares its call queue last, so another queue is missing only if that one exists.
-        return self._clock.monotonic() + CACHE_TTL_SECONDS, queue in queues or call_queue not in queues
+        exists = queue in queues or call_queue not in queues
+        return _Lookup(exists, expires_at=self._clock.monotonic() + CACHE_TTL_SECONDS)

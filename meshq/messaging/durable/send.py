@@ -144,13 +144,13 @@ class DurableSender:
     async def _publish(
         self, publication: Publication, key: str, on_confirm: Callable[[], None]
     ) -> Acceptance | Problem:
-        outcomes = [PublishOutcome.FULL]  # until it is this message's turn
+        outcomes = [PublishOutcome.FULL]  # applies if the time runs out behind other messages with this key
         try:
             with self._broker_time_limit:
                 async with self._key_locks.hold((publication.routing_key, key) if key else None):
                     if self._spool is not None and (self._always_spool or self._spool.should_spool(publication)):
-                        return _OVERLOADED_PROBLEM
-                    outcomes = [PublishOutcome.UNKNOWN]
+                        return _OVERLOADED_PROBLEM  # which makes `_publish_or_spool` spool the message
+                    outcomes = [PublishOutcome.UNKNOWN]  # applies if the time runs out before the confirm
                     outcomes = await self._publisher.publish(publication, self._retry, on_confirm)
         except TimeoutError:
             pass

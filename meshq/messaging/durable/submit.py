@@ -92,7 +92,7 @@ class JobSubmitter:
         if not options.wait_seconds:
             return self._respond_when_accepted(message, job)
         replies = self._client.inbox.expect_replies(message.id, service)
-        job = job._replace(request=request.with_delivery(reply_copy_to=sender.broker.reply_to))
+        job = replace(job, request=request.with_delivery(reply_copy_to=sender.broker.reply_to))
         # The client can cancel its wait, but not the job, which therefore gets a task of its own.
         sending = self._tasks.start(self._accept(message, job), "send a job")
         message = replace(message, call=without_headers_and_body(call))
@@ -130,6 +130,7 @@ class JobSubmitter:
             await asyncio.wait([sending, reply], return_when=asyncio.FIRST_COMPLETED)
             # A spooled job is forwarded later, when the reply queue may be gone.
             if not reply.done() and sending.result() is Acceptance.CONFIRMED:
+                # The time of an upload does not count as waiting.
                 elapsed = 0.0 if message.call.stream else self._sender.clock.monotonic() - message.started_at
                 await asyncio.wait([reply], timeout=seconds - elapsed)
             if not reply.done():

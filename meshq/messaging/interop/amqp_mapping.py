@@ -27,6 +27,7 @@ from meshq.core.http import (
     has_control_chars,
     is_valid_path,
 )
+from meshq.core.protocol.topology import MAX_SHORT_STRING_BYTES
 
 MAX_HEADERS = 100
 MAX_HEADER_VALUE_BYTES = 8000
@@ -68,57 +69,54 @@ def to_http_headers(properties: Mapping[str, Any], *, rename_request_headers: bo
             their HTTP sense. Leave it off for a response, and for names that the user has configured.
     """
     header_table = properties.get("headers")
-    entries = (
-        [(_as_bytes(name), value) for name, value in header_table.items()] if isinstance(header_table, dict) else []
-    )
-    fallback_properties = {
-        property_name: value
-        for name, value in entries
-        if (property_name := _CONTENT_PROPERTIES.get(name.lower()))
-        and isinstance(value, str | bytes)
-        and len(value) <= 255
-    }
-    headers = [
-        (
-            _property_header_name(name, value),
-            _encode_correlation_id(value) if name == "correlation_id" else _encode_value(value),
-        )
-        for name, value in {**fallback_properties, **properties}.items()
-        if name != "headers"
-    ]
-    remaining_bytes = (
-        MAX_TOTAL_HEADER_BYTES
-        - len(OMITTED_LIST_HEADER)
-        - MAX_HEADER_VALUE_BYTES
-        - sum(len(name) + len(value) for name, value in headers)
-    )
+    entries = []
+    if isinstance(header_table, dict):
+        entries = [(_as_bytes(name), value) for name, value in header_table.items()]
+
+    headers: Headers = []
+    for property_name, value in {**_find_content_properties(entries), **properties}.items():
+        if property_name != "headers":
+            http_value = _encode_correlation_id(value) if property_name == "correlation_id" else _encode_value(value)
+            headers.append((_property_header_name(property_name, value), http_value))
+
+    # One header of the maximum size is reserved for the list of the omitted ones.
+    remaining_bytes = MAX_TOTAL_HEADER_BYTES - len(OMITTED_LIST_HEADER) - MAX_HEADER_VALUE_BYTES
+    remaining_bytes -= sum(len(name) + len(value) for name, value in headers)
     omitted_names = []
     for name, value in entries:
-        pair = _to_http_header_name(name, rename_request_headers), _encode_value(value)
-        size = len(pair[0]) + len(pair[1])
-        if len(headers) < MAX_HEADERS - 1 and len(pair[1]) <= MAX_HEADER_VALUE_BYTES and size <= remaining_bytes:
+        http_name = _to_http_header_name(name, rename_request_headers)
+        http_value = _encode_value(value)
+        size = len(http_name) + len(http_value)
+        if len(headers) < MAX_HEADERS - 1 and len(http_value) <= MAX_HEADER_VALUE_BYTES and size <= remaining_bytes:
             remaining_bytes -= size
-            headers.append(pair)
+            headers.append((http_name, http_value))
         else:
             omitted_names.append(quote_name(name))
-    return (
-        [*headers, (OMITTED_LIST_HEADER, b",".join(omitted_names)[:MAX_HEADER_VALUE_BYTES])]
-        if omitted_names
-        else headers
-    )
+    if omitted_names:
+        headers.append((OMITTED_LIST_HEADER, b",".join(omitted_names)[:MAX_HEADER_VALUE_BYTES]))
+    return headers
 
 
 _CONTENT_PROPERTIES = {b"content-type": "content_type", b"content-encoding": "content_encoding"}
 """Maps an AMQP header name to the AMQP property whose value it supplies if that property is missing."""
 
 
+def _find_content_properties(header_entries: list[tuple[bytes, Any]]) -> dict[str, Any]:
+    properties = {}
+    for name, value in header_entries:
+        property_name = _CONTENT_PROPERTIES.get(name.lower())
+        if property_name and isinstance(value, str | bytes) and len(value) <= MAX_SHORT_STRING_BYTES:
+            properties[property_name] = value
+    return properties
+
+
 @lru_cache(maxsize=1024)
 def _to_http_header_name(name: bytes, rename_request_headers: bool) -> bytes:
     normalised_name = name.lower().translate(_HYPHEN_TRANSLATION_TABLE)
-    is_reserved_in_http = _RESERVED_NAMES.fullmatch(normalised_name) or (
-        rename_request_headers and _HTTP_REQUEST_HEADER_NAMES.fullmatch(normalised_name)
-    )
-    return name if are_valid_header_names([name]) and not is_reserved_in_http else HEADER_PREFIX + quote_name(name)
+    has_http_meaning = rename_request_headers and _HTTP_REQUEST_HEADER_NAMES.fullmatch(normalised_name)
+    if has_http_meaning or _RESERVED_NAMES.fullmatch(normalised_name) or not are_valid_header_names([name]):
+        return HEADER_PREFIX + quote_name(name)
+    return name
 
 
 def _to_amqp_header_name(name: bytes) -> str:
@@ -126,13 +124,13 @@ def _to_amqp_header_name(name: bytes) -> str:
     lowercase_name = name.lower()
     if lowercase_name.startswith(HEADER_PREFIX.lower()):
         original_name = unquote_to_bytes(name[len(HEADER_PREFIX) :])
-        is_renamed = original_name and _to_http_header_name(original_name, True) != original_name
+        is_renamed = original_name and _to_http_header_name(original_name, rename_request_headers=True) != original_name
         if is_renamed and not _TRUSTED_NAMES.fullmatch(original_name.lower().translate(_HYPHEN_TRANSLATION_TABLE)):
             return as_text(original_name)
     # AMQP header names are case-sensitive, and OpenTelemetry looks these up in lower case.
-    return (lowercase_name if lowercase_name in TRACE_CONTEXT_HEADERS or lowercase_name == b"baggage" else name).decode(
-        "latin-1"
-    )
+    if lowercase_name in TRACE_CONTEXT_HEADERS or lowercase_name == b"baggage":
+        return lowercase_name.decode("latin-1")
+    return name.decode("latin-1")
 
 
 _HTTP_CONTENT_CODINGS = frozenset(("gzip", "x-gzip", "deflate", "compress", "x-compress", "br", "zstd", "identity"))
@@ -225,6 +223,7 @@ def _encode_correlation_id(value: object) -> bytes:
 _STRING_PROPERTIES = frozenset(("content_type", "content_encoding", "correlation_id", "message_id", "type", "app_id"))
 _INTEGER_PROPERTIES = {"delivery_mode": range(1, 3), "priority": range(256), "timestamp": range(2**63)}
 """Maps each integer property to its valid range."""
+_INTEGER_REGEX = re.compile(r"[0-9]{1,20}")
 _PROPERTIES_BY_HEADER = {
     _property_header_name(name, value="").lower(): name for name in (*_STRING_PROPERTIES, *_INTEGER_PROPERTIES)
 }
@@ -267,24 +266,21 @@ def to_amqp_properties(headers: Headers) -> dict[str, Any]:
         text = as_text(value)
         property_name = _PROPERTIES_BY_HEADER.get(lowercase_name)
         if property_name == "correlation_id":
-            if len(correlation_id := unquote_to_bytes(value)) <= 255:
+            correlation_id = unquote_to_bytes(value)
+            if len(correlation_id) <= MAX_SHORT_STRING_BYTES:
                 properties["correlation_id"] = correlation_id
         elif property_name in _STRING_PROPERTIES:
-            if len(text.encode()) <= 255:
+            if len(text.encode()) <= MAX_SHORT_STRING_BYTES:
                 properties[property_name] = text
         elif property_name is not None:
-            if (
-                text.isascii()
-                and text.isdigit()
-                and len(text) <= 20
-                and int(text) in _INTEGER_PROPERTIES[property_name]
-            ):
+            if _INTEGER_REGEX.fullmatch(text) and int(text) in _INTEGER_PROPERTIES[property_name]:
                 properties[property_name] = int(text)
-        elif lowercase_name not in _EXCLUDED_HEADERS and len(name) <= 255:
+        elif lowercase_name not in _EXCLUDED_HEADERS and len(name) <= MAX_SHORT_STRING_BYTES:
             amqp_name = _to_amqp_header_name(name)
-            header_table[amqp_name] = (
-                b"%b, %b" % (header_table[amqp_name], value) if amqp_name in header_table else value
-            )
+            if amqp_name in header_table:
+                header_table[amqp_name] += b", " + value
+            else:
+                header_table[amqp_name] = value
     return {"headers": {name: _to_amqp_header_value(value) for name, value in header_table.items()}, **properties}
 
 
@@ -297,8 +293,8 @@ def to_http_response(properties: Mapping[str, Any], body: bytes) -> HttpResponse
     """Convert an external AMQP client's reply to a response. The status is its `http-status` header, by default 200."""
     headers = to_http_headers({name: value for name, value in properties.items() if name not in _ROUTING_PROPERTIES})
     raw_status = get_header(headers, STATUS_HEADER.encode()) or b""
-    status = int(raw_status) if len(raw_status) == 3 and raw_status.isdigit() and raw_status >= b"200" else 200
-    other_headers = [pair for pair in headers if pair[0].lower() != STATUS_HEADER.encode()]
+    status = int(raw_status) if re.fullmatch(rb"[2-9][0-9][0-9]", raw_status) else 200
+    other_headers = [(name, value) for name, value in headers if name.lower() != STATUS_HEADER.encode()]
     return HttpResponse(status, filter_response_headers(other_headers, keep_content_length=False), body)
 
 
@@ -321,7 +317,8 @@ def _validate_path(path: str, template: str) -> bytes:
     encoded_path = path.encode()
     if len(encoded_path) > MAX_HEADER_VALUE_BYTES or not is_valid_path(encoded_path):
         raise MissingFieldError(f"path template {template} does not produce a valid request path")
-    if {b".", b".."} & set(encoded_path.partition(b"?")[0].split(b"/")):  # path traversal
+    segments = encoded_path.partition(b"?")[0].split(b"/")
+    if b"." in segments or b".." in segments:  # path traversal
         raise MissingFieldError(f"path template {template} produces {path[:200]}, which has a . or .. segment")
     return encoded_path
 
@@ -331,15 +328,18 @@ def render_key(template: str, headers: Headers) -> str:
     key = PLACEHOLDER.sub(
         lambda match: _resolve_placeholder(match[1], headers, "routing key").decode("utf-8", "replace"), template
     )
-    if len(key.encode()) > 255:
-        raise MissingFieldError(f"template {template} produces a routing key of more than 255 bytes")
+    if len(key.encode()) > MAX_SHORT_STRING_BYTES:
+        raise MissingFieldError(
+            f"template {template} produces a routing key of more than {MAX_SHORT_STRING_BYTES} bytes"
+        )
     return key
 
 
 def _resolve_placeholder(placeholder: str, headers: Headers, template_kind: str) -> bytes:
     if placeholder.startswith("header:"):
         name = placeholder.removeprefix("header:")
-        value = next(filter(None, (get_header(headers, alias) for alias in header_aliases(name.encode()))), None)
+        candidates = (get_header(headers, alias) for alias in header_aliases(name.encode()))
+        value = next((candidate for candidate in candidates if candidate), None)
         description = f"header {name}"
     elif placeholder == "type":
         value = get_header(headers, b"amqp-type")
@@ -353,7 +353,8 @@ def _resolve_placeholder(placeholder: str, headers: Headers, template_kind: str)
         if value and placeholder != "key":
             number = int(placeholder.removeprefix("key:"))
             description = f"word {number} in its routing key"
-            value = (value.split(b".") + [b""] * number)[number - 1]
+            words = value.split(b".")
+            value = words[number - 1] if 1 <= number <= len(words) else None
     if not value:
         raise MissingFieldError(f"the message has no {description}, which the {template_kind} template needs")
     return value

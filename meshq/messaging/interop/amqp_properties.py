@@ -8,6 +8,7 @@ Encoded properties are a 16-bit flag word, followed by the properties whose flag
 
 import struct
 from collections.abc import Collection, Mapping
+from typing import NamedTuple
 
 MAX_PROPERTIES_BYTES = 128 * 1024 - 20
 """The maximum size of a message's encoded properties, which must fit in one AMQP frame.
@@ -19,30 +20,41 @@ DELIVERY_HEADERS = frozenset((b"x-delivery-count", b"x-acquired-count", b"x-stre
 ROUTING_HEADERS = frozenset((b"CC", b"BCC"))
 """Headers whose values RabbitMQ uses as additional routing keys (rabbitmq.com/docs/sender-selected)."""
 
-_SHORT_PREFIXED, _LONG_PREFIXED = -1, -4
-"""Size markers for variable-length values, which have a length prefix of 1 or 4 bytes.
 
-They are negative to distinguish them from fixed sizes in bytes.
-"""
-_PROPERTY_SIZES = {
-    "content_type": _SHORT_PREFIXED, "content_encoding": _SHORT_PREFIXED, "headers": _LONG_PREFIXED, "delivery_mode": 1, "priority": 1,
-    "correlation_id": _SHORT_PREFIXED, "reply_to": _SHORT_PREFIXED, "expiration": _SHORT_PREFIXED, "message_id": _SHORT_PREFIXED, "timestamp": 8,
-    "type": _SHORT_PREFIXED, "user_id": _SHORT_PREFIXED, "app_id": _SHORT_PREFIXED, "cluster_id": _SHORT_PREFIXED,
-}  # fmt: skip
+class _Prefixed(NamedTuple):
+    """The size of a value that follows its own length."""
+
+    prefix_bytes: int
+
+
+_SHORT_PREFIXED = _Prefixed(prefix_bytes=1)
+_LONG_PREFIXED = _Prefixed(prefix_bytes=4)
+_PROPERTY_SIZES: dict[str, int | _Prefixed] = {
+    "content_type": _SHORT_PREFIXED,
+    "content_encoding": _SHORT_PREFIXED,
+    "headers": _LONG_PREFIXED,
+    "delivery_mode": 1,
+    "priority": 1,
+    "correlation_id": _SHORT_PREFIXED,
+    "reply_to": _SHORT_PREFIXED,
+    "expiration": _SHORT_PREFIXED,
+    "message_id": _SHORT_PREFIXED,
+    "timestamp": 8,
+    "type": _SHORT_PREFIXED,
+    "user_id": _SHORT_PREFIXED,
+    "app_id": _SHORT_PREFIXED,
+    "cluster_id": _SHORT_PREFIXED,
+}
 """The encoded size of each AMQP property, in the order of the property flags from the highest bit down."""
 _PROPERTY_FLAGS = {name: 1 << (15 - index) for index, name in enumerate(_PROPERTY_SIZES)}
-_FIELD_SIZES_BY_TAG = {
-    tag: size
-    for tags, size in (
-        (b"V", 0),
-        (b"tbB", 1),
-        (b"suU", 2),
-        (b"Iif", 4),
-        (b"D", 5),
-        (b"lLdT", 8),
-        (b"SxAF", _LONG_PREFIXED),
-    )
-    for tag in tags
+_FIELD_SIZES_BY_TAG: dict[int, int | _Prefixed] = {
+    **dict.fromkeys(b"V", 0),  # void
+    **dict.fromkeys(b"tbB", 1),  # boolean and 8-bit integers
+    **dict.fromkeys(b"suU", 2),  # 16-bit integers
+    **dict.fromkeys(b"Iif", 4),  # 32-bit integers and float
+    **dict.fromkeys(b"D", 5),  # decimal
+    **dict.fromkeys(b"lLdT", 8),  # 64-bit integers, double and timestamp
+    **dict.fromkeys(b"SxAF", _LONG_PREFIXED),  # string, bytes, array and table
 }
 """The encoded size of a field table value, by type tag (rabbitmq.com/amqp-0-9-1-errata, section 3)."""
 
@@ -107,7 +119,7 @@ class AmqpProperties:
     def _header_entries(self) -> list[tuple[bytes, bytes]]:
         """Return the name and the encoded entry of each header."""
         table = self._values.get("headers", b"")
-        offset = 4
+        offset = _LONG_PREFIXED.prefix_bytes
         entries = []
         while offset < len(table):
             tag_offset = _find_value_end(table, offset, _SHORT_PREFIXED)
@@ -120,9 +132,13 @@ class AmqpProperties:
         return entries
 
 
-def _find_value_end(data: bytes, offset: int, size: int) -> int:
+def _find_value_end(data: bytes, offset: int, size: int | _Prefixed) -> int:
     """Return the offset just after the encoded value that starts at `offset`."""
-    end = offset + size if size >= 0 else offset - size + int.from_bytes(data[offset : offset - size], "big")
+    if isinstance(size, _Prefixed):
+        start = offset + size.prefix_bytes
+        end = start + int.from_bytes(data[offset:start], "big")
+    else:
+        end = offset + size
     if end > len(data):
         raise ValueError("the properties are truncated")
     return end

@@ -6,6 +6,7 @@ the task name in a header and a JSON body: [args, kwargs, embed]. An app receive
 """
 
 import json
+import math
 import re
 from collections import deque
 from contextlib import suppress
@@ -22,7 +23,8 @@ from meshq.core.protocol.message import MAX_RESPONSE_EXCERPT_BYTES, Request
 from meshq.core.protocol.topology import MAX_DELAY_SECONDS
 from meshq.messaging.interop.amqp_mapping import CORRELATION_ID_HEADER, MissingFieldError
 
-JSON_CONTENT_TYPE = (b"Content-Type", b"application/json")
+JSON_MEDIA_TYPE = b"application/json"
+JSON_CONTENT_TYPE = (b"Content-Type", JSON_MEDIA_TYPE)
 _FOLLOW_UP_KEYS = ("callbacks", "errbacks", "chain", "chord")
 """The keys of a task's `embed` object that name follow-up tasks.
 
@@ -46,14 +48,15 @@ def unwrap_task(request: Request) -> Request:
     headers = request.headers
     if not _get_task_header(headers, b"task"):
         raise MissingFieldError("the message is not a Celery protocol 2 task: the task header is missing")
-    if get_header(headers, b"content-type") != JSON_CONTENT_TYPE[1] or _get_task_header(headers, b"compression"):
+    if get_header(headers, b"content-type") != JSON_MEDIA_TYPE or _get_task_header(headers, b"compression"):
         raise MissingFieldError(
             "the task arguments are not plain JSON: the sender needs task_serializer = 'json' and no task_compression"
         )
     text, task_body = _parse_json(request.body)
     if not isinstance(task_body, list) or len(task_body) != 3:
         raise MissingFieldError("the body is not [args, kwargs, embed], as Celery protocol 2 requires")
-    follow_ups = [name for name in _FOLLOW_UP_KEYS if isinstance(task_body[2], dict) and task_body[2].get(name)]
+    _, _, embed = task_body
+    follow_ups = [name for name in _FOLLOW_UP_KEYS if isinstance(embed, dict) and embed.get(name)]
     if follow_ups:
         raise MissingFieldError(f"only a Celery worker can run the task's {' and '.join(follow_ups)}")
     _parse_time_header(headers, b"eta")  # validate now, so that `seconds_until_eta` cannot raise
@@ -79,9 +82,12 @@ def chained_task_ids(body: bytes | None) -> list[str]:
         _, task_body = _parse_json(body)
     except MissingFieldError:
         return []
-    embed = task_body[2] if isinstance(task_body, list) and len(task_body) == 3 else None
-    unvisited_items = deque([embed.get("chain") if isinstance(embed, dict) else None])
-    ids = dict[str, None]()
+    match task_body:
+        case [_, _, {"chain": chain}]:
+            unvisited_items = deque([chain])
+        case _:
+            return []
+    ids: dict[str, None] = {}
     while unvisited_items and len(ids) < MAX_CHAINED_TASKS:
         item = unvisited_items.popleft()
         if isinstance(item, list):
@@ -100,7 +106,9 @@ def chained_task_ids(body: bytes | None) -> list[str]:
 def seconds_until_eta(headers: Headers, now_ms: int) -> int:
     """Return the seconds until the task's `eta`, or 0 if it may start now."""
     due_ms = _parse_time_header(headers, b"eta")
-    return 0 if due_ms is None else min(max(0, -((now_ms - due_ms) // 1000)), MAX_DELAY_SECONDS)
+    if due_ms is None or due_ms <= now_ms:
+        return 0
+    return min(math.ceil((due_ms - now_ms) / 1000), MAX_DELAY_SECONDS)
 
 
 def wants_result(headers: Headers) -> bool:
@@ -113,7 +121,8 @@ def encode_task_result(task_id: str, response: HttpResponse) -> HttpResponse:
     value = _body_as_json(response)
     if not is_completed(response.status):
         source = "meshq" if get_error_code(response) else "the app"
-        error_message = f"{source} returned {response.status}: {response.body[:MAX_RESPONSE_EXCERPT_BYTES].decode('utf-8', 'replace')}"
+        excerpt = response.body[:MAX_RESPONSE_EXCERPT_BYTES].decode("utf-8", "replace")
+        error_message = f"{source} returned {response.status}: {excerpt}"
         state = "FAILURE"
         value = json.dumps({"exc_type": "RuntimeError", "exc_message": [error_message], "exc_module": "builtins"})
     body = (
@@ -125,9 +134,11 @@ def encode_task_result(task_id: str, response: HttpResponse) -> HttpResponse:
 
 def _body_as_json(response: HttpResponse) -> str:
     """Return the body unchanged if it is JSON, otherwise encoded as a JSON string."""
-    if (get_header(response.headers, b"content-type") or b"").partition(b";")[0].strip() == JSON_CONTENT_TYPE[1]:
+    content_type = get_header(response.headers, b"content-type") or b""
+    if content_type.partition(b";")[0].strip() == JSON_MEDIA_TYPE:
         with suppress(MissingFieldError):
-            return _parse_json(response.body)[0]
+            text, _ = _parse_json(response.body)
+            return text
     return json.dumps(response.body.decode("utf-8", "replace")) if response.body else "null"
 
 
@@ -146,7 +157,9 @@ def _parse_time_header(headers: Headers, name: bytes) -> int | None:
         timestamp = datetime.fromisoformat(text)
     except ValueError as error:
         raise MissingFieldError(f"the {name.decode()} header is not a valid timestamp: {text[:40]}") from error
-    return max(0, round((timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)).timestamp() * 1000))
+    if timestamp.tzinfo is None:
+        timestamp = timestamp.replace(tzinfo=UTC)
+    return max(0, round(timestamp.timestamp() * 1000))
 
 
 # --- tasks for workers ------------------------------------------------------------------------------------------------
@@ -204,11 +217,9 @@ def _format_time(time_ms: int | None) -> str | None:
 
     Returns None for None, and for a time in the year 9999 or later, which some apps send to mean "no deadline".
     """
-    return (
-        None
-        if time_ms is None or time_ms >= MAX_TIMESTAMP_MS
-        else datetime.fromtimestamp(time_ms / 1000, UTC).isoformat()
-    )
+    if time_ms is None or time_ms >= MAX_TIMESTAMP_MS:
+        return None
+    return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat()
 
 
 def decode_task_result(body: bytes) -> HttpResponse | None:
@@ -250,17 +261,19 @@ def _split_json_items(text: str) -> list[str]:
     Parsing and serialising a value instead could lose digits of a number.
     """
     items = []
-    end = len(text) - len(text.lstrip()) + 1  # after the opening bracket
-    while text[start := _skip_separators(text, end)] not in "]}":
-        end = _DECODER.raw_decode(text, start)[1]
+    opening_bracket = _skip_separators(text, position=0)
+    start = _skip_separators(text, opening_bracket + 1)
+    while text[start] not in "]}":
+        _, end = _DECODER.raw_decode(text, start)
         items.append(text[start:end])
+        start = _skip_separators(text, end)
     return items
 
 
 def _split_json_members(text: str) -> dict[str, str]:
     """Map each name in a valid JSON object to the source text of its value."""
     items = _split_json_items(text)
-    return dict(zip(map(json.loads, items[::2]), items[1::2], strict=True))
+    return {json.loads(items[index]): items[index + 1] for index in range(0, len(items), 2)}
 
 
 def _skip_separators(text: str, position: int) -> int:

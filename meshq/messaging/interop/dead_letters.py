@@ -1,6 +1,7 @@
 """Converts native AMQP messages to dead letters, and restores them for destinations outside the mesh."""
 
 from hashlib import sha256
+from typing import NamedTuple
 
 from meshq.core.http import get_header
 from meshq.core.protocol import topology
@@ -17,6 +18,15 @@ from meshq.messaging.interop.amqp_mapping import (
 from meshq.messaging.interop.amqp_properties import DELIVERY_HEADERS, ROUTING_HEADERS, AmqpProperties
 
 MAX_DETAIL_LENGTH = 1000
+
+
+class RestoredMessage(NamedTuple):
+    """A native AMQP message, and where to publish it."""
+
+    exchange: str
+    routing_key: str
+    encoded_properties: bytes
+    body: bytes
 
 
 def to_replayable_body(publication: Publication, message_id: str, service: str, now_ms: int) -> bytes:
@@ -40,7 +50,7 @@ def to_replayable_body(publication: Publication, message_id: str, service: str, 
 
 def to_native_dead_letter(
     request: Request, destination: ExternalSource, reason: str, detail: str, status: int | None, attempts: int
-) -> tuple[str, bytes, bytes] | None:
+) -> RestoredMessage | None:
     """Restore the native AMQP message of `request` for an external dead-letter exchange or queue.
 
     Args:
@@ -52,20 +62,20 @@ def to_native_dead_letter(
         attempts: The number of attempts made.
 
     Returns:
-        The routing key, the encoded properties and the body. None if the mesh must keep the dead letter, because its
-        properties are undecodable or do not fit a frame.
+        None if the mesh must keep the dead letter, because its properties are undecodable or do not fit a frame.
     """
-    names = (b"amqp-exchange", b"amqp-routing-key")
-    original_exchange_and_key = [decode_value(get_header(request.headers, name) or b"") for name in names]
-    if request.native is None or request.native.error or max(map(len, original_exchange_and_key)) > 255:
+    if request.native is None or request.native.error:
         return None
-    exchange, key = map(as_text, original_exchange_and_key)
+    exchange = decode_value(get_header(request.headers, b"amqp-exchange") or b"")
+    key = decode_value(get_header(request.headers, b"amqp-routing-key") or b"")
+    if max(len(exchange), len(key)) > topology.MAX_SHORT_STRING_BYTES:
+        return None
     added_headers: dict[bytes, str | int] = {
         b"meshq-reason": reason,
         b"meshq-detail": detail[:MAX_DETAIL_LENGTH],
         b"meshq-attempts": attempts,
-        b"meshq-exchange": exchange,
-        b"meshq-routing-key": key,
+        b"meshq-exchange": as_text(exchange),
+        b"meshq-routing-key": as_text(key),
     }
     if status is not None:
         added_headers[b"meshq-status"] = status
@@ -74,20 +84,20 @@ def to_native_dead_letter(
         edited_properties.remove("user_id", "expiration")
         edited_properties.make_persistent()
         edited_properties.edit_headers({*DELIVERY_HEADERS, *ROUTING_HEADERS, b"meshq-status"}, added_headers)
-        return (
-            destination.queue or destination.key or key,
-            edited_properties.encode(),
-            request.with_native_body().body or b"",
+        return RestoredMessage(
+            exchange=destination.exchange,
+            routing_key=destination.queue or destination.key or as_text(key),
+            encoded_properties=edited_properties.encode(),
+            body=request.with_native_body().body or b"",
         )
     except ValueError:
         return None
 
 
-def encode_return(dead_letter: DeadLetterEntry, queue: str) -> tuple[str, str, bytes, bytes]:
+def encode_return(dead_letter: DeadLetterEntry, queue: str) -> RestoredMessage:
     """Restore a dead letter's native AMQP message for `queue`, or for its original queue if `queue` is empty.
 
-    Returns:
-        The exchange, the queue, the encoded properties and the body.
+    The result's routing key is the name of the queue.
 
     Raises:
         ValueError: The message cannot be returned. The text is meant for the operator.
@@ -115,12 +125,12 @@ def encode_return(dead_letter: DeadLetterEntry, queue: str) -> tuple[str, str, b
         raise ValueError(f"cannot return: {error}") from error
     # The default exchange would also deliver it to every queue that CC names. A fanout exchange ignores routing keys.
     exchange = _fanout_exchange(queue) if properties.header_names() & ROUTING_HEADERS else ""
-    return exchange, queue, encoded_properties, native_message.body or b""
+    return RestoredMessage(exchange, queue, encoded_properties, native_message.body or b"")
 
 
 def is_external_queue(name: str) -> bool:
     return (
-        0 < len(name.encode("utf-8", "replace")) <= 255
+        0 < len(name.encode("utf-8", "replace")) <= topology.MAX_SHORT_STRING_BYTES
         and name.isprintable()
         and not name.startswith(topology.NAME_PREFIX)
     )

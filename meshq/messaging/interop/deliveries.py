@@ -37,18 +37,15 @@ def to_request(delivery: Delivery, external_queue: str = "", error: str = "") ->
         with suppress(ValueError):  # a waiting client still needs its correlation id
             properties = AmqpProperties(encoded_properties).short_strings()
     headers = [(b"Host", b"localhost"), *to_http_headers(properties, rename_request_headers=True)]
-    message_id = (
-        delivery.message_id
-        if is_valid_external_id(delivery.message_id)
-        else f"{NATIVE_ID_PREFIX}{_PROCESS_NONCE}{next(_id_counter)}"
-    )
+    message_id = delivery.message_id
+    if not is_valid_external_id(message_id):
+        message_id = f"{NATIVE_ID_PREFIX}{_PROCESS_NONCE}{next(_id_counter)}"
     return Request(
         id=message_id,
         method="POST",
         target=b"/",
         headers=headers,
         body=delivery.body,
-        caller="",
         native=NativeMessage(queue=external_queue, properties=encoded_properties, error=error),
     )
 
@@ -85,4 +82,4 @@ def hash_content(delivery: Delivery) -> int:
 
 def _get_stable_headers(request: Request) -> Headers:
     """Return the headers that do not change between deliveries."""
-    return [header for header in request.headers if header[0].lower() not in _DELIVERY_COUNT_HEADERS]
+    return [(name, value) for name, value in request.headers if name.lower() not in _DELIVERY_COUNT_HEADERS]

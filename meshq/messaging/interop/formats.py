@@ -37,7 +37,8 @@ class AmqpFormat:
         self._subscription = subscription
 
     def unwrap(self, request: Request) -> tuple[Request, str]:
-        return request, "" if request.native is None else request.native.error
+        error = "" if request.native is None else request.native.error
+        return request, error
 
     def route(self, request: Request) -> Request:
         try:
@@ -69,15 +70,14 @@ class AmqpFormat:
         )
         if message is None:
             return None
-        routing_key, properties, body = message
         return Publication(
-            exchange=destination.exchange,
-            routing_key=routing_key,
-            body=body,
+            exchange=message.exchange,
+            routing_key=message.routing_key,
+            body=message.body,
             message_id=request.id,
             kind="dead",
             native_properties={},
-            encoded_properties=properties,
+            encoded_properties=message.encoded_properties,
         )
 
     def _may_reply(self, reply_to: str) -> bool:
@@ -99,9 +99,10 @@ class AmqpFormat:
                 "the limit for a native AMQP message"
             )
             return self._encode(request, reply_to, Problem(Code.BAD_GATEWAY, detail))
-        properties = to_amqp_properties(
-            [*headers, *(pair for pair in request.headers if pair[0].lower() == CORRELATION_ID_HEADER)]
-        )
+        correlation_headers = [
+            (name, value) for name, value in request.headers if name.lower() == CORRELATION_ID_HEADER
+        ]
+        properties = to_amqp_properties(headers + correlation_headers)
         if correlation_id:
             properties["correlation_id"] = correlation_id
         properties["headers"][STATUS_HEADER] = response.status
@@ -124,7 +125,8 @@ class CeleryFormat(AmqpFormat):
         native = request.native
         if native is None or native.body is not None:  # an earlier attempt has unwrapped it
             return request, ""
-        if is_valid_external_id(task_id := celery.get_task_id(request.headers)):
+        task_id = celery.get_task_id(request.headers)
+        if is_valid_external_id(task_id):
             request = replace(request, id=task_id)
         if native.error:
             return request, native.error
@@ -140,10 +142,11 @@ class CeleryFormat(AmqpFormat):
         return super().encode_reply(request, reply_to, response) if celery.wants_result(request.headers) else None
 
     def encode_failure(self, request: Request, reply_to: str, problem: Problem) -> list[Publication]:
-        chain = celery.chained_task_ids(request.body) if self._may_reply(reply_to) else []
-        return super().encode_failure(request, reply_to, problem) + [
-            self._encode(request, reply_to, problem, task_id) for task_id in chain
-        ]
+        replies = super().encode_failure(request, reply_to, problem)
+        if self._may_reply(reply_to):
+            chain = celery.chained_task_ids(request.body)
+            replies += [self._encode(request, reply_to, problem, task_id) for task_id in chain]
+        return replies
 
     def _encode(
         self, request: Request, reply_to: str, response: HttpResponse | Problem, correlation_id: str = ""

@@ -31,7 +31,7 @@ DISCARD_REPLY_TO = f"{topology.NAME_PREFIX}nobody"
 
 The property cannot be omitted, because many workers fail on a message without it.
 """
-MAX_TYPE_BYTES = 255
+MAX_TYPE_BYTES = topology.MAX_SHORT_STRING_BYTES
 _EXCLUDED_HEADERS = frozenset(
     b"accept accept-encoding accept-language authorization cookie prefer user-agent x-api-key "
     b"amqp-header-authorization amqp-header-cookie".split()
@@ -43,8 +43,13 @@ They are either meant for the sidecar, or are credentials, which any consumer of
 DIRECT_REPLY_TO_PREFIX = "amq.rabbitmq.reply-to."
 """Prefix of RabbitMQ's direct reply-to addresses. The broker reports such replies as unroutable even if delivered."""
 
-OrderingScope = tuple[str, str, str]
-"""Exchange, routing key and ordering key. Messages that share all three are sent one at a time."""
+
+class OrderingScope(NamedTuple):
+    """Identifies the messages that are sent one at a time."""
+
+    exchange: str
+    routing_key: str
+    ordering_key: str
 
 
 class NativeEvent(NamedTuple):
@@ -66,8 +71,8 @@ def to_native_event(event: EncodedEvent, sink: EventSink, service: str, now_ms: 
     attributes: dict[bytes, bytes] = {}
     http_headers: Headers = []
     for name, value in event.headers:
-        if name[:3].lower() == b"ce-":
-            attributes[name[3:].lower()] = unquote_to_bytes(value.strip().strip(b'"'))
+        if name.lower().startswith(b"ce-"):
+            attributes[name.lower().removeprefix(b"ce-")] = unquote_to_bytes(value.strip().strip(b'"'))
         else:
             http_headers.append((name, value))
     _check_header_size(event.headers)
@@ -98,9 +103,8 @@ def to_native_request(
         detail = f"{worker.service} receives the path as the AMQP type, which is limited to {MAX_TYPE_BYTES} bytes"
         raise problem_error(Code.BAD_REQUEST, detail)
     _check_header_size(headers)
-    http_headers = _with_default_properties(
-        headers, {b"Amqp-Type": message_type} if message_type else {}, service, now_ms
-    )
+    defaults = {b"Amqp-Type": message_type} if message_type else {}
+    http_headers = _with_default_properties(headers, defaults, service, now_ms)
     try:
         return render_key(worker.key, http_headers), to_amqp_properties(http_headers)
     except MissingFieldError as error:
@@ -127,7 +131,7 @@ def _with_default_properties(headers: Headers, defaults: dict[bytes, bytes], ser
 
     The defaults are the entries of `defaults`, the app id, the timestamp and persistent delivery mode.
     """
-    http_headers = [pair for pair in headers if pair[0].lower() not in _EXCLUDED_HEADERS]
+    http_headers = [(name, value) for name, value in headers if name.lower() not in _EXCLUDED_HEADERS]
     defaults |= {
         b"Amqp-App-Id": service.encode(),
         b"Amqp-Timestamp": b"%d" % (now_ms // 1000),
@@ -139,7 +143,7 @@ def _with_default_properties(headers: Headers, defaults: dict[bytes, bytes], ser
 
 
 def _template_error(target: EventSink | ExternalWorker, error: MissingFieldError) -> ProblemError:
-    return problem_error(Code.BAD_HEADER, f"cannot send {target[0]} to {describe_target(target)}: {error}")
+    return problem_error(Code.BAD_HEADER, f"cannot send {target.name} to {describe_target(target)}: {error}")
 
 
 def describe_target(target: EventSink | ExternalWorker) -> str:
@@ -162,18 +166,21 @@ def may_be_unroutable(publication: Publication) -> bool:
 
 
 def get_ordering_scopes(publication: Publication) -> frozenset[OrderingScope]:
-    """Return the (exchange, routing key, ordering key) tuples of a publication; none if it has no ordering key."""
+    """Return the scope of each record in a publication that has an ordering key."""
     exchange = publication.exchange
     routing_key = publication.routing_key
     if publication.native_properties is not None:
         ordering_key = publication.native_properties.get("headers", {}).get(ORDERING_KEY_HEADER)
-        return frozenset() if ordering_key is None else frozenset([(exchange, routing_key, ordering_key)])
-    if exchange != topology.EVENTS_EXCHANGE and not (exchange == topology.CALLS_EXCHANGE and ".key." in routing_key):
+        return frozenset() if ordering_key is None else frozenset([OrderingScope(exchange, routing_key, ordering_key)])
+    is_ordered_job = exchange == topology.CALLS_EXCHANGE and ".key." in routing_key
+    if exchange != topology.EVENTS_EXCHANGE and not is_ordered_job:
         return frozenset()
     try:
         messages = decode(publication.body)
     except DecodeError:
         return frozenset()
     return frozenset(
-        (exchange, routing_key, message.key) for message in messages if isinstance(message, Request) and message.key
+        OrderingScope(exchange, routing_key, message.key)
+        for message in messages
+        if isinstance(message, Request) and message.key
     )

@@ -1,7 +1,7 @@
 """Sends calls, jobs and events to external AMQP clients (MESHQ_CALL and MESHQ_PUBLISH)."""
 
 from collections.abc import Awaitable, Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import HttpResponse
@@ -52,6 +52,12 @@ DELAY_UNSUPPORTED_PROBLEM = Problem(
 )
 
 
+class _NativeCall(NamedTuple):
+    destination: Destination
+    properties: dict[str, Any]
+    body: bytes
+
+
 class DivertToWorkers:
     """A layer that handles the calls and jobs for external workers, whose replies may have `max_reply_bytes`."""
 
@@ -100,33 +106,30 @@ class DivertToWorkers:
             raise ProblemError(RESULT_UNSUPPORTED_PROBLEM)
         if options.delay_seconds and not worker.celery:
             raise ProblemError(DELAY_UNSUPPORTED_PROBLEM)
-        (exchange, routing_key, _), properties, body = self._encode(message, worker, call.deadline_ms)
+        destination, properties, body = self._encode(message, worker, call.deadline_ms)
         message_id = properties.pop("message_id", message.id)
         reply_to = "" if worker.celery else DISCARD_REPLY_TO
         properties.setdefault("correlation_id", message.id)
         publication = Publication(
-            exchange=exchange,
-            routing_key=routing_key,
+            exchange=destination.exchange,
+            routing_key=destination.key,
             body=body,
             message_id=message_id,
             kind="call",
             reply_to=reply_to,
-            expiration_ms=None,
             priority=call.priority,
             native_properties=properties,
             deadline_ms=call.deadline_ms,
         )
         acceptance = await _send(self._durable_sender, publication, call.key)
         if acceptance is Acceptance.UNROUTABLE:
-            raise ProblemError(explain_unroutable_worker_call(worker.service, exchange, routing_key))
+            raise ProblemError(explain_unroutable_worker_call(worker.service, destination.exchange, destination.key))
         sender.journal.record_event(message.id, sender.clock.monotonic(), "left", topic, describe_target(worker))
         if acceptance is Acceptance.SPOOLED:
             sender.record_spooled(message.id, topic)
         return accepted_response(message.id, topic, ASYNC_APPLIED_HEADER)
 
-    def _encode(
-        self, message: OutboundCall, worker: ExternalWorker, deadline_ms: int | None
-    ) -> tuple[Destination, dict[str, Any], bytes]:
+    def _encode(self, message: OutboundCall, worker: ExternalWorker, deadline_ms: int | None) -> _NativeCall:
         call = message.call
         job = message.call.durable
         now_ms = self._sender.clock.mesh_ms()
@@ -137,10 +140,10 @@ class DivertToWorkers:
             body = wrap_task(properties, body, message.id, due_ms, deadline_ms, awaits_result=job is None)
         if call.key:
             properties["headers"][ORDERING_KEY_HEADER] = call.key
-        destination = Destination(worker.exchange, routing_key, "" if worker.exchange else routing_key)
+        destination = Destination(worker.exchange, routing_key, queue="" if worker.exchange else routing_key)
         if problem := self._sender.check_destination(worker.service, destination):
             raise ProblemError(problem)
-        return destination, properties, body or b""
+        return _NativeCall(destination, properties, body or b"")
 
 
 class DivertToSinks:
@@ -179,8 +182,6 @@ class DivertToSinks:
             body=body,
             message_id=message_id,
             kind="event",
-            reply_to="",
-            expiration_ms=None,
             priority=message.priority,
             native_properties=properties,
             deadline_ms=deadline_ms,

@@ -5,16 +5,16 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from meshq.messaging.calls.table import CallTableFullError, PendingCalls
+from meshq.messaging.calls.table import CallTableFullError, DeadlineTable
 
 LIMIT, LIMIT_BYTES = 600, 40_000
 names = st.integers(0, 700).map(str)
 
 
-class PendingCallsMachine(RuleBasedStateMachine):
+class DeadlineTableMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.table: PendingCalls[str] = PendingCalls(LIMIT, LIMIT_BYTES)
+        self.table: DeadlineTable[str] = DeadlineTable(LIMIT, LIMIT_BYTES)
         self.model: dict[str, tuple[float, int]] = {}
         self.now = 0.0
         self.next_id = 1000
@@ -68,7 +68,7 @@ class PendingCallsMachine(RuleBasedStateMachine):
     def matches_model(self) -> None:
         assert len(self.table) == len(self.model) <= LIMIT
         assert self.table.total_bytes == sum(size for _, size in self.model.values()) <= LIMIT_BYTES
-        assert sorted(self.table.entries()) == sorted((call, f"entry {call}") for call in self.model)
+        assert list(self.table) == [f"entry {call}" for call in self.model]
 
     @invariant()
     def next_deadline_is_not_late(self) -> None:
@@ -81,5 +81,5 @@ class PendingCallsMachine(RuleBasedStateMachine):
         assert len(self.table._deadline_heap) <= 2 * len(self.model) + 257
 
 
-TestPendingCalls = PendingCallsMachine.TestCase
-TestPendingCalls.settings = settings(stateful_step_count=20)
+TestDeadlineTable = DeadlineTableMachine.TestCase
+TestDeadlineTable.settings = settings(stateful_step_count=20)

@@ -2,11 +2,11 @@
 
 import pytest
 
-from meshq.messaging.calls.table import CallTableFullError, PendingCalls
+from meshq.messaging.calls.table import CallTableFullError, DeadlineTable
 
 
 def test_pending_call_is_popped_only_once() -> None:
-    table: PendingCalls[str] = PendingCalls(10, 100)
+    table: DeadlineTable[str] = DeadlineTable(10, 100)
     table.add("a", 5.0, 7, "entry")
     assert (table.get("a"), len(table), table.total_bytes) == ("entry", 1, 7)
     assert table.pop("a") == "entry"
@@ -14,7 +14,7 @@ def test_pending_call_is_popped_only_once() -> None:
 
 
 def test_duplicate_call_id_is_rejected() -> None:
-    table: PendingCalls[str] = PendingCalls(10, 100)
+    table: DeadlineTable[str] = DeadlineTable(10, 100)
     table.add("a", 5.0, 0, "first")
     with pytest.raises(KeyError):
         table.add("a", 6.0, 0, "second")
@@ -22,7 +22,7 @@ def test_duplicate_call_id_is_rejected() -> None:
 
 
 def test_pending_calls_are_limited_by_count_and_bytes() -> None:
-    table: PendingCalls[str] = PendingCalls(2, 100)
+    table: DeadlineTable[str] = DeadlineTable(2, 100)
     table.add("a", 1.0, 60, "")
     with pytest.raises(CallTableFullError):
         table.add("b", 1.0, 41, "")
@@ -34,7 +34,7 @@ def test_pending_calls_are_limited_by_count_and_bytes() -> None:
 
 
 def test_expired_calls_are_popped_in_deadline_order() -> None:
-    table: PendingCalls[str] = PendingCalls(10, 100)
+    table: DeadlineTable[str] = DeadlineTable(10, 100)
     for name, deadline in (("late", 9.0), ("b", 2.0), ("a", 1.0), ("answered", 0.5)):
         table.add(name, deadline, 0, name)
     table.pop("answered")
@@ -46,7 +46,7 @@ def test_expired_calls_are_popped_in_deadline_order() -> None:
 
 
 def test_reused_call_id_has_its_own_deadline() -> None:
-    table: PendingCalls[str] = PendingCalls(10, 100)
+    table: DeadlineTable[str] = DeadlineTable(10, 100)
     table.add("a", 1.0, 0, "first")
     table.pop("a")
     table.add("a", 5.0, 0, "second")
@@ -55,7 +55,7 @@ def test_reused_call_id_has_its_own_deadline() -> None:
 
 
 def test_deadline_heap_stays_bounded_after_many_completed_calls() -> None:
-    table: PendingCalls[None] = PendingCalls(10, 100)
+    table: DeadlineTable[None] = DeadlineTable(10, 100)
     for number in range(100_000):
         table.add(str(number), 1e9, 0, None)
         table.pop(str(number))

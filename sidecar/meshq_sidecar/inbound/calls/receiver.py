@@ -222,7 +222,7 @@ class CallReceiver:
             return
         if message.reply_to:
             record = self._encode_reply(message.request, decision, served_by)
-            self._send_without_hold(message.reply_to, record, owner=message.lease)
+            self.holder.peers.send_reply(message.reply_to, record, owner=message.lease)
         elif isinstance(decision, Problem):
             await self._dead_letter(message, decision)
 
@@ -404,14 +404,10 @@ class CallReceiver:
             "call: upgrade its sidecar"
         )
         reply = ErrorReply.from_problem(call_id, Problem(Code.UNAVAILABLE, detail), self._served_by)
-        self._send_without_hold(reply_to, encode(reply))
+        self.holder.peers.send_reply(reply_to, encode(reply))
         delivery.ack()
 
     # --- replies ------------------------------------------------------------------------------------------------------
-
-    def _send_without_hold(self, reply_to: str, record: bytes, owner: object = None) -> None:
-        route = topology.REPLIES_EXCHANGE, reply_to, ""  # without a message ID, an unroutable reply is not returned
-        self.holder.peers.send(route, record, owner)
 
     def _needs_stream(self, call: InboundCall, response: HttpResponse) -> bool:
         if response.stream is not None:
