@@ -50,6 +50,7 @@ LEASE_MS = 10_000
 
 RENEW_BEFORE_EXPIRY_MS = LEASE_MS * 2 // 3
 MAX_CAUSE_BYTES = 100
+MAX_REMEMBERED_WAITS = 1000
 _READ = Read()
 
 
@@ -91,6 +92,8 @@ class JobTracker:
         self._jobs: dict[Lease, HeldJob] = {}
         self._claimed: dict[tuple[str, str], HeldJob] = {}
         """By caller and job ID. The record cannot tell two messages in one process apart."""
+        self._waiting_since: dict[int, float] = {}
+        """When each redelivered job that was turned away first arrived (monotonic seconds), by its fingerprint."""
         self._tasks = BackgroundTasks()
         self._poller: asyncio.Task[None] | None = None
         self._updates = BatchedOperation(self._write, MAX_UPDATES_PER_WRITE, self._tasks)
@@ -271,11 +274,15 @@ class JobTracker:
     def _turn_away(self, message: Message, request: Request, decision: DurableDecision) -> Attempt:
         """End an attempt before it has started.
 
-        A redelivered job waits here for one lease period, and so keeps its turn and its delivery count.
+        A redelivered job waits here for one lease period, and so keeps its turn and its delivery count. It
+        occupies the prefetch meanwhile, so the period does not start again if the job is requeued and comes back.
         """
         if not (isinstance(decision, RetryAfterDelay) and message.lease.delivery.redelivered):
             return Attempt(request, decision)
-        has_time = self._clock.monotonic() < message.received_at + LEASE_MS / 1000
+        waiting_since = self._waiting_since.setdefault(message.lease.fingerprint, message.received_at)
+        if len(self._waiting_since) > MAX_REMEMBERED_WAITS:
+            del self._waiting_since[next(iter(self._waiting_since))]
+        has_time = self._clock.monotonic() < waiting_since + LEASE_MS / 1000
         is_immediate = decision.delay_seconds == 0
         is_brief = decision.delay_seconds <= LEASE_MS // 1000 + 1
         return Attempt(request, decision, retries_in_place=is_immediate or (has_time and is_brief))

@@ -218,3 +218,20 @@ async def test_late_report_of_an_unclaimed_copy_does_not_reopen_a_failed_job(har
             await asyncio.sleep(10)
 
     assert await get_state(harness, job_id) == "failed"
+
+
+async def test_copy_of_a_running_job_frees_the_prefetch_even_if_it_is_requeued_repeatedly(harness: Harness) -> None:
+    holder = await harness.start("ocr", MESHQ_APP_TIMEOUT="5m")
+    shop = await harness.start_client("shop")
+    await shop.send("ocr", "POST /running")
+    await holder.app.next_request()
+    peer = await harness.start("ocr", MESHQ_APP_CONCURRENCY="1")
+    harness.faults.outage("broker", holder)
+    await shop.send("ocr", "POST /waiting")
+
+    for _ in range(4):
+        await asyncio.sleep(4)
+        await peer.api("POST /v1/self/pause", json={})
+        await peer.api("POST /v1/self/resume")
+
+    assert [request.target for request in peer.app.requests] == ["/waiting"]
