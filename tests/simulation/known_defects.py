@@ -139,21 +139,27 @@ def lost_job_record_is_invented(history: History, finding: Finding) -> bool:
 
 @known_defect(invariants.listed_state_is_true, seed=1, options="jobs,redis-outage,restart")
 def unwritten_state_ends_with_its_pod(history: History, finding: Finding) -> bool:
-    """Only a job's holder records its state. If that exits during a Redis outage, a finished job stays unfinished."""
+    """During a Redis outage, a job's state waits in one sidecar's memory, and nothing replaces it if that exits.
+
+    A waiting job is then missing from the list, and a finished job stays unfinished.
+    """
     job = finding.message
+
+    def has_exited_without_redis(writer: Replica, since: float) -> bool:
+        if not since - invariants.ROUNDING_SECONDS <= writer.gone_at <= finding.at:
+            return False
+        outages = [each for each in history.find_periods(REDIS_DOWN) if each.replica in (None, writer)]
+        return all(  # a write is retried once a second
+            any(each.started_at - 1 <= at <= each.ended_at + 1 for each in outages)
+            for at in _list_seconds(since, writer.gone_at)
+        )
+
+    if "listed as missing" in finding.detail:
+        return any(has_exited_without_redis(each.sender, each.ended_at) for each in job.submissions)
     holders = [each.replica for each in job.attempts if each.ended_at > job.last_seen_at - 1]
     if not holders:  # any instance may have dead-lettered it
         holders = history.list_ready("work", job.last_seen_at)
-
-    def lacks_redis(holder: Replica, at: float) -> bool:
-        outages = history.find_periods(REDIS_DOWN, at - 1, at + 1)  # a write is retried once a second
-        return any(outage.replica in (None, holder) for outage in outages)
-
-    return any(
-        all(lacks_redis(holder, at) for at in _list_seconds(job.last_seen_at, holder.gone_at))
-        for holder in holders
-        if job.last_seen_at - invariants.ROUNDING_SECONDS <= holder.gone_at <= finding.at
-    )
+    return any(has_exited_without_redis(holder, job.last_seen_at) for holder in holders)
 
 
 @known_defect(
