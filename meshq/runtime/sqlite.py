@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 RETRY_INTERVAL_SECONDS = 1.0
 """Interval between write attempts after a failure."""
-SCHEMA_VERSION = 1
+SCHEMA_VERSION = 2
 """The version of the database schema, which is stored in SQLite's `user_version` pragma."""
 
 Statement = tuple[str, Sequence[object]]
@@ -224,11 +224,11 @@ class SqliteFile:
 
     def _create_schema(self, schema_sql: str) -> None:
         (version,) = self._db.execute("PRAGMA user_version").fetchone()
-        if version > SCHEMA_VERSION:
+        if version not in (0, SCHEMA_VERSION):
             raise StorageUnavailableError(
-                f"{self._path} was written by a later version of meshq: run that version, or use another directory"
+                f"{self._path} was written by another version of meshq: run that version, or use another directory"
             )
-        if version < SCHEMA_VERSION:
+        if version == 0:  # the file is new
             self._db.executescript(f"BEGIN IMMEDIATE; {schema_sql} PRAGMA user_version = {SCHEMA_VERSION}; COMMIT")
 
     def _commit(self, batch: _Batch) -> None:

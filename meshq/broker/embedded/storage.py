@@ -165,7 +165,8 @@ class MessageStore(SqliteFile):
         """Return a stream's records, up to `MAX_READ_BYTES`. If one cannot be read now, log the error and stop."""
         records = []
         size = 0
-        with self._open_read_cursor() as cursor:
+        # An unfinished read would keep SQLite from resetting its WAL.
+        with self._log_read_errors(), closing(self._read_db.cursor()) as cursor:
             cursor.execute(_SELECT_RECORDS, (stream_name, start_offset, max_records))
             for offset, at_ms, encoded_envelope, body in cursor:
                 envelope = _decode(encoded_envelope, _Envelope)
@@ -180,20 +181,17 @@ class MessageStore(SqliteFile):
         return offset
 
     def _read_value(self, sql: str, parameters: tuple[object, ...]) -> Any:
-        with self._open_read_cursor() as cursor:
+        with self._log_read_errors(), closing(self._read_db.cursor()) as cursor:
             if row := cursor.execute(sql, parameters).fetchone():
                 return row[0]
         return None
 
     @contextmanager
-    def _open_read_cursor(self) -> Iterator[sqlite3.Cursor]:
-        """Provide a cursor for the event loop. Its errors are logged, not raised."""
-        # An unfinished read would keep SQLite from resetting its WAL.
-        with closing(self._read_db.cursor()) as cursor:
-            try:
-                yield cursor
-            except sqlite3.Error as error:
-                log.error("%s cannot be read (%s); its messages are delayed until it is readable", self._path, error)
+    def _log_read_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except sqlite3.Error as error:
+            log.error("%s cannot be read (%s); its messages are delayed until it is readable", self._path, error)
 
     def put_exchange(self, spec: ExchangeSpec) -> None:
         self.write("INSERT OR REPLACE INTO exchange VALUES (?, ?)", (spec.name, msgspec.msgpack.encode(spec)))

@@ -281,13 +281,14 @@ async def _is_publish_confirmed(broker: EmbeddedBroker) -> bool:
     return await publish_all(broker, message(NAME)) == [PublishOutcome.CONFIRMED]
 
 
-def test_file_from_newer_version_is_rejected(tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", [1, 99])
+def test_file_from_another_version_is_rejected(tmp_path: Path, version: int) -> None:
     path = tmp_path / "broker.db"
     with sqlite3.connect(path) as db:
-        db.execute("PRAGMA user_version = 99")
+        db.execute(f"PRAGMA user_version = {version}")
     db.close()
     with pytest.raises(
-        StorageUnavailableError, match=f"{path} was written by a later version of meshq: run that version"
+        StorageUnavailableError, match=f"{path} was written by another version of meshq: run that version"
     ):
         EmbeddedHub(path, ManualClock())
 
