@@ -69,7 +69,8 @@ if not TYPE_CHECKING:  # hidden from type checkers, so that they still report un
     def __getattr__(name: str) -> Any:
         if name not in _EXPORT_MODULES:
             raise AttributeError(f"module 'meshq' has no attribute {name!r}")
-        value = globals()[name] = getattr(import_module(_EXPORT_MODULES[name]), name)
+        value = getattr(import_module(_EXPORT_MODULES[name]), name)
+        globals()[name] = value
         return value
 
 

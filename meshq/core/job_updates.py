@@ -308,7 +308,7 @@ def _set_holder(record: JobRecord, update: Claim | Report) -> JobRecord:
         submission=update.submission,
         replays=update.replays,
         instance=update.instance,
-        version=update.version,
+        version=update.version or record.version,
         holder=update.holder,
         claimed_ms=update.claimed_ms,
         lease_until_ms=update.lease_until_ms,

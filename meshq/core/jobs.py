@@ -70,7 +70,7 @@ class JobRecord(Struct, frozen=True, kw_only=True, array_like=True):
     path: str = ""
     """The request path. The query is omitted, because it may contain secrets."""
     version: str = ""
-    """The version of `instance`."""
+    """The version of the instance that last held the job's message."""
     started_ms: int = 0
     """When the latest attempt started."""
     due_ms: int = 0

@@ -68,7 +68,12 @@ async def delete_route_policy(
     force: Annotated[Flag, Query(description="Delete the policy even if a MeshService defines it.")] = False,
 ) -> None:
     snapshot = await mesh.registry_cache.fetch()
-    if force and service in snapshot.capture_tables:  # the table of a cluster that has left the mesh
+    if service in snapshot.capture_tables:
+        if not force:
+            raise ConflictError(
+                f"{format_service(service)} is a capture table, which is managed by meshq controller: "
+                "add --force if its cluster has left the mesh"
+            )
         await mesh.registry_cache.registry.put_capture_table(service, table=None)
         return
     if is_table_name(service):

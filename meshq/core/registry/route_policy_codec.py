@@ -295,7 +295,7 @@ def decode_policy(service: str, stored_policy: object) -> tuple[Policy, str]:
             if key == "allow":
                 fields[field] = operator_allow_list
                 allow_error = f"allow: {error}"
-    with suppress(msgspec.ValidationError):
+    with suppress(msgspec.ValidationError, UnicodeError):
         fields["owners"] = msgspec.convert(stored_policy.get("owners", ()), tuple[Owner, ...])
     if fields.get("when_absent") in (None, WhenAbsent.FALLBACK):
         fields["when_absent"] = default_when_absent(fields.get("fallback", ()))

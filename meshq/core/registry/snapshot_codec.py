@@ -18,6 +18,7 @@ from meshq.core.registry.capture import CaptureTable
 from meshq.core.registry.codec import decode_record, encode_record
 from meshq.core.registry.instances import ServicePause, ServiceRecord, Snapshot
 from meshq.core.registry.route_policy_codec import decode_policy, encode_policy
+from meshq.core.subscriptions.model import SubscriptionDeclaration
 
 MAX_SNAPSHOT_BYTES = 48 * 2**20
 """Maximum size of an encoded snapshot, which is enough for about 100,000 instances."""
@@ -91,3 +92,6 @@ def _validate_service(service: ServiceRecord) -> None:
     versions = {instance.version for instance in service.instances}
     for version in versions.union(service.majors.values()):
         parse_version(str(version))
+    for declaration in service.subscriptions:
+        if SubscriptionDeclaration.parse(str(declaration)) != declaration:
+            raise ValueError("the snapshot lists an invalid subscription")

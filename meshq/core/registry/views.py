@@ -9,6 +9,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
+import msgspec
+
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import HttpResponse, json_response
 from meshq.core.names import Version, format_service, service_as_fields, service_from_fields, topic_name
@@ -190,7 +192,7 @@ def add_reported_status(instances: Iterable[dict[str, Any]], reports: Sequence[I
         state = InstanceState(row["state"])
         status = report.not_ready_status
         if admission := get_admission_limit(state, report):
-            row["admission"] = {**admission._asdict(), "detail": describe_reasons([admission.reason])}
+            row["admission"] = {**msgspec.structs.asdict(admission), "detail": describe_reasons([admission.reason])}
         if state in NOT_READY_STATES and status is not None:
             # The reported duration is untrusted, so bound it.
             since_ms = at_ms - round(1000 * min(status.seconds, at_ms / 1000))

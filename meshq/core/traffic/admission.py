@@ -2,7 +2,8 @@
 
 from collections.abc import Iterable
 from enum import StrEnum
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from meshq.core.registry.codec import Count
 
@@ -31,7 +32,7 @@ class AdmissionReason(StrEnum):
         return cls.NONE
 
 
-class AdmissionStatus(NamedTuple):
+class AdmissionStatus(Struct, frozen=True, kw_only=True, array_like=True):
     """The binding reason, and the limit that results from it."""
 
     reason: AdmissionReason

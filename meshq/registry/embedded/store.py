@@ -512,5 +512,5 @@ def _decode_entry(name: str, value: bytes, until_ms: int | None) -> _Entry | Non
     value_type = _VALUE_TYPES.get(name.partition(":")[0])
     try:
         return None if value_type is None else _Entry(msgspec.msgpack.decode(value, type=value_type), until_ms)
-    except msgspec.DecodeError:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None

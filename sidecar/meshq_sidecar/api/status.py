@@ -7,6 +7,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+import msgspec
+
 from meshq import __version__
 from meshq.core.delivery.circuit_breaker import CircuitState
 from meshq.core.errors import Code, as_problem_error, problem_error
@@ -92,7 +94,7 @@ class SidecarStatus:
             "capacity": self.get_load().capacity,
             "maxCapacity": self.settings.max_concurrency if self.is_serving() else 0,
             "capacityLearned": self.get_learned_capacity(),
-            "admission": self.receiver.admission.status._asdict() if self.is_serving() else None,
+            "admission": msgspec.structs.asdict(self.receiver.admission.status) if self.is_serving() else None,
             "pending": len(self.request_reply_client) + len(self.durable_sender),
             "checks": {name: error or "ok" for name, error in self.run_readiness_checks().items()},
             "identity": self._describe_identity(),

@@ -64,7 +64,6 @@ async def _try_report(
         submission=request.durable.submission,
         replays=request.replays,
         instance=identity.instance,
-        version=str(identity.version),
         claimed_ms=now_ms,
         finished_ms=now_ms,
         reason=letter.reason,

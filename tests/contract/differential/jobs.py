@@ -91,7 +91,7 @@ def _draw_update(rng: Random, now_ms: int, stored: JobRecord | None) -> JobUpdat
     if state in FINISHED_STATES:
         finished_ms = None if state is JobState.CANCELLED else near(stored.resubmitted_ms or now_ms)
         report = replace(report, finished_ms=finished_ms, reason="attempts" if state is JobState.FAILED else "")
-        from_dead_letter = replace(report, holder="", attempt=None)
+        from_dead_letter = replace(report, holder="", version="", attempt=None)
         return from_dead_letter if rng.random() < 0.3 else replace(report, overrides_lease=True)
     return report
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import msgspec
 import redis
 
 from meshq.interfaces import FencedError, StoreFullError
@@ -76,6 +77,8 @@ def _format_call(name: str, args: tuple[Any, ...]) -> str:
 
 
 def _get_fields(value: Any) -> dict[str, Any]:
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.asdict(value)
     if is_dataclass(value):
         return {field.name: getattr(value, field.name) for field in fields(value)}
     return value._asdict() if hasattr(value, "_asdict") else {}

@@ -89,6 +89,13 @@ async def test_success_is_final_but_a_failed_job_can_be_replayed(stores: StoreBa
     assert await find(store, states={JobState.RUNNING}) == ["bad"]
 
 
+async def test_report_without_an_attempt_keeps_what_the_last_attempt_recorded(stores: StoreBackend) -> None:
+    retry = released(JobState.RETRYING, version="1.4.2", attempt=2, status=500)
+    record = await apply(await stores.connect(), "j1", retry, released(JobState.CANCELLED, instance=""))
+    assert record
+    assert (record.state, record.version, record.attempt, record.status) == (JobState.CANCELLED, "1.4.2", 2, 500)
+
+
 async def test_late_release_does_not_overwrite_the_next_holder(stores: StoreBackend) -> None:
     record = await apply(
         await stores.connect(), "j1", held(), held(instance="b", claimed_ms=2), released(JobState.QUEUED)

@@ -213,27 +213,31 @@ class Admission:
             return lowest
         # These stop or slow the consumers, even if they do not lower the limit.
         if self.circuit_breaker.state is CircuitState.HALF_OPEN:
-            return AdmissionStatus(AdmissionReason.CIRCUIT_HALF_OPEN, limit=1)
+            return AdmissionStatus(reason=AdmissionReason.CIRCUIT_HALF_OPEN, limit=1)
         if self.memory.is_full:
-            return AdmissionStatus(AdmissionReason.MEMORY, limit=1 if self.memory.is_over_budget else lowest.limit)
+            return AdmissionStatus(
+                reason=AdmissionReason.MEMORY, limit=1 if self.memory.is_over_budget else lowest.limit
+            )
         if self.long_job_limit is not None and len(self._slow_jobs) >= self.long_job_limit:
-            return AdmissionStatus(AdmissionReason.LONG_JOBS, lowest.limit)
+            return AdmissionStatus(reason=AdmissionReason.LONG_JOBS, limit=lowest.limit)
         return lowest
 
     def _list_limits(self) -> Iterator[AdmissionStatus]:
         """Yield the limits that apply now. Of equal ones, `status` reports the first."""
-        yield AdmissionStatus(AdmissionReason.NONE, min(self._max_concurrency, self.slots.max_open))
+        yield AdmissionStatus(reason=AdmissionReason.NONE, limit=min(self._max_concurrency, self.slots.max_open))
         if self.stop_reason:
-            yield AdmissionStatus(self.stop_reason, limit=0)
-        yield AdmissionStatus(AdmissionReason.APP_CAPACITY, self.capacity.current_capacity)
+            yield AdmissionStatus(reason=self.stop_reason, limit=0)
+        yield AdmissionStatus(reason=AdmissionReason.APP_CAPACITY, limit=self.capacity.current_capacity)
         if self.circuit_breaker.state is CircuitState.OPEN:
-            yield AdmissionStatus(AdmissionReason.CIRCUIT_OPEN, limit=0)
+            yield AdmissionStatus(reason=AdmissionReason.CIRCUIT_OPEN, limit=0)
         if self.consumer_timeouts.error:
-            yield AdmissionStatus(AdmissionReason.CONSUMER_TIMEOUT, limit=0)
-        yield AdmissionStatus(AdmissionReason.APP_CONNECTIONS, self._connection_limit)
-        yield AdmissionStatus(AdmissionReason.OPEN_STREAMS, max(0, self.slots.max_open - self.slots.open_streams))
+            yield AdmissionStatus(reason=AdmissionReason.CONSUMER_TIMEOUT, limit=0)
+        yield AdmissionStatus(reason=AdmissionReason.APP_CONNECTIONS, limit=self._connection_limit)
+        yield AdmissionStatus(
+            reason=AdmissionReason.OPEN_STREAMS, limit=max(0, self.slots.max_open - self.slots.open_streams)
+        )
         if not self.adaptive_limit.has_capacity:
-            yield AdmissionStatus(AdmissionReason.ADAPTIVE_LIMIT, self.adaptive_limit.limit)
+            yield AdmissionStatus(reason=AdmissionReason.ADAPTIVE_LIMIT, limit=self.adaptive_limit.limit)
 
     def get_prefetch(self, source: QueueSource) -> Prefetch:
         """Return how a durable queue is to be consumed, as long as its memory budget has room."""

@@ -49,7 +49,10 @@ def test_concurrency_limit_is_minimum_of_capacity_and_app_connection_limit(
     admission.set_connection_limit(connections)
 
     assert admission.slots.limit == limit
-    assert admission.status == ("app-connections" if limit == connections else "app-capacity", limit)
+    assert (admission.status.reason, admission.status.limit) == (
+        "app-connections" if limit == connections else "app-capacity",
+        limit,
+    )
 
 
 def test_limiter_dispatches_2000_instantly_finishing_requests_without_a_stack_overflow() -> None:

@@ -95,7 +95,7 @@ local function set_holder(record, update)
   record[SUBMISSION] = update.submission
   record[REPLAYS] = update.replays
   record[INSTANCE] = update.instance
-  record[VERSION] = update.version
+  record[VERSION] = update.version ~= '' and update.version or record[VERSION]
   record[HOLDER] = update.holder
   record[CLAIMED_MS] = update.claimed_ms
   record[LEASE_UNTIL_MS] = update.lease_until_ms
