@@ -1,5 +1,8 @@
 """How configuration refers to the fields of a native AMQP message: header names and template placeholders.
 
+A native message is one of an external AMQP client, which does not use meshq's wire format. An app receives it as an
+HTTP request, with its AMQP headers as HTTP headers.
+
 `meshq.messaging.interop.amqp_mapping` converts the messages and fills the templates.
 """
 

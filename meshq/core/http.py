@@ -1,6 +1,7 @@
 """HTTP request and response types, validation and header filtering, independent of the HTTP version.
 
-All parts are bytes, as on the wire. Header names keep their case; compare them lower-cased.
+All parts are bytes, as on the wire. Header names keep their case; compare them lower-cased. The same types serve the
+*link*, which is the SDK's multiplexed connection to its sidecar.
 
 The HTTP server, the link, broker messages and requests to an app all validate methods, targets and headers with the
 same rules. Any difference between them would allow request smuggling. The rules are the strict reading of RFC 9110
@@ -79,6 +80,7 @@ class HttpResponse(NamedTuple):
     @property
     def grpc_status(self) -> Status | None:
         """The status of a complete gRPC response, or None for any other."""
+        # gRPC sends its status in the trailers or, only if there is no body, in the headers ("Trailers-Only").
         return None if self.body and not self.trailers else find_status(self.trailers or self.headers)
 
     @property
@@ -143,7 +145,7 @@ def get_header(headers: Headers, name: bytes) -> bytes | None:
 IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "PUT", "DELETE", "OPTIONS"})
 """The HTTP methods that are idempotent by definition (RFC 9110 section 9.2.2)."""
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
-"""Those that change nothing, so that even a late repetition is harmless (RFC 9110 section 9.2.1)."""
+"""The methods that change nothing, so that even a late repetition is harmless (RFC 9110 section 9.2.1)."""
 
 
 class FailureKind(Enum):

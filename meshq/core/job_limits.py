@@ -1,10 +1,13 @@
 """Rate and concurrency limits for jobs, which all instances of a service share (docs/how-to/limit-jobs.md).
 
-A limit has an *allowance* for each value of its label. The store keeps a `Bucket` for each allowance in use. A job that
-cannot start gets a *turn*: the next free time in the allowance's schedule. It waits for that time in the broker's delay
-queues, so a backlog causes no traffic. A turn is only advice: the bucket decides again when the job returns.
+A limit such as "10/s per tenant" has one *allowance* for each value of its label, here for each tenant. The store keeps
+the state of each allowance in use in a `Bucket`. A rate is enforced with the generic cell rate algorithm (GCRA, ITU-T
+I.371). A concurrency is enforced with *permits*: each running job holds one, which expires unless it is renewed.
 
-A rate is enforced with the generic cell rate algorithm (GCRA, ITU-T I.371), and a concurrency with permits that expire.
+A job that cannot start gets a *turn*: a time at which to try again. Turns are handed out one after another, a *spacing*
+apart, and together form the allowance's *schedule*. The job waits in the broker's delay queues, so a backlog causes no
+traffic, and *returns* when the broker delivers it again. A turn reserves nothing: the bucket then decides again.
+
 lua/store/use_allowances.lua implements the same rules.
 """
 
@@ -34,15 +37,19 @@ ASSUMED_DURATION_MS = 200
 MAX_SPACING_MS = 5000
 """The longest time between two turns for a permit, and so the longest time for which a free permit stays unused."""
 UNUSED_IDLE_TURNS_MS = 2000
-"""A schedule is discarded if no job has returned for so long, because its jobs were cancelled or purged."""
+"""An idle allowance's schedule is discarded if no job has returned for this long: they were cancelled or purged."""
 UNUSED_TURNS_MS = 30_000
-"""The same while the allowance is in use, when the jobs may instead be waiting behind a burst of new ones."""
+"""The timeout for a busy allowance's schedule. It is longer, because its jobs may be queued behind new ones."""
 
 _MS_BY_UNIT = {"s": 1000, "m": 60_000, "h": 3_600_000}
 
 
 class JobLimit(NamedTuple):
-    """One entry of a route policy's `limits`."""
+    """One entry of a route policy's `limits`.
+
+    It covers the jobs under the prefix `path`, separately for each value of the label named `label`. A field with its
+    default value is unset.
+    """
 
     path: str = ""
     label: str = ""
@@ -55,10 +62,11 @@ class Allowance(NamedTuple):
     """A rate or a concurrency for one value of a label."""
 
     name: str
-    """Identifies the bucket. A changed rate gets a new one, and a changed concurrency keeps its permits."""
+    """Identifies the bucket. Changing a rate starts a new bucket; changing a concurrency keeps the bucket."""
     interval_ms: float
     """The time between two starts; 0 for a concurrency."""
     concurrency: int
+    """The number of permits; 0 for a rate."""
     description: str
 
 
@@ -72,7 +80,7 @@ def find_allowances(limits: Iterable[JobLimit], target: bytes, labels: str) -> l
         if path.startswith(limit.path.rstrip("/").encode() + b"/")
         for allowance in _build_allowances(limit, values.get(limit.label, ""))
     ]
-    # Of two concurrencies with the same scope, the lower one applies.
+    # Of two concurrencies with the same scope, the lower one sorts last, and so replaces the other.
     return list({item.name: item for item in sorted(allowances, reverse=True)}.values())
 
 
@@ -150,7 +158,18 @@ class _FreeTurn(NamedTuple):
 def use_allowances(
     action: AllowanceAction, buckets: Sequence[tuple[Allowance, Bucket]], permit: str, turn: Turn | None, now_ms: int
 ) -> Turn | None:
-    """Apply `Store.use_allowances` to the buckets, in place."""
+    """Take all of a job's allowances or none, or renew or release its permits.
+
+    Args:
+        action: Which of these to do.
+        buckets: The job's allowances with their state, which is changed in place.
+        permit: A token that identifies this attempt at the job.
+        turn: The turn for which the job has waited, if any.
+        now_ms: The current time.
+
+    Returns:
+        The job's turn if `TAKE` is refused, otherwise None.
+    """
     for _, bucket in buckets:
         bucket.permits = {name: held for name, held in bucket.permits.items() if held.expires_ms > now_ms}
     if action is AllowanceAction.TAKE:
@@ -159,13 +178,14 @@ def use_allowances(
             return next_turn
     for allowance, bucket in buckets:
         held = bucket.permits.pop(permit, None)
-        if not allowance.concurrency:
+        is_rate = not allowance.concurrency
+        if is_rate:
             if action is AllowanceAction.TAKE:
                 bucket.next_start_ms = max(bucket.next_start_ms, now_ms) + allowance.interval_ms
-        elif action is not AllowanceAction.RELEASE:
+        elif action is not AllowanceAction.RELEASE:  # take or renew the permit
             taken_ms = now_ms if held is None else held.taken_ms
             bucket.permits[permit] = _Permit(taken_ms, expires_ms=now_ms + PERMIT_LEASE_MS)
-        elif held is not None:
+        elif held is not None:  # the permit is released: add its duration to the moving average
             duration_ms = max(1, now_ms - held.taken_ms)
             average_ms = bucket.duration_ms or duration_ms
             bucket.duration_ms = (3 * average_ms + duration_ms) / 4
@@ -173,12 +193,14 @@ def use_allowances(
 
 
 def _schedule(buckets: Sequence[tuple[Allowance, Bucket]], turn: Turn | None, now_ms: int) -> Turn | None:
-    """Return None if the job may start, and otherwise its turn in the schedule that makes it wait the longest."""
+    """Return None if the job may start. Otherwise book and return its turn in the schedule with the longest wait."""
     free_turns = []
     for allowance, bucket in buckets:
         spacing_ms = allowance.interval_ms or _get_permit_spacing_ms(allowance, bucket, now_ms)
+        # 0 if the job has no turn in this allowance's schedule.
         own_turn_ms = turn.at_ms if turn is not None and turn.allowance == allowance.name else 0
-        if 0 < own_turn_ms <= now_ms + EARLY_MS:
+        has_returned_for_turn = 0 < own_turn_ms <= now_ms + EARLY_MS
+        if has_returned_for_turn:
             bucket.returned_ms = now_ms
         if _is_schedule_obsolete(bucket, spacing_ms, now_ms):
             bucket.free_turn_ms = now_ms
@@ -216,7 +238,10 @@ def _is_schedule_obsolete(bucket: Bucket, spacing_ms: float, now_ms: int) -> boo
 
 
 def _get_permit_spacing_ms(allowance: Allowance, bucket: Bucket, now_ms: int) -> float:
-    """Nobody knows when a permit will be free, so jobs return twice as often as permits have been released."""
+    """Return the time between two turns of a concurrency limit.
+
+    The next release of a permit cannot be predicted, so this is half the estimated time between two releases.
+    """
     youngest_age_ms = now_ms - max((permit.taken_ms for permit in bucket.permits.values()), default=now_ms)
     duration_ms = max(bucket.duration_ms or ASSUMED_DURATION_MS, youngest_age_ms)
     return min(duration_ms / allowance.concurrency / 2, MAX_SPACING_MS)

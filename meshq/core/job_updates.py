@@ -1,5 +1,10 @@
 """The commands that change a `JobRecord`, and the rules by which the store applies them.
 
+A job normally gets an `Accept`, and then for each attempt a `Claim` followed by `Report`s. The broker can deliver
+several copies of a job's message, so a claim takes a *lease* on the record, which keeps other copies from starting. The
+process with the lease is the *holder*. A finished job is *restarted* by a dead-letter replay, or by a new *submission*:
+the caller sends the job again with the same idempotency key.
+
 Three parties write to a job's record: the caller's sidecar, the instance that holds its message, and anyone who cancels
 it. Most commands are written in the background, so they can arrive in any order, and each can create the record.
 
@@ -16,9 +21,15 @@ from meshq.core.delivery.idempotency import KEY_TTL_SECONDS
 from meshq.core.jobs import FINISHED_STATES, NO_PERCENT, JobRecord, JobState, is_same_run
 
 SUCCESSOR_GRACE_MS = 5000
-"""How long after a retry is due an outdated copy still yields to the retry's own message, which has the retry state."""
+"""How long after a retry is due a copy of an earlier attempt's message is still kept from starting.
+
+The retry's own message is preferred, because only it carries the app's latest retry state.
+"""
 CLOCK_TOLERANCE_MS = 1000
-"""How far a caller's mesh time may lag, without its reaction to a failure being dropped as an earlier submission."""
+"""How far a caller's clock may lag behind the holder's.
+
+A submission that is dated up to this long before a job's failure still counts as made after it, and restarts the job.
+"""
 KEY_TTL_MS = round(KEY_TTL_SECONDS * 1000)
 
 
@@ -147,7 +158,11 @@ def apply_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> Jo
 
 
 def is_noteworthy(record: JobRecord, update: JobUpdate) -> bool:
-    """Return whether the writer of `update` needs the resulting record, because it is not what the writer expects."""
+    """Return whether the store must send the resulting record back to the writer of `update`.
+
+    Without a record, the writer assumes the usual case: the job is not being cancelled, and a claim was granted for the
+    requested attempt, with no earlier crash.
+    """
     if record.cancelled_by or record.state == JobState.CANCELLED or isinstance(update, Cancel):
         return True
     if not isinstance(update, Claim):
@@ -163,13 +178,13 @@ class StartDecision(Enum):
     """Whether an instance may start an attempt. Only a finished job's message may be dropped, so none can be lost."""
 
     START = "start"
-    ELSEWHERE = "elsewhere"  # another message stands for the job: it is running, or waiting for its retry
+    ELSEWHERE = "elsewhere"  # another copy of the job's message is running, or waiting for its retry
     FINISHED = "finished"
     CANCELLED = "cancelled"
 
 
 def decide_start(stored: JobRecord | None, update: Claim | Report, attempt: int, now_ms: int) -> StartDecision:
-    """Decide whether the message behind `update`, which is for attempt number `attempt`, stands for the job."""
+    """Decide whether the writer of `update` may run its copy of the job's message, which is for attempt `attempt`."""
     if stored is None or _is_restart(stored, update, now_ms):
         return StartDecision.START
     if stored.state in (JobState.SUCCEEDED, JobState.FAILED):
@@ -195,8 +210,8 @@ def _is_restart(stored: JobRecord, update: _MessageCommand, now_ms: int) -> bool
     if stored.state == JobState.FAILED:
         tolerance_ms = CLOCK_TOLERANCE_MS if isinstance(update, Claim) else 0
         return update.replays > 0 or elapsed_ms >= -tolerance_ms
-    # A success or a cancellation covers later submissions while the key lasts. After a success, they get the stored
-    # response, so a claim shows that the key is gone.
+    # After a success or a cancellation, submissions are duplicates until the idempotency key expires. The duplicate of
+    # a success gets the stored response and makes no claim, so a claim shows that the key has already gone.
     if stored.state == JobState.SUCCEEDED and isinstance(update, Claim):
         return elapsed_ms >= 0
     return elapsed_ms >= KEY_TTL_MS
@@ -317,6 +332,7 @@ def _set_holder(record: JobRecord, update: Claim | Report) -> JobRecord:
 
 
 def _is_superseded(stored: JobRecord, report: Report, now_ms: int) -> bool:
+    """Return whether a report must be ignored, because the record has a final outcome or another holder."""
     is_final = report.state in (JobState.SUCCEEDED, JobState.CANCELLED)
     is_leased = stored.lease_until_ms > now_ms
     if stored.state == JobState.SUCCEEDED:  # the report is about a duplicate delivery

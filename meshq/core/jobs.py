@@ -1,6 +1,14 @@
-"""The state of a job, which is a durable call as its caller and the operators see it (docs/concepts/jobs.md).
+"""The state of a job, as its caller and the operators see it (docs/concepts/jobs.md).
 
-Each job has one `JobRecord` in the store, which the commands in `job_updates` change.
+A job is a call that waits in a durable queue and is retried until it has a result. Each job has one `JobRecord` in the
+store, which the commands in `job_updates` change.
+
+- The *holder* is the sidecar process that runs the job. It has a lease on the record, which expires if it dies.
+- A *submission* is one request to run the job. Repeating it with the same idempotency key yields the same job.
+- A *child* is a job that another job's handler has sent. A *run* of the parent spans all of its attempts, until it is
+  replayed or submitted again.
+- A *history* is the list of the jobs that one caller has sent to one service.
+- *Mesh time* is the registry's clock, which all sidecars follow.
 """
 
 import re
@@ -90,7 +98,7 @@ class JobRecord(Struct, frozen=True, kw_only=True, array_like=True):
     submission: str = ""
     """The `DurableOptions.submission` of the message that was last claimed."""
     is_alone: bool = False
-    """Whether no other message could be blamed if the holder died now."""
+    """Whether no other message could be blamed if the holder died now. Only then does a crash cost an attempt."""
     next_attempt: int = 0
     """The lowest number that the next attempt can have, whichever copy of the message makes it."""
     crashes: int = 0

@@ -82,7 +82,7 @@ class Address(NamedTuple):
     service: str
     selector: Selector | None = None
     port: ServicePort | None = None
-    """For a captured call, the Kubernetes Service port that the app has connected to."""
+    """The Kubernetes Service port that the app has connected to, if the sidecar intercepted (captured) the call."""
 
     def __str__(self) -> str:
         return format_service(self.service) + ("" if self.selector is None else f"@{self.selector.text}")
@@ -118,7 +118,7 @@ def parse_selector(text: str) -> Selector:
     for part in parts:
         bounds += _parse_comparator(part.strip(" "), text)
     partial_version_match = _PARTIAL_VERSION_REGEX.fullmatch(text)
-    if partial_version_match and partial_version_match[2] is None:
+    if partial_version_match and partial_version_match[2] is None:  # a major version without a minor one
         return major_selector(int(partial_version_match[1]))
     is_exact = len(bounds) == 2 and bounds[0].version == bounds[1].version
     return Selector(text, tuple(bounds), build=bounds[0].version.build if is_exact else "")

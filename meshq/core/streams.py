@@ -14,7 +14,7 @@ from meshq.core.grpc import Status, find_status
 HIGH_WATER_BYTES = 64 * 1024
 """A writer pauses while this much is unread. It is the default of asyncio's transports."""
 SMALL_CHUNK_BYTES = 256
-"""Unread writes are joined up to this size. Each costs about 40 bytes more than the flow control counts."""
+"""Unread writes are joined up to this size. A chunk has about 40 bytes of overhead that flow control ignores."""
 CLIENT_DISCONNECTED = "the client disconnected"
 """The error of a request body whose client is gone."""
 STREAM_DELAY_SECONDS = 0.1
@@ -261,6 +261,7 @@ class BodyStream:
         self._notify_reader()
 
     def _notify_reader(self) -> None:
+        """Call `on_readable`. If that causes another notification, call it again afterwards instead of recursively."""
         self._must_notify = True
         if self._is_notifying:
             return

@@ -67,6 +67,7 @@ def strip_mount_prefix(headers: Headers, host: bytes | None = None) -> Headers:
 
 
 def _rewrite_url(url: bytes, mount: PathMount) -> bytes:
+    """Add the prefix to a URL that is relative or names the app's host. Return any other URL unchanged."""
     origin = _URL_ORIGIN.match(url)
     assert origin is not None
     host = origin[1]

@@ -231,6 +231,7 @@ def _escape_names(names: Iterable[str]) -> list[str]:
 
 
 def _prefix_match_regex(*expressions: str) -> str:
+    """Build an expression for names that start with any of `expressions`. Empty ones are skipped."""
     return f"^({'|'.join(filter(None, expressions))})"
 
 
@@ -287,7 +288,8 @@ def _labels_regex(labels: Sequence[str], wildcards: _Wildcards) -> str:
         if label == "#":
             regex += rf"(\.{wildcards.hash})*" if regex else rf"({wildcards.hash}\.)*"
         else:
-            dot = r"\." if regex and not regex.endswith(r"\.)*") else ""
+            follows_leading_hash = regex.endswith(r"\.)*")  # that expression already includes the separating dot
+            dot = r"\." if regex and not follows_leading_hash else ""
             regex += dot + (wildcards.star if label == "*" else re.escape(label))
     return regex
 
@@ -350,6 +352,8 @@ def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tupl
     """
     service_name = validate_service_id(service)
     store_key_prefix = f"~meshq:{mesh}"
+    # In Redis ACL syntax, `~` allows a key pattern, `%R~` allows only reading it, and parentheses enclose a separate
+    # set of commands and keys. The registry's keys start with `mq:`, and the store's with `meshq:`.
     shared_key_commands = " ".join(f"+{command}" for command in SHARED_KEY_COMMANDS)
     rules = [
         f"~mq:{{{mesh}:{service_name}}}:*",

@@ -1,1 +1,1 @@
-"""Retry and dead-letter decisions, idempotency, and the results of durable calls."""
+"""Retry and dead-letter decisions, idempotency, and the results of jobs."""

@@ -1,8 +1,18 @@
-"""The state tables of the call protocol: a call has at most one holder, and only its caller appoints one.
+"""The rules that keep a request-reply call from running twice, although the broker can lose or duplicate messages.
 
-The caller numbers each copy of a call that it sends, and each appointment. It uses no number twice. An instance starts
-an appointment at most once, and never after releasing it. So a call can start a second time only if its caller decides
-that this is safe. docs/internals/calls.md describes the protocol.
+The *holder* is the one instance that may run a call. Only the calling sidecar chooses it, and each such choice is an
+*appointment*. For a call that goes through the service's queue:
+
+1. The caller publishes a *copy* of the call, and another whenever the broker may have lost it.
+2. An instance takes a copy from the queue, and sends the caller a *claim*.
+3. The caller accepts one claim with a *grant*, and rejects the others with a *reset* (`decide_claim`).
+4. The holder runs the call and replies, or returns the call to the caller with a *release* (`decide_grant`).
+
+A call that is sent directly to an instance is its own grant, and starts at step 4.
+
+The caller numbers each copy and each appointment, and uses no number twice. An instance starts an appointment at most
+once, and never after releasing it (`Ledger`). So a call can start a second time only if its caller decides that this is
+safe. docs/internals/calls.md has the details.
 """
 
 from collections import OrderedDict
@@ -14,7 +24,7 @@ from meshq.core.delivery.decisions import MAX_CRASHES_PER_CALL
 NUMBER_BITS = 62
 """A caller counts up from a random number of this size."""
 BLOCK_BITS = 22
-"""Numbers that differ only in this many low bits are taken to be from the same caller process."""
+"""Numbers that differ only in this many low bits form a *block*, and are taken to be from one caller process."""
 MAX_REMEMBERED_APPOINTMENTS = 10_000
 MAX_REMEMBERED_BLOCKS = 10_000
 """The limit for each authenticated service, and for all other callers together."""
@@ -27,6 +37,7 @@ class Appointment(NamedTuple):
     """The caller's record of the current appointment."""
 
     inbox: int
+    """The random number that identifies and addresses the holder's sidecar process."""
     number: int
     copy: int | None = None
     """The number of the queued copy that the instance has claimed, unless the call was sent to it directly."""
@@ -71,8 +82,8 @@ class GrantDecision(Enum):
     """What an instance does with a grant, which the caller repeats as a probe."""
 
     START = auto()
-    RUNNING = auto()
-    REPEAT_REPLY = auto()  # the reply or the release; `RESET` if there is none to repeat
+    RUNNING = auto()  # report that the call is still in progress
+    REPEAT_REPLY = auto()  # resend the reply or the release, or send a reset if neither is stored
     RELEASE = auto()
 
 
@@ -86,15 +97,16 @@ def decide_grant(status: Status, has_copy: bool) -> GrantDecision:
 class Ledger:
     """The status of every appointment of one instance, in bounded memory.
 
-    Of the appointments that it evicts, it keeps each caller's highest number. An unknown appointment up to that number
-    is therefore neither started nor released, however late it arrives.
+    Only the latest ended appointments are stored individually. For older ones, the ledger keeps the highest number in
+    each block. An unknown appointment up to that number may have run already, so it is `FORGOTTEN`: neither started nor
+    released, however late it arrives.
     """
 
     def __init__(self) -> None:
         self._held: set[AppointmentKey] = set()
         self._ended: OrderedDict[AppointmentKey, None] = OrderedDict()
         self._highest_evicted: dict[str, OrderedDict[int, int]] = {}
-        """By calling service and block. One service therefore cannot evict the numbers of another."""
+        """Calling service to block to highest evicted number. One service cannot displace the blocks of another."""
 
     def get_status(self, key: AppointmentKey) -> Status:
         if key in self._held:

@@ -1,4 +1,9 @@
-"""The keys of stored bodies, and the rule for who may use one (docs/internals/claim-check.md)."""
+"""The keys of stored bodies, and the rule for who may use one (docs/internals/claim-check.md).
+
+A body that is too large for the broker goes to an object store, and its message carries a reference with the object's
+key (the claim check pattern). A sender could name any key, to make the receiver read or delete another service's
+object. So the key states which message it belongs to, and the receiver checks that with `BlobKey.belongs_to`.
+"""
 
 from enum import StrEnum
 from hashlib import blake2b
@@ -7,7 +12,7 @@ from typing import NamedTuple
 from meshq.core.names import OPERATOR_NAME
 
 MIRRORED_SUFFIX = "-mirrored"
-"""Ends the token of an object that a mirrored copy of the call needs too."""
+"""The suffix of `BlobKey.token` if a job shares the object with its mirrored copy for another version."""
 
 
 class BlobKind(StrEnum):
@@ -26,6 +31,7 @@ class BlobKey(NamedTuple):
     recipient: str
     message_id: str
     token: str
+    """128 unguessable bits in hex, so that knowing a message's ID does not reveal its key."""
 
     def __str__(self) -> str:
         return f"{self.writer}/{self.kind}/{self.recipient}/{self.message_id.lower()}.{self.token}"
@@ -43,7 +49,8 @@ class BlobKey(NamedTuple):
     def belongs_to(self, sender: str, kind: BlobKind, recipient: str, message_id: str) -> bool:
         """Return whether this is the key of the message `message_id` from the trusted `sender` to `recipient`.
 
-        The operator writes the copies for dead-letter replays, whose senders cannot be authenticated.
+        The writer may also be the operator (the control API or the CLI). Replaying a dead letter can lose its
+        authenticated sender, so the operator copies the body to a key under its own name.
         """
         is_addressed = (self.kind, self.recipient, self.message_id) == (kind, recipient, message_id.lower())
         return is_addressed and self.writer in (sender, OPERATOR_NAME)

@@ -2,11 +2,11 @@
 
 
 def is_completed(status: int | None, *, durable: bool = True) -> bool:
-    """Return whether a response completes a message, for settlement, idempotency keys and the job history.
+    """Return whether the status shows that the app's handler has run and succeeded.
 
     Most redirects come from a router or middleware, before the handler has run. The exceptions are 303, which points to
     the result, and 304, which reports that there was nothing to do (RFC 9110 section 15.4). Form handlers commonly use
-    302 in place of 303, but so do login pages. It therefore counts only if a caller is waiting to follow it.
+    302 in place of 303, but so do login pages. So a 302 counts only if a caller is waiting to follow it.
 
     Args:
         status: The status of the app's response, or None if the app did not send a response to its end.

@@ -1,8 +1,9 @@
 """Decides what happens to a message before and after each attempt to deliver it to the app.
 
 `decide_before_call` and `decide_after_call` handle request-reply calls. `decide_after_durable`
-handles durable messages. The receiver applies a decision in an order that cannot lose a message: it publishes the reply
-or the copy before it acknowledges the original. docs/internals/code-tour.md describes the whole path of a call.
+handles durable messages: jobs, events and callbacks. The receiver applies a decision in an order that cannot lose a
+message: it publishes the reply, retry or dead letter before it acknowledges the original.
+docs/internals/code-tour.md describes the whole path of a call.
 
 A request-reply call whose outcome is unknown is retried only if it is idempotent (guarantee 3 in
 docs/concepts/delivery-guarantees.md). Only its caller retries it (see `appointments`).
@@ -71,6 +72,7 @@ class RetryAfterDelay(NamedTuple):
     request: Request
     delay_seconds: int
     is_deferral: bool = False
+    """Whether the app has postponed the message with 429 and `Retry-After`. The retry limit does not count this."""
     is_throttled: bool = False
     """Whether a limit has kept the job from starting."""
 

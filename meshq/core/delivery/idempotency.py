@@ -61,7 +61,10 @@ SERVICE_QUOTA_FACTOR = 3
 
 
 def job_history_share(retention: RetentionLimits, other_jobs: int) -> int:
-    """Return how many jobs one history may hold, by the rule of `is_within_quota`, if the others hold `other_jobs`."""
+    """Return how many jobs one history may hold, by the rule of `is_within_quota`, if the others hold `other_jobs`.
+
+    A history lists the jobs that one caller has sent to one service.
+    """
     share = (retention.max_jobs - other_jobs) * SERVICE_QUOTA_FACTOR // (SERVICE_QUOTA_FACTOR + 1)
     return max(retention.min_jobs_per_history, share)
 
@@ -82,7 +85,7 @@ def is_within_quota(size: int, service_bytes: int, total_bytes: int, max_bytes: 
 
 
 def is_storable(encoded_response: bytes) -> bool:
-    """Return whether an encoded response or durable call result is within the size limit for one entry."""
+    """Return whether an encoded response or job result is within the size limit for one entry."""
     return 0 < len(encoded_response) <= MAX_STORED_BODY_BYTES + MAX_OVERHEAD_BYTES
 
 
@@ -152,6 +155,8 @@ def build_key(request: Request, caller: str, topic: str, subscription_id: str = 
         operation = f"generated {operation}"
     path, _, query = request.target.partition(b"?")
     value = get_header(request.headers, b"idempotency-key") or b""
+    # A caller could find two colliding scopes of its own in 2^64 tries. That would harm no other caller, because the
+    # caller's name is part of the hashed input.
     scope = hash_parts(caller.encode(), get_principal(request.headers), operation.encode(), path, value)
     if request.blob is not None:
         digest = hash_parts(query, b"", request.blob.sha256)
@@ -164,9 +169,10 @@ def build_key(request: Request, caller: str, topic: str, subscription_id: str = 
 
 
 def derive_job_proof(secret: bytes, request: Request, topic: str) -> str:
-    """Return the `DurableOptions.proof`, and thereby the ID, that the submissions of one job share.
+    """Return the secret from which the ID of a job with an idempotency key is derived (`DurableOptions.proof`).
 
-    A duplicate with other content or credentials is another job, because it must not get the original's result.
+    Repeated submissions get the same proof, and so the same job ID. A duplicate with other content or credentials is
+    another job, because it must not get the original's result.
     """
     key = build_key(request, request.caller, topic)
     return hash_parts(

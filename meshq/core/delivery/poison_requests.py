@@ -28,6 +28,7 @@ class _SuspectRequest:
     """The total number of app responses at the time when this request last crashed the app."""
     block_seconds: float = INITIAL_BLOCK_SECONDS
     blocked_until: float = 0.0
+    """When the latest block ends; 0 if the request was never blocked."""
     last_crash_at: float = 0.0
 
 
@@ -45,10 +46,10 @@ class PoisonRequestDetector:
         self._suspect_requests: OrderedDict[Hashable, _SuspectRequest] = OrderedDict()
         self._response_count = 0
         self._response_count_at_last_crash = -1
-        """The total number of app responses at the time of the most recent crash."""
+        """The total number of app responses at the time of the most recent crash; -1 before the first."""
 
     def has_recent_crash(self, now: float) -> bool:
-        """Return whether the app crashed within the last `SUSPECT_TTL_SECONDS`."""
+        """Drop the suspects whose last crash is older than `SUSPECT_TTL_SECONDS`, and return whether any remain."""
         while self._suspect_requests:
             oldest = next(iter(self._suspect_requests.values()))
             if oldest.last_crash_at >= now - SUSPECT_TTL_SECONDS:
@@ -57,6 +58,7 @@ class PoisonRequestDetector:
         return bool(self._suspect_requests)
 
     def record_response(self, request: Request) -> None:
+        """Record that the app has responded to a request, which is therefore no longer a suspect."""
         self._response_count += 1
         if self._suspect_requests:
             for fingerprint in _fingerprints(request):

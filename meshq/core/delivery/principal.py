@@ -1,4 +1,15 @@
-"""Identifies the user on whose behalf a request is made, so that no user gets the stored response of another."""
+"""Identifies the user on whose behalf a request is made, so that no user gets the stored response of another.
+
+Deduplication by Idempotency-Key (see `idempotency`) uses two hashes of a request's headers:
+
+- `get_principal` hashes who the user claims to be. It is part of the store's key, so it decides which requests are
+  duplicates. It survives a token refresh, so that a retry with a new token does not run again.
+- `hash_credentials` hashes the exact credentials. It protects the stored response, which is returned only to a request
+  with the same hash.
+
+The sidecar does not verify JWT signatures or passwords, so a principal can be forged. That discloses no response: a
+forger who also knows the idempotency key is treated as a duplicate, but lacks the credentials of the original.
+"""
 
 import json
 from base64 import b64decode, urlsafe_b64decode
@@ -21,11 +32,7 @@ Each name is also listed with the `amqp-header-` prefix, which it has if it came
 PRINCIPAL_HEADER = b"x-forwarded-principal"
 """Set by the gateway to `<hash of the identity that it authenticated>.<hash of the credentials that proved it>`."""
 DIGEST_HEX_DIGITS = 32
-"""The length of a hash in hex digits (128 bits).
-
-Finding a collision takes 2^64 tries. It would harm only the caller that found it, because the caller's name is part of
-the hashed input.
-"""
+"""The length of a `hash_parts` result (128 bits)."""
 
 
 def build_principal_header(identity: str, credentials: Headers) -> tuple[bytes, bytes]:
@@ -71,6 +78,7 @@ def get_principal(headers: Headers) -> bytes:
 def get_jwt_subject(token: bytes) -> bytes | None:
     """Return the unverified issuer and subject of a JWT, or None if `token` is not a JWT with a subject."""
     try:
+        # A JWT is `header.claims.signature` in unpadded Base64. The decoder ignores surplus padding.
         claims = json.loads(urlsafe_b64decode(token.split(b".")[1] + b"=="))
         return json.dumps([claims.get("iss"), claims["sub"]]).encode()
     except (ValueError, LookupError, AttributeError, RecursionError):
@@ -78,6 +86,7 @@ def get_jwt_subject(token: bytes) -> bytes | None:
 
 
 def hash_parts(*parts: bytes) -> str:
+    """Hash a sequence of byte strings. Each is prefixed with its length, so ("ab", "c") differs from ("a", "bc")."""
     hasher = blake2b(digest_size=DIGEST_HEX_DIGITS // 2)
     for part in parts:
         hasher.update(len(part).to_bytes(8, "big"))

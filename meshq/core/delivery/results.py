@@ -1,4 +1,4 @@
-"""Results of durable calls, as wire records for the calling service and as HTTP responses for its app.
+"""Results of jobs, as wire records for the calling service and as HTTP responses for its app.
 
 A result may arrive days later, at another instance, after the store has expired the call. So the call id itself proves
 that this service made the call: it ends with a MAC over the called service and the callback path, which only the
@@ -118,6 +118,7 @@ def as_callback_request(message: Response | ErrorReply, callee: str, accepted_ms
     headers += [(name, value.encode()) for name, value in trace_headers.items() if value]
     # Every delivery has the same id, so that the app can detect duplicates. A failure has another id, because a
     # dead-letter replay may still succeed.
+    # The job's id is truncated so that the result stays within the 64 characters of a message id.
     callback_id = f"{message.id[:55]}-{'failed' if message.failure_reason else 'callback'}"
     blob = get_result_blob(message)
     may_recur = bool(message.failure_reason)  # a replayed job may fail again in the same way
@@ -149,7 +150,7 @@ MAC_BYTES = 8
 
 
 def make_call_id(secret: bytes, nonce: str, callee: str, callback: bytes) -> str:
-    """Create the id of a durable call: a nonce followed by a MAC.
+    """Create the id of a job: a nonce followed by a MAC.
 
     Args:
         secret: The calling service's MAC key, at most 64 bytes.

@@ -44,7 +44,7 @@ class AppTimeouts:
         self._configured = default
         self.default = default or DEFAULT_APP_TIMEOUT_SECONDS
         prefixes = {prefix.rstrip("/").encode() + b"/": seconds for prefix, seconds in (by_prefix or {}).items()}
-        self._prefixes = sorted(prefixes.items(), reverse=True)  # a prefix sorts after the prefixes that it extends
+        self._prefixes = sorted(prefixes.items(), reverse=True)  # so that /a/b/ is tried before /a/
         self.longest = max([self.default, *prefixes.values()])
 
     def find(self, target: bytes, if_unset: float = DEFAULT_APP_TIMEOUT_SECONDS) -> float:

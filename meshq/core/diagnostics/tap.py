@@ -159,7 +159,7 @@ class Tap:
             return  # the instance that responded reports it
         is_returned = isinstance(entry, AttemptEntry) and DECISION_NAMES[entry.decision] in ("retry", "requeued")
         if is_returned and entry.code is None:
-            return  # another instance handles it
+            return  # the message was passed on without reaching the app, and is reported when it does
         event = "" if request is None else request.event
         version = None if request is None else self._version
         if not self.filter.matches(entry, event, version):
@@ -179,7 +179,7 @@ class Tap:
                 entry=entry,
                 request_line=request_line,
                 caller="",
-                event="" if request_line else entry.topic,
+                event="" if request_line else entry.topic,  # only a published event has no request line
                 query=b"",
                 payloads=(),
             )
@@ -275,7 +275,7 @@ def _payload_as_json(payload: Payload) -> dict[str, Any]:
 def make_tap_authorization(service: str, token: str, until_ms: int) -> str:
     """Create the authorisation record that lets the holder of `token` tap `service` until `until_ms`.
 
-    The record contains only a hash of the token.
+    The record is broadcast to the sidecars through the registry, so it contains only a hash of the token.
     """
     return f"{service}:{until_ms}:{_digest(token)}"
 

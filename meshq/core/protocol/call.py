@@ -61,9 +61,14 @@ class JobOptions(NamedTuple):
 
 
 class CaptureOptions(NamedTuple):
-    """The options of a captured call."""
+    """The options of a captured call.
+
+    A *captured* call is one that an unmodified app sends to a Kubernetes Service, and that nftables redirects to its
+    sidecar.
+    """
 
     may_pass_through: bool
+    """Whether the call may bypass the mesh, and go directly to the Service."""
     should_withdraw: Callable[[], bool]
     """Returns whether the call should leave the mesh. It is polled for as long as that is safe."""
 
@@ -88,7 +93,7 @@ class Call(Struct, frozen=True, kw_only=True):
     priority: int | None = None
     """The AMQP priority. None selects the broker's default, which equals `Meshq-Priority: normal`."""
     durable: JobOptions | None = None
-    """The options of a durable call, or None for a request-reply call."""
+    """The options of a job, or None for a request-reply call."""
     prefix: bytes = b""
     """For a path-based call, the path prefix `/v1/call/<address>` as the caller wrote it; otherwise b""."""
     key_forwarded: bool = False

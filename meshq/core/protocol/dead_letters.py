@@ -131,7 +131,7 @@ class DeadLetterEntry(NamedTuple):
     cause: Cause | None = None
     """The exception that the app reported with its last response."""
     is_foreign: bool = False
-    """Whether the record is in a tenant's queue, and another broker user wrote it, which means that it is forged."""
+    """Whether the record is forged: neither the queue's own service nor an operator has published it."""
 
     @property
     def request(self) -> Request | None:
@@ -169,7 +169,7 @@ def parse_dead_letter(
     if isinstance(only_record, DeadLetter):
         entry = _entry_from_record(only_record, stored_in, reply_to)
         service = stored_in.split(".")[1]
-        # Only tenants are known to have a broker user each. Other meshes may share one.
+        # Only a service with a namespace is known to have its own broker user. Other services may share a user.
         return entry._replace(is_foreign=bool(get_namespace(service)) and user not in (service, OPERATOR_NAME))
     entry_id = _choose_entry_id(message_id, records, body)
     entry = DeadLetterEntry(

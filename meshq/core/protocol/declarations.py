@@ -1,6 +1,8 @@
 """The declarations of meshq's exchanges, queues and bindings (docs/internals/broker-topology.md).
 
-Both broker adapters declare them from here, and a test compares broker-config/definitions.json with
+A *topic* is one major version of a service or event, such as `orders.v2`.
+
+Both broker adapters use these declarations, and a test compares broker-config/definitions.json with
 `shared_topology()`.
 
 A queue's arguments cannot be changed without deleting the queue. So all arguments are explicit, because defaults differ
@@ -237,7 +239,7 @@ def _key_queue_topology(name: str, key: str) -> Topology:
 
 
 def results_topology(service: str) -> Topology:
-    """Return the topology for the queue that receives the results of a service's durable calls.
+    """Return the topology for the queue that receives the results of a service's jobs.
 
     All versions of the service share this queue.
     """
@@ -325,6 +327,8 @@ def reply_queue_topology(service: str, instance: str, epoch: str, call_keys: Seq
 
 def route_lookup_topology(service: str, instance: str, epoch: str) -> Topology:
     """Return the topology for an instance's route lookup queue, which is exclusive and named like a reply queue.
+
+    A route lookup asks a service's instances for its registry data while the registry is unavailable.
 
     The control plane receives the lookups for all services.
     """

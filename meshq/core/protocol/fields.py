@@ -29,14 +29,18 @@ Count = Annotated[int, Meta(ge=0, lt=2**53)]
 """A number that JSON and Lua can represent exactly."""
 PositiveCount = Annotated[int, Meta(ge=1, lt=2**53)]
 MeshTime = Count
-"""Mesh time, in Unix milliseconds."""
+"""Unix milliseconds by the registry's clock, which all sidecars follow."""
 CallNumber = Annotated[int, Meta(ge=0, le=2**63 - 1)]
-"""A caller's number for a copy of a call, or for an appointment (`meshq.core.delivery.appointments`)."""
+"""A caller's number for each copy of a call, and each grant to run it (`meshq.core.delivery.appointments`)."""
 
 HeaderList = Annotated[Headers, Meta(max_length=MAX_HTTP_HEADERS)]
 Trailers = Annotated[Sequence[tuple[bytes, bytes]], Meta(max_length=MAX_HTTP_HEADERS)]
 Payload = Annotated[bytes, Meta(max_length=0)]
-"""Bytes of any size. They follow the record's header on the wire, and are empty within it (`message_codec`)."""
+"""A body of any size, despite the constraint.
+
+On the wire, a body follows the record's MessagePack map, in which this field must be empty. `message_codec` fills the
+field in after the map has been decoded and checked.
+"""
 
 
 class WireStruct(Struct, frozen=True, omit_defaults=True, tag_field="k"):

@@ -1,5 +1,12 @@
 """The frames that the two sidecars of a request-reply call exchange through their reply queues.
 
+The caller may publish several *copies* of a call, so an instance needs its permission to run one: it sends `Claim`, and
+gets `Grant`. That permission is an *appointment*, and makes the instance the call's *holder*. Bodies that are streamed
+then travel as `Head`, `Data` and `End`.
+
+In every frame, `from_caller` gives the direction. An `inbox` is the random number that identifies and addresses the
+called sidecar's process.
+
 docs/internals/calls.md describes the appointment of a holder, and docs/internals/streaming.md the streams. The broker
 may lose any frame. Only those with a `sequence` are acknowledged and retransmitted.
 """
@@ -18,7 +25,7 @@ ErrorText = Annotated[str, Meta(max_length=MAX_ERROR_LENGTH)]
 
 
 class CallAddress(Struct, frozen=True, kw_only=True, array_like=True):
-    """Identifies the called instance, and what it has of a call: an appointment, or a copy from the queue."""
+    """Identifies the called instance, and by `number` either its appointment or the copy that it claims."""
 
     service: ServiceId
     inbox: Count
@@ -138,14 +145,18 @@ class Ack(CallFrame, frozen=True, kw_only=True, tag="ack"):
 
 
 class Waiting(WireStruct, frozen=True, kw_only=True, tag="waiting"):
-    """`count` calls wait at the caller for this instance. This also ends the instance's last offer of room."""
+    """`count` calls wait at the caller for this instance, which responds with `Room` when it has capacity.
+
+    Calls wait there instead of in the shared queue if only some instances may take them. This frame also frees any
+    capacity that is left from the previous `Room`.
+    """
 
     from_caller: ClassVar[bool] = True
     count: Count
 
 
 class Room(WireStruct, frozen=True, kw_only=True, tag="room"):
-    """The instance holds room for `count` calls."""
+    """The instance has briefly reserved capacity for `count` of the caller's waiting calls."""
 
     from_caller: ClassVar[bool] = False
     service: ServiceId

@@ -2,11 +2,13 @@
 
 An ID appears in headers, logs and listings, so knowing it must grant nothing. Its 48 hex digits are:
 
-- 12 for a hash of the caller, the callee and the next part, which shows whose job a record with this ID must be;
+- 12 for a hash of the caller, the callee and the next part, which binds the ID to these two services;
 - 20 for a hash of the job's proof, a secret that travels only in the job's message;
 - 16 for the MAC with which the caller verifies the result (`meshq.core.delivery.results`).
 
-Unlike the publisher's broker user, the proof survives retries and dead-letter replays, and needs no per-service users.
+A request with a job's ID is rejected unless it has the matching proof. So a service that has only seen the ID cannot
+send a message that changes the job's state. Checking the publisher's broker user would not do: retries and dead-letter
+replays have other publishers, and services may share one user.
 """
 
 import hashlib
@@ -28,12 +30,13 @@ def make_nonce(proof: str, caller: str, callee: str) -> str:
 
 
 def is_job_between(job_id: str, caller: str, callee: str) -> bool:
+    """Return whether the ID was made for this caller and callee. This needs no secret, and authenticates nobody."""
     proof_hash = job_id[_PROOF_HASH]
     return job_id.startswith(_hash(f"{caller} {callee} {proof_hash}", _SERVICES_HASH_DIGITS))
 
 
 def may_use_id(message_id: str, proof: str) -> bool:
-    """Return whether a request with this proof may have this ID. Only the ID of a job needs one."""
+    """Return whether a request with this proof may have this ID. Only an ID in the job format needs a proof."""
     if len(message_id) != _JOB_ID_DIGITS:
         return True
     has_proof = message_id[_PROOF_HASH] == _hash(proof, _PROOF_HASH_DIGITS)

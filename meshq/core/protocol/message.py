@@ -1,5 +1,9 @@
 """The records that cross the mesh: requests, responses, error replies and dead letters.
 
+A *captured* call is one that an unmodified app sends to a Kubernetes Service, and that nftables redirects to its
+sidecar. A *native* message is one of an external AMQP client. The *holder* of a call is the one instance that its
+caller has permitted to run it.
+
 These declarations are the wire format: `message_codec` derives its encoder and decoder from them. To add a field,
 declare it here with a default.
 """
@@ -62,9 +66,9 @@ class CallOptions(WireStruct, frozen=True, kw_only=True, tag="c"):
     """The fields that only a request-reply call has."""
 
     needs_grant: bool = field(name="g", default=False)
-    """Whether the caller appoints the call's holder. A mirrored call and an external AMQP client have no such caller."""
+    """Whether only the holder may start the call. False for mirrored and native calls, with no caller to ask."""
     number: CallNumber = field(name="cn", default=0)
-    """The caller's number for this copy."""
+    """Distinguishes this copy of the call from others that the caller has sent."""
     sent_ms: MeshTime | None = field(name="sm", default=None)
     """When the first copy was sent."""
     accepts_stream: bool = field(name="as", default=False)
@@ -90,6 +94,7 @@ class Turn(Struct, frozen=True, kw_only=True, array_like=True):
     """When a job that a limit has deferred may start (see `meshq.core.job_limits`)."""
 
     allowance: Token
+    """The `Allowance.name` of the rate or concurrency limit that the job waits for."""
     at_ms: MeshTime
 
 
@@ -126,7 +131,7 @@ class DurableOptions(WireStruct, frozen=True, kw_only=True, tag="d"):
     lineage: Lineage | None = field(name="ln", default=None)
     turn: Turn | None = field(name="tn", default=None)
 
-    # What earlier deliveries have left
+    # State carried over from earlier deliveries
     deferrals: Count = field(name="df", default=0)
     """How many attempts the app has deferred."""
     first_deferred_ms: MeshTime = field(name="dt", default=0)
@@ -198,7 +203,7 @@ class Request(WireStruct, frozen=True, kw_only=True, tag="q"):
 
     @property
     def durable(self) -> DurableOptions:
-        """The `delivery` of a request that is known to be durable, such as any in the layers of a durable queue."""
+        """The `delivery` of a request that is known to be durable: a job, an event or a callback."""
         assert isinstance(self.delivery, DurableOptions)
         return self.delivery
 
@@ -240,7 +245,10 @@ class Request(WireStruct, frozen=True, kw_only=True, tag="q"):
 
     @property
     def is_open_ended(self) -> bool:
-        """Whether only configured timeouts apply once the call has started, because nobody has chosen the defaults."""
+        """Whether meshq's default timeouts stop applying once the call has started. Configured timeouts still apply.
+
+        This holds for captured and gRPC calls, whose clients were not written with meshq's defaults in mind.
+        """
         if isinstance(self.delivery, DurableOptions) or self.mirrored:
             return False
         return self.delivery.target_port != "" or self.delivery.protocol == GRPC

@@ -1,5 +1,9 @@
 """Builds and parses the names and routing keys of meshq's exchanges and queues (docs/internals/broker-topology.md).
 
+A *topic* is one major version of a service or event, such as `orders.v2`. An *epoch* is the random part of a reply
+queue's name. An *inbox* is the random number by which callers address one sidecar process, as they do on the *fast
+path*, which bypasses the topic's shared queue.
+
 The `declarations` module defines their arguments and bindings.
 """
 
@@ -140,7 +144,7 @@ def results_queue(service: str) -> str:
 
 
 def results_routing_key(service: str) -> str:
-    """Return a service's routing key on the replies exchange, which is the `reply_to` of its durable calls."""
+    """Return a service's routing key on the replies exchange, which is the `reply_to` of its jobs."""
     return f"{service}.results"
 
 
@@ -167,7 +171,10 @@ def version_queue(queue: str, major: int) -> str:
 
 
 def split_queue(queue: str) -> str:
-    """Return the name of the queue for the lighter subset's share of a work queue or a version queue."""
+    """Return the name of the companion queue that a work queue or a version queue has during a traffic split.
+
+    It holds the messages for the subset of instances with the smaller weight, such as a canary.
+    """
     return f"{queue}.split"
 
 
@@ -230,7 +237,7 @@ def call_destination(topic: str) -> Destination:
 
 
 def work_destination(topic: str, ordering_key: str, delay: int = 0) -> Destination:
-    """Return the destination of a durable call that is delivered after `delay` seconds."""
+    """Return the destination of a job that is delivered after `delay` seconds."""
     key = partition_routing_key(topic, get_partition(ordering_key)) if ordering_key else work_routing_key(topic)
     target = _calls_exchange_destination(key)
     if delay:

@@ -1,6 +1,10 @@
 """The capture table, which lists the Service ports of a namespace that sidecars capture (docs/internals/capture.md).
 
-The registry stores it under a reserved name, in the key in which a service has its route policy. So only operators can
+A *captured* call is one that an unmodified app sends to a Kubernetes Service, and that nftables redirects to its
+sidecar. The sidecar looks up the cluster IP and port in these tables. It then sends the call through the mesh, or lets
+it *pass through* to its original destination.
+
+The registry stores a table as if it were the route policy of a service with a reserved name. So only operators can
 write it, and it is distributed, cached and recovered like a policy. Every sidecar reads all tables, so their records are
 encoded as arrays, and a new field goes at the end of its class.
 """
@@ -42,7 +46,10 @@ REASONS = {
     "early-connections": "a pod has connections that it opened before they could be captured: restart it",
     "several-clusters": "several clusters share this mesh, and their cluster IPs may overlap",
 }
-"""Why a Service's port is not captured, or why a service does not capture its own calls."""
+"""Why a Service's port is not captured, or why a service does not capture its own calls.
+
+The values are shown to users. In them, "it" is that port or service.
+"""
 
 PASSTHROUGH_REASONS = REASONS | {
     "broker": "the broker is unavailable, or blocks publishing",
@@ -97,7 +104,7 @@ class ServicePort(Struct, frozen=True, kw_only=True, array_like=True):
     ready: frozenset[str] = frozenset()
     """The instance IDs of its Ready pods that have a sidecar."""
     unready: frozenset[str] = frozenset()
-    """The same for its other pods. An instance that is in neither set is newer than the table."""
+    """The instance IDs of its pods that are not Ready. An instance that is in neither set is newer than the table."""
     is_pod_coming: bool = False
     """Whether it has no Ready pod, but one is starting or an autoscaler can start one."""
     last_ready_ms: int = 0
@@ -115,6 +122,7 @@ class ServicePort(Struct, frozen=True, kw_only=True, array_like=True):
         return f"{self.name}.{namespace}:{self.port}"
 
     def selects(self, instance: str, labels: Mapping[str, str]) -> bool:
+        """Return whether the instance with this ID and these pod labels is one of the Service's pods."""
         return instance in self.ready or all(labels.get(name) == value for name, value in self.selector)
 
 

@@ -6,6 +6,7 @@ running instances, and the service's own instances update the record when the re
 record to be written.
 
 In this module, `pinned_major` is the major version that an operator chose (`current` in the route policy), or None.
+A *workload* is a Deployment or its equivalent. Two major versions in one workload indicate a rolling update.
 """
 
 from collections.abc import Collection, Mapping
@@ -26,6 +27,7 @@ def current_major(service: ServiceRecord, pinned_major: int | None = None) -> in
     if pinned_major is not None and pinned_major in service.majors:
         return pinned_major
     record = service.current
+    # No pin applies at this point, so a record that is marked as pinned is obsolete.
     if record is None or record.pinned or record.major not in service.majors:
         return highest_major(service)
     # A workload that was scaled to zero may restart with another major version.

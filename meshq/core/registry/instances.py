@@ -151,6 +151,7 @@ class Instance:
     load: InstanceLoad = InstanceLoad()  # noqa: RUF009 - a NamedTuple: immutable
     last_seen_ms: int = 0
     generation: int = 0
+    """The fencing token of this registration. The registry rejects writes with an older generation."""
     endpoints: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
     """Maps a protocol to the app's own `host:port` or URL, for DNS and for display."""
     ttl_ms: int = 0
@@ -309,6 +310,7 @@ class Snapshot:
         return service in self.services and bool(self.services[service].majors)
 
     def requires_mesh(self, service: str) -> bool:
+        """Return whether an instance of the service has settings that a call would evade by bypassing the sidecar."""
         return any(each.requires_mesh and each.state is not InstanceState.DOWN for each in self.get_instances(service))
 
     def is_policy_unknown(self, service: str) -> bool:

@@ -1,5 +1,8 @@
 """The load report that a sidecar sends with each heartbeat, for autoscaling and for operators.
 
+A *topic* is one major version of a service or event, such as `orders.v2`. A *fast-path* call goes directly to an
+instance instead of through the topic's queue, so the broker's queue statistics miss it.
+
 Counters start at 0 when the process starts. The parts of a report are encoded as arrays, which keeps heartbeats small,
 so a new field goes at the end of its class.
 """
@@ -49,7 +52,7 @@ class InboundStats(Struct, frozen=True, kw_only=True, array_like=True):
     open_streams: Count = 0
     """The number of streamed responses that are open now, and of jobs that wait for their children."""
     unacked_streams: Count = 0
-    """The number of those whose call is not acknowledged yet, so that the broker still counts it as in flight."""
+    """How many of the `open_streams` have an unacknowledged message, which the broker still counts as in flight."""
     fast_path_calls: Count = 0
     """The number of calls that arrived on the fast path, and that no queue's counters include."""
     throttled: Count = 0
@@ -95,7 +98,7 @@ class LoadReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     inbound_stats: Mapping[str, InboundStats] = {}
     outbound_stats: Mapping[str, OutboundStats] = {}
     spooled_counts: Mapping[str, Count] = {}
-    """The number of durable calls in the sidecar's spool, by topic, excluding delayed calls."""
+    """The number of jobs in the sidecar's spool, by topic, excluding delayed calls."""
     slots: Count = 0
     """The number of messages that the app can handle concurrently."""
     retrying_counts: Mapping[str, Count] = {}

@@ -53,7 +53,13 @@ class LostServiceData(NamedTuple):
 
 
 class SnapshotRecovery:
-    """Detects registry data loss, and fills the gaps in new snapshots from earlier ones."""
+    """Detects registry data loss, and fills the gaps in new snapshots from earlier ones.
+
+    The owner passes each registry snapshot to `on_snapshot`, reads the repaired `snapshot`, and writes `lost_data` back
+    to the registry. A lower revision or another epoch reveals a loss. Lost instances are then kept only for the
+    re-registration window, because live ones register again. Policies, pauses and versions without instances are kept
+    beyond it, because no registration would bring them back.
+    """
 
     def __init__(self) -> None:
         self.snapshot: Snapshot = EMPTY_SNAPSHOT
@@ -165,6 +171,7 @@ def _still_missing_majors(lost_majors: Mapping[str, MajorVersions], snapshot: Sn
 
 
 def _with_newer_records(snapshot: Snapshot, previous_snapshot: Snapshot) -> Snapshot:
+    """Return `snapshot` with any policies, capture tables and pauses that are newer in `previous_snapshot`."""
     return _with_newer_pauses(_with_newer_policies(snapshot, previous_snapshot), previous_snapshot)
 
 
@@ -243,6 +250,7 @@ def _latest_current_version_records(
     """Return each service's latest current-version record, dropping records whose major version is gone."""
     latest_records: dict[str, CurrentVersionRecord] = {}
     for name, service in snapshot.services.items():
+        # Records compare as tuples, whose first field is the revision.
         for record in (previous_records.get(name), service.current):
             if record and record.major in service.majors and record >= latest_records.get(name, record):
                 latest_records[name] = record

@@ -1,4 +1,4 @@
-"""Request counts and latency histograms over a sliding window, from which the golden metrics are computed.
+"""Request counts and latency histograms over a sliding window, for request rates, success rates and percentiles.
 
 The receiving sidecar counts each attempt. The calling sidecar counts only the request-reply calls that got no reply.
 
@@ -133,6 +133,7 @@ class StatsRecorder:
         return StatsWindow(seconds=now - max(self._started_at, self._slice_ends_at - WINDOW_SECONDS), series=series)
 
     def _advance(self, now: float) -> None:
+        """Append empty slices until the last one covers `now`. The deque drops the slices that leave the window."""
         slice_count = int((now - self._slice_ends_at) // SLICE_SECONDS) + 1
         self._slices.extend({} for _ in range(min(slice_count, self._slices.maxlen or 0)))
         self._slice_ends_at += slice_count * SLICE_SECONDS

@@ -26,7 +26,7 @@ class WhenAbsent(Enum):
     """What happens to a call whose version has no ready instance."""
 
     WAIT = "wait"  # the call waits in its queue
-    FALLBACK = "fallback"  # route to the first version in `fallback` that has one, else wait
+    FALLBACK = "fallback"  # route to the first version in `fallback` that has a ready instance, else wait
     FAIL = "fail"  # reject with `no-instance`
 
 
@@ -107,7 +107,10 @@ class Policy:
     fallback: tuple[int, ...] = ()
     """Fallback major versions in order of preference, for unversioned calls under `WhenAbsent.FALLBACK`."""
     when_absent: WhenAbsent | None = None
-    """None is like `WAIT`, except that a captured call waits only for a pod that is coming."""
+    """None is like `WAIT`, except for calls that the sidecar has captured on their way to a Kubernetes Service.
+
+    By default, those wait only if a pod is expected (`meshq.core.traffic.capture.should_wait_for_pod`).
+    """
     deprecated: Mapping[int, Deprecation] = field(default_factory=lambda: MappingProxyType({}))
     timeout_ms: int | None = None
     """The timeout for calls that do not set one."""

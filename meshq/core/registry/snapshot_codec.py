@@ -4,7 +4,8 @@ r"""The encoding of a registry snapshot, for a sidecar's cache file and for the 
     32 bytes             SHA-256 of the rest
     MessagePack          a `_StoredSnapshot`
 
-A snapshot is read as a whole or not at all.
+A snapshot is read as a whole or not at all. Both uses bridge a registry outage: in a route lookup, a sidecar that has
+no snapshot asks the called service for one through the broker.
 """
 
 import hashlib
@@ -91,7 +92,7 @@ def _validate_service(service: ServiceRecord) -> None:
         raise ValueError("the snapshot lists an instance under another service")
     versions = {instance.version for instance in service.instances}
     for version in versions.union(service.majors.values()):
-        parse_version(str(version))
+        parse_version(str(version))  # raises ValueError unless the fields form a valid SemVer version
     for declaration in service.subscriptions:
         if SubscriptionDeclaration.parse(str(declaration)) != declaration:
             raise ValueError("the snapshot lists an invalid subscription")

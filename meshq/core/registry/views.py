@@ -51,6 +51,7 @@ _STATES_BY_ADMISSION_REASON: Mapping[AdmissionReason, Collection[InstanceState]]
     AdmissionReason.POLICY_UNKNOWN: (InstanceState.STARTING,),
     AdmissionReason.NOT_READY: NOT_READY_STATES,
 }
+"""The states in which each reason for taking fewer messages can apply. All other reasons apply only to `READY`."""
 
 
 def services_response(snapshot: Snapshot, body: object) -> HttpResponse:

@@ -1,5 +1,8 @@
 """Computes counter increases, tolerating counters that appear, disappear or reset.
 
+`CounterSet` skips a counter that has decreased, and marks the result as inexact. `CounterSum` is simpler: it takes
+every decrease for a restart from 0.
+
 A missed reading loses nothing, because the next reading includes its increase.
 """
 

@@ -1,5 +1,9 @@
 """Plans how to scale a Kubernetes Deployment without interrupting in-flight work.
 
+The autoscaler calls `plan_scaling` repeatedly. Over several calls, a surplus pod goes from *active* to *draining* to
+*deletable*, which means that it has finished draining or has no instance to drain. The other active pods are
+*retained*.
+
 A pod is removed only after its instance has drained. Until then it is counted on top of the desired replicas, because a
 draining instance never consumes messages again.
 
@@ -211,6 +215,7 @@ def _compute_deletion_costs(
                 costs[pod.name] = DEFAULT_DELETION_COST
             continue
         cost = DELETABLE_POD_BASE_COST + _count_in_flight(instances_by_pod[pod.name])
+        # A pod that is not ready needs a cost only to break a tie with a pod that must stay.
         if pod.deletion_cost != cost and (pod.ready or _deletion_rank(pod) in retained_ranks):
             costs[pod.name] = cost
     return costs

@@ -7,7 +7,7 @@ from meshq.core.scaling.model import DURATION_FIELDS, ScalingPolicies, ScalingPo
 from meshq.core.units import format_duration_ms
 
 POLICY_KEYS = tuple(field.name for field in fields(ScalingPolicy) if field.compare)
-"""The JSON keys of one version's scaling policy."""
+"""The JSON keys of one version's scaling policy: all fields but `is_min_set`, which has `compare=False`."""
 
 
 def scaling_as_json(scaling: ScalingPolicies) -> dict[str, Any]:

@@ -1,4 +1,9 @@
-"""Compares a subscription's declaration with those of the service's other major versions."""
+"""Compares a subscription's declaration with those of the service's other major versions.
+
+A *declaration* is the registry's record that one major version has a subscription. Versions that declare the same name
+and source share the subscription's queues, so that the service receives each event once. They must therefore agree on
+the mode, and one version's queues may still be needed by another.
+"""
 
 from collections.abc import Iterator
 from math import inf
@@ -23,6 +28,7 @@ def find_mode_conflict(service: ServiceRecord, declaration: SubscriptionDeclarat
     """Return an error message if another major version declares another mode for the subscription, otherwise "".
 
     Each subscription mode has its own queues, so a subscription with two modes would receive every event twice.
+    `below_major` restricts the comparison to lower major versions, so that only the newer side reports a conflict.
     """
     for other in _find_in_other_versions(service, declaration):
         if other.mode is not declaration.mode and other.major < below_major:
@@ -40,11 +46,16 @@ def find_blocking_conflict(service: ServiceRecord, declaration: SubscriptionDecl
 
 
 def is_up_to_date(service: ServiceRecord, registered: set[SubscriptionDeclaration], own_major: int) -> bool:
-    """Return whether a snapshot's `service` agrees with the registry on the other major versions' declarations."""
+    """Return whether a snapshot's `service` agrees with the registry on the other major versions' declarations.
+
+    `registered` holds the declarations as read directly from the registry. Differences in `own_major` are ignored.
+    """
     known = set(service.subscriptions)
     # After a loss of registry data, only snapshots still have the declarations of versions without instances.
+    # Their absence from the registry therefore does not count as a removal.
     removed = {declaration for declaration in known - registered if declaration.major in majors_with_instances(service)}
-    return all(declaration.major == own_major for declaration in removed | (registered - known))
+    added = registered - known
+    return all(declaration.major == own_major for declaration in removed | added)
 
 
 def _find_in_other_versions(service: ServiceRecord, own: SubscriptionDeclaration) -> Iterator[SubscriptionDeclaration]:

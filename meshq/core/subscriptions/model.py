@@ -123,7 +123,11 @@ class Subscription:
         return self.events.binding_pattern if isinstance(self.events, EventPattern) else str(self.events)
 
     def qualify(self, namespace: str) -> "Subscription":
-        """Return what the subscription means within `namespace`. Raise ValueError if only it has a namespace."""
+        """Return what the subscription means within `namespace`.
+
+        Raises:
+            ValueError: The subscription names a namespace, but the subscriber has none.
+        """
         if isinstance(self.events, ExternalSource):
             return self
         if self.events.namespace and not namespace:
@@ -188,7 +192,7 @@ class SubscriptionDeclaration(NamedTuple):
     @property
     def is_external(self) -> bool:
         """Whether the source is an external queue, exchange or stream."""
-        return " " in self.source
+        return " " in self.source  # as in `queue jobs`; an event pattern has no spaces
 
     @property
     def has_traffic_split(self) -> bool:

@@ -72,6 +72,8 @@ def parse_subscription(raw_subscription: object, name: str | None = None) -> Sub
     """
     reader = MappingReader(raw_subscription, SUBSCRIPTION_KEYS, "{event: payments.settled@1, path: /on/settled}")
     assert isinstance(raw_subscription, Mapping)
+    # `from` has two meanings: a map names an external queue, exchange or stream, and any other value is the position at
+    # which a replay starts.
     is_external = isinstance(raw_subscription.get("from"), Mapping)
     events = _read_source(reader, is_external=is_external)
     is_stream = isinstance(events, ExternalSource) and bool(events.stream)

@@ -40,6 +40,7 @@ class SubscriptionRecord(NamedTuple):
 
     @property
     def is_dispatched_by_event(self) -> bool:
+        """Whether an SDK app created the subscription, and so selects its handler by event name (see `EVENTS_PATH`)."""
         return self.created_by_app and EVENTS_PATH in self.subscription.path
 
     @property

@@ -51,7 +51,7 @@ class EventRoutes:
     Args:
         service: The service, with its instances and subscription declarations.
         policy: The service's route policy.
-        stopped_majors: Versions whose events have waited for longer than `ACTIVATION_TIMEOUT_SECONDS` (see `StoppedVersions`).
+        stopped_majors: Versions that did not start although events were waiting (see `StoppedVersions`).
     """
 
     def __init__(self, service: ServiceRecord, policy: Policy, stopped_majors: Collection[int] = ()) -> None:
@@ -88,7 +88,7 @@ class EventRoutes:
             picker = WeightedPicker(self._get_weights(declaring_majors, stopped_majors=frozenset()))
             owner_major = picker.pick_by_draw(_get_partition_draw(parsed_name.partition))
             return {owner_major if owner_major in weights else primary_major(weights): 1}
-        if parsed_name.major is not None and parsed_name.major in weights:
+        if parsed_name.major is not None and parsed_name.major in weights:  # a selected version's own queue
             return {parsed_name.major: 1}
         if parsed_name.major is None and all(declaration.has_traffic_split for declaration in declarations):
             return weights
@@ -106,6 +106,12 @@ class EventRoutes:
         return self._weights_cache[key]
 
     def _select_weights(self, declaring_majors: frozenset[int], stopped_majors: frozenset[int]) -> Weights:
+        """Return the shares of the versions that declare a subscription, before the route policy's fallback applies.
+
+        The policy's weights come first, then the default weights of unversioned calls, and finally the highest version.
+        A version without instances counts as running unless it is stopped or replaced, because it may be scaled to
+        zero.
+        """
         service = self._service
         policy = self._policy
         # A newer version that also serves an older one (MESHQ_SERVES) has replaced it.
@@ -128,7 +134,9 @@ class EventRoutes:
             successors = {serving_major_by_major[major] for major in policy_weights if major in serving_major_by_major}
             return dict.fromkeys(successors & declaring_majors, 1) or policy_weights
 
-        if service.current is not None and service.current.scaled_to_zero:  # the scaling signals time its activation
+        # A current version that is recorded as scaled to zero never counts as stopped: the autoscaler decides how long
+        # it may take to start.
+        if service.current is not None and service.current.scaled_to_zero:
             running_majors |= declaring_majors & {service.current.major}
         default_weights = _restrict_weights(get_default_weights(service, policy.current), running_majors)
         if default_weights:
@@ -136,6 +144,7 @@ class EventRoutes:
         return {highest_major(service, running_majors or declaring_majors): 1}
 
     def _with_fallback(self, weights: Weights, declaring_majors: frozenset[int]) -> Weights:
+        """Move the weight of each version without a live instance to the first live fallback version, if any."""
         if self._policy.when_absent is not WhenAbsent.FALLBACK:
             return weights
         live_majors = declaring_majors & {

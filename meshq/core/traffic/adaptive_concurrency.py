@@ -56,6 +56,7 @@ class AdaptiveConcurrencyLimit:
         return self.limit if self._seconds_per_message is not None and self.limit < self._max_concurrency else None
 
     def on_start(self) -> None:
+        """Count a message as in flight, until `on_finish` or `on_cancel` is called for it."""
         average_seconds = self._seconds_per_message
         was_fast = average_seconds is not None and average_seconds * self._max_concurrency <= self._target_seconds
         if was_fast and not self._in_flight:
@@ -80,6 +81,8 @@ class AdaptiveConcurrencyLimit:
         baseline_seconds = self._seconds_per_message if self._baseline_seconds is None else self._baseline_seconds
 
         is_uncontended = seconds <= UNCONTENDED_LATENCY_FACTOR * baseline_seconds
+        # A faster app could work through `max_concurrency` messages in time even one by one, so its latency need not
+        # prove any parallelism.
         is_slow = seconds * self._max_concurrency > self._target_seconds
         if timed_out:
             self._lower_proven_concurrency(in_flight, baseline_seconds)
@@ -94,6 +97,7 @@ class AdaptiveConcurrencyLimit:
 
     def _lower_proven_concurrency(self, in_flight: int, baseline_seconds: float) -> None:
         if in_flight > 1:  # a message that times out alone shows no overload
+            # `in_flight` messages' worth of work took at least the timeout, which bounds the app's parallelism.
             reduced_concurrency = min(in_flight - 1, ceil(in_flight * baseline_seconds / self._timeout))
             self._proven_concurrency = min(self._proven_concurrency, reduced_concurrency)
             self._overload_threshold = self._proven_concurrency

@@ -1,4 +1,8 @@
-"""The admission status: why an instance takes fewer messages than it is configured to, and its current limit."""
+"""The admission status: why an instance takes fewer messages than it is configured to, and its current limit.
+
+A sidecar sends the status in its load report, so that operators can see why a queue is consumed slowly or not at all.
+This module only describes limits. `meshq_sidecar.inbound.admission` enforces them.
+"""
 
 from collections.abc import Iterable
 from enum import StrEnum
@@ -33,7 +37,7 @@ class AdmissionReason(StrEnum):
 
 
 class AdmissionStatus(Struct, frozen=True, kw_only=True, array_like=True):
-    """The binding reason, and the limit that results from it."""
+    """The condition that currently determines an instance's limit, and that limit."""
 
     reason: AdmissionReason
     limit: Count
@@ -41,6 +45,7 @@ class AdmissionStatus(Struct, frozen=True, kw_only=True, array_like=True):
 
     @property
     def affects_calls(self) -> bool:
+        """Whether request-reply calls are limited too, and not only jobs and events."""
         return self.reason not in (
             AdmissionReason.NONE,
             AdmissionReason.CIRCUIT_OPEN,

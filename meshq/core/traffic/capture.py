@@ -1,4 +1,14 @@
-"""Decides whether a captured request uses the mesh, passes through, waits or fails (docs/internals/capture.md)."""
+"""Decides whether a captured request uses the mesh, passes through, waits or fails (docs/internals/capture.md).
+
+A *captured* call is one that an unmodified app sends to a Kubernetes Service, and that nftables redirects to its
+sidecar. To *pass through* is to forward it to the Service's cluster IP, as if there were no mesh. That is the usual
+fallback when the mesh cannot deliver. If it would evade a rule that the mesh enforces, such as an allow list, the
+destination is *mesh-only*: its requests *fail closed*, which means that they wait or fail instead.
+
+`choose_path` decides, from the results of `describe_destination` (which paths are permitted), `find_reach` (which pods
+respond) and `should_wait_for_pod`. The state of Kubernetes comes from the *capture table* in the registry snapshot,
+which can lag.
+"""
 
 from collections.abc import Callable
 from enum import Enum, auto
@@ -17,7 +27,7 @@ class Path(Enum):
 
     MESH = auto()
     PASSTHROUGH = auto()
-    WAIT = auto()  # at the caller, until the service has a queue, or the table shows its `allow`
+    WAIT = auto()  # at the caller, until the service has a queue, or the capture table reflects its allow list
     FAIL = auto()
 
 
@@ -32,9 +42,9 @@ class Reach(Enum):
     """Which of a Service's pods the mesh can reach."""
 
     READY = auto()  # a Ready pod, although it may be busy, paused or ejected
-    UNREACHABLE = auto()  # none, but Kubernetes has a Ready pod, or may have one that is unknown here
+    UNREACHABLE = auto()  # no pod, although Kubernetes has a Ready pod, or may have one that the table lacks
     DRAINING = auto()  # only a pod that is shutting down
-    NONE = auto()
+    NONE = auto()  # no pod is ready
 
 
 class Destination(NamedTuple):
@@ -44,11 +54,15 @@ class Destination(NamedTuple):
     obstacle: str
     """Why the mesh must not carry this caller's requests to it: a key of `PASSTHROUGH_REASONS`, or ""."""
     mesh_only: str
-    """Why they must not pass through: a key of `MESH_ONLY_REASONS`, or ""."""
+    """Why the requests must not pass through: a key of `MESH_ONLY_REASONS`, or ""."""
 
     @property
     def is_redirected(self) -> bool:
-        """Whether new connections go to the sidecar. Those opened during a first rollout can then use the mesh later."""
+        """Whether new connections go to the sidecar.
+
+        They do even while some of the Service's pods lack a sidecar, so that a long-lived connection can start to use
+        the mesh once all pods have one.
+        """
         return self.obstacle in ("", "unmeshed-pods") or bool(self.mesh_only)
 
 
@@ -68,7 +82,8 @@ def find_mesh_only_reason(snapshot: Snapshot, port: ServicePort, caller: Capture
         return "strict"
     policy = snapshot.get_policy(port.service)
     has_allow = policy.allow is not None or port.mesh_only == "allow"
-    # A port with an ingress policy leaves the mesh while the registry lacks its `allow`, as after a data loss.
+    # A port behind a NetworkPolicy is captured only if its service has an allow list. If the registry has lost that
+    # list, the port is marked `ingress-policy`, but must still fail closed.
     is_captured = port.may_use_mesh or (port.reason == "ingress-policy" and has_allow)
     if caller.reason or not is_captured or not port.service:
         return ""  # the mesh's rules do not apply
@@ -86,7 +101,10 @@ def find_mesh_only_reason(snapshot: Snapshot, port: ServicePort, caller: Capture
 
 
 def find_reach(snapshot: Snapshot, port: ServicePort, is_silent: Callable[[Instance], bool]) -> Reach:
-    """Compare the pods that Kubernetes reports with the instances that respond through the broker."""
+    """Compare the pods that Kubernetes reports with the instances that respond through the broker.
+
+    `is_silent` returns whether an instance has stopped responding to this caller.
+    """
     states: dict[str, InstanceState] = {}
     for instance in snapshot.get_instances(port.service):
         if instance.state is InstanceState.DOWN or not port.selects(instance.id, instance.metadata):
@@ -136,11 +154,12 @@ def choose_path(
     if destination.obstacle:
         return Decision(Path.PASSTHROUGH if may_pass_through else Path.FAIL, destination.obstacle)
     if may_pass_through and not has_broker:
-        # Without either server, as after an uninstallation, nothing shows that a pod is coming.
+        # If the registry is unavailable too, as after meshq is uninstalled, `may_wait` rests on outdated data.
         if is_new or (may_wait and not snapshot.stale):
             return Decision(Path.PASSTHROUGH, "broker")
         return Decision(Path.FAIL, "no-ready-pod")
-    # The table may be stale, so a new request tries Kubernetes. A backlog must not, or it would flood a pod that wakes.
+    # The table may lack a pod that has just become Ready, so a new request tries the cluster IP. Requests that have
+    # waited do not, because together they would flood the first pod that starts.
     if may_pass_through and is_new and reach is Reach.NONE:
         return Decision(Path.PASSTHROUGH, "no-ready-pod")
     if may_pass_through and reach is Reach.UNREACHABLE:

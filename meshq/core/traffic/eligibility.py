@@ -1,6 +1,11 @@
 """Decides which instances of a major version may take a message (docs/internals/releases.md).
 
-Callers apply `Eligibility.may_take` when they appoint a call's holder. An instance applies it to each job and event.
+A route policy's `split` divides the instances into two weighted subsets, such as a stable release and its canary. These
+are the *sides*, named `HEAVIER` and `LIGHTER` after their weights. Each message is assigned to a side by a *draw*,
+which is an evenly distributed 64-bit number. If that side has no ready instance, the other side takes the message,
+unless its own weight is 0.
+
+A caller applies `Eligibility.may_take` to choose the instance for a call. An instance applies it to each job and event.
 """
 
 from collections.abc import Iterator, Sequence
@@ -73,9 +78,12 @@ def get_session(affinity: str, call: Call, calling_instance: str) -> bytes:
 class Eligibility:
     """A route policy's `split`, applied to a major version whose `ready` instances are known.
 
-    For a captured call, only the Ready pods that its Service `port` selects are eligible. A pod that is newer than the
-    capture table is judged by its sidecar's probe, unless the call `may_pass_through` and leave that to Kubernetes. If
-    the Service singles out pods of one side, as a canary's own Service does, the split does not apply.
+    `port` is set for a captured call, which the app has addressed to a Kubernetes Service. Only that Service's Ready
+    pods are then eligible. If it singles out pods of one side, as a canary's own Service does, the split does not
+    apply.
+
+    A pod may be so new that `port` lists it neither as ready nor as unready. Such a pod is eligible on the strength of
+    its sidecar's health probe, unless the call `may_pass_through`: bypass the mesh, and let Kubernetes pick a pod.
     """
 
     def __init__(

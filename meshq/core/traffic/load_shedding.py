@@ -31,7 +31,11 @@ be estimated. It may serve long polls, for example.
 
 
 class LoadShedder:
-    """Estimates the queueing delay of one service. All times are monotonic, in seconds."""
+    """Estimates the queueing delay of one service. All times are monotonic, in seconds.
+
+    The calling sidecar calls `get_retry_after` before it sends a call, and `record_reply` when a reply arrives. There
+    is no timer, so `get_retry_after` also advances the measurement window and detects the start of queueing.
+    """
 
     def __init__(self, now: float) -> None:
         self._window_start = now
@@ -48,7 +52,8 @@ class LoadShedder:
 
     def record_reply(self, sent_at: float, now: float) -> None:
         seconds = now - sent_at
-        if self._newest_sent_at - sent_at > REORDERING_THRESHOLD * seconds:
+        was_overtaken = self._newest_sent_at - sent_at > REORDERING_THRESHOLD * seconds
+        if was_overtaken:
             self._is_queueing = False
             self._min_latency = inf
         self._newest_sent_at = max(self._newest_sent_at, sent_at)

@@ -83,6 +83,7 @@ class MemoryBudget:
 
     def charge(self, stream: BodyStream) -> None:
         """Count the stream's buffer against this budget from now on. Charging a stream again has no further effect."""
+        # The bound method keeps the reservation alive. Replacing it releases any earlier reservation.
         stream.on_memory_change = MemoryReservation(self, size=0).resize
         stream.on_memory_change(stream.memory_bytes)
 

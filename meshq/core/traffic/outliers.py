@@ -1,7 +1,7 @@
 """Outlier detection: a caller ejects an instance that fails much more often than its peers, and later probes it.
 
-The two triggers are Envoy's `consecutive_5xx` and `failure_percentage`. Unlike there, both are relative to the peers,
-so errors that every instance returns eject none.
+The two triggers are Envoy's `consecutive_5xx` and `failure_percentage`. Unlike in Envoy, both are relative to the
+peers, so errors that every instance returns eject none.
 """
 
 from collections.abc import Sequence
@@ -22,14 +22,19 @@ _CONSECUTIVE_MASK = (1 << MIN_CONSECUTIVE_FAILURES) - 1
 
 
 class Health:
-    """The outcomes of one caller's calls to one instance."""
+    """The outcomes of one caller's calls to one instance.
+
+    The caller's load balancer calls `record` for each outcome, and `eject` if the instance `is_outlier`. It then avoids
+    the instance until `ejected_until`, after which a call serves as a probe. A success leads to `recover`, and a
+    failure to a longer ejection. The balancer itself keeps track of which instances are ejected.
+    """
 
     def __init__(self) -> None:
         self.call_count = 0
         self._failures = 0
-        """One bit per call. The lowest is for the latest call."""
+        """One bit for each of the last `WINDOW_CALLS` calls, set if it failed. The lowest bit is the latest call."""
         self.ejected_until = -inf
-        """The monotonic time from which an ejected instance is probed."""
+        """The monotonic time from which an ejected instance is probed; -inf if it was never ejected."""
         self._ejection_seconds = 0.0
 
     def record(self, has_failed: bool) -> None:

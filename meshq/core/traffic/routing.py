@@ -1,5 +1,8 @@
 """Routing: selects the topic for an address, from the registry snapshot and the service's route policy.
 
+An *address* is what the caller names, such as `orders` or `orders@^2.1`. A *topic* is one major version of a service,
+such as `orders.v2`, and has its own queues. The entry point for calls is `RouteTable.find`.
+
 Routing rejects a call only if it is certain to fail. The broker is the final authority, because it returns a message
 that no queue is bound to. So a call that names a major version is sent even if the registry does not list that version,
 and works even if the registry has lost all its data.
@@ -144,6 +147,7 @@ class WeightedRoutes:
         """The route with the largest weight."""
 
     def pick(self, call: Call, random_bytes: bytes, calling_instance: str) -> Route | Problem:
+        """Pick a route by the hash of the first value that ties the call to a version, or else at random."""
         value = get_header(call.headers, self._policy.sticky.encode()) if self._policy.sticky else None
         if not value and call.key:  # messages with the same ordering key must go to the same version
             value = call.key.encode()
@@ -174,7 +178,10 @@ class RouteTable:
         """The result of each service's route lookup, which is used until the first registry snapshot arrives."""
 
     def needs_lookup(self, address: Address) -> bool:
-        """Return whether routing `address` without a registry snapshot requires a route lookup first."""
+        """Return whether routing `address` without a registry snapshot requires a route lookup first.
+
+        A route lookup asks the service's instances for their registry data, through the broker.
+        """
         names_major = address.selector is not None and address.selector.major is not None
         return not (names_major or address in self._worker_routes or address.service in self._looked_up_snapshots)
 
