@@ -1,4 +1,9 @@
-"""The `Clock` implementations: the system clock, and a manual clock for tests."""
+"""The `Clock` implementations: the system clock, and a manual clock for tests.
+
+A clock gives monotonic time for local durations, and *mesh time* for timestamps that processes exchange, such as
+deadlines. Mesh time is the registry's clock in Unix milliseconds, so it does not depend on the hosts' clocks agreeing.
+Until the first call of `synchronize`, the local wall clock stands in for it.
+"""
 
 import time
 from collections import deque

@@ -130,6 +130,7 @@ class GroupCommitter(Generic[C]):
         While writes are failing, this returns after `RETRY_INTERVAL_SECONDS` even without new changes.
         """
         with self._condition:
+            # Pause before retrying a failed write, unless a sender is waiting to have its changes accepted or rejected.
             if self.last_error and not self._closing and all(callback.retry for callback in self._changes.callbacks):
                 self._condition.wait(RETRY_INTERVAL_SECONDS)
             while not (self._changes or self._closing or self.last_error):
@@ -191,6 +192,8 @@ class _Batch:
 
 class SqliteFile:
     """An exclusively locked SQLite file, with a writer thread and a read connection for the event loop.
+
+    This is a base class. A subclass queues its writes with `_committer`, and reads from `_read_db`.
 
     Args:
         path: The file, which is created if necessary.

@@ -80,6 +80,10 @@ class SharedTimeLimit:
             raise TimeoutError
 
     def _expire(self, due_at: float) -> None:
+        """Cancel the tasks whose deadline has passed, and set the timer for the next deadline.
+
+        `due_at` is the time for which the timer was set. It counts as reached even if the timer fires slightly early.
+        """
         loop = asyncio.get_running_loop()
         self._timer = None
         while self._deadlines:

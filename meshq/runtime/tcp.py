@@ -67,7 +67,7 @@ async def resolve(host: str) -> list[str]:
 
 def _start_lookup(host: str) -> Future[list[str]]:
     with suppress(ValueError):
-        ipaddress.ip_address(host)
+        ipaddress.ip_address(host)  # raises ValueError for a host name; an IP address needs no lookup
         literal = Future[list[str]]()
         literal.set_result([host])
         return literal

@@ -54,7 +54,8 @@ FLUSH_TIMEOUT_SECONDS = 2.0
 CLOCK_OFFSET_TOLERANCE_SECONDS = 0.002
 """Tolerance for jitter in the offset between mesh time and the monotonic clock.
 
-Mesh time is rounded down to milliseconds, so a smaller offset within this tolerance is ignored as a rounding error.
+Mesh time (the registry's clock) is rounded down to milliseconds, so a decrease of the offset within this tolerance is
+ignored as a rounding error.
 """
 _TRACEPARENT_HEADER = b"traceparent"
 # Its value is `00-<trace ID>-<span ID>-<flags>`, in hexadecimal.
@@ -114,7 +115,7 @@ class OtelTracer:
     def start_call(self, call: Call, message_id: str) -> Call:
         parent = _get_parent(call.headers, message_id)
         if not self._is_sampled(parent):
-            if isinstance(parent, bytes):
+            if isinstance(parent, bytes):  # the message already has a `traceparent`
                 return call
             return replace(call, headers=self._build_unsampled_headers(call.headers, parent))
         operation = "call" if call.durable is None else "send"
@@ -206,7 +207,7 @@ class OtelTracer:
     def start_attempt(self, attempt_key: Hashable, request: Request, topic: str, fetched_at: float) -> Request:
         parent = _get_parent(request.headers, request.id)
         if not self._is_sampled(parent):
-            if isinstance(parent, bytes):
+            if isinstance(parent, bytes):  # the message already has a `traceparent`
                 return request
             return replace(request, headers=self._build_unsampled_headers(request.headers, parent))
         kind = SpanKind.CONSUMER if request.is_durable else SpanKind.SERVER
@@ -301,7 +302,7 @@ class OtelTracer:
     ) -> Span | None:
         """Start a span. Return None if it is not sampled."""
         context = None
-        if isinstance(parent, int):
+        if isinstance(parent, int):  # a new trace
             self._id_generator.trace_id = parent
         else:
             flags = int(parent[_FLAGS_FIELD], 16)
