@@ -1,4 +1,9 @@
-"""Renders an access policy as RabbitMQ and Redis users, and as Kubernetes Secrets and NetworkPolicies."""
+"""Renders an access policy as RabbitMQ and Redis users, and as Kubernetes Secrets and NetworkPolicies.
+
+The access policy is the file, read by `meshq policy`, that lists what each service may call, publish and subscribe to.
+Each service gets one user on RabbitMQ (the broker) and one on Redis (the registry). `OPERATOR_NAME` is the additional
+user of `meshq control`, which has access to the whole mesh.
+"""
 
 import hmac
 import json

@@ -1,4 +1,8 @@
-"""Handles admission reviews for new pods, with a patch that adds the same sidecar as `meshq inject`."""
+"""Handles admission reviews for new pods, with a patch that adds the same sidecar as `meshq inject`.
+
+The pod's mesh service is usually named after the Kubernetes Service that selects it. All pods of one revision must get
+the same name, so the name of a sibling (an injected pod with the same owner and revision) takes precedence.
+"""
 
 import asyncio
 import json
@@ -153,7 +157,11 @@ def _with_annotations(pod: dict[str, Any], annotations: dict[str, str]) -> dict[
 async def _choose_capture(
     request: AdmissionRequest, defaults: SidecarDefaults, api: ObjectLister | None
 ) -> tuple[SidecarDefaults, list[str]]:
-    """Apply the namespace's `meshq.io/capture`. Omit the init container, with a warning, if it might be rejected."""
+    """Return `defaults` adjusted to the namespace's `meshq.io/capture`, and any warnings.
+
+    Capture redirects the app's calls to Kubernetes Services into the sidecar. The init container that installs the
+    rules needs NET_ADMIN, so it is omitted, with a warning, if Pod Security admission might reject the pod.
+    """
     without_rules = defaults._replace(installs_capture_rules=False)
     if api is None or get_capture_choice(request.pod["metadata"]) == "disabled":
         return without_rules, []
@@ -183,7 +191,10 @@ async def _choose_capture(
 
 
 async def _inject(request: AdmissionRequest, defaults: SidecarDefaults, api: ObjectLister | None) -> InjectedPod:
-    """Inject a sidecar, using the current state of the namespace. A cache could miss a new Service."""
+    """Inject a sidecar, waiting briefly for the pod's Service if the service name depends on it.
+
+    Each attempt queries the API server, because a cache could miss a new Service.
+    """
     pod = request.pod
     workload = get_workload(request.pod)
     if api is None or workload.kind in JOB_KINDS:
@@ -197,7 +208,9 @@ async def _inject(request: AdmissionRequest, defaults: SidecarDefaults, api: Obj
                 previous = await _find_sibling_injection(pod, namespace_path, api)
                 services = await _find_selecting_services(pod, namespace_path, api)
         except (KubernetesApiError, TimeoutError) as error:
-            inject(pod, workload, defaults)  # raises for a pod that gets no sidecar, such as a database
+            # Called only for its InjectionError: the failed lookup must not block a pod that gets no sidecar anyway,
+            # such as a database.
+            inject(pod, workload, defaults)
             raise KubernetesApiError(str(error) or "the Kubernetes API did not respond in time") from error
         injected_pod = inject(pod, workload, defaults, DetectionContext(services, previous))
         is_name_final = previous is not None or not injected_pod.lacks_service

@@ -1,4 +1,18 @@
-"""Decides which of a namespace's Service ports are captured (docs/internals/capture.md). It performs no I/O."""
+"""Decides which of a namespace's Service ports are captured (docs/internals/capture.md). It performs no I/O.
+
+A call to a Kubernetes Service is captured if the caller's sidecar intercepts it and sends it through the mesh instead
+of directly to a pod. The controller calls `build_table` for each namespace, and all sidecars read the resulting capture
+table. It has a `ServicePort` row for each port of each Service, and a `CaptureCaller` row for each mesh service that
+makes calls.
+
+Terms in this module:
+
+- reason: why a row is not captured, as a code such as `headless`. "" means that nothing prevents capture.
+- choice: an object's `meshq.io/capture`: `enabled`, `disabled`, `strict`, or "" if it is not set. With `strict`, calls
+  fail instead of bypassing the mesh.
+- entry: one item of a Service's `spec.ports`.
+- meshed: a pod that has a sidecar.
+"""
 
 import re
 import time
@@ -63,7 +77,7 @@ class Template(NamedTuple):
     """The ports that receive explicit mesh calls. Without one, the sidecar consumes no calls."""
     admin_port: str = ""
     requires_mesh: bool = False
-    """Whether its annotations set what `Instance.requires_mesh` reports."""
+    """Whether the sidecar enforces a concurrency limit or sends an app token, which a direct call would lack."""
 
 
 class Pod(NamedTuple):
@@ -81,11 +95,11 @@ class Access(NamedTuple):
     """The access rules of a namespace's services."""
 
     callees: Mapping[str, tuple[str, ...] | None] = MappingProxyType({})
-    """The `CaptureCaller.callees` of each service with an `access` block, and under "" the default."""
+    """The services that each service with an `access` block may call; None for all. The key "" holds the default."""
     restricted: Collection[str] = ()
     """The services whose MeshService has `allow`, even if the registry lacks it."""
     policy_services: tuple[str, ...] | None = ()
-    """The value of `CaptureTable.policy_services`; None while the broker's users have not been read."""
+    """The services whose users `meshq policy` manages; None while the broker's users have not been read."""
 
 
 class Namespace(NamedTuple):
@@ -100,7 +114,7 @@ class Namespace(NamedTuple):
     is_strict: bool = False
     access: Access = Access()
     autoscaled: Collection[str] = ()
-    """The results of `get_woken_workload`."""
+    """The names of the workloads that an autoscaler scales from zero."""
 
 
 # --- Kubernetes objects -----------------------------------------------------------------------------------------------
@@ -167,20 +181,23 @@ def _find_start_ms(pod: KubeObject, ready_condition: KubeObject) -> int | None:
     # Timestamps in RFC 3339 sort chronologically.
     started = max([(state.get("running") or {}).get("startedAt") or "" for state in states], default="")
     if started and (ready_condition.get("lastTransitionTime") or "") > started:
-        return None
+        return None  # it became unready after its last container had started
     started = started or pod["metadata"].get("creationTimestamp")
     return round(1000 * datetime.fromisoformat(started).timestamp()) if started else None
 
 
 def select_service(service: KubeObject) -> KubeObject:
+    """Reduce a Service to the fields of its `spec`, plus its `name` and its capture `choice`."""
     return {"name": service["metadata"]["name"], "choice": get_capture_choice(service["metadata"]), **service["spec"]}
 
 
 def get_woken_workload(autoscaler: KubeObject) -> str:
     """Return the workload that a HorizontalPodAutoscaler, or the KEDA that owns it, scales from zero; "" if none."""
-    is_kedas = any(owner["kind"] == "ScaledObject" for owner in autoscaler["metadata"].get("ownerReferences") or ())
+    is_owned_by_keda = any(
+        owner["kind"] == "ScaledObject" for owner in autoscaler["metadata"].get("ownerReferences") or ()
+    )
     spec = autoscaler["spec"]
-    return str(spec["scaleTargetRef"]["name"]) if is_kedas or spec.get("minReplicas") == 0 else ""
+    return str(spec["scaleTargetRef"]["name"]) if is_owned_by_keda or spec.get("minReplicas") == 0 else ""
 
 
 # --- ports ------------------------------------------------------------------------------------------------------------
@@ -308,7 +325,10 @@ class _TableBuilder:
         return CaptureTable(ports=self._list_ports(), callers=callers, policy_services=self._policy_services)
 
     def _estimate_comparisons(self) -> int:
-        """Return the cost of matching each template, real or recalled, with each port and NetworkPolicy term."""
+        """Return the cost of matching each template with each port and NetworkPolicy term.
+
+        Each Service counts as one more template, for the stand-in of `_recall_templates`.
+        """
         services = self._namespace.services
         port_count = sum(max(1, len(service.get("ports") or ())) for service in services)
         selectors = [policy.get("podSelector") or {} for policy in self._policies]
@@ -316,6 +336,7 @@ class _TableBuilder:
         return (len(self._groups) + len(services)) * (port_count + term_count)
 
     def _list_callers(self, reason: str) -> tuple[CaptureCaller, ...]:
+        """Return a row for each known service, and a default row with the name "". `reason`, if set, applies to all."""
         callees = {**self._namespace.access.callees, **dict.fromkeys(self._policy_services, ())}
         templates: dict[str, list[Template]] = {service: [] for service in ("", *callees)}
         for group in self._groups:
@@ -332,10 +353,12 @@ class _TableBuilder:
         )
 
     def _check_caller(self, templates: Sequence[Template]) -> str:
+        """Return the reason why the outgoing calls of a service with these pods are not captured."""
         if not templates:  # its next pod may have any labels
             return "egress-policy" if any("Egress" in policy["policyTypes"] for policy in self._policies) else ""
         if all(template.choice == "disabled" for template in templates):
             return "opted-out"
+        # A captured call would bypass an egress NetworkPolicy. A pod accepts that with the choice `enabled`.
         undecided = [template for template in templates if template.choice not in ("enabled", "disabled")]
         return "egress-policy" if any("Egress" in self._find_restrictions(each.labels) for each in undecided) else ""
 
@@ -354,11 +377,14 @@ class _TableBuilder:
         return tuple(ports)
 
     def _build_port(self, service: KubeObject, entry: KubeObject, selected: list[_Replicas]) -> ServicePort:
+        """Return the row for one port of a Service. `selected` holds the pods that match the Service's selector."""
         port = ServicePort(name=service["name"], port=entry["port"], reason=_check_service(service, entry))
         if port.reason:
             return port
         last = self._last_ports.get((port.name, port.port), port)
-        templates = [group.template for group in selected if group.has_endpoints] or _recall(last, service, entry)
+        templates = [group.template for group in selected if group.has_endpoints] or _recall_templates(
+            last, service, entry
+        )
         if not templates:
             return self._describe_without_pods(port, service, entry)
         if reason := _check_targets(service, entry, templates):
@@ -415,6 +441,7 @@ class _TableBuilder:
         return self._namespace.is_strict or service["choice"] == "strict"
 
     def _find_last_ready_ms(self, port: ServicePort, last: ServicePort) -> int:
+        """Return the time at which the port lost its last Ready pod; 0 if it has one now, or has never had one."""
         if port.ready:
             return 0
         return self._now_ms if last.ready else last.last_ready_ms
@@ -433,6 +460,7 @@ class _TableBuilder:
         return next((reason for reason, applies in checks.items() if applies), "")
 
     def _find_mesh_only_reason(self, service: str, templates: Sequence[Template]) -> str:
+        """Return why calls to the service must not fall back to a direct connection, or "" if they may."""
         if service in self._namespace.access.restricted:
             return "allow"
         if any(template.requires_mesh for template in templates) or self._snapshot.requires_mesh(service):
@@ -440,6 +468,7 @@ class _TableBuilder:
         return "access" if service in self._policy_services else ""
 
     def _is_pod_coming(self, target: Template, pods: Sequence[Pod]) -> bool:
+        """Return whether a pod is starting or, if there are no pods, the workload can be scaled from zero."""
         if all(pod.is_terminating for pod in pods):
             has_scaling_policy = self._snapshot.get_policy(target.service).scale is not None
             return has_scaling_policy or target.workload in self._namespace.autoscaled
@@ -472,7 +501,7 @@ def _refine_reason(service: KubeObject, reason: str) -> str:
     return "unsupported-protocol" if is_data_store and reason in ("opaque", "not-http") else reason
 
 
-def _recall(last: ServicePort, service: KubeObject, entry: KubeObject) -> list[Template]:
+def _recall_templates(last: ServicePort, service: KubeObject, entry: KubeObject) -> list[Template]:
     """Return a stand-in for the pods that a Service had, unless its selector or its target port has changed since."""
     is_selected = set(_get_stable_labels(service["selector"].items())) <= set(last.pod_labels)
     if not (last.service and is_selected and last.target_port == _get_target_port(entry)):

@@ -207,7 +207,7 @@ class KubernetesClient:
         media_type = MERGE_PATCH_MEDIA_TYPE if method == "PATCH" else JSON_MEDIA_TYPE
         with self._translate_errors(path, ignored_statuses):
             return await self._request(method, path, body, media_type)
-        return None
+        return None  # `_translate_errors` suppressed an ignored status
 
     # The following methods implement meshq.gateway.kube.controller.KubernetesApi.
 
@@ -234,7 +234,7 @@ class KubernetesClient:
                 url = url.copy_set_param("continue", metadata["continue"])
                 if len(text) < MAX_PAGE_BYTES // 4:
                     page_size = min(2 * page_size, LIST_PAGE_SIZE)
-        return [], ""
+        return [], ""  # `_translate_errors` suppressed a 404
 
     async def _read_page(self, url: httpx2.URL, page_size: int) -> bytes | None:
         """Return one page of a list, or None if it is too large. Kubernetes itself limits the size of one object."""
@@ -253,6 +253,7 @@ class KubernetesClient:
         return bytes(text)
 
     async def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
+        """Yield (event type, object) for each change since the given resource version, until the watch ends."""
         url = httpx2.URL(path).copy_merge_params(
             {"watch": 1, "allowWatchBookmarks": 1, "resourceVersion": version, "timeoutSeconds": WATCH_TIMEOUT_SECONDS}
         )
@@ -269,6 +270,7 @@ class KubernetesClient:
                             yield event["type"], _strip_unused_fields(event["object"])
 
     async def apply(self, path: str, manifest: Mapping[str, Any]) -> None:
+        """Create or update an object by server-side apply, as the gateway's field manager."""
         with self._translate_errors(path):
             await self._request(
                 "PATCH", f"{path}?fieldManager=meshq-gateway&force=true", manifest, APPLY_PATCH_MEDIA_TYPE
@@ -279,6 +281,7 @@ class KubernetesClient:
             await self._request("DELETE", path)
 
     async def set_status(self, path: str, version: str, status: Mapping[str, Any]) -> None:
+        """Set an object's status, unless the object is gone or its resource version is no longer `version`."""
         patch = {"metadata": {"resourceVersion": version}, "status": status}
         with self._translate_errors(path, ignored_statuses={404, 409}):
             await self._request("PATCH", f"{path}/status", patch, MERGE_PATCH_MEDIA_TYPE)

@@ -1,5 +1,11 @@
 """Edits YAML and JSON text in place, leaving everything outside the edits byte-for-byte unchanged.
 
+`Manifest.resources` yields objects as plain dicts. `update` compares one with its new value and records each difference
+as an edit at an offset in the original text, and `render` applies the edits.
+
+Block style is YAML's indented form, and flow style its JSON-like form with brackets. For an `*alias`, the parser
+reports the position of the anchor, so an alias is recognised by a position before its key or its list.
+
 A YAML emitter would impose its own indentation, folding and spacing. The parser is therefore used only to find
 positions, and the text between edits is copied.
 """

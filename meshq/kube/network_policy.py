@@ -1,4 +1,9 @@
-"""The NetworkPolicy that keeps callers from bypassing a service's `allow` list by connecting to its app directly."""
+"""The NetworkPolicy that keeps callers from bypassing a service's `allow` list by connecting to its app directly.
+
+`allow` names the services that may call, and applies only to calls through the mesh. Those reach the app from the
+sidecar in its own pod, so the app's ports can be closed to all other pods. The controller writes the result of
+`build_spec`, and `meshq check` verifies it with `check_app_ports`.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -53,7 +58,7 @@ def is_managed(policy: KubeObject) -> bool:
 def find_other_policies(pods: Sequence[AppPod], policies: Iterable[KubeObject]) -> list[str]:
     """Return the names of users' ingress policies that select one of the pods, given the policies of their namespace.
 
-    NetworkPolicies are additive, so meshq's would open the ports that these close.
+    NetworkPolicies are additive, so adding meshq's policy would open the ports that the users' policies close.
     """
     return sorted(
         policy["metadata"]["name"]
@@ -85,7 +90,11 @@ def _iter_open_ranges(closed_ports: set[int]) -> Iterator[dict[str, Any]]:
 
 
 def _protects(spec: KubeObject, pods: Sequence[AppPod]) -> bool:
-    """Return whether this is the result of `build_spec`, which may also close the ports that Services expose."""
+    """Return whether `spec` has the form of `build_spec`, and closes at least the app ports of these pods.
+
+    The controller also closes the ports that Services expose, which are unknown here. So the expected spec is built
+    from the app ports plus all ports that `spec` itself closes.
+    """
     closed_ports = set(range(1, MAX_PORT + 1))
     for rule in spec.get("ingress") or ():
         for entry in rule.get("ports") or ():

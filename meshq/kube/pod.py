@@ -2,7 +2,12 @@
 
 `uninject` recognises injected parts by name. The annotation `meshq.io/kept` lists the parts that look injected but were
 in the original (mostly empty fields), and the original value of a raised grace period, so that `uninject`
-restores the original manifest exactly.
+restores the original manifest exactly. Its entries, passed around as `preserved_fields`, have these forms:
+
+- `volumes`: the original had this part, so it stays.
+- `volumes=null`: the field was null.
+- `preStop/web`: the part belongs to the container `web`.
+- `terminationGracePeriodSeconds=30`: the value before it was raised, which is empty if the field was missing.
 """
 
 import json
@@ -298,6 +303,7 @@ def _keep_default_container(spec: dict[str, Any], annotations: dict[str, Any], p
 def _configure_capture(
     template: dict[str, Any], sidecar: dict[str, Any], defaults: SidecarDefaults, preserved_fields: list[str]
 ) -> None:
+    """Set up transparent capture, which redirects the app's calls to Kubernetes Services into the sidecar."""
     choice = get_capture_choice(template["metadata"])
     if choice == "disabled":
         sidecar["env"].append({"name": env_var_name("capture"), "value": "disabled"})
@@ -535,6 +541,7 @@ def uninject(template: dict[str, Any]) -> dict[str, Any]:
         (new_template, "metadata"),
     )
     preserved_fields = str(annotations.pop(PRESERVED_ANNOTATION, "")).split()
+    # Injection fills every field that it creates, so a field that is empty already came from the original.
     preserved_fields += [name for parent, name in fields if name in parent and not parent[name]]
 
     del annotations[INJECTED_ANNOTATION]

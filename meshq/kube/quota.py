@@ -17,7 +17,7 @@ MAX_MESH_SERVICE_BYTES = 32 * KIB
 MAX_NAMESPACE_BYTES = 8 * MIB
 """The limit for all objects of one kind in one namespace."""
 STATUS_BYTES = 16 * KIB
-"""The part of an object's status that is not counted. Otherwise, writing a status could get its object rejected."""
+"""The status bytes that are exempt from the limits, so that writing a status does not get its object rejected."""
 _ABOVE_EVERY_LIMIT_BYTES = 2**40
 
 

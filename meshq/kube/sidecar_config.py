@@ -1,4 +1,8 @@
-"""Derives a sidecar's configuration from a pod's meshq annotations and manifest, and validates it."""
+"""Derives a sidecar's configuration from a pod's meshq annotations and manifest, and validates it.
+
+`resolve_sidecar_config` is the entry point. An annotation such as `meshq.io/app-port` sets the sidecar setting of the
+same name (`MESHQ_APP_PORT`), and overrides the value detected from the pod and its Services.
+"""
 
 import math
 import re
@@ -83,7 +87,7 @@ class SidecarConfig(NamedTuple):
     warnings: list[str]
     """Warnings about the detected service name and port."""
     lacks_service: bool
-    """Whether a Kubernetes Service that selected the pod would determine its name, but there is none."""
+    """Whether the name is only a fallback, because the app serves calls but no Kubernetes Service forwards to it."""
     grace_seconds: int
     """The pod's termination grace period, raised if the annotations give the app more time for a message."""
 
@@ -291,7 +295,11 @@ def _find_port(app: detect.DetectedApp, number: int) -> ports.Port | None:
 
 
 def _parse_port_annotation(name: str, annotation: str) -> int:
-    """Validate `app_port` or `app_grpc_port`. The loaded `app_port` holds either, as it defaults to the gRPC port."""
+    """Parse the annotation for the setting `name`, which is `app_port` or `app_grpc_port`.
+
+    The settings loader validates the value. The result is in `app_port` in both cases, because that setting defaults to
+    the gRPC port.
+    """
     number = _validate_settings({"service": "app", "service_version": "1.0.0", name: annotation}).app_port
     if number is None:
         raise InjectionError(f"annotation {_annotation_key(name)} is empty: set a port, or remove it")
@@ -299,6 +307,7 @@ def _parse_port_annotation(name: str, annotation: str) -> int:
 
 
 def _describe_choice(subject: str, candidates: list[ports.Port], setting: str) -> list[str]:
+    """Return a warning if the first candidate port was chosen over others, or else an empty list."""
     if len(candidates) < 2:
         return []
     choice = f"explicit {subject} go to {candidates[0]}, not to {' or '.join(map(str, candidates[1:]))}"

@@ -42,7 +42,7 @@ def get_namespaced_name(obj: KubeObject) -> NamespacedName:
 
 
 class RejectedObject(NamedTuple):
-    """An object that exceeds its namespace's quota."""
+    """An object that is not cached, because it exceeds its namespace's quota or `select` cannot read it."""
 
     stub: KubeObject
     """The object's identity and status."""
@@ -86,9 +86,14 @@ class ObjectCache:
         self.is_failing = False
         """Whether `objects` may be wrong: the watch fails, or the CRD vanished without its objects being deleted."""
         self._is_crd_removed = False
+        """Whether the CRD vanished while objects were cached, and has not come back."""
 
     async def refresh(self) -> str:
-        """List the objects once, and return the list's resource version. Raises KubernetesApiError."""
+        """List the objects once. Raises KubernetesApiError.
+
+        Returns:
+            The resource version from which to watch, or "" if the kind's CRD is not installed.
+        """
         self._rejection_counts.clear()
         items, version = await self._source.list_objects(self._path, self._admit)
         old = self.objects | self.rejected
@@ -146,7 +151,11 @@ class ObjectCache:
             self._on_change([name])
 
     def _admit(self, obj: KubeObject) -> tuple[NamespacedName, KubeObject | RejectedObject] | None:
-        """Return the object's name and what is kept of it, or None if its namespace has too many rejected objects."""
+        """Charge an object to its namespace's quota, and return its name and its cache entry.
+
+        The entry is the result of `select`, or a `RejectedObject`. None means that the object is rejected and not even
+        remembered, because its namespace has reached `MAX_REJECTIONS_PER_NAMESPACE`.
+        """
         name = get_namespaced_name(obj)
         try:
             selected = self._select(obj)

@@ -62,7 +62,11 @@ class _OverloadedError(Exception):
 
 
 class _ReviewBudget:
-    """Shares `MAX_IN_FLIGHT_BYTES`. No client, and no namespace behind the API server, may hold more than is free."""
+    """Shares `MAX_IN_FLIGHT_BYTES` among concurrent reviews, so that no sender can starve the others.
+
+    A client is an IP address. The API server is one client for all tenants, so usage is also counted by namespace. A
+    review is admitted if the memory that stays free is at least the usage of its client plus that of its namespace.
+    """
 
     def __init__(self) -> None:
         self._used = Counter[tuple[str, ...]]()

@@ -1,4 +1,9 @@
-"""Determines what each service may do, from its own MeshService and from the events that other namespaces share."""
+"""Determines what each service may do, from its own MeshService and from the events that other namespaces share.
+
+A MeshService's `access` block lists what the service may call, publish and subscribe to. An empty block denies
+everything, whereas a missing block selects the mesh's default. Its `share` block lists, for each other namespace, the
+events of this namespace to which that one may subscribe.
+"""
 
 import json
 import re
@@ -26,6 +31,7 @@ def get_accepted_access(cluster: Cluster, service: KubeObject) -> str:
         return json.dumps({key: spec[key] for key in ("access", "share") if key in spec})
     if last_accepted := (service.get("status") or {}).get("acceptedAccess"):
         return str(last_accepted)
+    # An unknown key may be a misspelled `access`, and an oversized MeshService is cached without its spec.
     is_unrestricted = "spec" in service and spec.keys() <= {"route", "scale", "share"}
     return "{}" if is_unrestricted else '{"access": {}}'
 
@@ -47,13 +53,14 @@ class AccessRules:
             if isinstance(spec, Condition):
                 spec = _parse(get_accepted_access(cluster, obj))
             if spec.access is not None:
-                is_withdrawn = spec.access.list_privileged_keys() and not cluster.is_privileged(namespace)
-                self._access[service] = DENY_ALL if is_withdrawn else spec.access
+                lacks_privilege = spec.access.list_privileged_keys() and not cluster.is_privileged(namespace)
+                self._access[service] = DENY_ALL if lacks_privilege else spec.access
             if spec.share and cluster.is_enabled(namespace):
                 for subscriber, patterns in spec.share.items():
                     self._share(service, self.shared[subscriber][namespace], subscriber, patterns)
 
     def _share(self, service: str, shared: list[str], subscriber: str, patterns: Sequence[str]) -> None:
+        """Add `patterns` to the list `shared`, or record an error for `service` if that would exceed the limit."""
         if len({*shared, *patterns}) <= MAX_SHARED_EVENTS:
             shared += patterns
         else:
@@ -79,6 +86,8 @@ class AccessRules:
 
     def is_unshared(self, destination: str, key: str) -> bool:
         """Return whether a binding gives one namespace's queue or exchange the events that another does not share."""
+        # A destination starts with `meshq.<service>_<namespace>.` or, for an event log, `meshq.log._<namespace>.`. In
+        # the routing key, the word that starts with `_` names the namespace of the event.
         owner = re.match(r"meshq\.(?:log\.|[a-z0-9-]+)_([a-z0-9-]+)\.", destination)
         event = re.search(r"(^|\.)_", key)
         if owner is None or event is None:

@@ -1,4 +1,8 @@
-"""Composition root of `meshq controller`."""
+"""Composition root of `meshq controller`.
+
+The replicas elect a leader. The leader watches the cluster and runs four reconcilers: for credentials, route policies,
+NetworkPolicies and capture tables. Each has a `*_due` event, which is set when one of its inputs changes.
+"""
 
 import asyncio
 import logging
@@ -129,6 +133,7 @@ class Controller:
 
 
 async def _repeat(cluster: Cluster, reconcile: Callable[[], Awaitable[float]], is_due: asyncio.Event) -> None:
+    """Call `reconcile` whenever `is_due` is set, or the delay that it returned (in seconds) has passed."""
     errors = ErrorLog()
     while True:
         is_due.clear()

@@ -1,4 +1,9 @@
-"""Writes the capture table of each labelled namespace to the registry."""
+"""Writes the capture table of each labelled namespace to the registry.
+
+The table tells sidecars which calls to the namespace's Kubernetes Services to send through the mesh. This module
+gathers the inputs from the watched objects, and `build_table` decides. A namespace is labelled if its `meshq.io/inject`
+is `enabled` or `manual`. Several clusters can share a registry, so table names include the cluster's ID.
+"""
 
 import asyncio
 from collections import defaultdict
@@ -19,6 +24,7 @@ from meshq.kube.watch import ObjectCache, ObjectSource
 RESYNC_INTERVAL_SECONDS = 2.0
 """Interval between checks for route policies that have changed, and for tables that the registry has lost."""
 AUTOSCALERS_PATH = "/apis/autoscaling/v2/horizontalpodautoscalers"
+# The unfinished pods that have no sidecar.
 OTHER_PODS_PATH = (
     f"/api/v1/pods?labelSelector={quote('!' + SERVICE_METADATA_KEY)}"
     f"&fieldSelector={quote('status.phase!=Succeeded,status.phase!=Failed')}"
@@ -128,6 +134,7 @@ class CaptureReconciler:
         }
 
     def _read_access(self, namespaces: list[str]) -> dict[str, Access]:
+        """Return the access rules of each namespace. The default for services without rules has the key ""."""
         callees = defaultdict[str, dict[str, tuple[str, ...] | None]](dict)
         for service, names in self._provisioner.read_access_rules().list_callees().items():
             callees[get_namespace(service)][service] = names

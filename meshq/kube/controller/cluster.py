@@ -1,4 +1,9 @@
-"""The Kubernetes objects that the controller watches, and status conditions."""
+"""The Kubernetes objects that the controller watches, and status conditions.
+
+`Cluster` is the view that all reconcilers share: MeshServices (meshq's custom resource for one service's routing,
+scaling and access), namespaces, and pods with a sidecar. A check returns a false `Condition`, ready for an object's
+status, or None if it passes.
+"""
 
 import logging
 from collections import Counter, defaultdict
@@ -122,6 +127,7 @@ class Cluster:
     def __init__(self, api: KubernetesApi, metadata_source: ObjectSource, on_change: Callable[[object], None]) -> None:
         self.api = api
         self._excess_services: set[tuple[str, str]] | None = None
+        """The (namespace, name) of each service beyond its namespace's limit; None when it must be recomputed."""
 
         def on_service_change(names: object) -> None:
             self._excess_services = None
@@ -153,6 +159,10 @@ class Cluster:
         return policy is not None and any(owner.cluster == self.id for owner in policy.owners)
 
     def list_services(self) -> list[KubeObject]:
+        """Return all MeshServices, and evict the parsed specs of those that have changed or gone.
+
+        A MeshService that is too large to cache is returned as a stub without `spec`.
+        """
         services = [*self._services.objects.values(), *(item.stub for item in self._services.rejected.values())]
         self._specs = {key: self._specs[key] for key in map(get_revision, services) if key in self._specs}
         return services
@@ -203,6 +213,7 @@ class Cluster:
         return get_capture_choice(self._get_namespace(namespace))
 
     def is_privileged(self, namespace: str) -> bool:
+        """Return whether the namespace's services may ask for access that reaches other services' messages."""
         return self._get_label(namespace, PRIVILEGED_LABEL) == "true"
 
     def _get_label(self, namespace: str, key: str) -> str:
@@ -269,7 +280,7 @@ def group_by_namespace(cache: ObjectCache) -> defaultdict[str, list[KubeObject]]
 
 
 def join_service(name: str, namespace: str) -> str:
-    """Return the identifier for a name that is not validated yet. Whatever the name, it is in `namespace`."""
+    """Return the service identifier `<name>_<namespace>`, without validating the name."""
     return f"{name}_{namespace}"
 
 
@@ -284,6 +295,7 @@ def get_revision(obj: KubeObject) -> tuple[str, int]:
 
 
 def _select_pod_fields(obj: KubeObject) -> KubeObject:
+    """Reduce a pod to `{"pod": Pod}`. The value is None if the pod names its own Secret or is terminating."""
     metadata = obj["metadata"]
     annotations = metadata.get("annotations") or {}
     if f"{ANNOTATION_PREFIX}secret" in annotations or "deletionTimestamp" in metadata:

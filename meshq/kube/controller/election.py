@@ -36,6 +36,7 @@ class LeaderElection:
         self._identity = identity
         self._observed_spec: object = None
         self._observed_at = 0.0
+        """Event loop time at which this replica last saw the lease's spec change, as it does with each renewal."""
         self._errors = ErrorLog()
 
     async def run(self, lead: Callable[[], Coroutine[Any, Any, None]]) -> None:

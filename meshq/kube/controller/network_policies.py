@@ -1,4 +1,9 @@
-"""Maintains a NetworkPolicy for each service that restricts its callers."""
+"""Maintains a NetworkPolicy for each service that restricts its callers.
+
+A service is restricted if its MeshService or its route policy in the registry has an `allow` list. The NetworkPolicy
+closes the app's ports, so that callers must go through the mesh. It is removed if a user's ingress policy may select
+the same pods: policies are additive, so meshq's would open the ports that the user's closes.
+"""
 
 import logging
 from collections import defaultdict
@@ -47,6 +52,7 @@ class NetworkPolicyReconciler:
         self._api = cluster.api
         self._registry = registry
         self.policies = ObjectCache(self._api, NETWORK_POLICIES_PATH, on_change)
+        # `CaptureReconciler` shares these caches, so each pod is stored in its form too, under "capture".
         self.pods = ObjectCache(
             self._api,
             f"/api/v1/pods?labelSelector={SERVICE_METADATA_KEY}",
@@ -72,27 +78,29 @@ class NetworkPolicyReconciler:
             if is_managed(policy)
         }
         restricted = _list_restricted_services(snapshot)
-        # Neither an outage nor a data loss may open a port.
+        # Keep an existing NetworkPolicy until the registry confirms that the service is unrestricted, so that neither a
+        # registry outage nor a data loss opens a port.
         restricted |= {key for key in existing if not _is_route_policy_known(snapshot, key)}
         restricted |= {get_namespaced_name(obj) for obj in self._cluster.list_services() if restricts_callers(obj)}
         pods = self._list_pods(restricted)
+        # A NetworkPolicy that the cache has rejected may select any pod of its namespace.
         unread_policies = {namespace: [name] for namespace, name in self.policies.rejected}
 
         for key in restricted | existing.keys():
             namespace, name = key
             subject = f"the NetworkPolicy of {name} in {namespace}"
-            others = unread_policies.get(namespace) or find_other_policies(pods[key], policies[namespace])
+            user_policies = unread_policies.get(namespace) or find_other_policies(pods[key], policies[namespace])
             with self._errors.isolate(subject):
-                if key in restricted and others:
+                if key in restricted and user_policies:
                     self._errors.add(
-                        f"not maintaining {subject}, because NetworkPolicy {others[0]} may select its pods"
+                        f"not maintaining {subject}, because NetworkPolicy {user_policies[0]} may select its pods"
                     )
-                if key not in restricted or others:
+                if key not in restricted or user_policies:
                     if key in existing:
                         path = f"{_get_path(namespace)}/{NAME_PREFIX}{name}"
                         await self._api.send("DELETE", path, ignored_statuses={404})
                         logger.info("removed %s", subject)
-                elif pods[key]:  # without pods, the policy stays, and protects the next one from its start
+                elif pods[key]:  # without pods, the policy stays, and protects the next pod from its start
                     await self._write(pods[key], existing.get(key))
         self._errors.flush()
         return RESYNC_INTERVAL_SECONDS

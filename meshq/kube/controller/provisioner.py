@@ -1,7 +1,18 @@
 """Provisions the RabbitMQ user, the Redis user and the Secret of each service.
 
-The controller cannot read Secrets. Its own have the type `SECRET_TYPE`, which Kubernetes lets no update change. So it
-never overwrites another Secret that has the same name.
+A service is requested by a pod with a sidecar or by a MeshService, and is identified as `<name>_<namespace>`. Each run
+of `Provisioner.reconcile`:
+
+1. reads the existing users from both servers;
+2. decides which services get users (`_admit`);
+3. removes obsolete users, and writes each admitted service's users and Secret;
+4. removes queue bindings to events that another namespace has stopped sharing;
+5. reports each result, as a warning Event on pods without credentials and through `get_result`.
+
+Passwords depend on the namespace's UID, so a recreated namespace does not inherit the old credentials.
+
+The controller has no permission to read Secrets. It gives its own Secrets the type `SECRET_TYPE`, and Kubernetes
+rejects any update that changes a type. So the controller never overwrites a user's Secret that has the same name.
 """
 
 import logging
@@ -94,8 +105,9 @@ class Provisioner:
         self._results: dict[object, Condition] = {}
         """The result for each MeshService, by the revision that it reflects."""
         self._recent_calls: dict[Hashable, _RecentCall] = {}
-        """Recent Kubernetes API calls, oldest first. See `_call_once`."""
+        """Recent Kubernetes API calls, oldest first. See `_call_cached`."""
         self._denial: PermissionError | None = None
+        """Set while meshq may not administer a server. The next attempt waits until `_denied_until` (monotonic)."""
         self._denial_delay = RETRY_DELAY_SECONDS
         self._denied_until = 0.0
 
@@ -114,7 +126,8 @@ class Provisioner:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
         self._expire_recent_calls()
         unavailable = await self._read_users()
-        # Read only now, and without waiting in between, so that they are recent and consistent with each other.
+        # Read the cluster's objects after the slow call above, and with no await in between, so that they are recent
+        # and consistent with each other.
         requests = self._list_requests()
         access = self.read_access_rules()
         revisions = {get_service_id(obj): get_revision(obj) for obj in self._cluster.list_services()}
@@ -122,7 +135,8 @@ class Provisioner:
         if not unavailable:
             unavailable = await self._write_users(uids)
 
-        # The access policy lists the callers of its services, and they cannot reply to any other.
+        # A service that `meshq policy` manages can reply only to the callers that its policy file lists, so the
+        # services provisioned here may not call it.
         policy_services = self._users.list_policy_services()
         existing = self._users.list_own_services()
         for service in sorted(uids, key=lambda service: service in existing):  # new services first
@@ -143,7 +157,9 @@ class Provisioner:
                     results[service] = unavailable or failure
         if not unavailable:
             with self._errors.isolate("the bindings to shared events"):
-                await self._call_once("unbind", access.shared, partial(self._users.remove_bindings, access.is_unshared))
+                await self._call_cached(
+                    "unbind", access.shared, partial(self._users.remove_bindings, access.is_unshared)
+                )
         for service, pods in requests.items():
             with self._errors.isolate(f"the service {format_service(service)}"):
                 await self._warn(service, pods, results.get(service, PENDING))
@@ -169,7 +185,7 @@ class Provisioner:
         """Return the services that get users, with their namespace's UID, and why each other one gets none.
 
         A service keeps its users without pods, so that it can start while the controller or a server is unavailable.
-        It gives way only if its namespace has too many services.
+        Such a service loses them if its namespace is deleted or disabled, or has too many services.
         """
         own_services = self._users.list_own_services()
         uids: dict[str, str] = {}
@@ -178,13 +194,15 @@ class Provisioner:
         for service in {**requests, **own_services}:
             name, _, namespace = service.rpartition("_")
             uid = self._cluster.get_namespace_uid(namespace)
-            is_kept = own_services.get(service) == uid and not self._cluster.is_disabled(namespace)
+            has_valid_users = own_services.get(service) == uid and not self._cluster.is_disabled(namespace)
             if service in requests and uid:
-                rejection = self._cluster.check_quota(namespace, name) if is_kept else self._check_new(name, namespace)
+                rejection = (
+                    self._cluster.check_quota(namespace, name) if has_valid_users else self._check_new(name, namespace)
+                )
                 if rejection:
                     rejections[service] = rejection
                     continue
-            elif not is_kept or counts[namespace] >= MAX_SERVICES_PER_NAMESPACE:
+            elif not has_valid_users or counts[namespace] >= MAX_SERVICES_PER_NAMESPACE:
                 continue
             uids[service] = uid
             counts[namespace] += 1
@@ -263,12 +281,13 @@ class Provisioner:
     # --- Secrets ------------------------------------------------------------------------------------------------------
 
     async def _provide_secret(self, service: str, uid: str, pods: Sequence[Pod]) -> Condition:
+        """Write the service's Secret, and prompt the pods that predate it to mount it. `uid` is the namespace's."""
         name, namespace = split_namespace(service)
         if not self._cluster.is_active(namespace):
             return PENDING
         # A new pod triggers a check, because it cannot start if the Secret was deleted.
         state = (uid, pods[-1].uid if pods else "")
-        secret = await self._call_once(("write", service), state, partial(self._write_secret, service, uid))
+        secret = await self._call_cached(("write", service), state, partial(self._write_secret, service, uid))
         if secret is None:
             return Condition(
                 is_true=False,
@@ -324,10 +343,10 @@ class Provisioner:
             return
         may_have_own_secret = result.reason not in ("InvalidName", _SECRET_CONFLICT)
         check_secret = partial(self._secret_exists, service)
-        if may_have_own_secret and await self._call_once(("exists", service), state=None, call=check_secret):
+        if may_have_own_secret and await self._call_cached(("exists", service), state=None, call=check_secret):
             return
         warned_pods = pods[-MAX_WARNED_PODS:]
-        await self._call_once(
+        await self._call_cached(
             ("warn", service), state=(warned_pods, result), call=partial(self._create_events, warned_pods, result)
         )
 
@@ -354,8 +373,8 @@ class Provisioner:
             }
             await self._api.send("POST", f"/api/v1/namespaces/{pod.namespace}/events", event, ignored_statuses={409})
 
-    async def _call_once(self, key: Hashable, state: object, call: Callable[[], Awaitable[_T]]) -> _T:
-        """Return the result of `call`, or that of a recent call with the same key and state."""
+    async def _call_cached(self, key: Hashable, state: object, call: Callable[[], Awaitable[_T]]) -> _T:
+        """Return the result of `call`, which is cached under `key` until `state` changes or the entry expires."""
         if key not in self._recent_calls or self._recent_calls[key].state != state:
             self._recent_calls.pop(key, None)
             result = await call()

@@ -1,4 +1,10 @@
-"""Writes the route policies that MeshServices and HTTPRoutes define to the registry, and reports their status."""
+"""Writes the route policies that MeshServices and HTTPRoutes define to the registry, and reports their status.
+
+A route policy holds one service's routing and scaling rules, and its `owners` name the resources that define it. Each
+run starts from the stored policies, takes out the parts from this cluster's HTTPRoutes and deleted MeshServices,
+applies the current resources, and writes the differences. In the working copy `policies`, None marks a policy that is
+to be removed.
+"""
 
 import logging
 from collections.abc import Callable, Mapping
@@ -57,6 +63,7 @@ class ServiceReconciler:
         self._splits = splits
         self._errors = ErrorLog()
         self._unavailable: Condition | None = None
+        """Set once the registry has failed in the current run, which then skips its remaining policy writes."""
 
     async def reconcile(self) -> float:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
@@ -84,7 +91,8 @@ class ServiceReconciler:
         for service, (accepted, ready) in results:
             with self._errors.isolate(_describe(service)):
                 await self._write_status(service, accepted, ready)
-        # An outdated `observedGeneration` shows that the weights are not in effect yet.
+        # After a registry failure, the HTTPRoutes keep their old status. Its outdated `observedGeneration` shows that
+        # the weights are not in effect yet.
         if self._unavailable is None:
             for update in route_updates:
                 with self._errors.isolate(update.path):
@@ -133,6 +141,7 @@ class ServiceReconciler:
         return ACCEPTED, self._get_ready(service, spec)
 
     def _get_ready(self, service: KubeObject, spec: MeshServiceSpec) -> Condition:
+        """Return the `Ready` condition of an accepted MeshService, which depends on the state of its credentials."""
         provisioning = self._get_provisioning(service)
         if provisioning.is_true:
             return APPLIED

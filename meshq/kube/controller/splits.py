@@ -1,7 +1,11 @@
 """Turns an HTTPRoute whose parent is a Service into that service's `split`. Flagger and Argo Rollouts write such routes.
 
-A route contributes only the `split` to a route policy, and adds itself to its `owners`, so that a later leader can take
-exactly that part out again.
+A split divides a service's traffic by weight between subsets of its pods, such as stable and canary. Each backend of
+the route becomes one subset, defined by that backend Service's label selector. The split is stored in the service's
+route policy (its routing rules in the registry).
+
+A route contributes only the `split` to a route policy, and adds itself to its `owners`, so that `remove_from` can take
+exactly that part out again, even in another controller replica.
 """
 
 from collections.abc import Callable, Iterator

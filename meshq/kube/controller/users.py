@@ -1,5 +1,9 @@
 """The RabbitMQ and Redis users of services.
 
+Each service has one user on each server. Users that the controller did not create are called foreign; some of those
+belong to `meshq policy`, which manages credentials from a file. In each run, the provisioner calls `refresh`, and the
+other methods then compare against that listing and write only the differences.
+
 Every user that the controller creates has a marker that names the mesh, the cluster and the namespace's UID: a tag in
 RabbitMQ, and a Pub/Sub channel in Redis, which grants nothing because services have no Pub/Sub commands. The controller changes
 and removes only users with its own marker, so it needs no other record of what it has created.
@@ -55,6 +59,7 @@ class ServerUsers:
         self._root_passwords = passwords
         self._ca = ca
         self._vhost = parse_amqp_url(settings.broker_url).vhost
+        # A policy without services, which carries the mesh name and the server URLs for meshq.kube.access_policy.
         self._addresses = AccessPolicy.model_construct(
             mesh=settings.mesh,
             broker=f"{_strip_credentials(settings.broker_url, keep_path=False)}/{quote(self._vhost, safe='')}",
@@ -72,6 +77,7 @@ class ServerUsers:
         self._users_to_disconnect: set[str] = set()
         """Users whose permissions changed. A busy channel caches the checks that it passed, so it must be closed."""
         self._has_topology = False
+        """Whether the mesh's virtual host and its shared exchanges and queues are known to exist."""
 
     async def refresh(self, cluster_id: str) -> None:
         """Read all users from both servers."""
@@ -116,7 +122,10 @@ class ServerUsers:
         return ""
 
     async def remove_others(self, namespace_uids: Mapping[str, str]) -> None:
-        """Remove the controller's users, except those of these services and UIDs. The servers close their connections."""
+        """Remove the controller's users, except those in `namespace_uids` (service to its namespace's current UID).
+
+        The servers close the connections of a removed user.
+        """
         prefix = redis_user(self._addresses, name="")
         obsolete_users = []
         for user, rules_by_server in self._redis_users.items():
@@ -127,7 +136,8 @@ class ServerUsers:
         if obsolete_users:
             await self._redis.remove_users(obsolete_users)
         for name in list(self._broker_users):
-            if self._find_uid(self._get_broker_tags(name)) not in ("", namespace_uids.get(name)):
+            marker_uid = self._find_uid(self._get_broker_tags(name))
+            if marker_uid and marker_uid != namespace_uids.get(name):
                 await run_in_daemon_thread(partial(self._broker.delete_user, name))
                 del self._broker_users[name]
                 logger.info("removed the users of %s", format_service(name))
@@ -161,7 +171,8 @@ class ServerUsers:
         desired.update(definitions.permission_definitions([permissions], self._vhost))
         actual = {**self._broker_users.get(name, {}), "vhosts": desired["vhosts"]}
         changes = list(definitions.diff_definitions(desired, actual))
-        # Other namespaces can change what a service may read, by sharing events. That must not disconnect it.
+        # Only a change of write permissions disconnects the user. Read permissions also change when another namespace
+        # shares events, and that namespace must not be able to disconnect this service.
         is_changed = any(change.change == "change" and change.kind != "users" for change in changes)
         if is_changed and _get_write_permissions(actual) != _get_write_permissions(desired):
             self._users_to_disconnect.add(name)
@@ -177,7 +188,8 @@ class ServerUsers:
     async def remove_bindings(self, is_denied: Callable[[str, str], bool]) -> None:
         """Remove the denied bindings to events. The broker checks a binding only when it is created.
 
-        Their owners are disconnected, because a busy channel could otherwise bind again.
+        `is_denied` takes a binding's destination and routing key. The next `put_broker_user` disconnects the owner of a
+        removed binding, because a busy channel could otherwise bind again.
         """
         services = self.list_own_services()
         if not services:
