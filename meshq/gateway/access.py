@@ -1,5 +1,10 @@
 """Access control for routing rules: IP allow lists, API keys, JWT authentication and rate limits.
 
+The proxy calls `AccessGuard.admit` for each request. Idempotency keys and the results of async requests belong to the
+client that created them, so a guard also computes a principal: the client's identity together with its realm, which is
+the key file, token issuer or authorization server that vouches for it. The realm keeps the user `alice` of one issuer
+apart from `alice` of another.
+
 Each rejection response names the setting that caused it.
 """
 
@@ -250,6 +255,7 @@ def _describe_realm(access: AccessRules) -> str:
 
 
 def _identify_token(claims: Mapping[str, Any], rate_limit_claim: str) -> str:
+    """Return the identity of a token's user or, with `rate_limit_claim`, the key of its rate limit."""
     if rate_limit_claim:
         name = "sub" if _get_claim(claims, rate_limit_claim) is None else rate_limit_claim
         return f"token {name} {_get_claim(claims, name)}"
@@ -271,6 +277,7 @@ def _get_claim(claims: Mapping[str, Any], name: str) -> Any:
 
 
 def _encode_claim(value: object) -> bytes:
+    """Encode a claim for a header: a safe string as it is, simple strings joined by commas, and the rest as JSON."""
     if isinstance(value, list) and all(isinstance(item, str) for item in value):
         if all(_SIMPLE_LIST_ITEM.fullmatch(item) and not _UNSAFE_IN_HEADER.search(item) for item in value):
             value = ",".join(value)

@@ -102,6 +102,7 @@ def load_valid_config(file: Path) -> LoadedConfig:
         InvalidSettingsError: A file is unreadable or invalid.
     """
     loaded_config = load_config(file)
+    # These two calls only validate: they raise if a certificate, an API key file or a JWKS file is invalid.
     load_tls_contexts(loaded_config)
     compile_config(loaded_config, AccessGuardFactory.for_validation())
     return loaded_config

@@ -1,5 +1,11 @@
 """Status URLs for `mode: async`: signed, unguessable URLs from which clients fetch the app's response.
 
+A `mode: async` request is sent as a job, and the client gets 202 with a status URL (`build_accepted_response`). The
+URL is not stored anywhere. It contains the message ID, keyed hashes of the client's identities, and a signature,
+so any replica can serve it. `handle_status_request` checks the signature, the client's address, its credentials and its
+external identity, in that order. It then returns the job's progress or result. A wrong signature or another user's
+identity gets 404, as if the job were unknown.
+
 A status URL works on every host of the gateway, which turns an app's response into a page that third parties can link
 to. Responses are therefore served in a CSP sandbox, without the site's origin, and cannot set cookies.
 """
@@ -52,11 +58,12 @@ MAX_EVENT_STREAMS_PER_CLIENT = 50
 """Keeps one client address from taking all the status streams that the gateway's sidecar allows."""
 
 _NO_IDENTITY = "0"
+"""Stands in for the hash of an identity that the original request did not have. No check then applies."""
 _IP_RESTRICTED_SUFFIX = "n"
-"""A backend ID is hexadecimal, so it never ends this way."""
+"""Follows the backend ID if the rule has `access.networks`. It is unambiguous, because the ID is hexadecimal."""
 
 ResultFetcher = Callable[[str, bytes], Awaitable[HttpResponse]]
-"""Returns a durable call's response, pending status or status events, given its message ID and an Accept header.
+"""Returns a job's response, pending status or status events, given its message ID and an Accept header.
 
 Raises StoreUnavailableError.
 """
@@ -93,9 +100,9 @@ class Principal(NamedTuple):
     """The identities that the gateway authenticated for a request. Each is empty if it does not apply."""
 
     client: str
-    """The result of `AccessGuard.get_principal`."""
+    """The identity from an API key or a JWT, with its source (`AccessGuard.get_principal`)."""
     external: str
-    """The result of `get_external_identity`."""
+    """The identity from a client certificate or an authorization server (`get_external_identity`)."""
 
 
 ANONYMOUS = Principal(client="", external="")
@@ -141,7 +148,7 @@ class AsyncResults:
     """Issues status URLs for `mode: async` requests and serves their results.
 
     Args:
-        fetch_result: Looks up the outcome of a durable call.
+        fetch_result: Looks up the outcome of a job.
         secret: Key that signs the URLs. It must be the same on all replicas.
     """
 
@@ -168,7 +175,7 @@ class AsyncResults:
         """Build the 202 response that gives the client its status URL.
 
         Args:
-            mesh_response: The mesh's response to the durable call, which carries the message ID.
+            mesh_response: The mesh's response to the job, which carries the message ID.
             status_path: Path prefix of status URLs.
             principal: The only client that may fetch the result. If anonymous, the URL alone grants access.
             backend_id: The `Backend.id`, with which the status URL finds its rule's rate limit and response policy.
@@ -254,6 +261,7 @@ class AsyncResults:
             return
 
         def finish(decision: Approval | HttpResponse | None = None) -> None:
+            """Check the external identity and serve the result. `decision` is None without an authorization server."""
             if isinstance(decision, HttpResponse):
                 respond(decision)
                 return
@@ -303,7 +311,8 @@ class AsyncResults:
         if limit_response is not None:
             return limit_response
         rejection = not_found_response(UNKNOWN_REQUEST_MESSAGE)
-        # The URL outlives changes to its rule for as long as any rule has the same source of identities.
+        # Try every guard, so that the URL survives changes to its rule as long as some rule has the same key file or
+        # token issuer. While the rule has a guard, only a rejection from that guard's realm is returned.
         for guard in config.auth_guards:
             principal = guard.get_principal(headers)
             if not isinstance(principal, HttpResponse):
@@ -337,7 +346,7 @@ class AsyncResults:
         if response.stream is not None and call_status is None:  # a stored result always has a status
             response = self._relay_events(response, response.stream, client_id)
         if response.stream is not None:
-            response.stream.add_done_callback(lambda _: reservation)  # keeps it alive
+            response.stream.add_done_callback(lambda _: reservation)  # holds the reservation until the stream ends
         response.headers.append((b"Meshq-Message-Id", message_id.encode()))
         if error_code:
             response = redact_error(response, Code(error_code), is_final=True)

@@ -1,4 +1,9 @@
-"""Sends the gateway's calls: through the mesh, or directly to the endpoints of a Service without sidecars."""
+"""Sends the gateway's calls: through the mesh, or directly to the endpoints of a Service without sidecars.
+
+A backend is either an `Address` (a mesh service, reached through the broker by the gateway's own sidecar) or a
+`ServicePort` (a port of a Kubernetes Service, reached over plain HTTP). The proxy calls `resolve` for each request, and
+passes the resulting destination to `call`.
+"""
 
 import random
 import secrets
@@ -50,18 +55,20 @@ class BackendClient:
         if isinstance(backend, Address):
             return backend.qualify(self._namespace)
         snapshot = self.sender.snapshots.snapshot
+        # Until the registry has been read, assume that the Service is in the mesh: a direct request could bypass its
+        # `allow` list.
         if backend.mesh_service and (snapshot is EMPTY_SNAPSHOT or backend.mesh_service in snapshot.services):
             return Address(backend.mesh_service)
         return backend if backend in self.endpoints else None
 
     def should_stream(self, destination: Address | ServicePort, call: Call) -> bool:
-        """Return whether a destination from `resolve` can take a small body early, like `Caller.should_stream`."""
+        """Return whether a destination from `resolve` accepts a small request body while it is still arriving."""
         return isinstance(destination, ServicePort) or self._caller.should_stream(replace(call, address=destination))
 
     def call(
         self, destination: Address | ServicePort, call: Call, on_response: Callable[[HttpResponse], None]
     ) -> Callable[[], None]:
-        """Send a call to a destination from `resolve`, like `Caller.call`."""
+        """Send a call to a destination from `resolve`, and return a function that cancels the call."""
         if isinstance(destination, Address):
             if call.address is not destination:
                 call = replace(call, address=destination)

@@ -34,7 +34,11 @@ _ALWAYS_SENT_HEADERS = frozenset(
         b"x-forwarded-proto",
     }
 )
-"""User-Agent is not among them, because oauth2-proxy can be configured to return 200 to that of a health check."""
+"""The client's headers that every authorization request includes.
+
+User-Agent is left out: oauth2-proxy can be configured to return 200 to a health checker's User-Agent, which any client
+could send.
+"""
 _JWT = re.compile(rb"(?i:bearer +)?([\w-]+\.[\w-]+\.[\w-]+)")
 _USER_HEADER = re.compile(rb"(.*-)?(user(-?name|-?id)?|uid|email|sub|subject)")
 _PER_REQUEST_HEADER = re.compile(rb".*(request|correlation|trace)-?id|traceparent|tracestate")
@@ -55,9 +59,10 @@ class Approval(NamedTuple):
 
 
 def get_external_identity(headers: Headers, approval: Approval | None) -> str:
-    """Return who the client is according to its certificate and the authorization server, or "" without either.
+    """Return an opaque identity from the client's certificate and the server's approval, or "" without either.
 
-    Unless the server names the user, as opposed to a role, only the credentials distinguish one user from another.
+    The identity decides who owns an idempotency key or an async result, so it must differ between users. If the
+    server's headers name only something shared, such as a role, the client's credentials are therefore included.
     """
     evidence = select_headers(headers, {b"client-cert"})
     if approval is not None:

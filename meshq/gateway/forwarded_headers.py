@@ -90,7 +90,7 @@ def set_forwarded_headers(
         forwarding_name = _classify_header(pair[0])
         if forwarding_name is None:
             new_headers.append(pair)
-        elif forwarding_name:
+        elif forwarding_name:  # b"" marks a header to drop
             previous_value = received_headers.get(forwarding_name)
             received_headers[forwarding_name] = pair[1] if previous_value is None else previous_value + b", " + pair[1]
     if not received_headers or peer.is_client_unknown or not is_trusted_proxy(peer.address):
@@ -149,6 +149,7 @@ def _get_port(host: bytes, proto: bytes) -> bytes:
 
 
 def _find_client_address(hops: list[bytes], is_trusted_proxy: Callable[[str], bool]) -> str:
+    """Return the last hop that is not a trusted proxy, or else the first. A client can forge earlier hops."""
     for hop in reversed(hops):
         client = hop.decode("latin-1")
         if not is_trusted_proxy(client):

@@ -147,6 +147,7 @@ class JwksKeySet:
                 return Problem(Code.DENIED, str(error))
             else:
                 return claims
+        # No key verified the signature. Unless the token names a known key, the issuer may have added a new one.
         if key_id is None or all(key.id != key_id for key in keys):
             self._saw_unknown_key = True
             if not self._keys or self.error or self.is_stale:

@@ -85,8 +85,8 @@ class GatewayListeners:
         self._limits = limits
         self._configured_limits = _configure_limits(limits, loaded_config.config.limits)
         self._idle_timeout_ms = loaded_config.config.limits.idle_timeout
-        # Half of the memory is for pending requests (see proxy.py), a quarter for requests that are still being read,
-        # and a quarter for responses.
+        # Request bodies get three quarters of the memory: half for pending requests (see proxy.py), and a quarter for
+        # requests that are still being read. The last quarter is for responses.
         self._body_budget = MemoryBudget(max_memory_bytes * 3 // 4)
         self._response_budget = ResponseBufferBudget(max_memory_bytes // 4)
         self._connection_tracker = ConnectionTracker()
@@ -191,7 +191,8 @@ class GatewayListeners:
         address = "" if peer is None else str(peer[0]).partition("%")[0]
         is_trusted_proxy = self._is_trusted_proxy(address)
         if port_spec.proxy_protocol and not is_trusted_proxy:
-            # The peer is often a cluster node. With its address, outside clients would pass an internal allow list.
+            # Reject instead of falling back to the peer's address. The peer is often a cluster node, whose address
+            # would let outside clients pass an internal allow list.
             return ClientContext(partial(self._reject_untrusted_proxy, address), get_client_id(address))
         address = proxied_address or address
         # A load balancer has many clients, so the per-client connection limit does not apply to it.
@@ -219,6 +220,7 @@ class GatewayListeners:
         exchange.respond(UNTRUSTED_PROXY_PROBLEM.as_response())
 
     async def close_app_ports(self, timeout: float) -> None:
+        """Close the listeners' ports but not the admin port, giving in-flight requests `timeout` seconds."""
         async with self._lock:
             self._started = False  # prevents further ports from being opened
         await asyncio.gather(*(server.close(timeout, IDLE_CLOSE_GRACE_SECONDS) for server in self._servers.values()))

@@ -20,9 +20,10 @@ class LiveUploads:
 
     def __init__(self, sender: Sender) -> None:
         self.limit: int | None = None
-        """The configured `limits.liveUploads`."""
+        """The configured `limits.liveUploads`. If None, the limit follows from each service's concurrency."""
         self._sender = sender
-        self._slots_by_service = WeakValueDictionary[str, MemoryBudget]()  # they count uploads instead of bytes
+        self._slots_by_service = WeakValueDictionary[str, MemoryBudget]()
+        """Budgets in which one upload counts as one byte. Only its reservations keep a budget alive."""
 
     def admit(self, upload: BodyStream, services: Collection[str], client_id: str) -> bool:
         """Reserve a slot at each of `services` until `upload` ends, and return whether that succeeded."""
@@ -34,7 +35,9 @@ class LiveUploads:
                 self._sender.metrics.count("live_upload_buffered")
                 return False
             reservations.append(MemoryReservation(slots, size=1, client=client_id))
-        upload.add_done_callback(lambda _: reservations)  # keeps them alive: they are released when garbage-collected
+        # A reservation is released when it is garbage-collected, as on the early return above. This callback holds a
+        # reference to the reservations until the upload ends.
+        upload.add_done_callback(lambda _: reservations)
         return True
 
     def _get_limit(self, service: str) -> int:

@@ -1,5 +1,16 @@
 """Handles an external request: finds its rule, applies the filters, and calls the service as an app would.
 
+A request passes through these steps, which are chained by callbacks:
+
+1. `_route_request` finds the rule, and checks the client's address, credentials, rate limits and body size. Redirects,
+CORS preflights and status URLs (see async_results.py) end here.
+2. `_authorize` queries the rule's external authorization server, if it has one.
+3. `_forward` chooses a backend, applies the request filters, and sends the call.
+4. `_PendingRequest.on_response` applies the response filters, and responds.
+
+A request that waits holds a `_RequestReservation`, which is released when its last reference is dropped. Some functions
+therefore take a reservation only to keep it alive.
+
 External input never becomes a `Meshq-*` header, because those headers control the mesh. Responses reveal neither which
 instance handled the request nor the details of a mesh error.
 """
@@ -70,6 +81,10 @@ logger = logging.getLogger(__name__)
 
 REQUEST_OVERHEAD_BYTES = 8 * 1024
 """Memory that a pending request uses besides its headers and body: its connection and its call state."""
+
+
+_NO_BACKEND = ""
+"""The service name under which requests that wait for no backend are counted, such as those to status URLs."""
 
 
 class _RoutedRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -143,7 +158,7 @@ class GatewayProxy:
             exchange.respond(self._filter_rejection(port, exchange.request, internal_error_response()))
 
     def _filter_rejection(self, port: int, request: HttpRequest, response: HttpResponse) -> HttpResponse:
-        """Apply the response policy of the request's rule, if it has one."""
+        """Apply the response header filter and the CORS policy of the request's rule, if any, to an error response."""
         rule = self._find_rule(port, request)
         return response if rule is None else rule.apply_response_policy(response, request.headers)
 
@@ -155,7 +170,11 @@ class GatewayProxy:
         return None if match is None else match.rule
 
     def _should_stream(self, port: int, peer: Peer, request: HttpRequest) -> bool:
-        """The `StreamFilter`. The backend is chosen later, so each of the rule's backends must accept the upload."""
+        """Return whether to stream a slowly arriving body instead of buffering it, and if so reserve its upload slots.
+
+        The HTTP server calls this before the request is routed. The backend is not chosen yet, so each of the rule's
+        backends must accept the upload.
+        """
         headers, _, inspected_headers = split_headers(request.headers)
         host = inspected_headers.get(b"host") or b"localhost"
         headers, client_address, _ = set_forwarded_headers(headers, peer, host, self.rules.is_trusted_proxy)
@@ -208,7 +227,7 @@ class GatewayProxy:
                 forwarding=forwarding,
                 is_rule_on_host=partial(config.rule_table.has_rule, port, hostname),
                 authorize=partial(self._authorize_status_request, exchange, forwarding),
-                reserve=partial(self._reserve, _measure_headers(request.headers), client_id, service=""),
+                reserve=partial(self._reserve, _measure_headers(request.headers), client_id, _NO_BACKEND),
             )
             return
         is_misdirected = peer.sni_hostname != "" and config.rule_table.is_misdirected(port, peer.sni_hostname, hostname)
@@ -235,9 +254,10 @@ class GatewayProxy:
             headers_or_rejection = rule.access_guard.admit(headers, forwarding.client_address)
             if isinstance(headers_or_rejection, HttpResponse):
                 keys = rule.access_guard.key_set
+                # The guard returns 503 for a token whose signing key it does not know yet.
                 if headers_or_rejection.status == 503 and keys is not None and keys.may_have_new_key:
                     size = len(request.body or b"") + _measure_headers(headers)
-                    reservation = self._reserve(size, client_id, service="")
+                    reservation = self._reserve(size, client_id, _NO_BACKEND)
                     self._handle_after_refresh(keys, exchange, reservation, partial(self._handle, port, peer))
                 else:
                     self._reject(exchange, rule, headers_or_rejection)
@@ -284,6 +304,7 @@ class GatewayProxy:
         match = self.rules.rule_table.find(port, hostname, request)
         if match is None:
             raise problem_error(Code.UNKNOWN_SERVICE, "no route matches this host, path and method")
+        # Match again as an app that normalises paths aggressively would. See `_is_access_bypass`.
         lenient_table = self.rules.lenient_rule_table
         if lenient_table is None:
             return match
@@ -408,7 +429,8 @@ class GatewayProxy:
                 return
             principal = Principal(client, get_external_identity(admitted_headers, approval))
         if has_key and principal != ANONYMOUS:
-            # The sidecar cannot derive this: it does not know which headers count, and a filter may have removed them.
+            # Tell the receiving sidecar whose idempotency key this is. That sidecar does not know which headers
+            # identify the client, and a filter may have removed them.
             credentials = approval.credentials if approval else select_headers(admitted_headers, {b"authorization"})
             parsed_headers.headers.append(build_principal_header("\n".join(principal), credentials))
 
@@ -451,9 +473,10 @@ class GatewayProxy:
         exchange.on_disconnect(self._backend_client.call(destination, call, pending_request.on_response))
 
     def _reserve(self, size: int, client_id: str, service: str) -> "_RequestReservation":
-        """Reserve a slot and memory for a pending request, or raise ProblemError if a limit is reached.
+        """Reserve a slot and `size` bytes for a request that waits for `service`.
 
-        `service` is empty for a request that waits for no backend, such as one to a status URL.
+        Raises:
+            ProblemError: A limit is reached, either in total or for this client.
         """
         size += REQUEST_OVERHEAD_BYTES
         slots = self._request_slots
@@ -464,6 +487,7 @@ class GatewayProxy:
         has_slot = slots.has_capacity(1, client_id) and service_slots.has_capacity(1, client_id)
         if has_slot and self._memory_budget.has_capacity(size, client_id):
             return _RequestReservation(slots, service_slots, self._memory_budget, size, client_id)
+        # The request is rejected. Check again without the client's share, to find out which limit was reached.
         has_slot_for_others = slots.has_capacity(1) and service_slots.has_capacity(1)
         if not has_slot_for_others or not self._memory_budget.has_capacity(size):
             raise problem_error(Code.UNAVAILABLE, "too many pending requests: retry later")

@@ -1,4 +1,4 @@
-"""Per-client rate limits, shared by all replicas of a gateway.
+"""Per-client rate limits, shared by all replicas of a gateway through the store (Redis).
 
 Requests never wait for the store. Each replica decides locally, then reports its clients' usage to the store and
 receives their totals. A client that uses several replicas concurrently can therefore exceed its limit by a few
@@ -32,6 +32,9 @@ SYNC_INTERVAL_SECONDS = 0.01
 
 class RateLimiter:
     """A token bucket rate limiter with one bucket per client.
+
+    A bucket is stored as one number, the time at which it is full again. Each allowed request moves that time forward
+    by `period / requests`, and a request is rejected if it would move it more than one period ahead.
 
     A client may send `limit.requests` requests in each period of `limit.per` milliseconds, in a burst or spread out.
 
@@ -79,6 +82,7 @@ class RateLimiter:
         return wait_seconds if wait_seconds > 1e-9 else 0.0  # ignore floating-point error
 
     def _consume(self, client: str, now: float) -> float:
+        """Count the request if it is allowed, and return 0. Otherwise return the seconds until it would be allowed."""
         wait_seconds = self._get_wait_seconds(client, now)
         refilled_at = max(self._refill_times_by_client.pop(client, now), now)
         if not wait_seconds:

@@ -114,6 +114,7 @@ class CompiledRule:
         It is the `AccessRules`, the `Rule` itself if it rejects every request, or None if access is unrestricted.
         """
         self.is_durable = rule.mode is ResponseMode.ASYNC
+        """Whether requests are sent as jobs, for which the client gets 202 and a status URL (`mode: async`)."""
         self.timeout_ms = rule.timeouts.effective_ms
         self.max_body_bytes = rule.max_body
         self.request_header_change, self.response_header_change = _compile_header_filters(rule.filters)
@@ -125,6 +126,7 @@ class CompiledRule:
         self.cors = None if cors is None else CorsPolicy(cors)
         self.mirrors = [entry.request_mirror for entry in rule.filters if entry.request_mirror]
         weighted_backends = [entry for entry in rule.backend_refs or () if entry.weight]
+        # Only status URLs use the backend IDs that are derived from this key.
         rule_key = f"{route.name} {route.hostnames} {route.listeners} {rule.matches}" if self.is_durable else ""
         self.backends = [_compile_backend(entry, rule_key) for entry in weighted_backends]
         """The backends that have a weight. An unresolved one is None."""
@@ -263,7 +265,11 @@ class _GuardBuilder:
         self._is_kubernetes = loaded_config.config.kubernetes is not None
         self._guards_by_location: dict[str, AccessGuard | None] = {}
         self._identity_headers: dict[str, set[bytes]] = defaultdict(set)
-        """By namespace, because a policy must not be able to remove headers from the requests of other namespaces."""
+        """The headers that tell apps who the client is. Every route strips them, so that none can be used to forge
+        them.
+
+        They are kept by namespace, so that a policy cannot remove headers from the requests of other namespaces.
+        """
         for namespace, header in loaded_config.identity_headers:
             self._identity_headers[namespace].add(header)
         for route in loaded_config.config.routes:

@@ -68,7 +68,7 @@ def redact_error(response: HttpResponse, code: Code, *, is_final: bool = False) 
     Args:
         response: The mesh's problem details response.
         code: The response's error code.
-        is_final: Whether this is the final outcome of a durable call. If so, the code is not mapped to a public one.
+        is_final: Whether this is the final outcome of a job. If so, the code is not mapped to a public one.
     """
     if code in _CLIENT_ERROR_CODES:
         return response

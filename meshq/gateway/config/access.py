@@ -125,7 +125,11 @@ class AccessSettings(StrictModel):
 
 
 def to_identity_headers(has_api_keys: bool, names: list[str]) -> frozenset[bytes]:
-    """Return the lower-case names of the headers that clients must not set, except for credentials and Host."""
+    """Return the lower-case names of the headers that tell the app who the client is, and that clients must not set.
+
+    These are `names`, plus X-Forwarded-User with API keys. Authorization, Cookie and Host are left out, because clients
+    must be able to send them.
+    """
     lower_names = frozenset(str(name).lower().encode() for name in names) - {b"authorization", b"cookie", b"host"}
     return lower_names | {b"x-forwarded-user"} if has_api_keys else lower_names
 

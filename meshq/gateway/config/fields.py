@@ -92,6 +92,7 @@ class ServicePort(NamedTuple):
 
 
 ALLOW_SERVICE_PORT = WrapValidator(lambda value, parse: value if isinstance(value, ServicePort) else parse(value))
+"""Lets a `ServicePort`, which the Kubernetes translation builds, skip the parser for mesh addresses."""
 
 
 class BackendName(StrictModel):

@@ -1,5 +1,9 @@
 """Resolves backend references to mesh addresses or, for Services outside the mesh, to their endpoints.
 
+A Service is meshed if it is in the registry, or its pods have or may get sidecars. The gateway must never connect to
+such pods directly, because that would bypass the service's `allow` list of callers. The endpoints of other Services are
+therefore checked too.
+
 A meshed Kubernetes Service refers to the mesh service of the same name and namespace. `group: meshq.io, kind: Service`
 refers to a mesh service directly, with an optional selector (`orders@2`), and needs no Kubernetes Service.
 """
@@ -32,7 +36,10 @@ _SERVICE_NAME_LABEL = "kubernetes.io/service-name"
 _UNSUPPORTED_APP_PROTOCOLS = frozenset({"https", "tls", "grpc", "h2c", "kubernetes.io/h2c", "kubernetes.io/wss"})
 
 ResolvedBackend = tuple[str | ServicePort | None, Condition | None]
-"""(mesh address or Service port, error condition). If the first is None, requests to the backend get a 500 response."""
+"""(mesh address or Service port, error condition). If the first is None, requests to the backend get a 500 response.
+
+Both can be set, as for a service that has not registered yet: the route keeps the backend, and reports the condition.
+"""
 
 
 class BackendResolver:
@@ -212,7 +219,11 @@ class BackendResolver:
         return self._meshed_endpoints[namespace]
 
     def _check_endpoint(self, address: str, target: KubeObject, service: KubeObject, pod_ips: set[str]) -> str:
-        """Return why an endpoint must not be used, if so. A hand-written one can point anywhere (CVE-2021-25740)."""
+        """Return why an endpoint must not be used, or "" if it may be.
+
+        A hand-written EndpointSlice can point anywhere (CVE-2021-25740). `target` is the endpoint's `targetRef`, and
+        `pod_ips` are the addresses of the pods that the Service selects.
+        """
         try:
             if is_forbidden_backend_address(address):
                 return "its address is link-local or reserved"

@@ -1,5 +1,9 @@
 """Watches Kubernetes objects, applies them to the gateway, and writes their statuses.
 
+The work is a pipeline of tasks. The watches fill the caches and set `_reconcile_needed`. `_reconcile_loop` translates a
+snapshot of the caches into a configuration, applies it, and sets `_write_needed`. `_write_loop` writes the resulting
+statuses, Services and Events.
+
 Every replica reads all objects, but only the leader (the ready replica with the lowest instance ID) writes. Otherwise,
 two replicas with different registry snapshots would overwrite each other's statuses indefinitely.
 """
@@ -257,7 +261,11 @@ class KubernetesController:
                 self._write_needed.set()
 
     def _take_snapshot(self) -> ObjectSnapshot:
-        """Return the cached objects. Routes stay as they were while their policies are unknown, so that none opens."""
+        """Return the cached objects, and remember the routes and GatewayPolicies among them.
+
+        While the policies cannot be read, the remembered routes and policies are used instead (the routes are frozen).
+        Otherwise, a new route could be served without the policy that protects it.
+        """
         objects = {kind: dict(cache.objects) for kind, cache in self._caches.items() if cache.is_listed}
         rejected = {kind: dict(cache.rejected) for kind, cache in self._caches.items()}
         for (kind, _), cache in self._secret_caches.items():
@@ -306,6 +314,7 @@ class KubernetesController:
                 base_config.file, config, translation.reserved_hosts, translation.identity_headers
             )
             if loaded_config != self._applied_config:
+                # Certificate paths are relative to the configuration file, so its path must be in `temp_dir`.
                 await self._apply_config(replace(loaded_config, file=Path(temp_dir, "gateway.yaml")))
                 self._applied_config = loaded_config
         self._applied_objects = objects

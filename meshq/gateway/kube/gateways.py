@@ -1,5 +1,9 @@
 """Translates the listeners of Kubernetes Gateway objects into listeners of this gateway.
 
+For each Gateway, translate.py calls `review_gateway`, then `translate_listeners` and, once the routes are attached,
+`build_gateway_status`. `frontend` is the Kubernetes Service that exposes the gateway. A listener names a port of that
+Service, and the gateway listens on the corresponding `targetPort`.
+
 All Gateways of meshq's GatewayClasses share this gateway's ports and addresses. If two Gateways specify the same port
 and hostname, the older one wins.
 """
@@ -251,6 +255,7 @@ def _translate_listener(
         if conflict is not None:
             accepted = conflict
             conflicted = Condition("Conflicted", is_true=True, reason=conflict.reason, message=conflict.message)
+    # Even a rejected listener keeps its hostname, so that no wildcard listener serves its requests.
     if listener_spec["protocol"] in ("HTTP", "HTTPS", "TLS") and port in frontend.ports:
         port_owners.reserve(frontend.ports[port], hostname, owner)
 
@@ -264,6 +269,7 @@ def _translate_listener(
     config = None
     if accepted.is_true and (certificate is not None or not is_tls):
         config = build_listener(owner, frontend.ports[port], hostname, certificate)
+    # Checked after `config` is built: the listener must stay configured, so that the gateway retries its port.
     if accepted.is_true and port in frontend.port_errors:
         accepted = rejected_condition("PortUnavailable", frontend.port_errors[port])
 

@@ -1,5 +1,8 @@
 """Translates Kubernetes HTTPRoutes into routes of this gateway.
 
+An invalid rule is not dropped, because a broader rule would then serve its requests without its checks. It becomes a
+`RejectingRule`, which responds with 500 to every request that the original might have matched.
+
 HTTPRoute rules have the same form as the rules in the gateway configuration file, except for their backends.
 """
 
@@ -83,6 +86,10 @@ def parse_rules(
     parsed_rules = ParsedRules(errors=list(route_errors))
 
     def resolve(ref: KubeObject, errors: list[str]) -> str | ServicePort | None:
+        """Return a mesh address, a Service port outside the mesh, or None.
+
+        Problems that invalidate the rule are appended to `errors`.
+        """
         address, problem = backend_resolver.resolve(ref, namespace)
         if problem is not None:
             parsed_rules.unresolved_refs.append(problem)
@@ -131,10 +138,14 @@ def build_rejecting_rule(matches: Sequence[KubeObject], filter_specs: Sequence[K
 
 
 def _build_covering_conditions(match: KubeObject) -> MatchConditions:
-    """Convert an HTTPRoute match to `MatchConditions`, dropping unsupported parts so that it matches more requests."""
+    """Convert a possibly invalid HTTPRoute match to conditions that match at least the same requests.
+
+    An unsupported part is dropped, or becomes an empty regular expression, which matches any value.
+    """
     patterns: list[RegexMatch] = []
 
     def exact_values(key: str, part: Literal["header", "query"]) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the exact conditions under `key` as (name, value), and add the other conditions to `patterns`."""
         for entry in match.get(key) or ():
             if "name" not in entry or "value" not in entry:
                 continue

@@ -1,4 +1,9 @@
-"""Translates Kubernetes Ingresses into listeners and routes of this gateway: HTTP on port 80, HTTPS on port 443."""
+"""Translates Kubernetes Ingresses into listeners and routes of this gateway: HTTP on port 80, HTTPS on port 443.
+
+Each path is converted to an HTTPRoute rule. An Ingress that was written for another controller may rely on annotations
+or path patterns that restrict access. The gateway fails closed: such paths get a `RejectingRule`, which responds with
+500, so that no broader rule serves them unprotected. An Ingress has no status conditions, so problems become Events.
+"""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -112,17 +117,17 @@ class IngressTranslator:
                 ]
             warnings += host_errors
             self._add_listener(HTTP_PORT, host, certificate=None, warnings=warnings)
-            is_secure = False
+            has_certificate = False
             if tls is not None:
-                is_secure = self._add_tls_listener(ingress, host, tls, warnings)
+                has_certificate = self._add_tls_listener(ingress, host, tls, warnings)
             is_rejected = bool(errors or host_errors)
             https_only = bool(annotation_review.https_only_keys)
             rules = [self._translate_path(ingress, path, is_rejected, warnings) for path in paths]
-            self.routes += _build_routes(ingress, host, rules, is_secure, https_only)
+            self.routes += _build_routes(ingress, host, rules, has_certificate, https_only)
             if spec.get("defaultBackend"):
                 default_path = {"path": "/", "backend": spec["defaultBackend"]}
                 default_rule = self._translate_path(ingress, default_path, is_rejected, warnings)
-                self.default_routes += _build_routes(ingress, host, [default_rule], is_secure, https_only)
+                self.default_routes += _build_routes(ingress, host, [default_rule], has_certificate, https_only)
         addresses = [{"ip" if kind == "IPAddress" else "hostname": value} for kind, value in self._frontend.addresses]
         status = {"loadBalancer": {"ingress": addresses} if addresses else None}
         self.statuses.append(StatusUpdate(Kind.INGRESS, ingress, status))
@@ -141,6 +146,7 @@ class IngressTranslator:
             yield "requests are rejected: " + NO_PARAMETERS_MESSAGE.format(f"the parameters of IngressClass {name}")
 
     def _translate_path(self, ingress: KubeObject, path: KubeObject, is_rejected: bool, warnings: list[str]) -> Rule:
+        """Return the rule for one path. It rejects all requests if `is_rejected` is set or the path is invalid."""
         path_text = path.get("path") or "/"
         rule = _to_http_route_rule(path)
         is_literal = path.get("pathType") in ("Exact", "Prefix")
@@ -212,9 +218,14 @@ def _listener_name(port: int, host: str) -> str:
 
 
 def _build_routes(
-    ingress: KubeObject, host: str, rules: Sequence[Rule], is_secure: bool, https_only: bool
+    ingress: KubeObject, host: str, rules: Sequence[Rule], has_certificate: bool, https_only: bool
 ) -> Iterator[HttpRoute]:
-    """Yield the routes for one host's rules. They may refer to listeners that do not exist."""
+    """Yield the routes for one host's rules. They may refer to listeners that do not exist.
+
+    Over HTTP, the rules are served or, with `https_only`, redirected. Over HTTPS, they are served if the Ingress has a
+    certificate for the host. If it has none, its access-controlled paths get 500 over HTTPS, so that another Ingress's
+    broader rule cannot expose them. Rejecting rules apply to both protocols.
+    """
     http_listener = _listener_name(HTTP_PORT, host)
     https_listener = _listener_name(HTTPS_PORT, host)
     rejecting_rules = [rule for rule in rules if isinstance(rule, RejectingRule)]
@@ -235,7 +246,7 @@ def _build_routes(
         (rejecting_rules, (http_listener, https_listener, *wildcard_listeners)),
         (redirect_rules if https_only else served_rules, (http_listener,)),
     ]
-    if is_secure:
+    if has_certificate:
         groups.append((served_rules, (https_listener,)))
     else:
         groups.append((closed_rules, (https_listener, *wildcard_listeners)))

@@ -129,7 +129,7 @@ class ObjectSnapshot:
             for (namespace, name), item in sorted(rejected.items()):
                 self._rejections[kind, namespace] = f"{kind_name} {name} is ignored, because {item.reason}"
         self._accessed_objects: set[tuple[Kind, NamespacedName | str | None]] = set()
-        """The lookups by name, by namespace, and (None) in all namespaces."""
+        """The scope of each lookup so far: one object, a namespace, or None for all namespaces. See `is_dependency`."""
         self._label_indexes: dict[Kind, _LabelIndex] = {}
 
     def has_kind(self, kind: Kind) -> bool:
@@ -240,7 +240,11 @@ class StatusUpdate(NamedTuple):
 
 
 class ObjectWarning(NamedTuple):
-    """A problem that is reported as an Event: an Ingress has no conditions, and a rejected object no known parents."""
+    """A problem that is reported as an Event, because the object's status cannot hold it.
+
+    An Ingress has no status conditions. An object that exceeds its namespace's quota is cached without its spec, so the
+    parents under which to report a condition are unknown.
+    """
 
     kind: Kind
     obj: KubeObject

@@ -1,6 +1,11 @@
 """Attaches GatewayPolicies to the rules of HTTPRoutes and Ingresses (direct policy attachment, GEP-713).
 
-A policy that cannot be applied closes its targets, because it may be all that protects them.
+A GatewayPolicy sets the access control, body limit or response mode of its targets: whole routes, or single rules named
+by `sectionName`. If it cannot be applied, its targets are closed, which means that their requests get 500, because the
+policy may be all that protects them.
+
+`PolicyIndex` first parses all policies. The translation of each route then calls `RoutePolicies.apply` and
+`mark_served`, which record their findings in the attachments. Finally, `build_statuses` reports those findings.
 """
 
 from base64 import b64decode
@@ -57,6 +62,7 @@ class _Attachment:
 
     @property
     def section(self) -> str:
+        """The name of the targeted rule, or "" for the whole route."""
         return self.ref.get("sectionName") or ""
 
     def reject(self, reason: str, message: str) -> None:
@@ -82,7 +88,8 @@ class RoutePolicies:
         errors = [self.namespace_error] if self.namespace_error else []
         mode_source = None
         for attachment in sorted(self.attachments, key=lambda item: item.section):  # a rule's own policies come last
-            if attachment.section and attachment.section not in rule_names:  # any rule may be the intended one
+            if attachment.section and attachment.section not in rule_names:
+                # The misspelt name may have meant any rule, so the error applies to all of them.
                 attachment.reject("TargetNotFound", f"the route has no rule with the name {attachment.section}")
             elif attachment.section not in ("", rule.name):
                 continue
@@ -91,9 +98,11 @@ class RoutePolicies:
             settings |= attachment.settings
             if "mode" in attachment.settings:
                 mode_source = attachment
-        outside = [ref.name for ref in rule.backend_refs or () if isinstance(ref.name, ServicePort)]
-        if outside and mode_source is not None and settings["mode"] is ResponseMode.ASYNC:
-            mode_source.rule_error = f"`mode: async` needs a queue, but Service {outside[0]} is not in the mesh"
+        unmeshed_backends = [ref.name for ref in rule.backend_refs or () if isinstance(ref.name, ServicePort)]
+        if unmeshed_backends and mode_source is not None and settings["mode"] is ResponseMode.ASYNC:
+            mode_source.rule_error = (
+                f"`mode: async` needs a queue, but Service {unmeshed_backends[0]} is not in the mesh"
+            )
             errors.append(f"GatewayPolicy {mode_source.policy_name} cannot be applied: {mode_source.rule_error}")
         return rule.model_copy(update=settings), errors
 
@@ -134,7 +143,8 @@ class PolicyIndex:
     def get(self, kind: str, route: KubeObject) -> RoutePolicies:
         namespace, name = get_namespaced_name(route)
         attachments = self._by_target.get((kind, namespace, name), RoutePolicies()).attachments
-        # A rejected policy may protect this route, and a rejected route may protect some of its paths.
+        # An object that exceeds the namespace's memory quota is not cached. It may be a policy that protects this
+        # route, or a route that protects some of its paths, so all routes of the namespace are closed.
         rejection = self._objects.describe_rejection(namespace, Kind.POLICY, Kind.HTTP_ROUTE, Kind.INGRESS)
         return RoutePolicies(attachments, rejection)
 
@@ -251,9 +261,10 @@ class PolicyIndex:
 
 
 def _list_identity_headers(spec: KubeObject) -> frozenset[bytes]:
-    """Return the identity headers of an unvalidated spec.
+    """Return the headers in which a possibly invalid policy tells the app who the client is.
 
-    The app trusts them on other routes even while this one is closed.
+    The app trusts these headers even while the policy is invalid, so the namespace's other routes must still strip
+    them.
     """
     access = spec.get("access") or {}
     claims = (access.get("tokens") or {}).get("claims") or {}

@@ -17,7 +17,7 @@ class Injection(Enum):
     ENABLED = auto()  # it has one, or requests one
     DISABLED = auto()
     SKIPPED = auto()  # the injector finds the pod unsuitable
-    BY_NAMESPACE = auto()
+    BY_NAMESPACE = auto()  # it gets one if its namespace has injection enabled
 
 
 def summarize_pod(obj: KubeObject) -> KubeObject:

@@ -1,4 +1,8 @@
-"""Translates Kubernetes objects into the gateway's listeners and routes, and computes the objects' statuses."""
+"""Translates Kubernetes objects into the gateway's listeners and routes, and computes the objects' statuses.
+
+The order matters. Gateways and Ingresses first claim their ports and hostnames, HTTPRoutes then attach to the Gateways'
+listeners, and the statuses report the outcome of both. The controller applies and writes the result.
+"""
 
 import logging
 import sys
@@ -38,7 +42,9 @@ class Translation(NamedTuple):
     reserved_hosts: frozenset[tuple[int, str]] = frozenset()
     """The port and hostname of each listener, including the invalid ones."""
     endpoints: EndpointTable = MappingProxyType({})
+    """The ready endpoints of each backend outside the mesh."""
     identity_headers: frozenset[tuple[str, bytes]] = frozenset()
+    """(namespace, lower-case name) of the headers that tell apps who the client is, and that clients must not set."""
 
 
 def translate_objects(
@@ -85,7 +91,8 @@ def translate_objects(
     listener_owners = [*gateways.list_managed_gateways(objects), *ingresses.list_managed_ingresses(objects)]
     for item in sorted(listener_owners, key=creation_order_key):
         with _skip_on_error(item):
-            if "gatewayClassName" in item["spec"]:
+            is_gateway = "gatewayClassName" in item["spec"]  # cached objects have no `kind`
+            if is_gateway:
                 name = get_namespaced_name(item)
                 frontends[name] = shared_frontend if provisioner is None else provisioner.provision(item)
                 accepted_conditions[name] = gateways.review_gateway(item, objects, settings)
