@@ -39,6 +39,7 @@ STREAM_SCHEMA = _source_schema("stream", offset={"description": "`first`, `next`
 
 
 def _parse_names_or_wildcard(value: Any) -> Any:
+    """Convert `"*"` to None, which stands for all names in the model, and a YAML null to an empty list."""
     if value == WILDCARD:
         return None
     if not isinstance(value, list | None):
@@ -204,6 +205,7 @@ class AccessPolicy(StrictModel):
         return {qualify_name(name, self.namespace or ""): access for name, access in self.services.items()}
 
     def iter_permissions(self) -> Iterator[UserPermissions]:
+        """Yield each service's RabbitMQ permissions. They depend on its callers too, because it must reply to them."""
         callees = {service: access.list_callees(service) for service, access in self.access_by_service.items()}
         for service, access in self.access_by_service.items():
             callers = [caller for caller, allowed in callees.items() if allowed is None or service in allowed]

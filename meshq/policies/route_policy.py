@@ -121,6 +121,7 @@ TimestampMs = Annotated[
 Weights = Annotated[
     MapByMajorVersion[Annotated[int, integer(0, MAX_TRAFFIC_WEIGHT)]],
     AfterValidator(_check_weights),
+    # The JSON Schema form of `_check_weights`: not a non-empty map whose values are all 0.
     with_schema(**{"not": {"type": "object", "minProperties": 1, "additionalProperties": {"const": 0}}}),
 ]
 _HEADER_PATTERN = r"header: ?[!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}"
@@ -157,6 +158,7 @@ _LabelValue = Annotated[str, Field(max_length=63)]
 _Link = Annotated[
     str, Field(max_length=MAX_LINK_LENGTH), matching_pattern(LINK_PATTERN, "a link such as https://example.com/migrate")
 ]
+# The character class is printable ASCII without the space, `#` and `?`.
 _JobPath = Annotated[str, Field(max_length=200), matching_pattern('/[!"$->@-~]*', "a path such as /translate")]
 _JobLabel = Annotated[str, Field(max_length=63), matching_pattern(LABEL_NAME_PATTERN, "a label name such as tenant")]
 

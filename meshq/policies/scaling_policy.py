@@ -42,7 +42,8 @@ class ScalingTargets(StrictModel):
     @field_validator("min")
     @classmethod
     def _check_min(cls, minimum: int | None, info: ValidationInfo) -> int | None:
-        # An invalid `max` is missing from the data.
+        # pydantic omits an invalid `max` from `info.data`; `MAX_REPLICAS` then avoids a second error. An unset `max` is
+        # None, and gets the default.
         maximum = info.data.get("max", MAX_REPLICAS) or DEFAULT_MAX_REPLICAS
         if minimum is not None and minimum > maximum:
             raise ValueError(f"{minimum} is above max, which is {maximum}")
@@ -52,6 +53,7 @@ class ScalingTargets(StrictModel):
         """Return `defaults`, overridden by the keys that are set in this model."""
         values = self.model_dump(include=set(ScalingTargets.model_fields), exclude_none=True)
         values["is_min_set"] = defaults.is_min_set or "min" in values
+        # This model holds milliseconds, and `ScalingPolicy` seconds.
         values |= {key: values[key] / 1000 for key in DURATION_FIELDS if key in values}
         return replace(defaults, **values)
 

@@ -137,6 +137,7 @@ def duration(maximum: str, *, allow_zero: bool = True) -> GetPydanticSchema:
         "examples": ["500ms", "10s", "2m"],
     }
     if not allow_zero:
+        # Excludes zero in any unit, and fractions of one millisecond.
         schema["not"] = {"type": "string", "pattern": r"^[0.]+[a-z]|^0+\.[0-9]+ms"}
     return GetPydanticSchema(BeforeValidator(parse).__get_pydantic_core_schema__, lambda *_: dict(schema))
 
