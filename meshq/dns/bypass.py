@@ -1,8 +1,8 @@
-"""Resolves the sidecar's own host names without its own DNS port.
+"""Keeps the sidecar's own name lookups, such as for the broker's host, away from the sidecar's DNS server.
 
-If resolv.conf names the sidecar, the C library sends the sidecar's lookups to the sidecar. Each can block one of the
-event loop's four resolver threads, which the forwarder needs in order to resolve it. The C library cannot be told to
-skip a nameserver, so this module replaces `getaddrinfo` instead.
+If resolv.conf names the sidecar, the C library sends those lookups to the sidecar itself. Each lookup can block one of
+the event loop's four resolver threads, and the DNS forwarder needs a free thread to answer it. The C library cannot be
+told to skip a nameserver, so this module replaces `getaddrinfo` instead.
 """
 
 import asyncio

@@ -132,6 +132,7 @@ class MeshResolver:
         return self._loopback_records(rdtype)
 
     def _dns_sd_records(self, host: _MeshHost, rdtype: RdataType) -> list[Rdata]:
+        """Return the DNS service discovery (DNS-SD) records of `_http._tcp.<host>`."""
         if rdtype == TXT:
             return self._host_records(host, rdtype)
         if host.is_instance:
@@ -145,6 +146,7 @@ class MeshResolver:
         return []
 
     def _endpoint_records(self, instance_id: str, host: _MeshHost, rdtype: RdataType) -> list[Rdata] | None:
+        """Return the records of `<instance>._http._tcp.<host>`, or None if that name does not exist."""
         if host.is_instance:
             return None
         instance = next((instance for instance in host.instances if instance.id == instance_id), None)

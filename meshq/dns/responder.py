@@ -108,7 +108,8 @@ class Responder:
             reply(packet[:ID_BYTES] + cached_response.packet)
             return True
 
-        if len(packet) < HEADER_BYTES or packet[FLAGS_OFFSET] & RESPONSE_FLAG:  # answering one could start a loop
+        # A packet that is itself a response is dropped, because answering it could start a loop between two servers.
+        if len(packet) < HEADER_BYTES or packet[FLAGS_OFFSET] & RESPONSE_FLAG:
             self._query_counts["dropped"] += 1
             return False
         try:
@@ -117,6 +118,7 @@ class Responder:
             self._query_counts["malformed"] += 1
             reply(_build_error_header(packet))
             return True
+        # Start again without the EDNS options, so that the cache key does not depend on them.
         if query.options:
             query.use_edns(query.edns, query.ednsflags, query.payload, options=[])
             return self.handle_query(query.to_wire(max_size=MAX_TCP_BYTES), reply, tcp=tcp)
@@ -159,6 +161,7 @@ class Responder:
             if response is None:
                 response = empty_response(Rcode.SERVFAIL)
             response_packet = _to_wire(response, query, tcp)
+            # Only a hit in the forwarder's own cache is stored here. That excludes failures and uncacheable responses.
             if result_label == "cached":
                 expires_at = self._clock.monotonic() + FORWARDED_CACHE_SECONDS
                 entry = _CachedResponse(response_packet[ID_BYTES:], result_label, expires_at)

@@ -90,6 +90,7 @@ class DnsServer:
 
     @property
     def responder(self) -> "Responder":
+        """The responder, which is created on first use to defer the import of dnspython."""
         if self._responder is None:
             from meshq.dns.forwarder import Forwarder
             from meshq.dns.responder import Responder
@@ -99,6 +100,7 @@ class DnsServer:
         return self._responder
 
     async def listen(self, host: str, port: int) -> int:
+        """Listen on the same TCP and UDP port, and return its number. Port 0 selects a free one. Raises OSError."""
         if port == 0:
             for _ in range(MAX_BIND_RETRIES):
                 with suppress(OSError):  # the port that the kernel picked for TCP is in use for UDP
@@ -159,7 +161,7 @@ class DnsServer:
         except EOFError:  # a client that has half-closed still gets its responses
             with suppress(TimeoutError):
                 async with asyncio.timeout(TCP_IDLE_TIMEOUT_SECONDS):
-                    # Each response frees a slot, and the interrupted read holds one.
+                    # Wait for all pending responses by acquiring every slot. The read that hit EOF already holds one.
                     for _ in range(MAX_PENDING_QUERIES_PER_CONNECTION - 1):
                         await query_slots.acquire()
             writer.close()
