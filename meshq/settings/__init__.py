@@ -25,6 +25,7 @@ __all__ = [
 ]
 
 EXIT_INVALID_SETTINGS = 64
+"""The exit status for invalid settings: `EX_USAGE` in sysexits.h."""
 
 
 def with_instance_defaults(settings: Settings) -> Settings:

@@ -1,4 +1,12 @@
-"""Parses and validates the settings from the environment and the YAML settings file."""
+"""Parses and validates the settings from the environment and the YAML settings file.
+
+`SETTING_RULES` has a parser for each `Settings` field. `load_settings` merges the sources, with the environment taking
+precedence, parses each value, and checks for conflicts. Errors are collected, so that the user sees all of them at
+once.
+
+The server URL `embedded:` selects an in-process broker or registry. It also serves as the placeholder for a missing
+URL.
+"""
 
 import math
 import os
@@ -265,7 +273,7 @@ def _parse_headers(value: Any) -> tuple[tuple[str, str], ...]:
 
 def _parse_blob_url(value: Any) -> str:
     if url := _parse_text(value):
-        parse_blob_url(url)
+        parse_blob_url(url)  # raises ValueError if the URL is invalid
     return url
 
 
@@ -496,6 +504,8 @@ def load_sidecar_settings(environment: Mapping[str, str]) -> tuple[Settings, boo
     try:
         return load_settings(environment), True
     except InvalidSettingsError:
+        # Load again without the values that the missing Secret would provide. If that fails too, or waiting is not
+        # enabled, the original error is raised.
         if not has_file:  # the TLS files may be in the same Secret
             prefixes = ("MESHQ_CONFIG", "MESHQ_TLS_")
             environment = {name: text for name, text in environment.items() if not name.startswith(prefixes)}
