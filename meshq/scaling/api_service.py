@@ -45,7 +45,7 @@ class AggregatedApi:
     def __init__(self, cluster: KubernetesClient, service: str, clock: Clock) -> None:
         self._cluster = cluster
         self._namespace, _, self._name = service.partition("/")
-        self._issue = SelfManagedCertificate(cluster, self._namespace, self._name, self._publish, clock)
+        self._issue_certificate = SelfManagedCertificate(cluster, self._namespace, self._name, self._publish, clock)
         self._certificate = ServingCertificate(self._refresh)
         self._changed = asyncio.Event()
         self._api_services = ObjectCache(
@@ -53,6 +53,7 @@ class AggregatedApi:
         )
         self._client_ca = ""
         self._allowed_names: list[str] = []
+        """The accepted client certificate names. As in Kubernetes, an empty list accepts every client of the CA."""
         self.context = self._certificate.context
         """The TLS context. Handshakes fail until `run` has loaded the certificate and the client CA."""
         self.context.verify_mode = ssl.CERT_REQUIRED
@@ -82,7 +83,8 @@ class AggregatedApi:
         return restricted_app
 
     async def _refresh(self) -> PemPair:
-        pem = await self._issue()
+        """Return the serving certificate and its key. Also reload the CA and the names that authenticate clients."""
+        pem = await self._issue_certificate()
         settings = (await self._cluster.send("GET", _AUTHENTICATION_PATH)).get("data", {})
         client_ca = settings.get("requestheader-client-ca-file")
         if not client_ca:

@@ -1,5 +1,6 @@
 """Attributes queued work to workloads, to determine their replica counts and whether they can scale to zero.
 
+A workload is the instances of one major version of a service, and a topic such as `orders.v2` names that version.
 Work is grouped by the workload that must do it, not by queue. There are two kinds:
 
 - Shared messages, which any replica can consume, including those in external queues. They determine the replica count.
@@ -26,7 +27,7 @@ from meshq.core.protocol.topology import (
 )
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState, Snapshot
 from meshq.core.registry.load_reports import InboundStats, LoadReport, OutboundStats
-from meshq.core.scaling.model import ScalingPolicies
+from meshq.core.scaling.model import NO_OTHER_WORK, ScalingPolicies
 from meshq.interfaces import QueueStats
 from meshq.scaling.subscriptions import AttributedStats
 from meshq.scaling.workloads import Workload
@@ -78,6 +79,7 @@ class MeshStats:
         self.snapshot = snapshot
         ports = [port for table in snapshot.capture_tables.values() for port in table.ports]
         self.public_services = {port.service for port in ports if port.is_public}
+        """The services that clients outside the cluster can reach."""
         self.has_queue_stats = queues is not None
         self.shared_queues: dict[str, list[QueueStats]] = defaultdict(list)
         """Queues that all replicas consume, by topic."""
@@ -92,7 +94,7 @@ class MeshStats:
         self.call_stats_by_topic: dict[str, dict[str, OutboundStats]] = defaultdict(dict)
         """Request-reply call statistics by target topic and calling instance."""
         self.spooled_count_by_topic: Counter[str] = Counter()
-        """Number of spooled messages by target topic."""
+        """By target topic, the messages that senders have spooled: stored on disk until the broker accepts them."""
         self.inbound_stats_by_topic: dict[str, dict[str, InboundStats]] = defaultdict(dict)
         """The statistics of handled messages by topic and instance, including draining instances."""
         for queue in queues or ():
@@ -148,6 +150,8 @@ def count_shared_messages(
     if not queues and any(instance.state is InstanceState.READY for instance in workload.instances):
         return UNKNOWN_COUNTS
     queues += [mesh_stats.other_queues[name] for name in external_queues if name in mesh_stats.other_queues]
+    # The load reports have two counts that the broker lacks: calls in progress that are not unacknowledged deliveries,
+    # and calls that wait in the caller's sidecar because only some instances may take them.
     uncounted_in_flight = sum(
         stats.uncounted_in_flight
         for name in workload.served_topics
@@ -184,7 +188,7 @@ def describe_other_work(workload: Workload, mesh_stats: MeshStats, external_queu
             workload, so consuming any counts as work.
 
     Returns:
-        A description for the decision's reason; empty if there is no such work; None if unknown.
+        A description for the decision's reason; `NO_OTHER_WORK` if there is no such work; None if unknown.
     """
     if not mesh_stats.has_queue_stats or mesh_stats.reports is None:
         return None
@@ -192,7 +196,7 @@ def describe_other_work(workload: Workload, mesh_stats: MeshStats, external_queu
         if service := mesh_stats.waiting_service_by_topic.get(name):
             return f"{format_service(service, get_namespace(name))} is waiting for it to start"
     queued_work = _describe_queued_work(workload, mesh_stats)
-    if queued_work != "":
+    if queued_work != NO_OTHER_WORK:
         return queued_work
     if any(instance.load.in_flight for instance in workload.instances):
         return "its instances have messages in flight"
@@ -203,11 +207,11 @@ def describe_other_work(workload: Workload, mesh_stats: MeshStats, external_queu
         return "messages are waiting for a retry"
     if _must_serve_external_clients(workload, mesh_stats, reports):
         return "it has clients outside the mesh, which cannot wake it (scale.min: 0 overrides this)"
-    return next((f"it consumes the external queue {name}" for name in external_queues), "")
+    return next((f"it consumes the external queue {name}" for name in external_queues), NO_OTHER_WORK)
 
 
 def _describe_queued_work(workload: Workload, mesh_stats: MeshStats) -> str | None:
-    """Describe the messages outside the workload's shared queues. Return "" if there are none, and None if unknown."""
+    """Describe the messages outside the shared queues. Returns the same values as `describe_other_work`."""
     queues_by_description = {
         "events are waiting for individual instances": mesh_stats.instance_queues.get(workload.name, [])
     }
@@ -221,10 +225,11 @@ def _describe_queued_work(workload: Workload, mesh_stats: MeshStats) -> str | No
         log = mesh_stats.other_queues.get(log_queue)
         if log is not None and log.ready != copied_count:
             return None if log.ready is None else f"{log_queue} has events that were not replayed"
-    return ""
+    return NO_OTHER_WORK
 
 
 def _must_serve_external_clients(workload: Workload, mesh_stats: MeshStats, reports: Iterable[LoadReport]) -> bool:
+    """Return whether to keep a replica for clients that bypass the queues. An explicit `scale.min` turns this off."""
     policies = mesh_stats.snapshot.get_policy(workload.service).scale or ScalingPolicies()
     if policies.get_policy(workload.major).is_min_set:
         return False

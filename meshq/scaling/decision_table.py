@@ -1,4 +1,10 @@
-"""The latest sample and scaling decision of every topic, and the history that the next decision depends on."""
+"""The latest sample and scaling decision of every topic, and the history that the next decision depends on.
+
+The table has a row for each workload: the instances of one major version, named by its topic (`orders.v2`), or the
+aggregate of a service's versions (`orders`). In each evaluation, the sampler calls `update`, then `adopt` if it follows
+another autoscaler replica, and then `record_decisions`. Between evaluations, `activate` scales a workload from zero.
+Readers get a row as a `ScalingSignal`.
+"""
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -48,6 +48,7 @@ class ScalingState(StrEnum):
     FAILED = "Failed"
     PENDING = "Pending"
     DELEGATED = "Delegated"
+    """Another autoscaler, such as an HPA, targets the workload."""
     ACTIVE = "Active"
 
 
@@ -189,12 +190,14 @@ class DirectScaler:
         if outcome == self.get_outcome(target):
             return
         self._outcomes[target.description] = outcome
+        # A workload that is listed in MESHQ_SIGNALS_DIRECT should not have another autoscaler.
         is_conflict = outcome.state is ScalingState.DELEGATED and target in self._explicit_targets
         is_problem = is_conflict or outcome.state is ScalingState.FAILED
         logger.log(logging.WARNING if is_problem else logging.INFO, "%s", outcome.message)
 
     def _on_change(self, topic: str) -> None:
-        self._changed_topics |= {topic, topic.partition(".")[0]}
+        service = topic.partition(".")[0]  # a target can follow a whole service instead of one major version
+        self._changed_topics |= {topic, service}
         self._change_event.set()
 
     async def _reconcile_target(self, target: ScaleTarget) -> Outcome | None:
@@ -209,6 +212,8 @@ class DirectScaler:
         else:
             return None
         scale = await self._cluster.get_scale(target)
+        # `_scale_to` stores the count again only if it succeeds. After any other result, the next pass is therefore not
+        # steady, and checks again for a competing autoscaler.
         expected_replicas = self._last_replicas.pop(target.description, None)
         is_steady = desired_replicas == scale.replicas == expected_replicas
         if not is_steady:

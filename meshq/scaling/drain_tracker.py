@@ -1,4 +1,8 @@
-"""Drains instances before direct mode deletes their pods, and detects when a drain is complete."""
+"""Drains instances before direct mode deletes their pods, and detects when a drain is complete.
+
+In direct mode, meshq scales a Deployment itself. Its reconciliation pass reads the drain states with
+`get_pod_instances`, and then calls `start_drain` for surplus instances, which finish their messages and take no more.
+"""
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
@@ -15,7 +19,7 @@ DRAIN_TIMEOUT_SECONDS = 21 * 60.0
 """Maximum drain time: the 20 min that an app can spend on a request-reply call, plus 1 min to report completion.
 
 The limit keeps an endless stream from blocking a scale-down. A longer job continues in the terminating pod, whose grace
-period the injection has raised.
+period the sidecar injector has extended.
 """
 
 
@@ -28,11 +32,10 @@ class _DrainProgress:
     is_timeout_logged: bool = False
     """Whether the warning that this drain timed out has already been logged."""
 
-    def is_done(self, instance: Instance, now: float) -> bool:
-        """Return whether the instance has finished draining, or the drain has timed out.
+    def advance(self, instance: Instance, now: float) -> bool:
+        """Record the instance's latest state, and return whether the drain has finished or timed out.
 
-        It has finished when a heartbeat newer than `first_heartbeat_ms` reports no messages in flight. Call this in
-        every reconciliation pass, because it also records `first_heartbeat_ms`.
+        It has finished when a heartbeat newer than `first_heartbeat_ms` reports no messages in flight.
         """
         in_flight = instance.load.in_flight
         if self.first_heartbeat_ms is None and instance.state is InstanceState.DRAINING:
@@ -76,6 +79,10 @@ class DrainTracker:
     """Drain progress by topic and (instance ID, registration generation)."""
 
     def get_pod_instances(self, topic: str) -> list[PodInstance]:
+        """Update the drains of a topic (one major version of a service), and return its instances with their states.
+
+        This starts tracking drains that were requested elsewhere, and forgets those of instances that are gone.
+        """
         previous_drains = self._drains.get(topic, {})
         now = self.clock.monotonic()
         drains: dict[tuple[str, int], _DrainProgress] = {}
@@ -87,7 +94,7 @@ class DrainTracker:
             if key in previous_drains or instance.commands.drain or instance.state is InstanceState.DRAINING:
                 drains[key] = previous_drains.get(key) or _DrainProgress(now)
             host = instance.address.rpartition(":")[0].strip("[]")
-            is_drained = key in drains and drains[key].is_done(instance, now)
+            is_drained = key in drains and drains[key].advance(instance, now)
             pod_instances.append(
                 PodInstance(
                     service=instance.service,

@@ -1,8 +1,10 @@
 """The Kubernetes External Metrics API, which an HPA without KEDA queries through the kube-apiserver.
 
-A namespace sees its own topics, under their bare names. An HPA sums the values that it receives, so a partial list
-would be too low. If the value of any matching topic is stale or unknown, the response is therefore a 503, and the HPA
-keeps the current replica count.
+Each topic (one major version of a service) has one value per metric. A query returns the topics of its own namespace,
+and their labels omit that namespace.
+
+An HPA sums the values that it receives, so a partial list would be too low. If the value of any matching topic is stale
+or unknown, the response is therefore a 503, and the HPA keeps the current replica count.
 """
 
 import math
@@ -163,6 +165,7 @@ def get_metric_values(
             decided_at = datetime.fromtimestamp(signal.at_ms // 1000, UTC)
             items.append(_build_metric_value(metric, metric_labels, decided_at, value))
     if not items and GAUGE_BY_METRIC_NAME[metric] == "desired_replicas":
+        # The selected service may never have run. Request one replica, so that it can register and create its queues.
         required_labels = _get_required_labels(selector)
         name = _topic_from_labels(required_labels)
         if name and needs_first_start(signals, resolve_topic(signals, name, namespace)):

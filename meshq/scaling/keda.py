@@ -102,7 +102,7 @@ def _parse_service_name(text: str) -> str:
 
 def _parse_major_version(text: str) -> int:
     """Return the major version in `2`, `2.1`, `2.1.0`, `^2` or `~2.1`. Raise `ValueError` for other forms."""
-    parse_selector(text)
+    parse_selector(text)  # raises if the text is not a version selector at all
     match = _MAJOR_PATTERN.fullmatch(text)
     if match is None:
         raise ValueError(f"{text[:40]!r} does not select a single major version: use 2, ^2 or 2.1.0")

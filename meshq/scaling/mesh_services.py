@@ -2,6 +2,9 @@
 
 Workloads are identified by their pod templates, so they are found at zero replicas too. They are polled in the
 namespaces that need it, because a watch would keep every workload of the cluster in memory.
+
+A MeshService is meshq's custom resource for a service, and "direct" means that meshq sets the replica counts itself,
+without KEDA or an HPA. A workload is a Deployment, a StatefulSet or an Argo Rollout.
 """
 
 import asyncio
@@ -60,7 +63,7 @@ class MeshServiceScaling:
             MAX_MESH_SERVICE_BYTES,
         )
         self._workloads: dict[str, Mapping[str, Mapping[ScaleTarget, Instance]]] = {}
-        """The last known workloads and their next instances, by namespace and service name."""
+        """By namespace and service name: the last known workloads, each with the instance that its template starts."""
         self._is_status_failing = False
 
     async def run(self) -> None:
@@ -107,7 +110,11 @@ class MeshServiceScaling:
         return errors
 
     def _select(self, namespace: str, service: str) -> tuple[list[ScaleTarget], list[Outcome]]:
-        """Return those of a service's workloads that can be scaled, and the outcomes to report."""
+        """Return those of a service's workloads that can be scaled, and the outcomes to report.
+
+        meshq computes one replica count per major version (topic). Two workloads can share that count only if the route
+        policy splits the traffic between them, as for a canary. Each then gets the share of its side of the split.
+        """
         if not (workloads := self._workloads[namespace].get(service)):
             message = (
                 f"no Deployment, StatefulSet or Rollout in this namespace runs {service}: enable injection for the "
@@ -170,6 +177,7 @@ class MeshServiceScaling:
         for service, instances in found.items():
             target, *others = instances
             # During a rollout to the next major version, most of the load may still be on the previous one.
+            # A service's only workload then follows the decision for the whole service, which covers both versions.
             if not others and _is_rolling_out(resources[Workload(target.kind, target.name)]):
                 found[service] = {target._replace(topic=qualify(service, namespace)): instances[target]}
         return dict(found)

@@ -62,6 +62,7 @@ class DecisionReplicator:
         self._last_broadcast_at = 0.0
         """Local monotonic time at which `_last_broadcast` was published."""
         self._stream_position = ""
+        """The position from which to read the next broadcasts; "" before the first read."""
 
     def on_sample(self) -> None:
         """Record that a sample is being taken.

@@ -1,4 +1,14 @@
-"""Builds one sample per topic from queue statistics, the registry snapshot and load reports, without I/O."""
+"""Builds one sample per topic from queue statistics, the registry snapshot and load reports, without I/O.
+
+A topic is one major version of a service, and a `Sample` is the scaling algorithm's input for it. The broker provides
+the queue depths and the dequeue counts. Load reports, which each sidecar writes to the registry, provide the service
+times and these corrections to the broker's counts:
+
+- Fast-path calls go straight to an instance, so no queue counts them.
+- Expired calls leave a queue without being acknowledged.
+- Requeued messages are acknowledged and published again, although no work was done.
+- Throttled jobs are deferred by a job limit, such as a rate limit, so more replicas would not run them sooner.
+"""
 
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
@@ -57,6 +67,7 @@ class _WorkloadTotals:
     expired_counter: CounterSum = field(default_factory=CounterSum)
     fast_path_counter: CounterSum = field(default_factory=CounterSum)
     uncounted_in_flight: int = 0
+    """The calls that apps are processing now, and that the broker does not count as in flight."""
     requeued_counter: CounterSum = field(default_factory=CounterSum)
     dequeue_counter: DequeueCounter = field(default_factory=DequeueCounter)
     distribution: QueueDistribution = field(default_factory=QueueDistribution)
@@ -131,6 +142,7 @@ class SampleBuilder:
         return queues_by_topic
 
     def _index_reports(self, observation: Observation) -> dict[tuple[str, str], LoadReport] | None:
+        """Record when each load report was first seen, and return the reports by (service, instance ID)."""
         if observation.reports is None:
             return None
         previous_report_times = self._report_times
@@ -155,7 +167,7 @@ class SampleBuilder:
         totals = self._totals[workload.name]
         sample = Sample(
             at=observation.at,
-            slots=_mean([instance.load.capacity for instance in workload.instances]),
+            slots=_mean_of_known([instance.load.capacity for instance in workload.instances]),
             startup_seconds=startup_seconds,
             other_work=describe_other_work(workload, mesh_stats, external_queues),
             queues_changed=totals.queues_changed,
@@ -191,7 +203,7 @@ class SampleBuilder:
         return replace(
             sample,
             reported_at=self._get_oldest_report_time(workload, instance_reports, sample.at),
-            slots=_mean([report.slots for report in reports]) or sample.slots,
+            slots=_mean_of_known([report.slots for report in reports]) or sample.slots,
             busy_seconds=totals.busy_seconds.total,
             busy_squares=totals.busy_squares.total,
             handled=totals.handled_counter.total,
@@ -200,7 +212,7 @@ class SampleBuilder:
             open_streams=sum(stats.open_streams for stats in inbound_stats.values()),
             unacked_streams=sum(stats.unacked_streams for stats in inbound_stats.values()),
             stream_seconds=totals.stream_seconds.total,
-            max_open=_mean([report.max_open for report in reports]),
+            max_open=_mean_of_known([report.max_open for report in reports]),
             admission_reasons=frozenset(limit.reason for limit in admission_limits if limit),
         )
 
@@ -220,6 +232,7 @@ class SampleBuilder:
         if counts.waiting_calls > 0 and counts.waiting_calls == counts.waiting:
             callers = _get_caller_stats(workload, mesh_stats).values()
             oldest_call_seconds = max((caller.oldest_pending_seconds for caller in callers), default=None)
+        # The algorithm skips samples with unknown counts, so the flag stays set until a complete sample carries it.
         queues_changed = totals.queues_changed
         if None not in (dequeued_count, counts.waiting, counts.in_flight):
             totals.queues_changed = False
@@ -296,7 +309,7 @@ class SampleBuilder:
     def _get_oldest_report_time(
         self, workload: Workload, instance_reports: Mapping[str, LoadReport], at: float
     ) -> float | None:
-        """Return the time of the oldest report from a ready instance. Suspect instances do not report."""
+        """Return the time of the oldest report from a ready instance. None if one of them has no report."""
         ready_instance_ids = [instance.id for instance in workload.instances if instance.state is InstanceState.READY]
         if not ready_instance_ids:
             return at
@@ -347,7 +360,7 @@ def _get_caller_stats(workload: Workload, mesh_stats: MeshStats) -> dict[str, Ou
     }
 
 
-def _mean(limits: Sequence[int]) -> float | None:
+def _mean_of_known(limits: Sequence[int]) -> float | None:
     """Return the mean of the limits that are known, which are those above 0."""
     known_limits = [limit for limit in limits if limit]
     return sum(known_limits) / len(known_limits) if known_limits else None

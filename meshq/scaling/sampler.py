@@ -1,5 +1,8 @@
 """The autoscaler's evaluation loop: samples the broker and the registry, and computes each topic's replica count.
 
+A topic is one major version of a service. Its latest decision is served as a scaling signal. `Sampler.run` has three
+loops: the periodic evaluation, one that receives activations, and one that receives other replicas' decisions.
+
 If a server does not respond, its statistics are unknown, never 0. An activation (a message to a topic that has no
 replicas) takes effect without waiting for the next sample.
 
@@ -74,6 +77,7 @@ class Sampler:
         self._scale_to_zero_tracker = ScaleToZeroTracker()
         self._decision_table = DecisionTable(self._get_policy, self.initially_zero)
         self._recovery = SnapshotRecovery()
+        """Fills in data that the registry has lost from earlier snapshots. `_restorer` writes that data back."""
         self._restorer = RegistryRestorer(self.registry)
         self._replicator = DecisionReplicator(
             self.registry, self.clock, secrets.token_hex(4), publishes=self.publishes_decisions
@@ -195,6 +199,7 @@ class Sampler:
         self._decision_table.update(workloads, samples, self.clock.mesh_ms())
 
     async def _update_scaled_to_zero(self) -> None:
+        """Flag the current versions that are at zero replicas on purpose, so that calls still go to them."""
         now = self.clock.monotonic()
         for name, service in self.snapshot.services.items():
             if service.current is None:
@@ -206,6 +211,7 @@ class Sampler:
                     await self.registry.put_current_version(name, record)
 
     async def _query(self, source: str, request: Callable[[], Awaitable[T]]) -> T | None:
+        """Return the result of `request`, or record its error under the name `source` and return None."""
         try:
             async with asyncio.timeout(QUERY_TIMEOUT_SECONDS):
                 result = await request()
@@ -235,7 +241,7 @@ class Sampler:
                     self._notify(topic)
 
     async def _follow_activations(self) -> None:
-        stream_position = ""
+        stream_position = ""  # read only new broadcasts
         while True:
             try:
                 stream_position, requested_names = await self.registry.read_broadcasts(
@@ -244,7 +250,7 @@ class Sampler:
             except RegistryUnavailableError:
                 await asyncio.sleep(RETRY_INTERVAL_SECONDS)
                 continue
-            for name in requested_names:  # a subscription queue for an event, and otherwise a topic
+            for name in requested_names:  # an event names a subscription queue, and a call names a topic
                 subscriber_topics = self._sample_builder.subscriptions.topics_to_activate(name, self.snapshot)
                 for topic in subscriber_topics or [name]:
                     await self._scale_from_zero(topic)

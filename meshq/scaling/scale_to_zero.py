@@ -1,4 +1,10 @@
-"""Maintains the registry's flag that a service's current major version is scaled to zero."""
+"""Maintains the registry's flag that a service's current major version is scaled to zero.
+
+The current major version receives the calls that name no version. Without the flag, another running version could take
+over that role when the last instance stops. The flag is set when zero replicas are desired. It is cleared when replicas
+are desired and an instance exists, or when none has appeared within `ACTIVATION_TIMEOUT_SECONDS` although another
+version is ready.
+"""
 
 from meshq.core.registry.instances import CurrentVersionRecord, InstanceState, ServiceRecord
 
@@ -22,6 +28,8 @@ class ScaleToZeroTracker:
     ) -> CurrentVersionRecord | None:
         """Return the updated record to write to the registry, or None if the stored one is correct.
 
+        Call this in every evaluation, because it also starts and resets the activation timeout.
+
         Args:
             service: The service's registry record.
             desired_replicas: Desired replica count of its current major version; None if unknown.
@@ -37,7 +45,7 @@ class ScaleToZeroTracker:
             scaled_to_zero = current_version.scaled_to_zero or not has_instances or len(service.majors) > 1
         elif has_instances:
             scaled_to_zero = False
-        else:
+        else:  # a replica is desired, but has not registered yet
             elapsed = now - self._activated_at.setdefault(service.name, now)
             has_ready_instances = any(instance.state is InstanceState.READY for instance in service.instances)
             should_fail_over = has_ready_instances and elapsed >= ACTIVATION_TIMEOUT_SECONDS

@@ -1,5 +1,7 @@
 """Scaling signals (the latest decision per topic), the interface that serves them, and their gauges.
 
+A topic is one major version of a service, such as `orders.v2`.
+
 A gauge whose value is stale or unknown is omitted, because a 0 would be mistaken for a measurement (KEDA issue 7180).
 """
 
@@ -33,7 +35,7 @@ class ScalingSignal:
     major: int
     topic: str
     version: str
-    """The highest full version (such as 2.3.1) among the topic's instances, or the lowest known one if none runs."""
+    """The highest full version (such as 2.3.1) among the topic's instances, or the last known one if none runs."""
     policy: ScalingPolicy
     sample: Sample
     decision: Decision
@@ -82,10 +84,11 @@ class SignalSource(Protocol):
 
 
 def resolve_topic(signals: SignalSource, topic: str, namespace: str) -> str:
-    """Return what a topic or service name means to an autoscaler in a Kubernetes namespace.
+    """Qualify a topic or service name with the Kubernetes namespace of the autoscaler that uses it.
 
-    That is the namespace's service or, if it has none of that name, the service without a namespace. Hand-written
-    sidecars need not have one. It is never the service of another namespace, unless `topic` is already qualified.
+    `orders.v2` in the namespace `shop` becomes `orders_shop.v2` if that service has a signal. Otherwise the name is
+    returned unchanged, because a manually configured sidecar can register without a namespace. A bare name never
+    resolves to another namespace's service.
     """
     name, dot, version = topic.partition(".")
     service = qualify(name, namespace)

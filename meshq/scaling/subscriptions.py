@@ -2,6 +2,12 @@
 
 The routing rules are in `meshq.core.subscriptions.routing`. Events in an abandoned subscription do not count as work,
 because more replicas would not consume them either.
+
+All major versions of a service share a subscription's base queue, but each version (topic) is scaled separately. The
+queue's counts are therefore divided by the versions' traffic weights. An instance that receives an event from another
+version's share forwards it to that version's own queue, the version queue, and the event must not be counted twice.
+
+A stopped version is one that did not start although events were waiting for it. Other versions can take over its share.
 """
 
 from collections import Counter, defaultdict
@@ -77,6 +83,7 @@ class SubscriptionBacklogs:
     def _drop_abandoned(
         self, attributed_stats: list[AttributedStats], consuming_topics: set[str]
     ) -> list[AttributedStats]:
+        """Update the counts of samples without a consumer, and return the statistics that are not abandoned."""
         for topic, stats in attributed_stats:
             if stats.consumers:
                 del self._samples_without_consumer[topic, stats.queue]
@@ -106,6 +113,7 @@ class SubscriptionBacklogs:
         return [topic for topic in topics if self._samples_without_consumer[topic, queue] < ABANDONED_AFTER_SAMPLES]
 
     def _update_routes(self, snapshot: Snapshot, name: str, queues: Sequence[QueueStats], now: float) -> EventRoutes:
+        """Update the service's stopped versions, and return the resulting assignment of queues to versions."""
         service = snapshot.services[name]
         policy = snapshot.get_policy(name)
         stopped_versions = self._stopped_versions_by_service[name]
@@ -122,10 +130,12 @@ class SubscriptionBacklogs:
         service_queues: dict[str, tuple[SubscriptionQueue, QueueStats]],
         now: float,
     ) -> Iterator[AttributedStats]:
+        """Add the events consumed from one queue to each consuming topic's total, and yield each topic's share."""
         weights: Weights = routes.consumers(stats.queue)
         counters = None if stats.dequeued_total is None else {stats.queue: stats.dequeued_total}
         dequeue_delta = self._counters[stats.queue].update(now, counters)
         is_total_known = stats.dequeued_total is not None and (dequeue_delta is None or dequeue_delta.is_exact)
+        # Events that leave a version queue are already in the base queue's total if that version consumes both.
         is_counted_in_base_queue = subscription_queue.major in routes.consumers(subscription_queue.base_name)
         for major, weight in weights.items():
             topic = names.topic_name(subscription_queue.service, major)
@@ -169,7 +179,7 @@ class SubscriptionBacklogs:
 def _find_consuming_topics(queues: Sequence[QueueStats]) -> set[str]:
     """Return the topics whose instances would consume their subscription queues now."""
     consuming_topics = set()
-    saturated_topics = set()
+    full_topics = set()
     for stats in queues:
         name = topology.parse_queue_name(stats.queue)
         if name is None or name.topic is None or name.kind not in ("call", "work"):
@@ -177,9 +187,10 @@ def _find_consuming_topics(queues: Sequence[QueueStats]) -> set[str]:
         if stats.consumers:
             consuming_topics.add(name.topic)
         elif stats.consumers == 0 and name.kind == "work":
-            saturated_topics.add(name.topic)
-    # Instances that are full of long jobs may still consume calls, but no durable queue.
-    return consuming_topics - saturated_topics
+            full_topics.add(name.topic)
+    # An instance that is full of long jobs may still consume its call queue, but cancels the consumers of its job
+    # and subscription queues. A missing consumer then does not mean that a subscription is abandoned.
+    return consuming_topics - full_topics
 
 
 def _depth(stats: QueueStats) -> int:

@@ -1,4 +1,12 @@
-"""Workloads, the unit of scaling: the instances of one major version of a service, named by its topic."""
+"""Groups the registry's instances into workloads, the units for which the autoscaler computes a replica count.
+
+A workload is the instances of one major version of a service. It is named after that version's topic, such as
+`orders.v2`. An instance can also consume the queues of other major versions (MESHQ_SERVES): if release 2.3.1 does so
+for version 1, and no 1.x instance runs, the messages of `orders.v1` count as load of the workload `orders.v2`.
+
+Each service also has an aggregate workload, named `orders`, for autoscalers that specify no version. The second half of
+this module builds it, and merges the samples (the statistics of one evaluation) of its parts.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -9,7 +17,7 @@ from meshq.core import names
 from meshq.core.names import Version
 from meshq.core.registry.current_version import current_major, get_rollout_majors
 from meshq.core.registry.instances import Instance, InstanceState, ServicePause, ServiceRecord, Snapshot, select_pauses
-from meshq.core.scaling.model import Sample
+from meshq.core.scaling.model import NO_OTHER_WORK, Sample
 
 REPLICA_STATES = frozenset(
     {InstanceState.STARTING, InstanceState.READY, InstanceState.UNHEALTHY, InstanceState.PAUSED, InstanceState.SUSPECT}
@@ -24,7 +32,7 @@ class Workload(NamedTuple):
     major: int
     name: str
     version: str
-    """The highest full version (such as 2.3.1) among the instances, or the lowest known one if none is running."""
+    """The highest full version (such as 2.3.1) among the instances, or the last known one if none is running."""
     instances: tuple[Instance, ...]
     served_topics: tuple[str, ...] = ()
     """The topics that this workload consumes: its own, plus older major versions that it serves (MESHQ_SERVES).
@@ -32,7 +40,7 @@ class Workload(NamedTuple):
     An older version is included only if no other workload serves it.
     """
     is_primary: bool = True
-    """Whether work that belongs to the whole service, such as its durable calls' results, counts for this workload."""
+    """Whether work that belongs to the whole service, such as its jobs' results, counts for this workload."""
     is_paused: bool = False
     """Whether an operator has paused the service, a major version that this workload serves, or all its releases."""
 
@@ -50,25 +58,31 @@ def _list_service_workloads(
 ) -> Iterable[Workload]:
     """Yield the workloads of a service. `pinned_major` is the route policy's `current`, if set."""
     replicas = [instance for instance in service.instances if instance.state in REPLICA_STATES and instance.majors]
-    serving_majors = {major: _get_serving_major(service, major, replicas) for major in sorted(service.majors)}
-    primary_major = current_major(service, pinned_major) if service.majors else 0
-    running_majors = {get_workload_major(instance) for instance in replicas}
-    if running_majors and primary_major not in running_majors:
-        primary_major = max(running_majors)
-    for major, lowest_version in sorted(service.majors.items()):
+    consumer_by_major = {major: _find_consuming_workload(service, major, replicas) for major in sorted(service.majors)}
+    primary_major = _choose_primary_major(service, pinned_major, replicas)
+    for major, last_known_version in sorted(service.majors.items()):
         instances = tuple(instance for instance in replicas if get_workload_major(instance) == major)
-        version = str(max((instance.version for instance in instances), key=Version.sort_key, default=lowest_version))
-        served_majors = [served for served, serving in serving_majors.items() if serving == major]
+        version = max((instance.version for instance in instances), key=Version.sort_key, default=last_known_version)
+        served_majors = [served for served, consumer in consumer_by_major.items() if consumer == major]
         yield Workload(
             service=service.name,
             major=major,
             name=names.topic_name(service.name, major),
-            version=version,
+            version=str(version),
             instances=instances,
             served_topics=tuple(names.topic_name(service.name, served) for served in served_majors),
             is_primary=major == primary_major,
             is_paused=_is_paused({major, *served_majors}, instances, pauses),
         )
+
+
+def _choose_primary_major(service: ServiceRecord, pinned_major: int | None, replicas: Iterable[Instance]) -> int | None:
+    """Return the current major version (the default for calls) or, if only others are running, the newest of those."""
+    current = current_major(service, pinned_major) if service.majors else None
+    running_majors = {get_workload_major(instance) for instance in replicas}
+    if running_majors and current not in running_majors:
+        return max(running_majors)
+    return current
 
 
 def _is_paused(majors: set[int], instances: Sequence[Instance], pauses: Sequence[ServicePause]) -> bool:
@@ -79,29 +93,33 @@ def _is_paused(majors: set[int], instances: Sequence[Instance], pauses: Sequence
 
 
 def get_workload_major(instance: Instance) -> int:
-    """Return the major version of the workload that the instance belongs to. `instance.majors` must not be empty."""
+    """Return the major version of the workload that the instance belongs to. `instance.majors` must not be empty.
+
+    `instance.majors` lists the major versions whose queues the instance consumes, which need not include its own.
+    """
     major = instance.version.major
     return major if major in instance.majors else max(instance.majors)
 
 
-def _get_serving_major(service: ServiceRecord, major: int, replicas: Iterable[Instance]) -> int:
+def _find_consuming_workload(service: ServiceRecord, major: int, replicas: Iterable[Instance]) -> int:
     """Return the major version of the workload that consumes the messages for `major`.
 
     That is `major` itself if it has instances, or else the newest version that also serves it, or else the version that
     served it last.
     """
-    serving_majors = {get_workload_major(instance) for instance in replicas if major in instance.majors}
-    if not serving_majors:
-        last_serving_major = service.majors[major].major
-        return last_serving_major if last_serving_major in service.majors else major
-    return major if major in serving_majors else max(serving_majors)
+    candidates = {get_workload_major(instance) for instance in replicas if major in instance.majors}
+    if candidates:
+        return major if major in candidates else max(candidates)
+    # The registry remembers a release that last consumed these messages. For major version 1, that can be 2.3.1.
+    last_known_version = service.majors[major]
+    return last_known_version.major if last_known_version.major in service.majors else major
 
 
 # --- aggregate workloads ---
-# A trigger without a version scales an aggregate workload: the service's current major version plus the other versions
-# that the same Deployment is running. During a rollout to the next major version, the work shifts between versions
-# while the Deployment needs the same number of replicas. Their statistics are therefore merged into one sample, whose
-# counters stay continuous as versions appear and disappear.
+# A KEDA trigger with no version scales an aggregate workload: the service's current major version plus the other
+# versions that the same Deployment is running. During a rollout to the next major version, the work shifts between
+# versions while the Deployment needs the same number of replicas. Their statistics are therefore merged into one
+# sample, whose counters stay continuous as versions appear and disappear.
 
 T = TypeVar("T")
 COUNTER_FIELDS = ("dequeued", "busy_seconds", "busy_squares", "handled", "failed", "stream_seconds")
@@ -208,11 +226,15 @@ def _merge_samples(version_samples: Sequence[Sample], counters: Mapping[str, Any
 
 
 def _merge_other_work(descriptions: Sequence[str | None]) -> str | None:
-    """Return the first description of work; otherwise None if any is unknown, and "" if there is no work."""
+    """Merge the values of `Sample.other_work`, the reason to keep an instance running although no message is queued.
+
+    One part with a reason is enough. `NO_OTHER_WORK` allows scaling to zero, so it must be known for every part.
+    """
     for description in descriptions:
         if description:
             return description
-    return None if None in descriptions else ""
+    is_unknown = None in descriptions
+    return None if is_unknown else NO_OTHER_WORK
 
 
 def _combine_if_known(combine: Callable[[list[T]], T], values: Iterable[T | None]) -> T | None:

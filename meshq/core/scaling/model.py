@@ -20,6 +20,8 @@ MAX_REPLICAS = 10_000
 DEFAULT_MAX_REPLICAS = 20
 DEFAULT_STARTUP_SECONDS = 12.0
 """Startup time assumed for a replica until one has been measured."""
+NO_OTHER_WORK = ""
+"""The value of `Sample.other_work` if only queued messages could require an instance."""
 
 
 def round_up(replicas: float) -> int:
@@ -103,8 +105,8 @@ class Sample:
     """Messages that are still in their senders' spools."""
     startup_seconds: float | None = None
     """The 90th percentile of the measured time from requesting a replica to its first message."""
-    other_work: str | None = ""
-    """Why one instance is needed although no message is queued; "" if none is needed, None if this is unknown."""
+    other_work: str | None = NO_OTHER_WORK
+    """Why one instance is needed although no message is queued, or `NO_OTHER_WORK`; None if this is unknown."""
     serial_queues: int = 0
     """Number of non-empty queues that only one replica consumes at a time."""
     parallel_share: float = 1.0

@@ -130,7 +130,7 @@ def forecast_rate(arrivals: ArrivalHistory, horizon_seconds: float, target_wait:
         return smoothed_rate
     recent_rate = _mean_rate(arrivals, now, window)
     z_score = _z_score(recent_rate, smoothed_rate, window)
-    if z_score < -Z_SCORE_THRESHOLD:  # the rate has fallen
+    if z_score < -Z_SCORE_THRESHOLD:  # the rate has fallen: follow it, but to no less than half the average
         return max(recent_rate, smoothed_rate / 2)
     if z_score <= Z_SCORE_THRESHOLD:  # the difference may be noise
         return max(smoothed_rate, forecast_rising_rate(arrivals, now, horizon_seconds) or 0.0)
@@ -140,6 +140,7 @@ def forecast_rate(arrivals: ArrivalHistory, horizon_seconds: float, target_wait:
     if _z_score(latest_rate, recent_rate, latest_window) < -Z_SCORE_THRESHOLD:
         return max(latest_rate, smoothed_rate)  # the burst is over, and its messages are already in the backlog
     if target_wait >= LONG_WAIT_FACTOR * horizon_seconds or _is_repeat_of_earlier_burst(arrivals, now, window):
+        # The queue can absorb this burst, so spread its messages over its duration plus part of the target wait.
         burst_seconds = window + horizon_seconds
         allowed_seconds = burst_seconds + target_wait * BURST_WAIT_FRACTION
         return max(smoothed_rate, recent_rate * burst_seconds / allowed_seconds)

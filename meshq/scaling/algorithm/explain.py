@@ -65,6 +65,12 @@ def build_decision(
     failure_ratio: float,
     stale: bool,
 ) -> Decision:
+    """Return the decision for a sample that has fresh message counts.
+
+    `limited_by` is the key in `_LIMIT_DESCRIPTIONS` of the rule that overrode the estimates, or "" if the caller
+    applied none. `load` is None until the arrival rate and the service time are known. The decision's `terms` are its
+    input values, by JSON field name.
+    """
     limited_by = limited_by or _find_limiting_rule(replicas, estimates.required_replicas, sample, policy)
     terms = {
         **_sample_terms(sample),
@@ -85,6 +91,7 @@ def build_decision(
     reason = _describe_demand(estimates, load, sample)
     if limited_by:
         reason = f"{reason}; {_LIMIT_DESCRIPTIONS[limited_by]}"
+    # Mention why instances take fewer messages than configured, such as an open circuit, unless they are merely busy.
     admission_reasons = sample.admission_reasons - ORDINARY_REASONS
     if sample.waiting and admission_reasons:
         reason = f"{reason}; {describe_reasons(admission_reasons)}"
@@ -92,6 +99,7 @@ def build_decision(
 
 
 def _find_limiting_rule(replicas: int, required_replicas: int, sample: Sample, policy: ScalingPolicy) -> str:
+    """Return the key in `_LIMIT_DESCRIPTIONS` of the bound that `replicas` has reached, or "" if there is none."""
     if required_replicas > replicas:
         return "single" if sample.serial_queues and replicas < policy.max else "max"
     if required_replicas < replicas and replicas == policy.min:
@@ -129,6 +137,7 @@ _LIMIT_DESCRIPTIONS = {
 
 
 def _describe_demand(estimates: ReplicaEstimates, load: ConsumerGroupLoad | None, sample: Sample) -> str:
+    """Describe the part of the load that requires the most replicas."""
     depth = (sample.waiting or 0) + (sample.in_flight or 0) + sample.spooled
     if sample.other_work and not depth and estimates.required_replicas <= 1:
         return sample.other_work

@@ -1,5 +1,6 @@
 """The scaling state of one consumer group, carried from one sample to the next.
 
+A consumer group is the replicas of one major version of a service, with the queues that they share.
 `ScalingHistory` is immutable: each decision returns a new one.
 """
 
@@ -113,6 +114,7 @@ class ScalingHistory:
     """Smoothed dequeue rate, in messages per second."""
     scale_up_trial: ScaleUpTrial | None = None
     saturated_until: float = 0.0
+    """After a scale-up that did not raise throughput, no replicas are added before this time. Otherwise 0."""
 
 
 EMPTY_HISTORY = ScalingHistory()

@@ -33,7 +33,7 @@ BURST_CAPACITY_MARGIN = 1.2
 
 
 class ConsumerGroupLoad(NamedTuple):
-    """The measured load of one consumer group and its scaling targets: the inputs of the queueing formulas."""
+    """The measured load of one service version and its scaling targets: the inputs of the queueing formulas."""
 
     arrival_rate: float
     """Forecast arrival rate, in messages per second."""
@@ -50,13 +50,15 @@ class ConsumerGroupLoad(NamedTuple):
     oldest_age: float
     """Age of the oldest waiting message in seconds; infinite if it predates the arrival history."""
     ready: float
+    """Replicas that are consuming messages."""
     pending: float
     """Requested replicas that are not ready yet."""
     startup_seconds: float
     target_wait: float
     quantile: float
+    """The fraction of messages that should wait no longer than `target_wait` seconds."""
     includes_streams: bool = False
-    """Whether a message counts until its stream ends, and `slots` is the limit of open requests."""
+    """If set, the service time lasts until a streamed response ends, and `slots` is the limit of open requests."""
 
     @property
     def rate_per_replica(self) -> float:
@@ -161,6 +163,8 @@ def replicas_for_past_bursts(arrivals: ArrivalHistory, load: ConsumerGroupLoad, 
     # Work and capacity are in replica-seconds.
     total_work = (arrivals.totals[-1] - arrivals.totals[0]) / load.rate_per_replica
     for window in BURST_WINDOWS_SECONDS:
+        # A burst of `window` seconds must be worked off within `window + target_wait`. All `max_replicas` work after
+        # the startup time. Until then (`uncovered_seconds`), only the replicas that were kept running do.
         scale_up_capacity = max_replicas * max(0.0, window + load.target_wait - load.startup_seconds)
         uncovered_seconds = min(load.startup_seconds, window + load.target_wait)
         if (total_work - scale_up_capacity) / uncovered_seconds <= required_replicas:

@@ -4,6 +4,9 @@
 and safety rules. For example, if a scale-up does not raise throughput, the bottleneck is downstream and no more
 replicas are added.
 
+A sample has two sources, and either can be missing: the broker's message counts, and the load reports in which the
+instances publish their service times. Without both, a low load never removes replicas.
+
 See queueing_model.py for the replica estimates, service_time.py and arrivals.py for their inputs, saturation.py for
 that rule, history.py for the state kept between samples, and explain.py for the reasons.
 
@@ -16,6 +19,7 @@ from dataclasses import replace
 
 from meshq.core.scaling.model import (
     DEFAULT_STARTUP_SECONDS,
+    NO_OTHER_WORK,
     SAMPLE_INTERVAL_SECONDS,
     STALE_AFTER_SECONDS,
     Decision,
@@ -177,7 +181,8 @@ def _was_busy(previous_sample: Sample | None, sample: Sample) -> bool:
 
     Work that starts and ends between two samples is visible only in `dequeued`.
     """
-    if sample.waiting or sample.in_flight or sample.open_streams or sample.spooled or sample.other_work != "":
+    may_have_other_work = sample.other_work != NO_OTHER_WORK  # unknown counts as busy
+    if sample.waiting or sample.in_flight or sample.open_streams or sample.spooled or may_have_other_work:
         return True
     if sample.starting or (previous_sample is not None and previous_sample.starting):
         return True  # an app subscribes just after it becomes ready, so the idle timeout must not start earlier
@@ -272,10 +277,13 @@ def _estimate_replicas(
 def _add_streams(
     load: ConsumerGroupLoad, estimates: ReplicaEstimates, history: ScalingHistory, sample: Sample, policy: ScalingPolicy
 ) -> tuple[ConsumerGroupLoad, ReplicaEstimates]:
-    """Raise the estimates to what the limit of open requests requires, and return them with the load that needs more.
+    """Raise the estimates if streamed responses require more replicas.
 
-    A call occupies one of `slots` until its response head, and one of `max_open` until its stream ends. The second
-    resource is sized with the same formulas as the first.
+    A replica has two limits. A call counts against `slots` until its response headers are sent, and against `max_open`
+    until its response stream ends. The replicas for the second limit are estimated with the same formulas as for the
+    first.
+
+    Returns the load of the limit that requires more replicas, which explains the decision, and the raised estimates.
     """
     stream_seconds = estimate_stream_seconds(history.service_times)
     max_open = sample.max_open or sample.open_streams
@@ -345,6 +353,10 @@ def _cap_for_serial_queues(replicas: int, sample: Sample) -> int:
 
 
 def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> tuple[ScalingHistory, Decision]:
+    """Estimate the required replicas, and move the replica count towards them as far as the safety rules allow.
+
+    `limited_by` names the rule that held the count back, and is "" if none did.
+    """
     current_replicas = _get_current_replicas(history, sample)
     if current_replicas is None:
         return history, explain.build_unknown_decision(sample)
@@ -382,6 +394,7 @@ def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> t
             required_replicas=required_replicas,
             window=window,
         )
+    # If the cap for a failing service in `_estimate_replicas` made the difference, report that as the limiting rule.
     if not limited_by and load is not None and _is_failing(history):
         replicas_if_healthy = queueing_model.replicas_for_backlog(load)
         if estimates.required_replicas <= replicas < replicas_if_healthy:
@@ -444,7 +457,8 @@ def _record_decision(history: ScalingHistory, sample: Sample, current_replicas: 
         history.scaled_down_at is not None and sample.at - history.scaled_down_at <= FLAP_WINDOW_SECONDS
     )
     is_reversal = replicas > current_replicas and within_flap_window
-    if not is_reversal or history.flapped_at == history.scaled_down_at:
+    is_already_counted = history.flapped_at == history.scaled_down_at
+    if not is_reversal or is_already_counted:
         return replace(history, desired_replicas=replicas)
     factor = min(MAX_STABILIZATION_FACTOR, history.stabilization_factor + 1.0)
     return replace(history, desired_replicas=replicas, flapped_at=history.scaled_down_at, stabilization_factor=factor)

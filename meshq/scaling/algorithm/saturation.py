@@ -1,4 +1,14 @@
-"""Detects saturation: a scale-up that does not raise throughput, because the bottleneck is downstream."""
+"""Detects saturation: a scale-up that does not raise throughput, because the bottleneck is downstream.
+
+More replicas would then only add load to, for example, a database. So a scale-up during a backlog is treated as a
+trial:
+
+1. When the number of ready replicas rises, the throughput is recorded. A further rise restarts the trial's timer.
+2. After `SCALE_UP_TRIAL_SECONDS`, the gain in throughput is compared with the capacity that was added.
+3. If the gain is too small, `saturated_until` is set, and the recommender adds no replicas before that time.
+
+An empty queue ends both the trial and the saturation.
+"""
 
 import math
 from dataclasses import replace
@@ -14,6 +24,8 @@ MIN_THROUGHPUT_GAIN_FRACTION = 0.25
 """A scale-up counts as effective if throughput rises by at least this fraction of the added capacity."""
 MIN_TRIAL_MESSAGES = 10.0
 """A scale-up's effect is not evaluated if the added replicas should process fewer messages than this."""
+_NOT_SATURATED = 0.0
+"""A value of `saturated_until` that is always in the past."""
 SATURATION_HOLD_SECONDS = 300.0
 """After an ineffective scale-up, no replicas are added for this long, or until the queue is empty."""
 
@@ -31,7 +43,7 @@ def update_scale_up_trial(history: ScalingHistory, sample: Sample) -> ScalingHis
     throughput = rate if history.throughput is None else history.throughput + weight * (rate - history.throughput)
     history = replace(history, throughput=throughput)
     if not sample.waiting or _is_limited_by_streams(sample):
-        return replace(history, scale_up_trial=None, saturated_until=0.0)
+        return replace(history, scale_up_trial=None, saturated_until=_NOT_SATURATED)
     ready_replicas = sample.ready or 0
     ready_replicas_before = previous_sample.ready or 0
     has_scaled_up = ready_replicas > ready_replicas_before
@@ -46,7 +58,11 @@ def update_scale_up_trial(history: ScalingHistory, sample: Sample) -> ScalingHis
 
 
 def _is_limited_by_streams(sample: Sample) -> bool:
-    """Return whether streams occupy slots. Throughput then depends on when they end, and shows no bottleneck."""
+    """Return whether open streamed responses keep the replicas from processing `slots` messages concurrently.
+
+    Streams and messages share each replica's limit of `max_open` requests. Once that limit binds, throughput depends on
+    when the streams end, and does not indicate a downstream bottleneck.
+    """
     spare_per_replica = (sample.max_open or math.inf) - (sample.slots or 1.0)
     return sample.open_streams > max(0.0, spare_per_replica) * (sample.ready or 1)
 
@@ -65,5 +81,7 @@ def _evaluate_scale_up_trial(
         return replace(history, scale_up_trial=None)
     is_effective = throughput - trial.throughput_before >= MIN_THROUGHPUT_GAIN_FRACTION * expected_gain
     return replace(
-        history, scale_up_trial=None, saturated_until=0.0 if is_effective else sample.at + SATURATION_HOLD_SECONDS
+        history,
+        scale_up_trial=None,
+        saturated_until=_NOT_SATURATED if is_effective else sample.at + SATURATION_HOLD_SECONDS,
     )

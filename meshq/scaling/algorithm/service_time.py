@@ -2,6 +2,14 @@
 
 The service time is the measured processing time, not the inverse of throughput, which depends on the number of replicas
 (DS2, Kalavri et al., OSDI 2018).
+
+Each sample has cumulative counters of the messages that the instances have completed. The recommender passes it to
+`update_service_times`, which keeps decaying sums of those counters in `ServiceTimes`. The estimates are ratios of the
+sums. Completed messages give no answer, or a late one, in two cases:
+
+- Cold start: no message has completed yet. The time for which messages have been in flight stands in for the service
+  time, so that a service with very long jobs can scale up before the first one ends.
+- Sudden slowdown: the slow messages are still running. `record_throughput` keeps the counts that reveal this.
 """
 
 import itertools
@@ -35,23 +43,33 @@ MAX_VARIATION = 10.0
 def update_service_times(service_times: ServiceTimes, previous_sample: Sample | None, sample: Sample) -> ServiceTimes:
     """Add a sample to the service time sums. They are unchanged if reports are missing or a counter was reset."""
     if sample.handled is None or sample.busy_seconds is None:
-        return _update_first_in_flight_at(service_times, sample)
+        return _update_cold_start_timer(service_times, sample)
     if previous_sample is None or previous_sample.handled is None or previous_sample.busy_seconds is None:
-        if service_times.message_count > 0:
+        if service_times.message_count > 0:  # reports have resumed after a gap, so the counters' increase is unknown
             return service_times
-        weight = min(1.0, INITIAL_MESSAGE_WEIGHT / sample.handled) if sample.handled > 0 else 0.0
-        return _update_first_in_flight_at(
-            _accumulate(ServiceTimes(), sample, decay=0.0, previous_sample=None, weight=weight), sample
-        )
-    if sample.handled < previous_sample.handled or sample.busy_seconds < previous_sample.busy_seconds:
+        seeded = _seed_sums(sample, sample.handled)
+        return _update_cold_start_timer(seeded, sample)
+
+    was_reset = sample.handled < previous_sample.handled or sample.busy_seconds < previous_sample.busy_seconds
+    if was_reset:
         return service_times
-    decay = 1.0
-    if service_times.message_count > MIN_MESSAGE_WEIGHT:
-        decay = max(
-            MIN_MESSAGE_WEIGHT / service_times.message_count,
-            math.exp(-max(0.0, sample.at - previous_sample.at) / DECAY_SECONDS),
-        )
-    return _update_first_in_flight_at(_accumulate(service_times, sample, decay, previous_sample, weight=1.0), sample)
+    decay = _compute_decay(service_times.message_count, elapsed_seconds=sample.at - previous_sample.at)
+    updated = _accumulate(service_times, sample, decay, previous_sample, weight=1.0)
+    return _update_cold_start_timer(updated, sample)
+
+
+def _seed_sums(sample: Sample, handled_count: float) -> ServiceTimes:
+    """Start the sums from the sample's totals, scaled down so that old messages do not outweigh the next samples."""
+    weight = min(1.0, INITIAL_MESSAGE_WEIGHT / handled_count) if handled_count > 0 else 0.0
+    return _accumulate(ServiceTimes(), sample, decay=0.0, previous_sample=None, weight=weight)
+
+
+def _compute_decay(message_count: float, elapsed_seconds: float) -> float:
+    """Return the factor by which the sums shrink. It has a floor, so that an idle service keeps its estimate."""
+    if message_count > MIN_MESSAGE_WEIGHT:
+        min_decay = MIN_MESSAGE_WEIGHT / message_count
+        return max(min_decay, math.exp(-max(0.0, elapsed_seconds) / DECAY_SECONDS))
+    return 1.0
 
 
 def record_throughput(service_times: ServiceTimes, sample: Sample) -> ServiceTimes:
@@ -79,22 +97,25 @@ def _adjust_for_slowdown(service_times: ServiceTimes, mean_seconds: float) -> fl
     window = [entry for entry in samples if entry.at >= samples[-1].at - SLOWDOWN_WINDOW_SECONDS]
     if len(window) < MIN_SLOWDOWN_SAMPLES or window[-1].at <= window[0].at:
         return mean_seconds
-    settled_count = window[-1].dequeued_total - window[0].dequeued_total
+    dequeued_count = window[-1].dequeued_total - window[0].dequeued_total
     in_flight_seconds = sum(
         min(earlier.in_flight, later.in_flight) * (later.at - earlier.at)
         for earlier, later in itertools.pairwise(window)
     )
     expected_count = in_flight_seconds / mean_seconds
-    shortfall_z_score = (expected_count - settled_count) / math.sqrt(max(1.0, expected_count))
+    shortfall_z_score = (expected_count - dequeued_count) / math.sqrt(max(1.0, expected_count))
     if expected_count <= 0 or shortfall_z_score < Z_SCORE_THRESHOLD:
         return mean_seconds
-    return min(MAX_SLOWDOWN_FACTOR * mean_seconds, in_flight_seconds / max(1.0, settled_count))
+    return min(MAX_SLOWDOWN_FACTOR * mean_seconds, in_flight_seconds / max(1.0, dequeued_count))
 
 
 def _accumulate(
     service_times: ServiceTimes, sample: Sample, decay: float, previous_sample: Sample | None, weight: float
 ) -> ServiceTimes:
-    """Multiply the sums by `decay`, and add `weight` times the counters' increase since `previous_sample`."""
+    """Multiply the sums by `decay`, and add `weight` times the counters' increase since `previous_sample`.
+
+    Without a previous sample, the increase is counted from zero.
+    """
 
     def get_increase(name: str) -> float:
         value = getattr(sample, name)
@@ -112,8 +133,10 @@ def _accumulate(
     )
 
 
-def _update_first_in_flight_at(service_times: ServiceTimes, sample: Sample) -> ServiceTimes:
-    if service_times.message_count > 0 or not sample.in_flight:
+def _update_cold_start_timer(service_times: ServiceTimes, sample: Sample) -> ServiceTimes:
+    """Set `first_in_flight_at` when a cold start begins, keep it while the cold start lasts, and then clear it."""
+    has_completed_messages = service_times.message_count > 0
+    if has_completed_messages or not sample.in_flight:
         return replace(service_times, first_in_flight_at=None)
     if service_times.first_in_flight_at is None:
         return replace(service_times, first_in_flight_at=sample.at)

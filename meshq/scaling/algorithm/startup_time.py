@@ -1,6 +1,9 @@
 """Measures the time from requesting a replica until it consumes messages.
 
 Only replica counts are observed, so this works with any autoscaler.
+
+Each increase of the desired count queues one request time per replica. A replica that becomes ready is matched with the
+oldest request, and a decrease of the desired count withdraws the newest.
 """
 
 import math

@@ -27,7 +27,9 @@ As in `meshq.scaling.direct`, two are needed because the first may predate the d
 STARTING, READY, DRAINING, TERMINATED = range(4)
 
 Message = tuple[float, ...]
-"""A simulated message: its arrival time and its service time, in seconds."""
+"""A simulated message: its arrival time and its service time, in seconds. Subclasses can append further fields."""
+_ARRIVAL_TIME = 0
+_SERVICE_TIME = 1
 
 
 @dataclass(slots=True, eq=False)
@@ -101,7 +103,7 @@ class SimulatedCluster:
         count = len(arrivals)
         index = self._next_arrival_index
         while True:
-            arrival_at = arrivals[index][0] if index < count else math.inf
+            arrival_at = arrivals[index][_ARRIVAL_TIME] if index < count else math.inf
             event_at = events[0].at if events else math.inf
             if arrival_at > end and event_at > end:
                 break
@@ -127,7 +129,7 @@ class SimulatedCluster:
 
     def _get_service_seconds(self, message: Message, now: float) -> float:
         """Return the message's service time if its processing starts at `now`."""
-        return message[1]
+        return message[_SERVICE_TIME]
 
     def _schedule(
         self, at: float, handler: Callable[..., None], pod: SimulatedPod | None, message: Message | None, now: float
@@ -142,7 +144,7 @@ class SimulatedCluster:
         self.dequeued_count += 1
         self.busy_seconds += duration
         self.squared_service_seconds_sum += duration * duration
-        arrived_at = message[0]
+        arrived_at = message[_ARRIVAL_TIME]
         self.wait_times.append(started_at - arrived_at)
         if pod.state == READY:
             if self.queue:
@@ -210,9 +212,10 @@ class SimulatedCluster:
     def close(self, now: float) -> None:
         """End the simulation. Messages that are still queued count as if their processing began at `now`."""
         self.pod_seconds += sum(now - pod.created_at for pod in (*self.pods, *self._terminating_pods))
-        self.wait_times += [now - message[0] for message in self.queue]
+        # Waits are recorded on completion, so add those of the queued messages and then those of the running ones.
+        self.wait_times += [now - message[_ARRIVAL_TIME] for message in self.queue]
         self.wait_times += [
-            event.scheduled_at - event.message[0]
+            event.scheduled_at - event.message[_ARRIVAL_TIME]
             for event in self._events
             if event.handler == self._finish_message and event.pod.state != TERMINATED
         ]
