@@ -180,7 +180,8 @@ class ControlServer:
         await self._mesh.open()
         self._mesh.start_polling_registry()
         self._mesh.start_reporting_queue_depths()
-        # Each replica sweeps for itself: it runs for long enough, and the operator writes few objects.
+        # The sweeper deletes the expired message bodies that this API has put in the object store. Its state can stay
+        # in each replica's memory (`embedded:`), because a replica is long-lived and such bodies are few.
         self._mesh.start_sweeping(backends.create_store("embedded:", mesh="", clock=self._mesh.clock))
         return port
 

@@ -36,7 +36,7 @@ EXPECTED_REASONS = (
     "other-port",
     "unsupported-protocol",
 )
-"""The reasons against capture that a healthy installation has, for its databases and metrics ports.
+"""The reasons for not capturing a port that are normal, for example for databases and metrics ports.
 
 Calls that pass through to `unmeshed-pods` get a warning of their own.
 """
@@ -63,6 +63,7 @@ class MeshSize(NamedTuple):
 
     @property
     def queue_count(self) -> int:
+        # Only the number of queues matters, so any service name will do. Each pod adds its reply queue.
         service_topology = declarations.service_topology("x.v1") + results_topology("x")
         return len(shared_topology().queues) + self.services * len(service_topology.queues) + self.pods
 
@@ -361,7 +362,11 @@ def check_mesh(overview: Overview) -> Iterator[Finding]:
 
 
 def check_capture(overview: Overview) -> Iterator[Finding]:
-    """List each Service port of the labelled namespaces, and then the captured calls that did not use the mesh."""
+    """List each Service port of the labelled namespaces, and then the captured calls that did not use the mesh.
+
+    Capture means that a sidecar intercepts its app's connections to a Kubernetes Service, and carries the calls through
+    the mesh. A call that the mesh cannot carry either passes through to the Service or is rejected (fails closed).
+    """
     records = overview["capture"]
     for name in sorted(records, key=lambda name: (records[name]["namespace"], name)):
         yield _check_capture_record(name, records[name])
@@ -373,6 +378,7 @@ def check_capture(overview: Overview) -> Iterator[Finding]:
 
 
 def _check_capture_record(name: str, record: Mapping[str, Any]) -> Finding:
+    """Return the finding for a Service port or, if the record has no `port`, for a calling service."""
     state = record["state"]
     detail = record["detail"] or ""
     mesh_only = record["failsClosed"]

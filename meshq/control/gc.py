@@ -62,6 +62,7 @@ def select_orphans(all_queues: Sequence[QueueStats], snapshot: Snapshot) -> list
         )
     # Keep the results queue of a client-only app. The app leaves the registry when it stops, but results of its calls
     # may still arrive.
+    # Only a service that serves calls has a call queue.
     served_services = {
         parse_topic(name.topic)[0] for _, name in parsed_queues if name.kind == "call" and name.topic is not None
     }

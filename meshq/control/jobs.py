@@ -1,4 +1,9 @@
-"""Lists, finds and cancels jobs for operators. Only the job history is read, never a queue."""
+"""Lists, finds and cancels jobs for operators. Only the job history is read, never a queue.
+
+A job is an asynchronous call, and the job history has a record of each in Redis. A job that another job's handler sends
+is that job's child. A record is stale if the instance that held the job has stopped reporting. The job may have
+finished nevertheless, so its caller's stored result is consulted.
+"""
 
 import asyncio
 from collections import Counter, defaultdict
@@ -52,10 +57,10 @@ class JobAdmin:
         if query.parent:
             parent = await self.find(query.parent)
             query = query._replace(parent=parent.id, caller=parent.service)
-        jobs, notices = await self._list_jobs(
-            query._replace(limit=query.limit + 1), now_ms
-        )  # one more shows a next page
+        # Request one extra job, to find out whether there is a next page.
+        jobs, notices = await self._list_jobs(query._replace(limit=query.limit + 1), now_ms)
         page = jobs[: query.limit]
+        # Resolving a stale job can change its state, so apply the filters again, without the cursor.
         query = query._replace(before="")
         rows = [describe_job(job, now_ms) for job in await self._resolve_stale(page) if query.matches(job, now_ms)]
         if stale_count := sum("stale" in row for row in rows):
@@ -111,7 +116,8 @@ class JobAdmin:
         tree = (await self.get_store().list_jobs(query, self.clock.mesh_ms())).jobs
         # Reversed, because the stack below reverses the order again.
         tree = sorted(tree, key=lambda child: (child.record.state == JobState.SUCCEEDED, child.cursor), reverse=True)
-        # The caller writes `parent`, so it counts only if the caller is the service that has run the parent.
+        # A caller can claim any job as the parent. The key includes the caller, so that a child is found only if it
+        # was sent by the service that ran the parent.
         children: defaultdict[tuple[str, str], list[Job]] = defaultdict(list)
         for child in tree:
             children[child.caller, child.record.parent].append(child)
@@ -132,7 +138,8 @@ class JobAdmin:
         """
         if len(id_or_prefix) < MIN_ID_PREFIX_LENGTH:
             raise NotFoundError(f"job {id_or_prefix} not found{format_short_id_hint([id_or_prefix])}")
-        # A service can put any ID into its own histories, any number of times.
+        # A service can write any number of records with another job's ID. So read all matches, and prefer the genuine
+        # ones: a job's ID starts with a hash that covers its caller and its callee.
         query = JobQuery(id_prefix=id_or_prefix, limit=RetentionLimits().max_jobs)
         jobs, gaps = await self.get_store().list_jobs(query, self.clock.mesh_ms())
         if genuine_jobs := [job for job in jobs if is_job_between(job.id, job.caller, job.service)]:
@@ -179,7 +186,10 @@ class JobAdmin:
         return [resolved.get((job.id, job.service, job.caller), job) for job in jobs]
 
     async def _apply_result(self, job: Job) -> Job:
-        """Finish the job if its caller has a result. An instance can stop before its last update is written."""
+        """Return the job as finished if its caller has stored a result, and otherwise unchanged. Nothing is written.
+
+        The record can lag behind the result, because an instance can stop before its last update is written.
+        """
         request = await self.get_store().get_request(job.caller, job.id)
         if request is None or request.result is None:
             return job
@@ -187,13 +197,13 @@ class JobAdmin:
             result = next(iter(decode(request.result)), None)
         except DecodeError:
             return job
-        # The failure of a reopened job may be that of an earlier run.
+        # The failure of a job that was reopened, for example by a replay, may be that of an earlier run.
         if not isinstance(result, Response | ErrorReply) or (result.failure_reason and job.record.is_reopened):
             return job
-        states = {"": JobState.SUCCEEDED, CANCELLED_REASON: JobState.CANCELLED}
+        state_by_failure_reason = {"": JobState.SUCCEEDED, CANCELLED_REASON: JobState.CANCELLED}
         record = replace(
             job.record,
-            state=states.get(result.failure_reason, JobState.FAILED),
+            state=state_by_failure_reason.get(result.failure_reason, JobState.FAILED),
             lease_until_ms=0,
             status=result.status if isinstance(result, Response) else 0,
             reason=result.failure_reason,

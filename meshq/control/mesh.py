@@ -1,5 +1,8 @@
 """The operator's interface to a mesh, shared by the control API and the CLI.
 
+`ControlledMesh` is a facade. It owns the server connections, and exposes one helper per task, such as `retirer`,
+`job_admin` and `dead_letters`. It sends calls and events with the same code as a sidecar, under the operator's name.
+
 The latest registry snapshot is cached. While the registry is unavailable, that snapshot is used and marked as stale.
 """
 
@@ -195,7 +198,7 @@ class ControlledMesh:
             self._tasks.start(reporter, "report queue depths")
 
     def start_sweeping(self, store: Store) -> None:
-        """Delete the operator's expired objects periodically. `store` keeps the results of earlier sweeps."""
+        """Periodically delete the operator's expired message bodies. `store` keeps the results of earlier sweeps."""
         if self._broker is not None and self._claim_check.is_enabled:
             sweeper = BlobSweeper(
                 service=SERVICE,
@@ -392,6 +395,7 @@ class ControlledMesh:
         queue = topology.log_queue(event.topic)
         existing_stats = await broker.stats([queue])
         await broker.declare(log_topology(event.topic))
+        # `declare` reports a rejected declaration in the broker's state, in an error text that names the queue.
         if queue in broker.state.error:
             raise ConflictError(broker.state.error)
         return queue, not existing_stats
@@ -470,6 +474,7 @@ def _remove_location_header(response: HttpResponse) -> HttpResponse:
 
     The header would point to the call's result, which the control API does not store.
     """
+    # A response with Meshq-Served-By comes from the app, and keeps its headers.
     if response.status != 202 or get_header(response.headers, b"meshq-served-by") is not None:
         return response
     return response._replace(headers=[pair for pair in response.headers if pair[0] != b"Location"])

@@ -121,8 +121,10 @@ class Purge:
             finally:
                 with suppress(BrokerUnavailableError):  # the broker has requeued the messages already
                     await batch.release()
-            # Fetching a newer message again and again would use up its delivery limit.
-            if not removed_count or removed_count < len(batch.deliveries) or not batch.remaining:
+            # Stop at messages that were sent after the purge began. They have been requeued, and fetching them
+            # repeatedly would use up their delivery limit.
+            has_newer_messages = removed_count < len(batch.deliveries)
+            if not removed_count or has_newer_messages or not batch.remaining:
                 return
             count -= removed_count
 
@@ -148,10 +150,12 @@ class Purge:
     def _is_genuine(self, request: Request, delivery: Delivery) -> bool:
         """Return False if a sender has claimed another caller's name, to have that caller's job or body removed.
 
-        The operator has a broker user of its own only if the services do. A retry is published by the callee.
+        The broker authenticates `user_id`. A genuine request is published by its caller, by the callee (a retry) or by
+        the operator (a replay). If all services share one broker user, senders cannot be told apart.
         """
+        is_user_shared = self.broker.user != names.OPERATOR_NAME  # the operator has its own only if the services do
         senders = (request.caller, self.service, names.OPERATOR_NAME)
-        return self.broker.user != names.OPERATOR_NAME or delivery.user_id in senders
+        return is_user_shared or delivery.user_id in senders
 
     async def _delete_body(self, call: Request) -> None:
         """Delete a call's stored body. That of an event stays, because other subscribers may need it."""

@@ -1,6 +1,7 @@
 """Builds the rows of `meshq queues`: each queue's kind, its statistics and its topic's dead-letter count.
 
-Unknown values are None, never 0.
+A topic is one major version of a service or an event. The broker's statistics are supplemented from the load reports
+that the sidecars write to the registry. Unknown values are None, never 0.
 """
 
 from collections import Counter, defaultdict
@@ -94,7 +95,11 @@ def build_rows(
 
 
 def add_unqueued_calls(all_stats: Iterable[QueueStats], reports: Iterable[InstanceReport]) -> list[QueueStats]:
-    """Add to each call queue the calls that the broker does not count: direct ones, held ones, and those at callers."""
+    """Add to each call queue's statistics the calls that only the load reports show.
+
+    Calls that wait in the caller's sidecar count as ready, and calls in progress that the broker does not track count
+    as in flight. Calls that went straight to an instance (the fast path) are added to the rates.
+    """
     waiting_counts = Counter[str]()
     reported = defaultdict[str, list[InboundStats]](list)
     for entry in reports:
@@ -120,7 +125,10 @@ def add_unqueued_calls(all_stats: Iterable[QueueStats], reports: Iterable[Instan
 def add_admission_reasons(
     rows: Iterable[dict[str, Any]], snapshot: Snapshot, reports: Iterable[InstanceReport]
 ) -> None:
-    """Add `limitedBy` to each queue whose backlog or missing consumer is due to the admission status of instances."""
+    """Add `limitedBy` to each queue whose backlog or missing consumer is due to the admission status of instances.
+
+    An admission status is the reason why an instance takes fewer messages than configured, such as an open circuit.
+    """
     reports_by_instance = {(entry.service, entry.instance): entry.report for entry in reports}
     statuses_by_topic = defaultdict[str, set[AdmissionStatus | None]](set)
     for service in snapshot.services.values():
@@ -153,6 +161,10 @@ def _classify_queue(queue: str, snapshot: Snapshot) -> QueueName | None:
 def _split_delayed_by_topic(
     named_stats: Iterable[tuple[QueueName, QueueStats]], pending_retries: Mapping[str, int]
 ) -> list[tuple[QueueName, QueueStats]]:
+    """Return a pseudo-queue for each topic's pending retries, and one without a topic for other delayed messages.
+
+    All topics share the real delay queues. The pseudo-queues are named after the delay exchange.
+    """
     delayed_count = sum(stats.ready or 0 for name, stats in named_stats if name.kind == "delay")
     counts_by_topic: list[tuple[str | None, int]] = [
         *pending_retries.items(),
@@ -171,7 +183,7 @@ def _count_messages(stats: QueueStats) -> int | None:
 
 
 def _is_hidden(name: QueueName, stats: QueueStats) -> bool:
-    if stats.queue == topology.DELAY_EXCHANGE:
+    if stats.queue == topology.DELAY_EXCHANGE:  # a pseudo-queue from `_split_delayed_by_topic`
         return False
     if (subscription_queue := topology.parse_subscription_queue(stats.queue)) is not None:
         return subscription_queue.major is not None and _count_messages(stats) == 0

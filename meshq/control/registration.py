@@ -96,8 +96,8 @@ async def _renew_lease(
             await registry.set_metadata(
                 requested_instance.service, requested_instance.id, generation, requested_instance.metadata
             )
-        # Only an instance that reported `ready` can become `suspect`. For a paused instance, the snapshot does not show
-        # the reported state.
+        # Write the state only if it may differ from the one last reported. The snapshot has a derived state: `suspect`
+        # implies that `ready` was reported, and `paused` hides the reported state.
         reported_state = (
             InstanceState.READY if existing_instance.state is InstanceState.SUSPECT else existing_instance.state
         )

@@ -1,6 +1,10 @@
 """Caches the registry snapshot for the control API, and implements blocking queries.
 
 While the registry is unavailable, the latest snapshot is used and marked as stale.
+
+A snapshot has all services, instances and route policies, and a revision that changes with them. A blocking query is an
+API request that waits for a new revision. Three things refresh the cache, through one `SingleFlight`: requests (the
+`fetch` methods), the background poller, and a watcher that runs only while blocking queries are waiting.
 """
 
 import asyncio
@@ -76,7 +80,7 @@ class SingleFlight:
         """
         sequence_at_entry = self._last_started_sequence
         async with self._lock:
-            if self._last_finished_sequence > sequence_at_entry:
+            if self._last_finished_sequence > sequence_at_entry:  # another caller made the request meanwhile
                 if self._error:
                     raise RegistryUnavailableError(self._error)
             elif is_needed():
@@ -111,6 +115,7 @@ class RegistryCache:
         self._tasks = BackgroundTasks()
         self._available = asyncio.Event()
         self._unavailable = asyncio.Event()
+        """The opposite of `_available`, so that a task can wait for either result of a poll. Both start cleared."""
 
     def start_polling(self, sender: Sender | None = None) -> None:
         """Start polling the registry in the background, even while there are no API requests.
@@ -181,7 +186,9 @@ class RegistryCache:
         is_incomplete = recovery.is_recovering or any(
             lost_service_data.majors for lost_service_data in recovery.lost_data.values()
         )
-        if is_incomplete or recovery.snapshot.epoch not in ("", snapshot.epoch):
+        # The registry starts a new epoch when it loses data. The poller's epoch is "" until its first snapshot.
+        has_loss_since_last_poll = recovery.snapshot.epoch not in ("", snapshot.epoch)
+        if is_incomplete or has_loss_since_last_poll:
             raise UnavailableError(
                 "the registry lost data, and some services may not have been restored yet: try again in a minute"
             )

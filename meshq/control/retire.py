@@ -80,6 +80,7 @@ class VersionRetirer:
     clock: Clock
 
     async def preview(self, version: ServiceMajor, min_idle_ms: int) -> Retirement:
+        """Return the obstacles to retiring the version, and the queues that would be deleted. Nothing is changed."""
         snapshot = await self.registry_cache.fetch()
         if snapshot.stale:
             raise UnavailableError("the registry is unavailable, so the version's usage cannot be checked: try again")
@@ -106,6 +107,8 @@ class VersionRetirer:
             *find_policy_obstacles(version.major, snapshot.policies.get(version.service)),
         ]
         queues = [stats.queue for stats in version_queues] + _select_results_queue(version, service, all_queues)
+        # A forwarding queue holds one version's share of a subscription's events. Those of a remaining version may have
+        # been checked above, but only this version's are deleted.
         queues += [
             stats.queue
             for stats in forwarding_queues
@@ -145,6 +148,7 @@ class VersionRetirer:
         undeleted_queues = [
             Obstacle("messages", name, reason) for name, reason in (await self.delete_queues(preview.queues)).items()
         ]
+        # Without subscriptions to report, `sync_subscriptions` only reads.
         for subscription in await self.registry_cache.registry.sync_subscriptions(version.service):
             if subscription.major == version.major and not undeleted_queues:
                 await self.registry_cache.registry.remove_subscription(version.service, subscription)

@@ -1,4 +1,8 @@
-"""Selects the queues of a major version and finds the obstacles to retiring it, without I/O."""
+"""Selects the queues of a major version and finds the obstacles to retiring it, without I/O.
+
+A version has three groups of queues: those named after its topic (`orders.v1`), the queues of subscriptions that no
+other version declares, and forwarding queues, which hold one version's share of a subscription's events.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
@@ -133,7 +137,7 @@ def find_queue_obstacles(listed_stats: Sequence[QueueStats], live_stats: Sequenc
         live_stats: Current statistics, which lack the in-flight count.
     """
     live_by_queue = {stats.queue: stats for stats in live_stats}
-    subscriptions: dict[str, list[int]] = {}
+    usage_by_subscription: dict[str, list[int]] = {}  # messages plus consumers, for each of its queues
     for stats in listed_stats:
         name = parse_queue_name(stats.queue)
         if name is None:
@@ -145,19 +149,20 @@ def find_queue_obstacles(listed_stats: Sequence[QueueStats], live_stats: Sequenc
             yield Obstacle("messages", stats.queue, f"the number of messages in {stats.queue} is currently unknown")
             continue
         # A client that holds an unacknowledged message of a quorum queue counts as one of its consumers.
+        # Without a consumer, the listed in-flight count is therefore outdated.
         message_count = ready_count
         if consumers:
             message_count += stats.in_flight or 0
         if (owner_and_name := parse_subscription_name(stats.queue)) is not None:
             _, subscription = owner_and_name
-            subscriptions.setdefault(subscription, []).append(message_count + consumers)
+            usage_by_subscription.setdefault(subscription, []).append(message_count + consumers)
         if message_count and name.kind == "dead":
             yield Obstacle("deadLetters", stats.queue, f"{pluralize(message_count, 'dead letter')} in {stats.queue}")
         elif message_count:
             yield Obstacle("messages", stats.queue, f"{pluralize(message_count, 'message')} in {stats.queue}")
         elif consumers:
             yield Obstacle("instances", stats.queue, f"{pluralize(consumers, 'consumer')} of {stats.queue}")
-    for subscription, usage_counts in subscriptions.items():
+    for subscription, usage_counts in usage_by_subscription.items():
         detail = f"subscription {subscription} exists: unsubscribe, or its events accumulate without a consumer"
         yield Obstacle("subscriptions", subscription, detail, forcible=not any(usage_counts))
 

@@ -2,6 +2,9 @@
 
 The registry stores the subscriptions of all services, and the broker has their queues. A subscription that no instance
 uses any more still accumulates events.
+
+One subscription can have several queues: an ordered one has a queue per partition, a broadcast one has a queue per
+instance, and one that several major versions share can have a queue per version.
 """
 
 from collections import Counter, defaultdict
@@ -138,6 +141,10 @@ class SubscriptionAdmin:
         return unused_subscriptions
 
     async def _load_states(self, service: str | None) -> list[SubscriptionState]:
+        """Join the registry's records with the broker's queues, for one service or (if None) for all.
+
+        A subscription is included even if only one of the two sources has it.
+        """
         snapshot = await self.registry_cache.fetch()
         listed_stats_by_queue = {
             item.queue: item

@@ -111,7 +111,8 @@ class TapCollector:
                 omitted_count += response["omitted"]
             else:
                 unresponsive_instances.append(format_instance_name(instance))
-        # A sidecar cannot filter the calls that it did not route, which belong to the caller's namespace.
+        # A call that could not be routed has no destination (`to`), so its sidecar cannot filter it by namespace.
+        # Such a call is filtered here, by the caller's namespace.
         if tap_filter.namespace:
             messages = [
                 message for message in messages if message["to"] or message.get("namespace") == tap_filter.namespace

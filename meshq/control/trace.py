@@ -2,7 +2,7 @@
 
 The sources are the job history, every sidecar's journal (its in-memory record of recent messages; see
 core/diagnostics/journal.py), the dead letters, and the broker's queue statistics. trace_timeline.py merges them into
-one timeline.
+one timeline, and describes the kinds of steps (journal entries).
 """
 
 from collections.abc import Awaitable, Callable
@@ -36,7 +36,7 @@ class JournalSteps(NamedTuple):
 
     steps: list[Step]
     unresponsive_instances: list[str]
-    """The instances that did not respond."""
+    """The instances that did not respond. `TraceCollector` adds Redis and the broker if they fail too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +119,10 @@ class TraceCollector:
         return JournalSteps(steps, sorted(unresponsive_instances))
 
     async def _find_dead_letters(self, message_id: str, journal_steps: JournalSteps) -> list[dict[str, Any]]:
-        """Return the message's dead letters, searching only the topics that can have any."""
+        """Return the message's dead letters, searching only the topics that can have any.
+
+        If the broker is unavailable, it is added to `journal_steps.unresponsive_instances`.
+        """
         sent_steps = [step for step in journal_steps.steps if step["step"] == "sent"]
         if sent_steps and not any(step["durable"] for step in sent_steps):
             return []

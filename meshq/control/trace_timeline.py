@@ -1,4 +1,18 @@
-"""Merges a message's journal steps, job record, dead letters and queue statistics into a timeline, without I/O."""
+"""Merges a message's journal steps, job record, dead letters and queue statistics into a timeline, without I/O.
+
+A journal is a sidecar's in-memory record of its recent messages. A step is one entry, as JSON: `at` is its time in Unix
+milliseconds, `by` is the reporting instance, `topic` is the major version of the target, and `step` is its kind:
+
+- `sent`: the message was sent. `code` is an HTTP status or a word such as `timeout`. `durable` is set unless it is a
+  request-reply call.
+- `tried`: a delivery attempt ended. `decision` is what the sidecar did next, such as `done`, `retry` or `dead`.
+- `streamed`: a streamed call ended. `_STEP_TEMPLATES` describes the other past events.
+- `waited-for`, `fetched` and `at-app` are current states: the caller is waiting for the reply, a sidecar has prefetched
+  the message, or an app is processing it.
+
+The kinds `accepted`, `job` and `waited` are derived here. A step whose `id` differs from the message's belongs to a
+callback, which posts a job's result to the caller's app.
+"""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -184,7 +198,7 @@ def _derive_queue_waits(history: Iterable[Step], message_id: str) -> Iterable[St
         replays = step["replays"]
         first_enqueued_ms = step["sentAt"] if step["sentAt"] and not replays else step["fetchedAt"]
         previous_replays, started_ms = last_enqueue_by_topic.get(topic, (replays, first_enqueued_ms))
-        if previous_replays != replays:
+        if previous_replays != replays:  # no journal has the time of the replay
             started_ms = step["fetchedAt"]
         started_ms = min(started_ms, step["at"])
         seconds = (step["at"] - started_ms) / 1000

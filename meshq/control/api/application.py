@@ -87,6 +87,7 @@ async def _handle_unmatched_route(request: Request, error: HTTPException) -> Res
     Authorisation is checked first so that CORS preflights and clients without a token get 403.
     """
     routes = iter_route_contexts(request.app.routes)
+    # The permissions of the routes that have this path with any method. The set is empty for an unknown path.
     permissions = {get_auth_dependency(route) for route in routes if route.path_regex.match(request.scope["path"])}
     try:
         if auth.change_permission in permissions and request.method != "GET":
@@ -191,6 +192,7 @@ class ControlApplication:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request: HttpRequest = scope[RAW_REQUEST_KEY]
+        # This becomes `request.state`. `auth.change_permission` sets `is_audited` once it has authorised a change.
         state = {"context": self._context, "is_audited": False}
 
         async def send_and_audit(message: Message) -> None:

@@ -36,7 +36,7 @@ def _check_operator_permission(request: HTTPConnection) -> None:
 
 def _check_change_permission(request: HTTPConnection) -> None:
     get_context(request).access_rules.check_change(get_raw_request(request))
-    request.state.is_audited = True
+    request.state.is_audited = True  # `ControlApplication` then logs the request with its response status
 
 
 def _check_registration_permission(request: HTTPConnection) -> None:
@@ -49,7 +49,9 @@ read_permission = Permission(
     "reader", "MESHQ_API_READ_TOKEN or MESHQ_API_TOKEN. Required if the former is set.", _check_read_permission
 )
 operator_permission = Permission("operator", "MESHQ_API_TOKEN. Required if it is set.", _check_operator_permission)
+"""The permission to send messages and to read their contents."""
 change_permission = Permission("operator", "MESHQ_API_TOKEN. Required if it is set.", _check_change_permission)
+"""The operator's permission, plus CSRF protection and an entry in the audit log."""
 registration_permission = Permission(
     "service", "The output of `meshq control token SERVICE`.", _check_registration_permission
 )

@@ -2,6 +2,8 @@
 
 The pauses of an instance, a release, a major version and a service are independent: an instance consumes messages only
 while none applies to it. An instance cannot resume itself from an operator's pause.
+
+A release is one exact version (`orders@2.4.3`), whereas a major version (`orders@2`) covers all its releases.
 """
 
 from contextlib import suppress
@@ -120,6 +122,7 @@ async def resume_service(address: ServiceOrRelease, mesh: Mesh, _: NoOptions | N
     """End the pause of exactly this address. The response lists the pauses that still apply."""
     target = parse_service_or_release(address)
     snapshot = await mesh.registry_cache.fetch()
+    # An existing pause can be ended even if its service or version is no longer registered.
     if target.selector not in select_pauses(snapshot.pauses.get(target.service, ())):
         resolve_majors(snapshot, target.service, target.major)  # raises if it is unknown
     await mesh.registry_cache.registry.resume_service(target.service, target.selector)
@@ -130,6 +133,7 @@ async def _fetch_pause_status(mesh: ControlledMesh, address: str) -> dict[str, A
     service, selector, major, release = parse_service_or_release(address)
     snapshot = await mesh.registry_cache.fetch()
     pauses = snapshot.pauses.get(service, ())
+    # This record is never stored. It only provides `covers`, which selects the instances of the address.
     scope = ServicePause(selector=selector, pause=None, updated_ms=0)
     return {
         "address": address,
@@ -186,6 +190,7 @@ async def _fetch_instance_json(mesh: ControlledMesh, instance_id: str, service: 
 
 
 async def _add_reported_status(mesh: ControlledMesh, instances: list[dict[str, Any]]) -> None:
+    """Add the status from the load reports, such as why an instance is not ready, if the registry is available."""
     if not mesh.registry_cache.snapshot.stale:
         with suppress(UnavailableError):
             views.add_reported_status(instances, await mesh.get_reports(MAX_REPORT_AGE_SECONDS), mesh.clock.mesh_ms())

@@ -48,7 +48,7 @@ async def call(request: Request, mesh: Mesh) -> Response:
         await asyncio.wait((response, disconnect), return_when=asyncio.FIRST_COMPLETED)
     finally:
         disconnect.cancel()
-        is_abandoned = response.cancel()
+        is_abandoned = response.cancel()  # False if the call has already finished
     if is_abandoned:
         return Response(status_code=499)  # never sent; nginx logs this status for a client that has disconnected
     return to_response(response.result(), is_head=raw_request.method == b"HEAD")

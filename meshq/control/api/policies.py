@@ -1,4 +1,8 @@
-"""Endpoints for route policies. Every sidecar applies a change within 2 s."""
+"""Endpoints for route policies. Every sidecar applies a change within 2 s.
+
+A route policy holds a service's traffic and scaling settings. A policy is managed if `meshq controller` derives it from
+Kubernetes resources (its `owners`). This API does not replace a managed policy, and deletes one only with `force`.
+"""
 
 from typing import Annotated, Any
 
@@ -68,6 +72,8 @@ async def delete_route_policy(
     force: Annotated[Flag, Query(description="Delete the policy even if a MeshService defines it.")] = False,
 ) -> None:
     snapshot = await mesh.registry_cache.fetch()
+    # The registry stores capture tables (the Service ports whose traffic sidecars intercept) like route policies, under
+    # reserved service names. So this endpoint also deletes them.
     if service in snapshot.capture_tables:
         if not force:
             raise ConflictError(
@@ -81,7 +87,7 @@ async def delete_route_policy(
     policy = snapshot.policies.get(service)
     if not force:
         _check_not_managed(policy)
-    # delete it regardless, because the snapshot may be stale
+    # Delete even if the snapshot has no policy, because the snapshot may be stale.
     await mesh.registry_cache.registry.put_policy(service, policy=None)
     if policy is None:
         raise _no_policy_error(service)

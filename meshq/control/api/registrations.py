@@ -81,7 +81,7 @@ def _check_metadata(metadata: dict[str, str]) -> dict[str, str]:
     for name in metadata:
         if not name or not name.isprintable():
             raise ValueError(f"{name[:40]!r} is not a printable name")
-    return merge_metadata(metadata={}, changes=metadata)
+    return merge_metadata(metadata={}, changes=metadata)  # enforces the size limits
 
 
 Endpoints = Annotated[

@@ -1,4 +1,9 @@
-"""Updates the records of the jobs whose dead letters are replayed or dropped."""
+"""Updates the records of the jobs whose dead letters are replayed or dropped.
+
+A job's record in the store holds its state and its replay count. A receiver drops the replay of a failed job as a
+duplicate unless the message has a higher replay count. So `prepare_replay` raises the count before the replay is
+published, and `record_replay` then reopens the record. Replays of events and results have no `reply_to` and no record.
+"""
 
 import re
 from collections.abc import Sequence
@@ -25,7 +30,7 @@ class DeadLetterJobs:
     verifies_senders: bool
 
     async def prepare_replay(self, letter: DeadLetterEntry, replay: ReplayMessage) -> ReplayMessage | ReplaySkipped:
-        """Number the replay after the job's latest one, or skip it, so that its receiver does not drop it as a copy."""
+        """Return the replay with a count above the record's, or skip it if the job has succeeded or is cancelled."""
         callee = topology.parse_job_service(replay.queue)
         if self.store is None or not callee or not replay.reply_to:
             return replay
@@ -50,7 +55,7 @@ class DeadLetterJobs:
         job = self._find_job(letter, decode(replay.body))
         if job is not None:
             acceptance = Accept(created_ms=job.durable.accepted_ms, path=get_job_path(job.target), replays=job.replays)
-            with suppress(StoreUnavailableError):  # the receiver's claim reopens the record too
+            with suppress(StoreUnavailableError):  # the receiver also reopens the record when it starts the job
                 await self.store.update_jobs(callee, job.caller, {job.id: acceptance})
 
     async def record_drop(self, letter: DeadLetterEntry) -> None:
@@ -61,13 +66,18 @@ class DeadLetterJobs:
             await record_purged(self.store, callee, [job])
 
     def _find_job(self, letter: DeadLetterEntry, records: Sequence[Record]) -> Request | None:
-        """Return the job in `records`, unless its sender may have claimed another caller's name."""
+        """Return the job in `records`, unless its sender may have claimed another caller's name.
+
+        The sender writes `job.caller`, whereas the broker authenticates `letter.sender`. Without comparing them, a
+        service could have the operator reopen or cancel another caller's job.
+        """
         if letter.request is None:
             return None
         job = records[0]
         if not isinstance(job, Request) or not job.is_job or not re.fullmatch(SERVICE_ID_PATTERN, job.caller):
             return None
         sender = letter.sender
+        # The callee publishes retries and the operator publishes replays. Both record the original sender.
         is_republished = sender in (topology.parse_job_service(letter.queue), OPERATOR_NAME)
         if is_republished and letter.request.verified_caller:
             sender = letter.request.verified_caller

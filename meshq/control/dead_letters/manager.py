@@ -3,7 +3,8 @@
 Listing never loses a dead letter: messages are fetched and then requeued. A control API serves one such request at a
 time. Messages that another process has fetched are invisible until that process requeues them.
 
-Each topic has its own dead-letter queue. One shared queue holds the unroutable messages of all topics.
+Each topic (one major version of a service or an event) has its own dead-letter queue. One shared queue, `LOST_QUEUE`,
+holds the unroutable messages of all topics.
 """
 
 import asyncio
@@ -123,6 +124,7 @@ class DeadLetterManager:
         self._list_queues = list_queues
         self._publish = publish
         self._is_operator = broker.user == names.OPERATOR_NAME
+        """Whether this process has the operator's broker user. If so, the services have their own users too."""
         self._bodies = DeadLetterBodies(claim_check or ClaimCheck(), is_trusted=self._is_operator)
         self._jobs = DeadLetterJobs(store, verifies_senders=self._is_operator)
         self._lock = asyncio.Lock()
@@ -175,7 +177,7 @@ class DeadLetterManager:
         Raises:
             BrokerUnavailableError: The connection to the broker was lost.
         """
-        if selection.limit == 0:
+        if selection.limit == 0:  # nothing can be selected, so count the messages without fetching them
             ready_count = sum(stats.ready or 0 for stats in await self._broker.stats([queue]))
             yield DeadLetterListing(rows=[], remaining=ready_count), []
             return

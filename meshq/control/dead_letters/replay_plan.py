@@ -88,7 +88,8 @@ def plan_replay(
             UNDECODABLE,
         )
     requests = [record for record in dead_letter.records if isinstance(record, Request)]
-    # Services trust the sender that a replay names, and a replay that names the operator.
+    # Services trust a replay, so it must not turn a forgery into an authenticated message. There are two kinds: a dead
+    # letter that another broker user wrote (`is_foreign`), and a request that falsely names the operator as its caller.
     claims_operator = dead_letter.sender != OPERATOR_NAME and any(each.caller == OPERATOR_NAME for each in requests)
     if is_operator and (dead_letter.is_foreign or (claims_operator and not force)):
         return ReplaySkipped("cannot replay: its sender may be forged. You can show or drop it")
@@ -146,6 +147,7 @@ def _plan_request_replay(
 def _plan_callback_replay(
     dead_letter: DeadLetterEntry, service: str, target_route: Route | None, now_ms: int
 ) -> ReplayMessage | ReplaySkipped:
+    """Plan the replay of a callback: the request with which a sidecar posts a job's result to its own app."""
     if target_route is not None:
         return ReplaySkipped(
             "the message is a callback, which can only go to the service that made the call: omit --to"
@@ -250,6 +252,7 @@ def _subscription_destination(queue: str) -> _Destination:
 
 
 def _find_destination(dead_letter: DeadLetterEntry, force: bool) -> _Destination | ReplaySkipped:
+    # A message that was addressed to the events exchange has `event.<routing key>` in place of a queue name.
     event = dead_letter.queue.removeprefix("event.") if dead_letter.queue.startswith("event.") else None
     parsed_queue = parse_queue_name(dead_letter.queue)
     if event is None and (parsed_queue is None or parsed_queue.kind not in ("call", "work", "key", "event")):
@@ -285,6 +288,10 @@ def _skip_foreign_queue(dead_letter: DeadLetterEntry) -> ReplaySkipped:
 def _plan_reply_replay(
     dead_letter: DeadLetterEntry, replies: list[Response | ErrorReply], force: bool, is_operator: bool
 ) -> ReplayMessage | ReplaySkipped:
+    """Plan the replay of job results to the caller's results queue.
+
+    The caller trusts results from the operator, so the service that a result names must be the one that published it.
+    """
     service = parse_results_service(dead_letter.queue)
     if service is None:
         return ReplaySkipped(f"it is a reply, but its queue ({dead_letter.queue or 'unknown'}) is not a results queue")
@@ -292,9 +299,11 @@ def _plan_reply_replay(
     is_foreign = owner not in (None, service)
     if is_foreign and not force:
         return _skip_foreign_queue(dead_letter)
+    # A result that could not be sent, or is addressed to another service, comes from the dead-letter queue's owner. Any
+    # other result has an authenticated sender.
     publisher = owner if is_foreign or dead_letter.reason == UNSENDABLE else dead_letter.sender
     if is_operator and any(get_serving_service(reply) != publisher for reply in replies):
-        if is_foreign:  # --force was needed to get here, so it does not show that the operator knows of this
+        if is_foreign:  # --force was given for the foreign queue, so it does not also approve a forged name
             return ReplaySkipped(
                 f"cannot replay: {format_service(str(owner))} dead-lettered a result in the name of another service"
             )

@@ -86,12 +86,13 @@ class DeadLetterReplayer:
                     rows.append(_settle_replay(plan, publish_outcome))
                     has_copied_body = isinstance(plan.action, ReplayMessage) and plan.action.has_copied_body
                     if has_copied_body and rows[-1]["outcome"] == "replayed":
-                        await self.bodies.delete(plan.dead_letter)
+                        await self.bodies.delete(plan.dead_letter)  # the original body; the replay refers to the copy
             if self.clock.monotonic() > deadline:
                 stop_reason = f"the time limit of {REPLAY_BUDGET_SECONDS:g} s was reached"
         return rows
 
     async def _prepare_body(self, plan: _ReplayPlan, deadline: float) -> _ReplayPlan:
+        """Return the plan with a copy of the message's body in the object store, if its receiver needs one."""
         if isinstance(plan.action, ReplaySkipped):
             return plan
         try:

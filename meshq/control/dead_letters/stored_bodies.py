@@ -1,4 +1,12 @@
-"""Copies and deletes the stored bodies of dead letters (docs/internals/claim-check.md, "Authorisation")."""
+"""Copies and deletes the stored bodies of dead letters (docs/internals/claim-check.md, "Authorisation").
+
+A large body is kept in an object store, and the message carries only its key (the claim-check pattern). The key names
+the body's writer, recipient and message. A receiver reads the body only if these match the message that it got, so a
+replay to another service, or without a proven sender, needs a copy under a key that the operator writes.
+
+Any service can put any key into a message. `_is_genuine` keeps a forged dead letter from making the operator copy or
+delete another message's body.
+"""
 
 from dataclasses import dataclass
 
@@ -39,12 +47,7 @@ class DeadLetterBodies:
         key = BlobKey.parse(ref.key)
         kind = BlobKind.EVENT if request.event else BlobKind.CALL
         recipient = request.event or get_queue_service(replay.queue)
-        if self.is_trusted:
-            sender = request.verified_caller
-        elif dead_letter.sender == key.writer:  # services have their own broker users, so the receiver needs proof
-            sender = ""
-        else:  # they share one, so the receiver accepts the sender's claim
-            sender = key.writer
+        sender = self._predict_accepted_sender(dead_letter, request, key)
         if dead_letter.reason != BODY_DENIED and key.belongs_to(sender, kind, recipient, request.id):
             return replay
         if not (force or self._is_genuine(dead_letter, key)):
@@ -70,8 +73,16 @@ class DeadLetterBodies:
             if key.kind == BlobKind.CALL and self._is_genuine(dead_letter, key):
                 await self.claim_check.delete(ref.key)
 
+    def _predict_accepted_sender(self, dead_letter: DeadLetterEntry, request: Request, key: BlobKey) -> str:
+        """Return the sender that the replay's receiver will compare with the key's writer, or "" if it accepts none."""
+        if self.is_trusted:
+            return request.verified_caller
+        if dead_letter.sender == key.writer:  # services have their own broker users, so the receiver needs proof
+            return ""
+        return key.writer  # all services share one broker user, so the receiver accepts the sender's claim
+
     def _is_genuine(self, dead_letter: DeadLetterEntry, key: BlobKey) -> bool:
-        """Return whether the object belongs to the dead letter's message, and its owner may read the object."""
+        """Return whether the body belongs to this message, and the service that wrote the dead letter may read it."""
         request = dead_letter.request
         assert request is not None
         if dead_letter.stored_in == topology.LOST_QUEUE:  # its publisher is the sender, or a receiver that retried it

@@ -1,4 +1,12 @@
-"""Describes transparent capture: which calls are captured or fail closed, and which have not used the mesh."""
+"""Describes transparent capture: which calls are captured or fail closed, and which have not used the mesh.
+
+With capture, a sidecar intercepts its app's connections to a Kubernetes Service port and carries the calls through the
+mesh. A call that the mesh cannot carry either passes through to the Service or is rejected (fails closed). A strict
+caller is configured to fail closed.
+
+In this module, `reason` is why calls are not captured (a key of `REASONS`), and `mesh_only` is why they must fail
+closed (a key of `MESH_ONLY_REASONS`). Each is "" if it does not apply.
+"""
 
 from collections.abc import Iterator
 from typing import Any
@@ -68,6 +76,10 @@ def _iter_ports(snapshot: Snapshot) -> Iterator[tuple[str, ServicePort]]:
 
 
 def _describe_port(snapshot: Snapshot, port: ServicePort, *, is_bypassed: bool) -> Record:
+    """Return a port's state for a caller with default settings. `is_bypassed` is set if calls have passed through.
+
+    A port without pods is not reported as `failing`, because its calls would fail without the mesh too.
+    """
     destination = describe_destination(snapshot, port, CaptureCaller())
     reason = destination.obstacle
     if reason:
@@ -84,6 +96,7 @@ def _describe_port(snapshot: Snapshot, port: ServicePort, *, is_bypassed: bool) 
 
 
 def _describe_caller(caller: CaptureCaller, problem: str) -> Record:
+    """Return a calling service's state. `problem` is why one of its pods cannot intercept connections, if any."""
     mesh_only = "strict" if caller.is_strict and caller.reason != "opted-out" else ""
     if caller.reason:
         return _describe_state("failing" if mesh_only else "not captured", caller.reason, mesh_only)

@@ -70,16 +70,18 @@ class LiveOverview:
         self._refresh_done_event = asyncio.Event()
         self._viewer_count = 0
         self._revision = 0
+        """Counts the updates, so that a stream can detect whether its client has missed one."""
         self._update_signal = asyncio.Event()
         self._change_event = b""
         """The encoded server-sent `change` event, which updates the previous overview to the current one."""
         self._event_tracker = EventTracker(CALLER_TTL_MS)
         self._callers_by_service: dict[str, set[str]] = {}
-        """Maps each service to its callers, as strings of the form `<calling service>><called topic>`."""
+        """Maps each service to its callers, as `caller>topic` strings. The least recently read comes first."""
         self._problem_started_ms: dict[str, int] = {}
         """Maps each problem's name to the mesh time at which it was first detected."""
         self._updated_at_ms = 0
         self._overview: Overview = {}
+        """Empty before the first refresh, after a failed one and at shutdown. Streams end when it is empty."""
         self._overview_event = b""
         """The encoded server-sent `overview` event, which has the whole overview. Empty until a client needs it."""
         self._history: deque[tuple[int, dict[str, tuple[Any, ...]]]] = deque(
@@ -150,6 +152,7 @@ class LiveOverview:
         }
 
     async def _ensure_available(self) -> None:
+        """Start the refresh loop if it is not running, and wait for its first result."""
         self._last_request_at = asyncio.get_running_loop().time()
         if not self._is_refreshing:
             self._is_refreshing = True
@@ -245,6 +248,7 @@ class LiveOverview:
             }
 
     def _track_problems(self, overview: Overview) -> Records:
+        """Record when each problem began, and return those that have outlasted their grace period (`after`)."""
         now = self._mesh.clock.mesh_ms()
         detected_problems = problems.find_problems(overview)
         self._problem_started_ms = {

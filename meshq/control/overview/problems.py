@@ -2,6 +2,9 @@
 
 A problem keeps the same name while it lasts, so that its start time can be tracked. Some problems are reported only
 after a grace period: a starting instance is normal, but one that is still starting after 30 s is not.
+
+The overview is the JSON that state.py builds. A topic is one major version of a service, with its queues. An admission
+reason is a sidecar's explanation for taking fewer messages than configured, such as an open circuit breaker.
 """
 
 from collections import Counter
@@ -85,6 +88,7 @@ def find_problems(overview: Overview) -> list[MeshProblem]:
     ranks = {kind: rank for rank, kind in enumerate(_EFFECTS)}
     found = [problem for finder in finders for problem in finder(overview)]
     causes: list[MeshProblem] = []
+    # Causes sort before their effects, so each problem is either merged into an earlier one or is a cause itself.
     for problem in sorted(found, key=lambda problem: (ranks.get(problem.kind, len(ranks)), problem.severity)):
         for index, cause in enumerate(causes):
             if _explains(cause, problem):
@@ -106,6 +110,7 @@ def _explains(cause: MeshProblem, effect: MeshProblem) -> bool:
 
 
 def _add_effect(cause: MeshProblem, effect: MeshProblem) -> MeshProblem:
+    """Return `cause` with the effect's summary in its detail, the higher severity and the shorter grace period."""
     if cause.kind == "paused" and effect.kind != "timeouts":
         return cause  # the operator intends messages to wait
     has_new_detail = effect.kind == "failures" or (cause.kind, effect.kind) == ("failures", "not-consuming")
@@ -213,7 +218,7 @@ def _find_unavailable(
     grace_seconds = STARTUP_GRACE_SECONDS if is_at_zero or set(states) == {"starting"} else 0.0
     age = topic["oldestAgeSeconds"]
     not_ready_seconds = max((version.get("notReadySeconds", 0) for version in versions), default=0)
-    known_seconds = max(age or 0, not_ready_seconds)
+    lasted_seconds = max(age or 0, not_ready_seconds)
     label = format_topic(name)
     remedy = ""
     if is_at_zero:
@@ -233,7 +238,7 @@ def _find_unavailable(
         remedy=remedy,
         service=topic["service"],
         topic=name,
-        after=grace_seconds if known_seconds < grace_seconds else 0.0,
+        after=grace_seconds if lasted_seconds < grace_seconds else 0.0,
     )
 
 
@@ -242,14 +247,15 @@ def _find_delivery_problems(name: str, topic: Record, unconsumed: Sequence[Recor
 
     A queue without consumers is not a problem in itself: an instance cancels its consumers while it is at capacity.
     """
-    has_stopped = any(queue["kind"] == "work" and queue["consumers"] == 0 for queue in topic["queues"])
-    unused = [
+    has_stopped_taking_jobs = any(queue["kind"] == "work" and queue["consumers"] == 0 for queue in topic["queues"])
+    # A subscription's queue counts as unused only if nothing suggests that the instances are merely busy.
+    unused_queues = [
         queue
         for queue in unconsumed
-        if queue["kind"] == "event" and not (has_stopped or queue["inFlight"] or "limitedBy" in queue)
+        if queue["kind"] == "event" and not (has_stopped_taking_jobs or queue["inFlight"] or "limitedBy" in queue)
     ]
-    yield from _find_unused_subscriptions(name, unused)
-    stuck_count = sum(queue["ready"] for queue in unconsumed if queue not in unused)
+    yield from _find_unused_subscriptions(name, unused_queues)
+    stuck_count = sum(queue["ready"] for queue in unconsumed if queue not in unused_queues)
     reasons = collect_admission_reasons(unconsumed)
     is_busy = topic["inFlight"] or reasons & ORDINARY_REASONS
     if stuck_count and not is_busy:
@@ -261,7 +267,7 @@ def _find_delivery_problems(name: str, topic: Record, unconsumed: Sequence[Recor
             topic=name,
         )
     else:
-        yield from _find_backlog(name, [queue for queue in topic["queues"] if queue not in unused])
+        yield from _find_backlog(name, [queue for queue in topic["queues"] if queue not in unused_queues])
 
 
 def _find_unused_subscriptions(topic_name: str, queues: Sequence[Record]) -> Iterator[MeshProblem]:

@@ -2,6 +2,9 @@
 
 It consists of named records, so that a client can be sent only the records that changed. Unknown values are None, never
 0. Service records are named, and referred to, as users write them: `orders.shop`.
+
+A topic, such as `orders.v2`, is one major version of a service or an event. Its queues have a `kind`: `call` holds
+request-reply calls, `work` jobs, and `event` the events of a subscription.
 """
 
 from collections import defaultdict
@@ -121,7 +124,7 @@ def build_topic_records(snapshot: Snapshot, rows: Iterable[dict[str, Any]]) -> R
 
 
 def collect_admission_reasons(queues: Iterable[Mapping[str, Any]]) -> set[str]:
-    """Return the admission reasons for which messages are waiting in these queues."""
+    """Return why instances leave messages waiting in these queues, such as `circuit-open`."""
     return {reason for queue in queues if queue["ready"] for reason in queue.get("limitedBy", ())}
 
 

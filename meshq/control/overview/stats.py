@@ -1,6 +1,10 @@
 """Computes the golden metrics (success rate, request rate and latency percentiles) from the sidecars' load reports.
 
 The metrics cover about the last minute (see core/registry/request_stats.py). An unknown value is None, never 0.
+
+Each report has a window: one series of counts for each topic (major version of a service) and peer. A request is
+counted by the instance that handled it. Only a call that got no reply is counted by its caller, in an outbound series.
+Captured calls are those that a sidecar intercepted on their way to a Kubernetes Service.
 """
 
 from collections import Counter, defaultdict
@@ -74,7 +78,7 @@ class VersionKey(NamedTuple):
 
     topic: str
     version: str
-    """Empty for calls that no instance has held while the topic had no instance, or instances of several versions."""
+    """Empty for calls without a reply that cannot be attributed to one version."""
 
 
 class CaptureKey(NamedTuple):
@@ -197,6 +201,11 @@ class GoldenMetrics:
         self._add_window(instance.service, str(instance.version), window)
 
     def _add_capture_window(self, caller: str, window: StatsWindow) -> None:
+        """Add the captured calls that did not use the mesh.
+
+        This window reuses the series key: `topic` is the Service port, `peer` is the reason, and `is_outbound` means
+        that the calls failed instead of passing through.
+        """
         seconds = max(window.seconds, MIN_WINDOW_SECONDS)
         for series, stats in window.series.items():
             key = CaptureKey(series.topic, series.peer or "other", is_passthrough=not series.is_outbound)
@@ -210,6 +219,8 @@ class GoldenMetrics:
             if versions is None:
                 continue
             if series.is_outbound:
+                # `peer` is the version that received the calls, if the caller knows it. Otherwise they can be
+                # attributed only if a single version is running.
                 only_version = next(iter(versions)) if len(versions) == 1 else ""
                 key = VersionKey(series.topic, series.peer if series.peer in versions else only_version)
                 caller = service
