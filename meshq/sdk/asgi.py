@@ -1,4 +1,9 @@
-"""The server side of ASGI 3 (https://asgi.readthedocs.io/en/latest/specs/) for requests that arrive over the link."""
+"""The server side of ASGI 3 (https://asgi.readthedocs.io/en/latest/specs/) for requests that arrive over the link.
+
+The link is the multiplexed connection on which the sidecar delivers requests to the SDK. For each HTTP request,
+`LinkServer` calls `build_scope` and runs an `AsgiRequestCycle`, which provides ASGI's `receive` and `send`. A
+disconnect means that the sidecar no longer waits for the response to that request; the link itself may stay open.
+"""
 
 import asyncio
 import gc
@@ -36,6 +41,7 @@ THREAD_POLL_SECONDS = 0.1
 """How often to check whether a streaming handler whose caller has disconnected has left its thread."""
 MAX_COLLECTION_SHARE = 0.01
 """The share of its time that the event loop may spend in `GeneratorCollector`."""
+_RESPONSE_NOT_STARTED = 0
 _STATUSES_WITHOUT_BODY = (204, 304)
 _FRAMING_HEADERS = frozenset({b"content-length", b"transfer-encoding"})
 
@@ -202,7 +208,7 @@ def _has_sync_handler(scope: Scope) -> bool:
 
 
 async def cancel_on_disconnect(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
-    """Call `app` with a request from an ASGI server, and cancel it as on the link if the client disconnects."""
+    """Call `app` with a request from an ASGI server, and cancel an async handler if the client disconnects."""
     messages = asyncio.Queue[Message](maxsize=1)
     has_responded = False
 
@@ -244,11 +250,13 @@ class AsgiRequestCycle:
         scope: The request's ASGI scope.
         cancels_handler: Whether to cancel the handler if the caller disconnects. Otherwise the application only
             receives `http.disconnect`, as under uvicorn.
-        is_unhandled: Whether the sidecar should pass the request on to the app port. The request's stream is then left
-            unread, and the response is not streamed.
+        falls_back_to_port: Whether the sidecar should repeat the request on the app's HTTP port, because no route
+            matches here. The request's stream is then left unread, and the response is not streamed.
     """
 
-    def __init__(self, exchange: LinkExchange, scope: Scope, *, cancels_handler: bool, is_unhandled: bool) -> None:
+    def __init__(
+        self, exchange: LinkExchange, scope: Scope, *, cancels_handler: bool, falls_back_to_port: bool
+    ) -> None:
         self._exchange = exchange
         self._scope = scope
         self._cancels_handler = cancels_handler
@@ -257,17 +265,21 @@ class AsgiRequestCycle:
         """Wakes a waiting `receive`, `send` or `run`."""
         self._is_disconnected = False
         self._unread_body: bytes | None = exchange.request.body or b""
-        self._request_stream = None if is_unhandled else exchange.request.stream
-        self._may_stream = exchange.accepts_stream and not is_unhandled
-        self._status = 0
-        """The response's status, or 0 until the application has started its response."""
-        self._headers: Headers = [UNHANDLED_HEADER] if is_unhandled else []
+        """The buffered request body; None once the application has received the whole request."""
+        self._request_stream = None if falls_back_to_port else exchange.request.stream
+        self._may_stream = exchange.accepts_stream and not falls_back_to_port
+        self._status = _RESPONSE_NOT_STARTED
+        """The response's status, once the application has sent `http.response.start`."""
+        self._headers: Headers = [UNHANDLED_HEADER] if falls_back_to_port else []
         self._has_body = True
         self._length: int | None = None
+        """The response's Content-Length, if the application set one."""
         self._body = bytearray()
+        """The parts of the response body that are buffered until the response is complete or becomes a stream."""
         self._is_complete = False
         """Whether the application has sent the last part of its response."""
         self._stream_timer: asyncio.TimerHandle | None = None
+        """Switches from buffering to streaming if the response is not complete in time."""
         self._response_stream: BodyStream | None = None
         if cancels_handler:
             # Under 2.3, Starlette watches for a disconnect by reading, and so discarding, the request's body.
@@ -297,16 +309,18 @@ class AsgiRequestCycle:
             request = self._exchange.request
             operation = (request.method + b" " + request.target).decode("latin-1")
             logger.error("the handler of %s failed", operation, exc_info=trim_traceback(error))
+            # Only one of these takes effect: an exchange ignores `respond` and `fail` once it has responded.
             self._exchange.respond(build_handler_failure(error).as_response())
             self._fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "the handler failed after its response had begun"))
         finally:
             self._task = None
-            if self._is_disconnected and self._status and not self._is_complete:
+            if self._is_disconnected and self._status != _RESPONSE_NOT_STARTED and not self._is_complete:
                 collector.schedule()
             if self._stream_timer is not None:
                 self._stream_timer.cancel()
 
     def _fail(self, failure: RequestFailure) -> None:
+        """Report a failure to the sidecar: in place of the response if none was sent, or by aborting its stream."""
         self._exchange.fail(failure)
         if self._response_stream is not None:
             self._response_stream.abort(failure.detail)
@@ -327,10 +341,11 @@ class AsgiRequestCycle:
         task = self._task
         if task is None or task.cancelling() or self._is_complete or not self._cancels_handler:
             return
-        if not self._status:
+        if self._status == _RESPONSE_NOT_STARTED:
             if not _has_sync_handler(self._scope):
                 task.cancel()
         elif task in current_default_thread_limiter().statistics().borrowers:
+            # The task has borrowed a worker thread, so its synchronous generator is between two yields.
             task.get_loop().call_later(THREAD_POLL_SECONDS, self._cancel_handler)
         else:
             task.cancel()
@@ -352,6 +367,7 @@ class AsgiRequestCycle:
         return {"type": "http.disconnect"}
 
     def _read_request_stream(self, stream: BodyStream) -> Message | None:
+        """Return the next ASGI message of a streamed request body, or None if no data has arrived yet."""
         if not stream.is_started:
             stream.start(self._changed.set)
         data = stream.read()
@@ -368,10 +384,10 @@ class AsgiRequestCycle:
     async def _send(self, message: Message) -> None:
         if self._is_complete:
             return
-        if message["type"] == "http.response.start" and not self._status:
+        if message["type"] == "http.response.start" and self._status == _RESPONSE_NOT_STARTED:
             self._start_response(message)
             return
-        if message["type"] != "http.response.body" or not self._status:
+        if message["type"] != "http.response.body" or self._status == _RESPONSE_NOT_STARTED:
             raise RuntimeError(f"unexpected ASGI message {message['type']!r}")
         data = message.get("body", b"") if self._has_body else b""
         if message.get("more_body"):
@@ -409,7 +425,8 @@ class AsgiRequestCycle:
                 self._length = int(value)
             if is_head or lowercase_name not in _FRAMING_HEADERS:
                 self._headers.append((name, value))
-        if self._is_disconnected:  # a synchronous handler has returned; it is cancelled if it now waits for its body
+        if self._is_disconnected:
+            # A synchronous handler could not be cancelled at the disconnect. It has now returned, so try again.
             asyncio.get_running_loop().call_soon(self._cancel_handler)
         elif self._length is None and self._has_body:  # otherwise the whole body usually follows at once
             self._schedule_stream()
@@ -438,6 +455,7 @@ class AsgiRequestCycle:
             raise CallerDisconnectedError("the caller has disconnected")
 
     def _check_length(self, stream: BodyStream) -> None:
+        """Raise if the stream has failed without a disconnect, which means that the body has the wrong length."""
         if stream.error and not self._is_disconnected:
             raise RuntimeError(f"the response does not match its Content-Length: {stream.error}")
 
@@ -448,6 +466,7 @@ class AsgiRequestCycle:
             self._stream_timer = asyncio.get_running_loop().call_later(delay, self._start_stream)
 
     def _start_stream(self) -> None:
+        """Stop buffering: send the response headers now, with a stream that starts with the buffered data."""
         if self._response_stream is not None or self._is_disconnected:
             return
         if not self._has_body:  # the application is producing a body that nobody will read

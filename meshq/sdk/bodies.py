@@ -135,6 +135,7 @@ def _dump_with_pydantic(value: Any, expected_type: Any) -> bytes:
 
 @cache
 def _may_contain_floats(expected_type: Any) -> bool:
+    """Return False if the schema rules out floats, so that the value need not be searched for NaN."""
     schema = repr(get_type_adapter(expected_type).core_schema)
     return "'float'" in schema or "'any'" in schema
 
@@ -179,6 +180,7 @@ def decode(body: bytes | None, content_type: str, expected_type: Any) -> Any:
         return _parse(bytes.decode, body, "UTF-8") if content_type.startswith("text/") else body
     if expected_type is str and not is_json_type:
         return _parse(bytes.decode, body, "UTF-8")
+    # Try JSON whatever the content type. Only a body that is neither labelled as JSON nor valid JSON gets the 415.
     try:
         if expected_type is Any or expected_type in (dict, list):
             return _validate(expected_type, _parse(json.loads, body, "JSON"))
@@ -202,6 +204,7 @@ def _validate(expected_type: Any, value: Any) -> Any:
 
 
 def _is_malformed(error: InvalidBodyError) -> bool:
+    """Return whether the body could not be parsed at all, as opposed to not matching the expected type."""
     errors = error.fields.get("errors")
     return errors is None or errors[0]["type"] == "json_invalid"
 

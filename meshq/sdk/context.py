@@ -1,4 +1,10 @@
-"""`Context`: the metadata of the message that a handler is processing, and methods to retry or reject it."""
+"""`Context`: the metadata of the message that a handler is processing, and methods to retry or reject it.
+
+The sidecar passes the metadata in `Meshq-*` request headers. `Meshq-Durable` marks a job or an event, which the mesh
+stores and retries; an event also has `Meshq-Event`. The handler's HTTP response decides what happens to the message, so
+`retry` and `reject` work by raising a `Problem`. `meshq.sdk.middleware` creates one Context per request, and sets
+`finished` and `has_responded`.
+"""
 
 import time
 from collections.abc import Callable, Mapping
@@ -20,6 +26,7 @@ if TYPE_CHECKING:
 
 RETRY_STATUS = 503
 DEFERRAL_STATUS = 429
+"""With `Retry-After`, this status postpones a job or event without counting as a failed attempt."""
 
 
 class Event(NamedTuple):
@@ -84,6 +91,7 @@ class Context:
         """
         if self._mesh is None:
             raise RuntimeError("this Context was created without a mesh")
+        # A synchronous handler runs in a worker thread, which has no event loop.
         if get_running_loop_or_none() is not None:
             return self._mesh
         return self._sync_mesh  # type: ignore[return-value]  # SyncContext declares the correct type

@@ -1,4 +1,9 @@
-"""`Job`: the handle that `Mesh.send` returns, for awaiting, following or cancelling a job."""
+"""`Job`: the handle that `Mesh.send` returns, for awaiting, following or cancelling a job.
+
+A job is an HTTP request that the mesh stores and retries. The handle keeps no job state: it polls `GET
+/v1/requests/<id>` on the sidecar. While the job is pending, the response describes its progress. Afterwards, the
+response is the result, with the status and body that the handler returned.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -132,6 +137,7 @@ class Job(Generic[Body]):
         while previous_status is None or not previous_status.is_finished:
             try:
                 async with self._mesh.transport.result_poll_semaphore:
+                    # Sleeping with the semaphore held limits the total polling rate of all jobs.
                     await asyncio.sleep(0 if previous_status is None else WATCH_INTERVAL_SECONDS)
                     status = await self.status()
             except CallError as error:
@@ -162,7 +168,7 @@ class Job(Generic[Body]):
                 410), or the result is incomplete (`bad-gateway`) or exceeds 256 MiB (`too-large`; use `stream`).
             CallTimeout: The timeout expired. The job itself is not cancelled.
         """
-        return cast(Body, decode_response(await self._wait(timeout, buffers=True), self._result_type, "the result"))
+        return cast(Body, decode_response(await self._wait(timeout, buffer_body=True), self._result_type, "the result"))
 
     def stream(self, timeout: Seconds | None = None) -> StreamedResponse:
         """Wait for the job to complete, and read a large result incrementally, as with `Mesh.stream`.
@@ -170,14 +176,15 @@ class Job(Generic[Body]):
         Args:
             timeout: How long to wait for the job to complete, as for `result`.
         """
-        return StreamedResponse(partial(self._wait, timeout, buffers=False))
+        return StreamedResponse(partial(self._wait, timeout, buffer_body=False))
 
-    async def _wait(self, timeout: Seconds | None, *, buffers: bool) -> HttpResponse:
+    async def _wait(self, timeout: Seconds | None, *, buffer_body: bool) -> HttpResponse:
+        """Return the finished job's response, or raise its error. `buffer_body` reads a streamed result into memory."""
         response = None
         try:
             async with TimeLimit(None if timeout is None else to_seconds(timeout)) as timeout_scope:
                 response = await self._poll_until_finished()
-                if buffers or _get_result_error(response) is not None:
+                if buffer_body or _get_result_error(response) is not None:
                     response = await buffer_response(response, timeout=None)
         except TimeoutError as timeout_error:
             if not timeout_scope.expired():
@@ -203,6 +210,7 @@ class Job(Generic[Body]):
         try:
             await self._mesh.api_request("DELETE", self._path)
         except CallError as error:
+            # 409 Conflict: the job has already succeeded or failed.
             if error.status == 409:
                 return False
             raise
@@ -211,8 +219,8 @@ class Job(Generic[Body]):
     async def _poll_until_finished(self) -> HttpResponse:
         interval = INITIAL_POLL_INTERVAL_SECONDS
         while True:
-            # The semaphore is held during the sleep only if the job is still pending, so finished jobs release it
-            # quickly.
+            # The semaphore acts as a rate limit: a long-running job keeps its slot during the sleep, so each slot
+            # allows one poll per interval. The first polls of a job bypass it, so that short jobs are not delayed.
             is_long_running = interval == MAX_POLL_INTERVAL_SECONDS
             async with self._mesh.transport.result_poll_semaphore if is_long_running else nullcontext():
                 try:

@@ -1,4 +1,9 @@
-"""`Mesh`: the asyncio client for calls, events, service discovery and control of the app's own instance."""
+"""`Mesh`: the asyncio client for calls, events, service discovery and control of the app's own instance.
+
+Every operation is an HTTP request to the app's sidecar, which does the routing and talks to the broker.
+`SidecarRequestBuilder` builds the request, the `Transport` of the running event loop sends it, and a status of 400 or
+above becomes a `CallError`.
+"""
 
 import asyncio
 import math
@@ -246,7 +251,7 @@ class Mesh:
             timeout=timeout,
             retry=retry,
             derived_idempotency_key=derived_idempotency_key,
-            buffers=True,
+            buffer_body=True,
         )
         return decode_response(
             response, returns, is_head=request.method == b"HEAD", host=get_header(headers, b"meshq-host")
@@ -295,7 +300,7 @@ class Mesh:
         """
         headers, encoded_body = build_headers_and_body(body, **options)
         if idempotency_key is None and get_header(headers, b"idempotency-key") is None:
-            idempotency_key = ""
+            idempotency_key = ""  # unlike None, this prevents an automatic key
         request, _ = self._request_builder.build_call(
             address=address,
             operation=operation,
@@ -316,7 +321,7 @@ class Mesh:
                 timeout=timeout,
                 retry=retry,
                 derived_idempotency_key="",
-                buffers=False,
+                buffer_body=False,
             )
             return response._replace(headers=strip_mount_prefix(response.headers, get_header(headers, b"meshq-host")))
 
@@ -332,12 +337,16 @@ class Mesh:
         retry: Retry | None,
         derived_idempotency_key: str,
         *,
-        buffers: bool,
+        buffer_body: bool,
     ) -> HttpResponse:
-        """Make a request-reply call, with retries. If `buffers` is set, a streamed response is read into memory."""
+        """Make a request-reply call, with retries. If `buffer_body` is set, a streamed response is read into memory.
+
+        `derived_idempotency_key` is the key that was derived from the running handler's message, or empty. See
+        `meshq.sdk.propagation`.
+        """
         upload = body if isinstance(body, Upload) else None
         timeout_seconds = None if timeout is None else _to_positive_seconds(timeout)
-        make_attempt = partial(self._attempt_call, request, upload, timeout_seconds, buffers)
+        make_attempt = partial(self._attempt_call, request, upload, timeout_seconds, buffer_body)
         context = get_current_context()
         if context is not None:
             context.nested.on_call_started(derived_idempotency_key)
@@ -355,32 +364,42 @@ class Mesh:
         request: HttpRequest,
         upload: Upload | None,
         timeout: float | None,
-        buffers: bool,
+        buffer_body: bool,
         remaining_seconds: float,
     ) -> HttpResponse:
-        """Make one attempt at a request-reply call. `remaining_seconds` is the time left for all attempts."""
+        """Make one attempt at a request-reply call. `remaining_seconds` is the time left for all attempts.
+
+        `remaining_seconds` is infinite without a `Retry.within` limit. The sidecar enforces `timeout`, which it
+        receives in `Meshq-Timeout`. The SDK waits slightly longer, so that it normally gets the sidecar's own timeout
+        response.
+        """
         now = asyncio.get_running_loop().time
         retry_deadline = now() + remaining_seconds
         if timeout is None:  # omit Meshq-Timeout: it would replace the route policy's timeout, which may be shorter
             attempt_deadline = retry_deadline
-            limit = min(MAX_CALL_SECONDS, remaining_seconds)
+            response_timeout = min(MAX_CALL_SECONDS, remaining_seconds)
         else:
             attempt_deadline = min(now() + timeout, retry_deadline)
             if self.transport.connection is None:
+                # Connect first, so that the header contains only the time that is left afterwards.
                 await self.transport.open(attempt_deadline - now())
             attempt_timeout = max(MIN_TIMEOUT_SECONDS, attempt_deadline - now())
             request = request._replace(
                 headers=merge_headers(request.headers, [(b"Meshq-Timeout", format_duration_header(attempt_timeout))])
             )
-            limit = min(attempt_timeout + TIMEOUT_GRACE_SECONDS, retry_deadline - now() + RETRY_LIMIT_GRACE_SECONDS)
-        response = await self._request_or_raise(request, limit, upload)
-        if response.stream is None or not buffers:
+            response_timeout = min(
+                attempt_timeout + TIMEOUT_GRACE_SECONDS, retry_deadline - now() + RETRY_LIMIT_GRACE_SECONDS
+            )
+        response = await self._request_or_raise(request, response_timeout, upload)
+        if response.stream is None or not buffer_body:
             return response
-        limit = max(MIN_TIMEOUT_SECONDS, attempt_deadline - now())
+        body_timeout = max(MIN_TIMEOUT_SECONDS, attempt_deadline - now())
         if timeout is None:
-            limit = min(limit, ENDLESS_BODY_TIMEOUT_SECONDS if response.stream.length is None else MAX_CALL_SECONDS)
+            body_timeout = min(
+                body_timeout, ENDLESS_BODY_TIMEOUT_SECONDS if response.stream.length is None else MAX_CALL_SECONDS
+            )
         try:
-            return await buffer_response(response, limit)
+            return await buffer_response(response, body_timeout)
         except MeshError:
             if upload is not None and upload.error is not None:
                 raise upload.error from upload.error.__cause__
@@ -669,7 +688,7 @@ class Mesh:
             MeshError: The service is not registered (`unknown-service`), or the sidecar is unreachable.
             ValueError: The name is malformed.
         """
-        parse_service(name)
+        parse_service(name)  # raises ValueError for a malformed name
         return await self._fetch_service(name, query=b"")
 
     async def watch(self, service: str) -> AsyncGenerator[ServiceView, None]:
@@ -691,11 +710,12 @@ class Mesh:
                 print(orders.ready)
             ```
         """
-        parse_service(service)
+        parse_service(service)  # raises ValueError for a malformed name
         previous_view: ServiceView | None = None
         while True:
             query = b""
             if previous_view is not None:
+                # A long poll: the sidecar holds the request until there is a change since the previous view.
                 query = b"?wait=%ds&index=%d" % (WATCH_TIMEOUT_SECONDS, previous_view.index)
             try:
                 view = await self._fetch_service(service, query)

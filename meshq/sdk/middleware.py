@@ -1,4 +1,9 @@
-"""ASGI middleware that runs an application in the context of the message that it handles."""
+"""ASGI middleware that runs an application in the context of the message that it handles.
+
+A message is either a request-reply call, whose caller is waiting, or durable: a job or an event. The sidecar
+acknowledges a durable message when it receives a successful response, so that response must not be sent before all of
+the work has succeeded.
+"""
 
 import sys
 from collections.abc import Iterator
@@ -45,6 +50,7 @@ async def call_in_context(
         return await app(scope, receive, send)
     context = Context(request_from_scope(scope), mesh, is_abandoned=lambda: ABANDONED_SCOPE_KEY in scope)
     scope[CONTEXT_SCOPE_KEY] = context
+    # Other requests, such as health probes, are not messages, and get no extra thread.
     is_from_mesh = "meshq-message-id" in context.headers
     responder = _Responder(context, send, is_from_sidecar)
     try:
@@ -58,7 +64,7 @@ async def call_in_context(
         if context.raised_problem is not None and isinstance(error, Exception):
             return await problem_response(context.raised_problem)(scope, receive, responder.send_error)
         if responder.is_durable and not (must_propagate(error) or is_caused_by_disconnect(error)):
-            # The server's own 500 would lack the cause.
+            # Respond before re-raising, because the server's own 500 would lack the `Meshq-Cause` header.
             await problem_response(build_handler_failure(error))(scope, receive, responder.send_error)
         raise
     else:
@@ -72,7 +78,7 @@ async def _check_handler_outcome(context: Context, status: int) -> None:
     """Raise the problem that the handler has swallowed, or a `TypeError` if it has not awaited one of its calls."""
     if context.raised_problem is not None and status != context.raised_problem.status:
         raise context.raised_problem
-    has_made_calls = "nested" in vars(context)  # the property is cached at its first use
+    has_made_calls = "nested" in vars(context)  # reading `context.nested` would create the call tracker
     if status < 400 and has_made_calls:
         await context.nested.check_all_awaited()
 
@@ -86,12 +92,16 @@ class _Responder:
         """Whether a part of the response has been sent, so that an error can no longer replace it."""
         self.buffered_messages: list[Message] = []
         self.status = 0
-        """The status of the buffered response."""
+        """The status of the buffered response; 0 until the application starts its response."""
         self._body_bytes = 0
         self._context = context
         self._send = send
         self._reports_cause = self.is_durable and is_from_sidecar
-        self._unrelated_error = sys.exception()  # the event loop itself may be running in an `except` block
+        self._unrelated_error = sys.exception()
+        """An exception that was already being handled before this request, which must not be reported as its cause.
+
+        There is one if the event loop was started inside an `except` block.
+        """
 
     async def send_directly(self, message: Message) -> None:
         """Send a part of the response to a request-reply call."""
@@ -140,7 +150,9 @@ class _Responder:
         if error is None or error is self._unrelated_error:
             return message
         cause = describe_exception(error)
-        if status < 500 and not cause.location:  # the body explains the framework's own 404 or 422
+        # Without a location in the app's code, this is the framework's own 404 or 422, whose body already explains the
+        # error.
+        if status < 500 and not cause.location:
             return message
         return {**message, "headers": [*message.get("headers", ()), cause.as_header()]}
 

@@ -31,6 +31,7 @@ class ProgressReporter:
         self._latest_report: Report = (None, "")
         self._sent_report: Report = self._latest_report
         self._is_pending = False
+        """Whether `report` has been called since the sending task last took `_latest_report`."""
         self._is_closed = False
         self._has_warned = False
         self._task: asyncio.Task[None] | None = None
@@ -66,7 +67,8 @@ class ProgressReporter:
             self._is_pending = False
             error = await self._send_latest()
             await asyncio.sleep(REPORT_INTERVAL_SECONDS)
-            # After the sleep, because a report is also rejected if it coincides with a cancellation.
+            # Warn only after the sleep. The sidecar also rejects the report of a job that has just been cancelled,
+            # which is no fault; the end of that job's handler normally cancels this task during the sleep.
             if error and not self._has_warned:
                 self._has_warned = True
                 logger.warning("failed to report the progress of a job: %s; the job continues", error)

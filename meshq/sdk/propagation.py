@@ -8,6 +8,10 @@ charge a customer again. So each non-idempotent call gets an idempotency key der
 a repeated call receives the stored first response. The exception is the last call before `Context.retry`: its response
 caused the retry, so the next attempt must execute it again. That call's key is passed to the next attempt in the
 `Meshq-Retry-State` header.
+
+A derived key has the form `<hash>-<n>`, for the handler's n-th call with that hash. After `Context.retry` has discarded
+that call's response r times, the key is `<hash>-<n>+<r>`, for which no response is stored yet. `Meshq-Retry-State` is a
+comma-separated list of these longer keys.
 """
 
 import asyncio
@@ -30,7 +34,10 @@ _TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
 MAX_TRACKED_CALLS = 100
 """Length at which the list of calls tracked for a missing `await` is pruned, by removing the calls already awaited."""
 MAX_UNUSED_RETRY_KEYS = 8
-"""How many calls that the latest attempt did not make stay in the retry state. A call may differ in every attempt."""
+"""Maximum number of entries in `Meshq-Retry-State` for calls that the latest attempt did not make.
+
+Without a limit, a call whose body differs in every attempt would make the header grow indefinitely.
+"""
 
 
 class NestedCalls:
@@ -47,6 +54,7 @@ class NestedCalls:
         self._headers = headers
         self._instance_id = instance
         self._identical_call_counts: Counter[str] = Counter()
+        """How many calls this attempt has made, by the hash in their keys."""
         self._tracked_calls: list[CoroutineType[Any, Any, Any]] = []
         """Calls that the handler made, and may have forgotten to await."""
         self._in_flight_count = 0
@@ -135,6 +143,7 @@ class NestedCalls:
         """Return the `Meshq-Retry-State` value that `Context.retry` passes to the next attempt."""
         counts = self._retry_counts.copy()
         if self._last_call_key:
+            # Reinserting moves the key to the end, so that the oldest unused keys are dropped first.
             counts[self._last_call_key] = counts.pop(self._last_call_key, 0) + 1
             unused_keys = [key for key in counts if key.partition("-")[0] not in self._identical_call_counts]
             for key in unused_keys[:-MAX_UNUSED_RETRY_KEYS]:

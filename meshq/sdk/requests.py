@@ -1,6 +1,10 @@
 """Builds the requests that carry an app's calls and events to its sidecar.
 
-Malformed requests are rejected here, because a malformed frame would close the link and fail every other request on it.
+Malformed requests are rejected here, because a malformed frame would close the link, the multiplexed connection to the
+sidecar, and fail every other request on it.
+
+An `idempotency_key` argument has three cases: a key is sent as it is, "" sends no key, and None keeps the caller's
+`Idempotency-Key` header or else lets the SDK generate a key. `meshq.sdk.propagation` explains generated keys.
 """
 
 import os
@@ -32,6 +36,7 @@ MAX_HEADER_BYTES = 64 * 1024
 SMALL_BODY_BYTES = 64 * 1024
 """A body of up to this size is passed to the link as it is, without the overhead of an `Upload`."""
 _KEY_GENERATED_HEADER = b"Meshq-Idempotency-Generated"
+"""Marks an idempotency key that the SDK generated. The mesh hides such a key from the called app."""
 Priority = Literal["low", "normal", "high"]
 
 
@@ -152,6 +157,7 @@ def build_headers_and_body(
         if content is not None and len(content) > SMALL_BODY_BYTES:
             content = Upload(content)
     option_headers: Headers = []
+    # The `content_type` option overrides the caller's header, but a type inferred from the body does not.
     if body_type and (content_type or caller_content_type is None):
         option_headers.append(encode_header("Content-Type", body_type))
     if key is not None:
@@ -185,7 +191,7 @@ def build_label_header(labels: Mapping[str, object]) -> tuple[bytes, bytes]:
         (b'Meshq-Label', b'order=7, tenant=acme')
     """
     text = ", ".join(f"{name}={value}" for name, value in labels.items())
-    # Otherwise a value from a user, such as "a, tenant=acme", could add a label.
+    # The text must parse back to the same names. Otherwise a user's value, such as "a, tenant=acme", could add a label.
     if text.count(",") >= len(labels) or split_labels(parse_labels(text)).keys() != labels.keys():
         raise ValueError(f"{text[:300]!r}: a label cannot contain a comma, and its name cannot contain = or spaces")
     return b"Meshq-Label", text.encode()

@@ -1,5 +1,13 @@
 """Serves an ASGI application over the link to the sidecar, and shuts down without losing messages.
 
+A link is a TCP connection that the application opens to its sidecar, and that multiplexes requests in both directions.
+`LinkServer` takes the place of uvicorn: it opens a link, creates the event subscriptions, runs each request in a task,
+and reconnects if the link is lost. There are two entry points:
+
+- `run` owns the event loop and the signal handlers, and serves until SIGTERM or SIGINT.
+- `serving` runs inside another web application, whose HTTP port is called the app port. The sidecar tries the link
+  first, and repeats the request on the app port if the response has `UNHANDLED_HEADER`.
+
 The server has its own link. Handlers make their calls over the separate connections of a `Mesh`. No messages are
 delivered on those connections, so the application may use, fork and close them freely.
 
@@ -50,7 +58,10 @@ _SHUTDOWN_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 @runtime_checkable
 class MeshApplication(Protocol):
-    """The attributes and methods that a `Service` has in addition to the ASGI interface."""
+    """The attributes and methods that a `Service` has in addition to the ASGI interface.
+
+    This protocol stands in for `Service`, whose module imports this one.
+    """
 
     name: str
     version: str
@@ -96,6 +107,7 @@ class LinkServer:
         self._app = app
         service = app if isinstance(app, MeshApplication) else None
         self._service = service
+        """The application if it is a `Service`; None for any other ASGI application."""
         self._mesh = mesh or (service.mesh if service else Mesh())
         self._has_app_port = has_port
         self.name = service.name if service else "the application"
@@ -157,6 +169,10 @@ class LinkServer:
             logger.error("stopped serving %s: %s", self.name, error)
 
     async def _stay_connected(self) -> None:
+        """Connect and subscribe, and repeat that whenever the link is lost. Runs until it is cancelled.
+
+        An error during the first connection ends the server. Afterwards, only a non-retryable error does.
+        """
         while True:
             self._link_lost.clear()
             try:
@@ -194,13 +210,19 @@ class LinkServer:
                 )
 
     def _accept_request(self, exchange: LinkExchange) -> None:
+        """Start a task that handles a request from the sidecar."""
         scope = build_scope(exchange.request, self._lifespan_state)
-        is_unhandled = self._has_app_port and self._service is not None and not self._service.has_route(scope)
+        # A request without a route is meant for the application on the app port. Unless it is a WebSocket, the Service
+        # still responds, usually with 404, so that the sidecar has a response if that port has never been open.
+        falls_back_to_port = self._has_app_port and self._service is not None and not self._service.has_route(scope)
         stream = exchange.request.stream
+        # A tunnel is the two-way byte stream of a WebSocket. Any other request is plain HTTP.
         if stream is None or not stream.is_tunnel:
-            cycle = AsgiRequestCycle(exchange, scope, cancels_handler=bool(self._service), is_unhandled=is_unhandled)
+            cycle = AsgiRequestCycle(
+                exchange, scope, cancels_handler=bool(self._service), falls_back_to_port=falls_back_to_port
+            )
             self._start_handler(exchange, cycle.run(self.handle, self._generator_collector))
-        elif is_unhandled:
+        elif falls_back_to_port:
             self._refuse_websocket(exchange, not_found_response("no WebSocket route matches"))
         else:
             try:
@@ -215,7 +237,7 @@ class LinkServer:
                 self._start_handler(exchange, WebSocketCycle(exchange, scope, stream).run(self.handle))
 
     def _refuse_websocket(self, exchange: LinkExchange, response: HttpResponse) -> None:
-        """Send `response`, which the sidecar uses unless the app has a port to pass the request on to."""
+        """Respond with an error. If there is an app port, mark the response so that the sidecar tries that port."""
         if self._has_app_port:
             response.headers.append(UNHANDLED_HEADER)
         exchange.respond(response)
@@ -230,11 +252,13 @@ class LinkServer:
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass one request to the application."""
         if self._service:
+            # A Service applies `call_in_context` itself.
             await self._service(scope, receive, send)
         else:
             await call_in_context(self._app, self._mesh, scope, receive, send, is_from_sidecar=True)
 
     async def _drain(self) -> None:
+        """Stop receiving requests, wait for the running handlers, and cancel those that exceed the drain timeout."""
         link = self._serving_mesh.transport.connection
         if isinstance(link, LinkConnection):
             link.stop_accepting()
@@ -246,13 +270,18 @@ class LinkServer:
 
 
 apps_served_by_test_mesh: WeakSet[ASGIApp] = WeakSet()
-"""The `Service` objects that a `TestMesh` is currently serving."""
+"""The `Service` objects that `meshq.testing.TestMesh` is currently serving. Always empty in production.
+
+A user's test may serve a Service in a TestMesh, and also start the web application whose lifespan is `Service.serving`,
+as `with TestClient(app)` does. `serving` checks this set, so that it does not start a second server for that Service.
+The set is defined here because the SDK does not import `meshq.testing`.
+"""
 
 
 @asynccontextmanager
 async def serving(service: MeshApplication) -> AsyncIterator[None]:
     """Serve `service` over the link for the duration of the block. This is the implementation of `Service.serving`."""
-    if service in apps_served_by_test_mesh:  # `with TestClient(app)` enters the lifespan on another event loop
+    if service in apps_served_by_test_mesh:
         yield
     else:
         async with LinkServer(service, has_port=True).in_background():
@@ -276,16 +305,21 @@ def run(app: ASGIApp) -> None:
         raise TypeError(f"{app!r} is a WSGI application: run it with its usual server, and set MESHQ_APP_PORT")
     logging.basicConfig(format="%(levelname)s %(name)s: %(message)s", level=logging.INFO)
     server = LinkServer(app)
-    # Python waits forever for a thread that hangs, both when it closes the loop and when it exits.
+    # The thread of a synchronous handler cannot be cancelled. Python waits forever for a thread that hangs, both when
+    # it closes the loop and when it exits. So once the server has stopped, this timer limits the wait by ending the
+    # process.
     watchdog = threading.Timer(THREAD_TIMEOUT_SECONDS, _force_exit)
     watchdog.daemon = True
     try:
         with asyncio.Runner(loop_factory=_new_loop) as runner:
             runner.run(_serve_until_signal(server))
             if threading.current_thread() is threading.main_thread():
+                # A server in another thread is only a part of its process, and must not end that process.
                 watchdog.start()
     except CallError as error:
         sys.exit(f"cannot serve {server.name}: {error.detail}")
+    # If the drain timed out, a handler's thread may still be running, and would block the interpreter's exit after this
+    # function has returned. In that case the watchdog is deliberately left running.
     if not server.drain_timed_out:
         watchdog.cancel()
 
@@ -317,7 +351,10 @@ async def _serve_until_signal(server: LinkServer) -> None:
 
 
 _loops_with_signal_handlers: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
-"""The event loops on which the shutdown signal handlers are installed."""
+"""The event loops on which the shutdown signal handlers are installed.
+
+If there is none, `run` does not manage the signals of this process, and the fork hooks below do nothing.
+"""
 
 
 def _block_signals() -> None:

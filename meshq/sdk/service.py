@@ -1,4 +1,15 @@
-"""`Service`: a FastAPI application that also handles events, and that the sidecar reaches over the link."""
+"""`Service`: a FastAPI application that also handles events, and that the sidecar reaches over the link.
+
+A request arrives in one of two ways:
+
+- Over the link, the connection that `meshq.sdk.server` opens to the sidecar. Its scope has `LINK_SCOPE_KEY`. Only the
+  sidecar can send such a request, so its `Meshq-*` headers are trusted.
+- On the app port, if an ASGI server such as uvicorn runs the Service. Any client may reach that port, so the request is
+  authenticated first.
+
+Events are ordinary requests: the sidecar posts them to `EVENTS_PATH` plus the subscription's name, and `Service.on`
+adds a route for that path.
+"""
 
 import logging
 import os
@@ -260,9 +271,12 @@ class Service(FastAPI):
         elif scope["type"] == "lifespan":
             await super().__call__(scope, receive, send)
         elif LINK_SCOPE_KEY in scope or self._authenticate(scope):
+            # This decides whether the error response to a job or event may contain a traceback. With a token, only the
+            # sidecar can send those. A request on the link has a loopback address in its scope.
             is_from_sidecar = bool(self._app_token) or _is_from_own_host(scope)
             app = partial(call_in_context, self._dispatch, self.mesh, is_from_sidecar=is_from_sidecar)
             if LINK_SCOPE_KEY not in scope and get_header(scope["headers"], b"meshq-durable") is not None:
+                # The sidecar cancels a job by disconnecting, but ASGI servers do not cancel the handler then.
                 app = partial(cancel_on_disconnect, app)
             await app(scope, receive, send)
         else:
@@ -270,6 +284,7 @@ class Service(FastAPI):
             await problem_response(Problem("denied", detail, retryable=False))(scope, receive, send)
 
     async def _subscribe_at_startup(self, send: Send, message: Message) -> None:
+        """Wrap the lifespan's `send`, to subscribe before startup completes. On the link, `LinkServer` subscribes."""
         if message["type"] == "lifespan.startup.complete":
             await subscribe(self.mesh, self.subscriptions)
         await send(message)
@@ -283,6 +298,7 @@ class Service(FastAPI):
         if self._app_token:
             if (token := get_header(headers, b"meshq-app-token")) is not None:
                 return compare_digest(token, self._app_token)
+            # A client without the token may use the ordinary routes, but must not forge an event or a mesh header.
             return EVENTS_PATH not in scope["path"] and not any(name.startswith(b"meshq-") for name, _ in headers)
         if get_header(headers, b"meshq-caller") is not None:
             scope["headers"] = [

@@ -160,9 +160,11 @@ class StreamedResponse:
 
     def __init__(self, send: Callable[[], Awaitable[HttpResponse]], upload: Upload | None = None) -> None:
         self._send: Callable[[], Awaitable[HttpResponse]] | None = send
+        """Sends the request. None once it has been used, because a call is sent only once."""
         self._upload = upload
         self._response: HttpResponse | None = None
         self._stream = BodyStream()
+        """The response body. Until the response arrives, it is an empty placeholder."""
         self._readable = asyncio.Event()
 
     async def __aenter__(self) -> Self:
@@ -219,13 +221,14 @@ class StreamedResponse:
         return self._iterate(create_event_decoder())
 
     async def _iterate(self, decode: Decoder[T]) -> AsyncGenerator[T, None]:
-        is_owner = self._is_unsent
+        # Outside a `with` block, this iteration sends the request, and so must also close the response.
+        must_close = self._is_unsent
         try:
             while items := await self._read(decode):
                 for item in items:
                     yield item
         finally:
-            if is_owner:
+            if must_close:
                 await self.aclose()
 
     @property

@@ -1,4 +1,11 @@
-"""Turns `Service.on` handlers and `Service.upgrade` converters into subscriptions, each with a FastAPI endpoint."""
+"""Turns `Service.on` handlers and `Service.upgrade` converters into subscriptions, each with a FastAPI endpoint.
+
+A subscription is a named rule that makes the sidecar post certain events to a path of the app. There are three steps:
+
+1. `plan_subscriptions` names the subscriptions, whenever a handler or an upgrade is registered.
+2. `Subscription.endpoint` rewrites the handler's signature, so that FastAPI passes the event's data to it.
+3. `subscribe` declares the subscriptions to the sidecar, at startup and after each reconnection.
+"""
 
 import asyncio
 import inspect
@@ -124,6 +131,7 @@ class Subscription:
                 return result
             if isinstance(result, Exception):
                 raise result
+            # Such a result means that the work may not have run yet, so the event must not be acknowledged.
             if callable(result) or isinstance(result, Future | Generator | AsyncGenerator):
                 raise TypeError(f"{function!r} returned {result!r} instead of handling the event")
             return None  # an event handler's return value is discarded
@@ -156,8 +164,10 @@ def _bind_event_parameter(function: Function, event_dependency: Function | None)
     if inspect.isgeneratorfunction(unwrapped_function) or inspect.isasyncgenfunction(unwrapped_function):
         raise TypeError(f"{function!r} cannot handle an event, because it is a generator")
     parameters = _get_unbound_parameters(function)
+    # A throwaway route makes FastAPI classify the parameters as body, query or dependency.
     dependant = APIRoute("/", _with_parameters(function, parameters.values()), response_model=None).dependant
-    # FastAPI takes a parameter of a scalar type from the query, but an event has no query.
+    # FastAPI takes a parameter of a scalar type from the query, but an event has no query. So the event goes to
+    # the body parameter or required scalar, or else to the first optional scalar.
     optional_params = [param for param in dependant.query_params if not param.field_info.is_required()]
     required_params = [param for param in dependant.query_params if param.field_info.is_required()]
     event_params = [*dependant.body_params, *required_params] or optional_params[:1]
@@ -166,9 +176,10 @@ def _bind_event_parameter(function: Function, event_dependency: Function | None)
         raise TypeError(
             f"{function!r}: only one of the parameters {names} can receive the event; combine them in one model"
         )
+    # Hide the other optional parameters that have a plain default, because FastAPI would pass a deep copy of it.
     for field in optional_params:
         if field is not event_params[0] and parameters[field.name].default is field.field_info.default:
-            del parameters[field.name]  # FastAPI would pass a deep copy of the default
+            del parameters[field.name]
     if event_params:
         (field,) = event_params
         parameters[field.name] = _annotate_event_parameter(
@@ -204,6 +215,7 @@ def _annotate_event_parameter(
         parameter = with_source(Body(), default=parameter.empty if field.field_info.is_required() else field.default)
     if event_type is Any:
         return parameter.replace(default=None)  # an event may have no data
+    # An annotation is still a string if `_get_unbound_parameters` could not resolve the annotations.
     if is_scalar or isinstance(parameter.annotation, str):
         return parameter
     return parameter.replace(annotation=Annotated[parameter.annotation, BeforeValidator(_parse_json)])

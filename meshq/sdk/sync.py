@@ -116,12 +116,13 @@ class SyncStreamedResponse:
         return self._iterate(streaming.create_event_decoder())
 
     def _iterate(self, decode: Decoder[T]) -> Generator[T, None, None]:
-        is_owner = self._response._is_unsent
+        # Outside a `with` block, this iteration sends the request, and so must also close the response.
+        must_close = self._response._is_unsent
         try:
             while items := self._run(partial(self._response._read, decode)):
                 yield from items
         finally:
-            if is_owner:
+            if must_close:
                 self.close()
 
 

@@ -1,4 +1,12 @@
-"""The server side of ASGI's WebSocket protocol, for connections that arrive over the link as a tunnel."""
+"""The server side of ASGI's WebSocket protocol, for connections that arrive over the link as a tunnel.
+
+The link is the SDK's multiplexed connection to its sidecar. A tunnel is a pair of raw byte streams on it, one in each
+direction, so the WebSocket frames are encoded and parsed here, with wsproto. A connection has three states:
+
+1. Handshake (`_reader` is None): the application accepts with a 101 response, or the client gets `_denial`.
+2. Open: the `_reader` task passes the client's messages to the application, one at a time.
+3. Closed (`_disconnect_message` is set): `receive` reports the disconnect, and sending data raises an exception.
+"""
 
 import asyncio
 import logging
@@ -43,11 +51,13 @@ class WebSocketCycle:
         self._connection = Connection(ConnectionType.SERVER)
         self._key = get_header(scope["headers"], b"sec-websocket-key") or b""
         self._changed = asyncio.Event()
+        """Wakes every waiting coroutine, each of which then checks its own condition again."""
         self._unread_message: Message | None = {"type": "websocket.connect"}
         self._disconnect_message: Message | None = None
         self._reader: asyncio.Task[None] | None = None
         """Reads the client's frames once the application has accepted the connection."""
         self._denial = HttpResponse(403, headers=[])
+        """The HTTP response to send if the connection is closed before the application accepts it."""
         self._to_client.on_writable = self._changed.set
         self._to_client.add_done_callback(lambda _: self._on_disconnect())
         exchange.on_disconnect(self._on_disconnect)
@@ -83,6 +93,7 @@ class WebSocketCycle:
         self._close(CloseReason.NORMAL_CLOSURE)
 
     def _close(self, code: int, reason: str = "") -> None:
+        """Reject the handshake, or send a Close frame if it was accepted. Only the first call has an effect."""
         if self._reader is None:
             self._exchange.respond(self._denial)
         elif self._connection.state in (ConnectionState.OPEN, ConnectionState.REMOTE_CLOSING):

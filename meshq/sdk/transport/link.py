@@ -1,6 +1,9 @@
 """The client side of the link: one connection that multiplexes all requests to the sidecar.
 
 The frame format is defined in `meshq.link.frames`.
+
+A link is opened like a WebSocket: the SDK sends an HTTP upgrade request, the sidecar responds with 101, and the
+sidecar's HELLO frame completes the handshake. A GOODBYE frame starts a graceful close.
 """
 
 import asyncio
@@ -34,7 +37,7 @@ class LinkConnection(asyncio.Protocol):
         address: The sidecar's address.
         handle: Called with each request from the sidecar. If None, such requests are rejected.
         on_close: Called when an established link closes.
-        has_port: Whether the sidecar should send requests that match no handler to the app port.
+        has_port: Whether the sidecar should send requests that match no handler to the app's HTTP port.
     """
 
     def __init__(
@@ -53,7 +56,12 @@ class LinkConnection(asyncio.Protocol):
         self._upgrade_response_buffer = b""
         self._handshake_future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._link: Link | None = None
+        """None until the handshake has completed."""
         self._shutdown_hook: AsyncGenerator[None, None] | None = None
+        """A suspended `_close_on_loop_shutdown` generator, while the link is open.
+
+        asyncio has no shutdown callback, but it closes all suspended async generators before it closes a loop.
+        """
 
     async def open(self) -> None:
         """Connect, and wait for the sidecar's HELLO frame.
@@ -118,7 +126,7 @@ class LinkConnection(asyncio.Protocol):
             return
         self._link = link
         self._shutdown_hook = self._close_on_loop_shutdown()
-        _step(self._shutdown_hook)
+        _step(self._shutdown_hook)  # runs to the `yield`, which registers the generator with the loop
         self._handshake_future.set_result(None)
 
     def _on_link_closed(self, link: Link) -> None:
@@ -126,7 +134,7 @@ class LinkConnection(asyncio.Protocol):
             hook = self._shutdown_hook
             self._shutdown_hook = None
             if hook is not None:
-                _step(hook)
+                _step(hook)  # finishes the generator, since there is nothing left to close
             self._on_closed()
         else:
             self._fail_handshake(OSError("the connection was closed before the sidecar sent HELLO"))
@@ -143,6 +151,7 @@ class LinkConnection(asyncio.Protocol):
     async def request(self, request: HttpRequest, timeout: float, upload: Upload | None = None) -> HttpResponse:
         assert self._link is not None
         if upload is not None:
+            # `Upload.send` attaches the body to the request, and calls this method again without `upload`.
             return await upload.send(partial(self.request, timeout=timeout), request, self._link.peer_max_body)
         future: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
         cancel_request = self._link.request(request, timeout, partial(_resolve_future, future))

@@ -62,6 +62,7 @@ class LoopThread:
         """Held while submitting work and while detaching the loop, so that nothing is submitted to a stopped loop."""
         self._loop = loop
         self._thread_exited: threading.Event | None = None
+        """Set by this object's thread when it exits. None if no thread is started, or the loop was passed in."""
 
     @property
     def is_running(self) -> bool:

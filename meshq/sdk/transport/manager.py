@@ -152,6 +152,7 @@ def without_context(coroutine: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]
     A separate task cannot be used instead: if the caller were cancelled just after the task had opened the connection,
     the connection would leak.
     """
+    # This loop does what `await` does, except that each step of the coroutine runs in an empty context.
     context = Context()
     resume: Callable[[], Any] = partial(coroutine.send, None)
     while True:
@@ -241,6 +242,7 @@ class Transport:
                     raise mesh_error(Code.BAD_GATEWAY, f"the upload was interrupted: {error}") from error
                 if connection.is_usable:
                     raise mesh_error(Code.OVERLOADED, str(error)) from error
+                # The connection closed before the request was sent, so it is safe to reconnect and try again.
 
     async def open(self, timeout: float = math.inf) -> SidecarConnection:
         """Return an open connection to the sidecar, connecting if necessary.

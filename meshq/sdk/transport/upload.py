@@ -1,4 +1,9 @@
-"""`Upload`: a request body that is read from a file or an iterator while it is being sent."""
+"""`Upload`: a request body that is read from a file or an iterator while it is being sent.
+
+`Upload.send` makes one attempt. It either reads the whole body and sends an ordinary request, or attaches a
+`BodyStream` that a background task fills from the source. A source cannot be rewound, so chunks that were read ahead
+stay buffered for the next attempt, and no retry is possible once the receiver has started the stream.
+"""
 
 import asyncio
 import inspect
@@ -17,6 +22,7 @@ from meshq.runtime.tasks import TimeLimit
 CHUNK_BYTES = 256 * 1024
 """How much is read from a file at a time. It is large enough that handing each read to a thread costs little."""
 _END = object()
+"""Returned by `_read_next` when an iterator is exhausted."""
 
 
 def is_upload_source(value: Any) -> bool:
@@ -47,6 +53,7 @@ class Upload:
         self._buffered_chunks: deque[bytes] = deque([source] if self._is_exhausted else [])
         self._stream: BodyStream | None = None
         self._fill_task: asyncio.Task[None] | None = None
+        """Keeps the task alive, because the event loop holds only a weak reference to it."""
 
     @property
     def has_started(self) -> bool:
@@ -69,7 +76,7 @@ class Upload:
         # A small body goes in one message, which can be retried and needs no object store. The exception is a
         # request-reply body of unknown length, which may be produced slowly or depend on the response.
         if self._length is None:
-            may_buffer = not request.accepts_stream
+            may_buffer = not request.accepts_stream  # request-reply calls set it, unlike jobs and events
         else:
             may_buffer = self._length <= max_body
         body = await self._read_whole(max_body) if may_buffer else None
@@ -90,8 +97,13 @@ class Upload:
     async def _send_as_stream(
         self, send: Callable[[HttpRequest], Awaitable[HttpResponse]], request: HttpRequest
     ) -> HttpResponse:
+        """Send the request while a task copies the source into its stream.
+
+        If the source fails, its exception is raised in place of the request's outcome.
+        """
         stream = BodyStream(self._length)
         self._stream = stream
+        # A timeout without a deadline, which `fill` expires to interrupt `send`. It is None outside `send`.
         cancel_scope: asyncio.Timeout | None = None
 
         async def fill() -> None:
@@ -154,6 +166,7 @@ class Upload:
                     f"a streamed body must consist of bytes, not {type(chunk).__name__}: open files in binary mode, "
                     "encode text, or pass a list to send a JSON array"
                 )
+            # An empty chunk is the end of a file. From an iterator it means nothing, and is skipped.
             if chunk or hasattr(self.source, "read"):
                 return bytes(chunk)
         return b""
