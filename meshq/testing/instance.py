@@ -1,4 +1,9 @@
-"""One service instance in a `TestMesh`: a sidecar without TCP ports, and optionally an app."""
+"""One service instance in a `TestMesh`: a sidecar without TCP ports, and optionally an app.
+
+The sidecar is the production `Sidecar`, with in-memory listeners. Each instance has a fake host name. `attach_client`
+points an SDK client at that name, and the event loop's patched `create_connection` (see `virtual_time`) passes the
+connection to `RunningInstance.connect`.
+"""
 
 import asyncio
 from collections import defaultdict
@@ -67,6 +72,7 @@ class InjectedFailure:
             return False
         if self.operation is None:
             return True
+        # An operation with a path selects calls and jobs. Anything else is an event name.
         if "/" in self.operation:
             return matches_operation((request.method + b" " + request.target).decode("latin-1"), self.operation)
         topic = (get_header(request.headers, b"meshq-topic") or b"").decode("latin-1")
@@ -83,6 +89,7 @@ class SharedInfrastructure:
         """Called by another thread before it waits for a future, to make sure that the test's event loop is running."""
         self.loop = asyncio.get_running_loop()
         self.hub = EmbeddedHub(path=None, clock=self.clock)
+        """The in-memory broker, which takes the place of RabbitMQ."""
         self.registry = EmbeddedRegistry(self.clock, ttl_ms=LEASE_MS)
         self.store = EmbeddedStore(self.clock)
         self.blob_directory = TemporaryDirectory(prefix="meshq-testing-")
@@ -150,6 +157,7 @@ class RunningInstance:
         self.is_sidecar_reachable = True
         """Whether the app can connect to its sidecar. False after `TestMesh.stop_service`."""
         self.has_app = False
+        """Whether `TestMesh.serve` has started an app here. False for an instance that only makes calls."""
         self.raw_settings = dict(settings)
         self._infrastructure = infrastructure
         _check_setting_names(settings)
@@ -231,12 +239,14 @@ class RunningInstance:
             return False
         if not self.has_app:
             return True
+        # A registration without major versions serves nothing, so it does not count as a ready app.
         registrations = [
             instance
             for instance in snapshot.services[self.name].instances
             if instance.id == self.instance_id and instance.majors
         ]
         is_ready = any(instance.state is InstanceState.READY for instance in registrations)
+        # The instance must be ready, or must no longer be ready if the test has stopped its service.
         return is_ready == self.is_sidecar_reachable
 
     @asynccontextmanager
@@ -271,11 +281,14 @@ class RunningInstance:
             vars(mesh).pop("_create_connection", None)
 
         mesh._sidecar = SidecarAddress(self.host, health_timeout=original_address.health_timeout)
+        # Override the method for this object only.
         vars(mesh)["_create_connection"] = create_connection
         return undo
 
 
 class _FaultInjectingServer(LinkServer):
+    """The SDK's server, extended to record each attempt, apply injected faults, and run WSGI applications."""
+
     def __init__(self, app: Any, mesh: Mesh, instance: RunningInstance, infrastructure: SharedInfrastructure) -> None:
         self._wsgi_adapter: Any = WSGIMiddleware(app, workers=MAX_THREADS) if is_wsgi(app) else None
         super().__init__(cast(ASGIApp, self._wsgi_adapter or app), mesh)
@@ -300,6 +313,7 @@ class _FaultInjectingServer(LinkServer):
             await asyncio.sleep(failure.delay_seconds)
             if failure.should_crash:
                 self._instance.crash()
+                # Returning before the disconnect arrives would be logged as a handler failure.
                 while (await receive())["type"] != "http.disconnect":
                     pass
                 return None

@@ -84,6 +84,7 @@ class InMemoryTransport(asyncio.Transport):
         return True
 
     def get_write_buffer_size(self) -> int:
+        """Return the bytes that the peer has not read, beyond those that a kernel's socket buffer would hold."""
         return max(0, self.peer._inbox_bytes - SOCKET_BUFFER_BYTES)
 
     def pause_reading(self) -> None:
@@ -107,6 +108,7 @@ class InMemoryTransport(asyncio.Transport):
             self.peer.reset()
 
     def feed(self, data: bytes | None) -> None:
+        """Queue data from the peer for delivery to the protocol. None signals the end of the stream."""
         if not self._closing:
             self._inbox.append(data)
             self._inbox_bytes += len(data or b"")
@@ -225,7 +227,8 @@ class RelayConnection:
         """Do nothing: the `Mesh` connects on its first request."""
 
     async def request(self, request: HttpRequest, timeout: float, upload: Upload | None = None) -> HttpResponse:
-        if upload is not None:  # its source may belong to this event loop
+        if upload is not None:
+            # The test's loop sends the upload, but its source may belong to this loop. So run each read here.
             read_chunk = upload.read_chunk
             loop = asyncio.get_running_loop()
             upload.read_chunk = lambda: asyncio.wrap_future(asyncio.run_coroutine_threadsafe(_call(read_chunk), loop))
@@ -261,6 +264,7 @@ class RelayConnection:
             stream.abort("the relay from the test's event loop has stopped")
 
     async def _run_on_test_loop(self, function: Callable[[], Awaitable[T]]) -> T:
+        # From this name, `VirtualTime` learns that the thread is waiting for the mesh, and not working.
         task_name = f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
 
         async def run_in_named_task() -> T:
@@ -285,6 +289,7 @@ class RelayConnection:
 
 
 async def _call(function: Callable[[], Awaitable[T]]) -> T:
+    """Wrap any awaitable in a coroutine, as `create_task` and `run_coroutine_threadsafe` require."""
     return await function()
 
 

@@ -118,6 +118,7 @@ class TestMesh:
         finally:
             time.restore()
             self._virtual_time = None
+        # `VirtualTime` interrupts a stalled test by cancelling its task. Raise the actual error instead.
         if time.stall_error is not None and time.absorb_cancellation(exc_type):
             raise time.stall_error from None
 
@@ -457,6 +458,7 @@ class TestMesh:
         return [dead_letter for queue in queues for dead_letter in self._read_dead_letters(queue)]
 
     def _read_dead_letters(self, queue: str) -> list[DeadLetter]:
+        # Browsing takes the messages without acknowledging them, and `requeue_all` puts them back.
         consumer, _ = self._infrastructure.hub.browse(queue, MAX_DEAD_LETTERS, client=None)
         dead_letters = [
             build_dead_letter(decode_delivery(delivery)) for delivery in consumer.unsettled_deliveries.values()
@@ -569,6 +571,7 @@ def _matches(message: Message, body: Any, key: str | None) -> bool:
 
 
 def _normalize_body(body: Any) -> Any:
+    """Encode and decode an expected body, so that a model compares equal to the recorded JSON value."""
     encoded_body = encode(body)
     return decode(encoded_body.body, encoded_body.content_type, Any)
 

@@ -1,6 +1,9 @@
 """Records and decodes the sent messages and dead letters that tests make assertions about.
 
 Messages are recorded at the broker interface, so tests see exactly what was published.
+
+A publication is one broker message, which may contain a batch of requests. A streamed request body follows its request
+in numbered `Data` frames and an `End` frame, which the recorder reassembles.
 """
 
 from collections.abc import Callable, Mapping
@@ -175,6 +178,7 @@ class _RecordedUpload:
 
 
 def _get_destination_topic(publication: Publication) -> str | None:
+    """Return the service or event version, such as `orders.v2`, that the routing key names; None if it names none."""
     target = resolve_destination(publication.routing_key)
     if (event_topic := delayed_event_topic(target)) is not None:
         return event_topic
@@ -195,6 +199,7 @@ class MessageRecorder:
         """The requests by message ID, so that a retried message is recorded once."""
         self._attempt_counts: dict[str, int] = {}
         self._uploads: dict[str, _RecordedUpload] = {}
+        """The streamed request bodies that are still incomplete, by message ID."""
 
     def record(self, publication: Publication) -> None:
         """Record the calls or events in a publication, and their streamed bodies."""
@@ -254,6 +259,7 @@ class MessageRecorder:
         ]
 
     def _get_messages(self, *, events: bool) -> list[Message]:
+        """Return the recorded events if `events` is set, and otherwise the calls and jobs."""
         messages = []
         for sent_request in self._sent_requests.values():
             if bool(sent_request.request.event) is events:

@@ -1,6 +1,9 @@
 """`SyncTestMesh`: `TestMesh` for synchronous tests.
 
 It starts no thread. The event loop runs only during a call to the mesh.
+
+`run` submits a coroutine to the loop, and the calling thread then runs the loop until that coroutine is done. If
+several threads call the mesh, only one runs the loop at a time, and the others wait for their results or take over.
 """
 
 import asyncio
@@ -54,6 +57,7 @@ class SyncTestMesh:
         self._test_thread = threading.current_thread()
         self._loop_state_changed = threading.Condition()
         self._is_loop_running = False
+        # Override `TestMesh.keep_running`, which assumes that the test is already running the loop.
         vars(self.mesh)["keep_running"] = self._keep_running
         self._cleanups: list[Callable[[], None]] = []
 
@@ -85,6 +89,7 @@ class SyncTestMesh:
             coroutine.close()
             raise RuntimeError("a blocking method was called on the mesh's own event loop: await a Mesh instead")
         is_test_thread = threading.current_thread() is self._test_thread
+        # From this name, `VirtualTime` learns that the thread is waiting for the mesh, and not working.
         task_name = None if is_test_thread else f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
 
         async def run_in_mesh_task() -> T:
@@ -104,7 +109,9 @@ class SyncTestMesh:
         The test's own thread cannot always run the loop: with `TestClient`, that thread is blocked on another thread,
         which calls the mesh.
         """
-        if _is_in_mesh_task.get():  # a handler's thread must not make progress between the steps of the test
+        # A handler's thread only waits for its result. If it ran the loop, the mesh would make progress between the
+        # steps of the test.
+        if _is_in_mesh_task.get():
             return
         future.add_done_callback(lambda _: self._notify())
         with self._loop_state_changed:

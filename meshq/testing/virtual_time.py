@@ -88,6 +88,7 @@ class VirtualTime:
         self._loop = loop
         self._stall_timeout = stall_timeout
         self._owner_task = asyncio.current_task()
+        """The test's task, which is cancelled to interrupt it if it stalls."""
         self._started_at = self.clock.monotonic()
         self._original_select: Callable[[float], list[Any]] = loop._selector.select
         self._original_call_at = loop.call_at
@@ -102,6 +103,7 @@ class VirtualTime:
         self._pending_advance: tuple[float, asyncio.Future[None]] | None = None
         """The next time to advance the clock to, and the future to resolve when the loop is idle at that time."""
         self._auto_advance_deadlines: list[float] = []
+        """For each running `run_with_auto_advance`, the virtual time at which it counts as stalled."""
         self._advance_lock = asyncio.Lock()
         self._host_suffix = host_suffix
         self._connect = connect
@@ -209,6 +211,10 @@ class VirtualTime:
         return min((timer.when() for timer in timers), default=None)
 
     def _patched_select(self, timeout: float | None = None) -> list[Any]:
+        """Poll for I/O, and decide whether the loop waits in real time or is idle.
+
+        `timeout` is the time until the loop's next timer: 0 if callbacks are ready, and None if there is no timer.
+        """
         timers = self._loop._scheduled
         seconds_until_due = timers[0].when() - self.clock.monotonic() if timers else 0
         if 0 < seconds_until_due <= CLOCK_RESOLUTION_SECONDS:
@@ -224,6 +230,7 @@ class VirtualTime:
         if self._idle_waiters or self._pending_advance is not None or self._auto_advance_deadlines:
             self._on_idle(timeout)
             return []
+        # Nothing will advance the clock, so only real I/O can still wake the test.
         events = self._original_select(self._stall_timeout)
         if not events:
             self._report_stall(
@@ -240,6 +247,7 @@ class VirtualTime:
         return sum(name.startswith(THREAD_TASK_PREFIX) for name in names)
 
     def _on_idle(self, timeout: float | None) -> None:
+        """Take one step: wake the callers of `settle`, or else perform a requested advance, or else auto-advance."""
         if self._idle_waiters:
             waiters = self._idle_waiters
             self._idle_waiters = []
