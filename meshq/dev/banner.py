@@ -1,4 +1,8 @@
-"""The startup banner of `meshq dev`, which shows each app's ports and how to call it."""
+"""The startup banner of `meshq dev`, which shows each app's ports and how to call it.
+
+An app is one entry of mesh.yaml. An intercept is a localhost port on which the app's sidecar accepts calls for another
+service. A `spec` is the plan of one replica of an app.
+"""
 
 import re
 from collections.abc import Callable, Iterable, Sequence

@@ -29,7 +29,9 @@ class _RequiredPort(NamedTuple):
     host: str
     number: int
     owner: str
+    """The component that needs the port."""
     setting: str
+    """The setting with which the user can choose another port."""
 
 
 def find_free_port(preferred_port: int, taken_ports: frozenset[int]) -> int:
@@ -58,7 +60,10 @@ def check_directories_and_commands(plan: Plan) -> list[SettingError]:
 def check_ports(
     specs: Iterable[PlannedReplica], control_port: int = 0, gateway: PlannedGateway | None = None
 ) -> list[str]:
-    """Return one error message per process that occupies a port needed by these components."""
+    """Return one error message per process that occupies a port needed by these components.
+
+    A `control_port` of 0 is not checked, because it stands for any free port.
+    """
     ports_by_process: dict[str, list[_RequiredPort]] = {}
     for port in _iter_required_ports(specs, control_port, gateway):
         if not _can_listen(port.host, port.number):

@@ -1,6 +1,9 @@
 """Parses mesh.yaml and reports all errors together, each with its location in the file.
 
 `make docs` copies the docstring of each model field into docs/reference/mesh-yaml.md.
+
+pydantic validates the models, except for an app's `sidecar:` and `subscribe:` keys, which the sidecar's own parsers
+handle. The parsing functions append to a shared `errors` list instead of raising.
 """
 
 import re
@@ -129,6 +132,7 @@ EnvValue = Annotated[str, BeforeValidator(_parse_env_value), WithJsonSchema({"ty
 _UNCONSTRAINED_SCHEMA = WithJsonSchema({})
 """Marks values that the sidecar's own parsers validate. scripts/docs/schemas.py adds their schemas."""
 PodOnlySetting = SkipJsonSchema[Annotated[Any, BeforeValidator(_reject_pod_only)]]
+"""A key that is always rejected, with an explanation instead of the error for an unknown key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -335,7 +339,10 @@ def _matches_top_level_value(document: YamlDocument, key: str, value: Any) -> bo
 
 
 def _merge_sidecar_block(app: App, index: int, written_keys: set[str], errors: list[SettingError]) -> App:
-    """Copy `sidecar:` settings such as `appPort` to the equivalent app keys (`port`), and report conflicts."""
+    """Copy `sidecar:` settings such as `appPort` to the equivalent app keys (`port`), and report conflicts.
+
+    `written_keys` are the app's keys that the file sets explicitly. A default value never conflicts.
+    """
     field_names_by_key = {info.alias: name for name, info in App.model_fields.items()}
     field_updates = {}
     for name, value in app.sidecar.values.items():

@@ -74,6 +74,7 @@ class TerminalOutput:
         self._mesh_separator = "┆" if has_box_chars else ":"
         self._recent_lines_by_label: defaultdict[str, deque[str]] = defaultdict(lambda: deque(maxlen=MAX_RECENT_LINES))
         self._line_queue: queue.Queue[str | None] = queue.Queue(MAX_QUEUED_LINES)
+        """The lines for the writer thread. None makes the thread exit."""
         self._dropped_line_count = 0
         self._writer_thread = threading.Thread(target=self._write_loop, name="terminal", daemon=True)
         self._writer_thread.start()
@@ -176,6 +177,7 @@ class TerminalLogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         label = current_label.get()
         min_level = self.levels_by_label.get(label, self.levels_by_label[RUNNER_LABEL])
+        # The access log has its own setting, and is written whatever the log level.
         if record.levelno < min_level and record.name != access_log.logger.name:
             return
         is_error = record.levelno >= logging.WARNING

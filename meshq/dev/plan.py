@@ -1,6 +1,15 @@
 """Turns mesh.yaml into a plan: the ports, environment and terminal label of each replica.
 
 This module does no I/O of its own; checks.py probes the machine.
+
+An app is one entry of mesh.yaml, and a replica is one process of that app with its own sidecar. Variables named `spec`
+hold a `PlannedReplica`. An autoscaled app is planned up to its maximum number of replicas.
+
+All replicas share one localhost, so by default each gets a block of ten ports, starting at 3600:
+
+- +0, +1, +2: the sidecar's main, admin and DNS ports.
+- +5: the app.
+- +6 to +9: intercept ports, on each of which the sidecar accepts calls for one other service (see service_urls.py).
 """
 
 import os
@@ -100,7 +109,7 @@ class PlannedReplica:
 
 
 class AutoscaledApp(NamedTuple):
-    """An app whose number of replicas follows the scaling signal of its topic."""
+    """An app whose number of replicas follows the load on its topic: its major version, such as `orders.v2`."""
 
     name: str
     topic: str
@@ -138,7 +147,9 @@ class Plan:
     """The longest sidecar drain timeout that the user configured, in seconds; 0 if none is configured."""
     gateway: PlannedGateway | None = None
     blob_url: str = ""
+    """The URL of the object store for large message bodies."""
     policies: tuple[Policy, ...] = ()
+    """The route policies from the `route:` keys of the apps."""
 
     def find_app_indexes(self, name: str) -> set[int]:
         """Return the positions in mesh.yaml of the apps that match `orders`, `orders@2`, `orders.v2` or `orders@2.1.0`.
@@ -239,6 +250,7 @@ def make_plan(
     if errors:
         raise InvalidSettingsError(errors)
 
+    # The fixed ports do not conflict, so the remaining ports can be chosen around them.
     planner = _ReplicaPlanner(
         mesh_file=mesh_file,
         config_dir=config_dir,
@@ -470,6 +482,7 @@ def _check_instance_ids(apps: tuple[App, ...]) -> Iterable[SettingError]:
 
 
 def _check_subscriptions(mesh_file: MeshFile) -> Iterable[SettingError]:
+    # The first mode seen for each (service, subscription name, event source).
     modes: dict[tuple[str, str, str], SubscriptionMode] = {}
     for index, app in enumerate(mesh_file.apps):
         location = format_location(app, index, "subscribe")
@@ -609,6 +622,7 @@ def _build_gateway_settings(mesh_file: MeshFile, inherited_settings: dict[str, A
 
 
 def _iter_logged_events(mesh_file: MeshFile) -> Iterable[EventAddress]:
+    """Yield the events that the broker must retain in an event log, so that subscribers can replay them later."""
     for app in mesh_file.apps:
         yield from app.sidecar.values.get("log_events", ())
         for subscription in app.subscribe:

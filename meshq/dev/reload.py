@@ -32,6 +32,8 @@ class Reloader:
         self._output = output
         self._clock = clock
         self._generated_files: set[Path] = set()
+        """The files suspected of being generated: they changed during a startup, before the user had edited anything.
+        """
         self._has_seen_edit = False
         """Whether a file has changed while no app was starting, which shows that the user is editing."""
 
@@ -59,16 +61,18 @@ class Reloader:
             message = f"{self._mesh_file.name} changed: to apply it, press Ctrl-C and run `meshq dev` again"
             self._output.write_mesh_line(RUNNER_LABEL, message, is_error=True)
         indexes_by_file = await asyncio.to_thread(sources.find_affected_apps, self._apps, files - {self._mesh_file})
-        edited_files = [file for file in sorted(indexes_by_file) if not self._is_generated(file)]
+        edited_files = [file for file in sorted(indexes_by_file) if not self._detect_generated_file(file)]
         for replica in self._replicas.all:
             names = [self._format(file) for file in edited_files if replica.spec.app_index in indexes_by_file[file]]
             if names and replica.can_restart:
                 replica.restart(f"{abbreviate_list(names)} changed")
 
-    def _is_generated(self, file: Path) -> bool:
-        """Return whether an app wrote this file while starting, as it did before. A restart would then loop.
+    def _detect_generated_file(self, file: Path) -> bool:
+        """Record a change of `file`, and return whether to ignore it because an app appears to generate the file.
 
-        The first such change still causes a restart, because the user may have saved the file at that moment.
+        An app that writes a source file at startup would otherwise restart forever. The first change during a startup
+        only makes the file a suspect, because the user may have saved it at that moment. A suspect's further changes
+        during a startup are ignored.
         """
         try:
             age = time.time() - file.stat().st_mtime  # noqa: TID251 - file times follow the wall clock

@@ -1,4 +1,12 @@
-"""A running replica of an app: its sidecar, its process and its readiness."""
+"""A running replica of an app: its sidecar, its process and its readiness.
+
+`Runner` creates the initial replicas of `meshq dev`, and `ReplicaScaler` adds and removes others. The app is a child
+process, whereas the sidecar runs on this process's event loop, and normally outlives the app's restarts.
+
+A replica is ready when all of its sidecar's health checks pass, which include the app's. Readiness is polled, and is
+expressed as the reason why the replica is not ready: an empty reason means ready. A client-only app, which only makes
+calls, has no port (`spec.port` is None).
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -92,6 +100,7 @@ class Replica:
         self._is_consuming = False
         """Whether the sidecar is running and has not been drained."""
         self._is_stopping = False
+        """Whether `drain`, `terminate` or `kill` has been called. The autoscaler sets `terminating` before that."""
         self._restart_task: asyncio.Task[None] | None = None
         self._closed = False
 
@@ -115,7 +124,10 @@ class Replica:
         self._tasks.start(self._watch_readiness(), f"watch {self.label}")
 
     async def wait_until_subscribed(self) -> None:
-        """Wait until the app is ready and has had time to create its subscriptions, or the replica is being removed."""
+        """Wait until the app is ready and has had time to create its subscriptions, or the replica is being removed.
+
+        An app does not announce its last subscription, so this waits for a quiet period without changes.
+        """
         while not (self.ready or self.terminating):  # noqa: ASYNC110 - readiness is itself polled
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
         quiet_seconds = SUBSCRIPTION_QUIET_SECONDS if self.spec.is_initial else SUBSCRIPTION_QUIET_SECONDS_BEFORE_STOP
@@ -128,7 +140,7 @@ class Replica:
                 return
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
             now = self.clock.monotonic()
-            if not self.spec.is_initial and self._get_not_ready_reason():
+            if not self.spec.is_initial and self._diagnose_readiness():
                 ready_since = now
 
     @property
@@ -158,7 +170,8 @@ class Replica:
             while self.sidecar.in_flight and self.clock.monotonic() < deadline:  # noqa: ASYNC110 - there is no event
                 await asyncio.sleep(POLL_INTERVAL_SECONDS)
             await self.stop_within_grace_period(self.app.terminate())
-        if self.sidecar.is_draining and self.can_restart:  # the app or an operator drained it, which is permanent
+        # A sidecar that the app or an operator has drained never consumes again, so replace the sidecar too.
+        if self.sidecar.is_draining and self.can_restart:
             async with self._lifecycle_lock:
                 await run_with_timeout(self.sidecar.drain(), SIDECAR_DRAIN_TIMEOUT_SECONDS)
                 await self.sidecar.stop()
@@ -174,7 +187,7 @@ class Replica:
         while self.can_restart:
             if self.app.exit_code:
                 return f"it exited with code {self.app.exit_code}"
-            reason = self._get_not_ready_reason()
+            reason = self._diagnose_readiness()
             if not reason or self.clock.monotonic() >= deadline:
                 return reason
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
@@ -239,6 +252,7 @@ class Replica:
         }
 
     async def _watch_readiness(self) -> None:
+        """Report the first readiness, and then the recovery after each restart of the app."""
         await self._wait_until_ready()
         port = self.spec.port
         health_path = self.spec.app.health
@@ -252,6 +266,7 @@ class Replica:
             self.output.write_mesh_line(self.label, f"ready again after {self.app.uptime:.1f} s")
 
     async def _wait_until_ready(self) -> None:
+        """Poll until the replica is ready. A failed startup is reported once, and polling then continues."""
         started_at = self.clock.monotonic()
         has_failed = False
         next_port_check = PORT_CHECK_INTERVAL_SECONDS
@@ -274,19 +289,23 @@ class Replica:
         self.output.write_mesh_line(self.label, f"ready after {elapsed:.1f} s")
 
     def refresh_readiness(self) -> None:
-        self.not_ready_reason = self._get_not_ready_reason()
+        self.not_ready_reason = self._diagnose_readiness()
 
-    def _get_not_ready_reason(self) -> str:
+    def _diagnose_readiness(self) -> str:
+        """Return why the replica is not ready, or "" if it is ready. May update `is_blocked_by_app`."""
         if self.app.exit_code == 0 and (self.app.has_finished or self.spec.port is None):
             return ""  # it ran to completion
         if self.app.pid is None and self.app.exit_code is not None:
             return f"it exited with code {self.app.exit_code} (started {self.app.start_count} times)"
         if self.spec.port is None and self.app.uptime < MIN_READY_UPTIME_SECONDS:
             return "it has only just started"
-        return self._get_sidecar_error()
+        return self._diagnose_sidecar()
 
-    def _get_sidecar_error(self) -> str:
-        """Return why the sidecar is not ready, or "". Its own failures take precedence over the app's health check."""
+    def _diagnose_sidecar(self) -> str:
+        """Return why the sidecar is not ready, or "". Its own failures take precedence over the app's health check.
+
+        Also records in `is_blocked_by_app` which of the two is the cause.
+        """
         errors = self.sidecar.failed_checks
         app_error = errors.pop("app", "")
         self.is_blocked_by_app = not errors
@@ -334,6 +353,7 @@ class Replica:
             result = await probe(port, health_path, PROBE_TIMEOUT_SECONDS, settings.app_host, settings.app_token)
             if result.healthy:
                 return
+            # Passing checks may still describe the old process, so they count only after a failure has been seen.
             if self.sidecar.failed_checks:
                 was_unavailable = True
             elif was_unavailable:

@@ -1,4 +1,9 @@
-"""The lifecycle of `meshq dev`: sets up the servers, starts the apps, and shuts everything down in order."""
+"""The lifecycle of `meshq dev`: sets up the servers, starts the apps, and shuts everything down in order.
+
+The apps are child processes. Their sidecars, the control API, the gateway and any embedded broker and registry all run
+on this process's event loop. `Runner.run` starts them, waits for a signal, a failed startup or the time limit, and then
+stops them. Failures are collected during the shutdown, and determine the exit code.
+"""
 
 import asyncio
 import os
@@ -89,6 +94,7 @@ class Runner:
         self._stop_requested = asyncio.Event()
         self._stop_request_count = 0
         self._shutdown_timeout: asyncio.Timeout | None = None
+        """The time limit of the graceful shutdown. A second Ctrl-C makes it expire immediately."""
         self._tasks = BackgroundTasks()
 
     async def run(self) -> int:
@@ -142,7 +148,8 @@ class Runner:
         await self._store_routing(backends)
         for replica in self._starting_replicas:
             await replica.start_sidecar()
-        await asyncio.gather(self._start_gateway(backends, stack))  # as a task, so that it gets its own context
+        # `gather` runs this in a task of its own, so that the gateway's log label does not leak into this task.
+        await asyncio.gather(self._start_gateway(backends, stack))
         state_dir.write_run_info(RunInfo(control_url, os.getpid(), str(self._mesh_file_path), self._plan.mesh))
         self._print_banner(control_url)
 
@@ -220,6 +227,7 @@ class Runner:
         await self._gateway.start()
 
     async def _restart_app(self, name: str) -> list[dict[str, Any]]:
+        """Restart an app for `meshq dev --restart`. Return each replica's `name` and `error` (None if it is ready)."""
         try:
             app_indexes = self._plan.find_app_indexes(name)
         except LookupError as error:
@@ -303,7 +311,11 @@ class Runner:
         self._output.write_mesh_line(RUNNER_LABEL, text)
 
     def _on_startup_failed(self, replica: Replica) -> None:
-        """Shut down `meshq dev` if an app fails its first start, unless an edit can fix the app."""
+        """Shut down `meshq dev` if an app fails its first start.
+
+        The failure is only printed under --reload, where an edit can fix it, if another replica of the app has been
+        ready, or if the autoscaler added the replica later.
+        """
         has_ready_replica = any(other.ready for other in self._replicas.for_app(replica.spec.app_index))
         if self._reload or has_ready_replica or replica not in self._starting_replicas:
             self._output.write_mesh_line(replica.label, f"is not ready: {replica.not_ready_reason}", is_error=True)
@@ -345,6 +357,10 @@ class Runner:
         self._collect_exit_failures()
 
     async def _stop_gracefully(self) -> None:
+        """Stop callers before the apps that they call, as far as that is known.
+
+        The gateway and the client-only apps stop first. The others follow in the order of mesh.yaml.
+        """
         client_only_replicas = [replica for replica in self._replicas.all if replica.spec.port is None]
         server_replicas = [replica for replica in self._replicas.all if replica.spec.port is not None]
         caller_stops = [] if self._gateway is None else [self._gateway.drain()]
@@ -367,7 +383,10 @@ class Runner:
             await asyncio.sleep(POLL_INTERVAL_SECONDS / 2)
 
     def _collect_failures(self) -> None:
-        """Record the apps that never became ready or have crashed. Call this before stopping the apps."""
+        """Record the apps that never became ready or have crashed. Call this before stopping the apps.
+
+        A crash fails only a run with a time limit (--for).
+        """
         for replica in self._replicas.all:
             if replica.terminating:
                 continue

@@ -1,4 +1,11 @@
-"""Starts and stops the replicas of apps with `scale`, following the scaling signals of their topics."""
+"""Starts and stops the replicas of apps with `scale`, following the scaling signals of their topics.
+
+A topic is one major version of a service, and its scaling signal contains the desired replica count, computed from the
+topic's load. That count is None while it is unknown.
+
+An app with `min: 0` could never be activated by an event to which it has not subscribed yet. So the runner starts one
+replica anyway, which is exempt from scaling down until the runner calls `ReplicaScaler.release`.
+"""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -162,7 +169,8 @@ class ReplicaScaler:
 def select_replicas_to_remove(active_replicas: Sequence[Replica], count: int) -> list[Replica]:
     """Choose `count` replicas to stop: the least busy first, then the newest.
 
-    The replica that serves the shared ports is chosen last. `active_replicas` must be ordered oldest first.
+    The replica whose sidecar listens on the app's `intercept` ports is chosen last, because all replicas use them.
+    `active_replicas` must be ordered oldest first.
     """
     candidates = list(reversed(active_replicas))  # the sort is stable, so the newest stays first among equals
     candidates.sort(key=lambda replica: (bool(replica.spec.shared_intercept_ports), replica.sidecar.in_flight))

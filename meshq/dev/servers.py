@@ -1,4 +1,9 @@
-"""Connects `meshq dev` to its broker and registry (embedded or external), and creates the sidecars."""
+"""Connects `meshq dev` to its broker and registry (embedded or external), and creates the sidecars.
+
+An embedded server is an in-process replacement that keeps its data in `.meshq/`. `EmbeddedHub` replaces RabbitMQ. Redis
+has two roles, with a replacement each: the registry of instances and routes, and the store for idempotency keys and job
+results. All sidecars share the embedded objects, whereas each has its own clients for external servers.
+"""
 
 import os
 from collections.abc import Callable
@@ -36,6 +41,7 @@ class Backends(NamedTuple):
     """The broker and registry connections of `meshq dev`, and factories for its sidecars and gateway."""
 
     mesh: ControlledMesh
+    """The control API's access to the mesh."""
     make_sidecar: Callable[[PlannedReplica], Sidecar]
     """Creates a replica's sidecar. Can raise `StorageUnavailableError`, `ValueError` or `OSError`."""
     make_gateway: "Callable[[PlannedGateway], Gateway]"
@@ -79,6 +85,7 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         return embedded_store or backends.create_store(plan.registry, plan.mesh, clock, files)
 
     def make_instance(constructor: Callable[..., T], settings: Settings, label: str) -> T:
+        """Create a sidecar or a gateway, which take the same arguments. `label` prefixes its log lines."""
         settings = with_instance_defaults(settings)
         files = _get_tls_files(settings)
         if embedded_hub is not None:

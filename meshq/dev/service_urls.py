@@ -23,7 +23,10 @@ URL_PORT_BLOCK_STEP = 10_000
 def assign_service_urls(
     apps: tuple[App, ...], app: App, sidecar_port: int, find_free_port: FreePortFinder, taken_ports: set[int]
 ) -> tuple[dict[str, str], dict[int, Address]]:
-    """Return the other services' URLs by environment variable, and the extra ports that the sidecar must open."""
+    """Return the other services' URLs by environment variable, and the extra ports that the sidecar must open.
+
+    Such an intercept port forwards every request to one service. The chosen ports are added to `taken_ports`.
+    """
     urls: dict[str, str] = {}
     extra_intercepts: dict[int, Address] = {}
     for variable, address in _get_peer_addresses(apps, app).items():

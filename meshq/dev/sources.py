@@ -101,12 +101,17 @@ def _find_possible_users(apps: Sequence[PlannedReplica], file: Path, imports_by_
     candidates = [spec for spec in apps if spec.app.watch is None and spec.directory == closest]
     has_known_importer = any(file in imported_files for imported_files in imports_by_app.values())
     if has_known_importer:
+        # Rule 1 covers the apps whose imports are known, so keep only the others.
         candidates = [spec for spec in candidates if not imports_by_app[spec.app_index]]
     return {spec.app_index for spec in candidates if file.is_relative_to(_find_code_directory(spec))}
 
 
 def imports_sdk(spec: PlannedReplica) -> bool:
-    """Return whether the app is known to import meshq, in which case `meshq.py` is among the paths that it may load."""
+    """Return whether the app is known to import meshq.
+
+    `_find_imported_files` lists every candidate path of an import, so `import meshq` adds `meshq.py` although no such
+    file exists.
+    """
     return spec.directory / "meshq.py" in _find_imported_files(spec)
 
 

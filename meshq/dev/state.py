@@ -22,6 +22,7 @@ class RunInfo:
     """The URL of the dev mesh's control API."""
     pid: int
     file: str
+    """The path of its mesh.yaml."""
     mesh: str = "default"
 
 
@@ -93,6 +94,7 @@ class DevMeshLookup:
     hint: str
     """If a killed `meshq dev` left its state file behind, a note about that for error messages; otherwise empty."""
     folder: Path | None = None
+    """The `.meshq/` directory of the running dev mesh."""
 
 
 def find_dev_mesh(start_dir: Path) -> DevMeshLookup:
