@@ -1,6 +1,8 @@
 """`MeshClient`, the CLI's interface to a mesh, with its errors and its control API implementation.
 
 `meshq.cli.direct_client` implements the same interface without a control API.
+
+The control API is the mesh's HTTP API for operators, served by `meshq control` or `meshq dev`.
 """
 
 import json
@@ -149,13 +151,15 @@ class ControlApiClient:
         self, request: HttpRequest, address: str, timeout: float, upload: StreamedBody | None = None
     ) -> Iterator[CallResponse]:
         request = request._replace(target=f"/v1/call/{quote(address, safe='@,=~^')}".encode() + request.target)
-        # Not a plain `with`, in which `open_response` would mistake an error of the caller's block for its own.
+        # `closing` exits `open_response` without passing it the exception of the caller's block. Otherwise an OSError
+        # there, such as a closed stdout, would be reported as an unreachable control API.
         with closing(ExitStack()) as stack:
             response = stack.enter_context(
                 self.open_response(request, timeout + REQUEST_TIMEOUT_SECONDS, upload, is_call=True)
             )
             head = _get_head(response)
             chunks = _read_chunks(response)
+            # The mesh, and not the called app, denied the call. Read the body to see whether a token was missing.
             if head.status == 403 and get_error_code(head):
                 body = b"".join(chunks)
                 self._check_token(head._replace(body=body))
@@ -283,7 +287,8 @@ def _encode_body(upload: StreamedBody) -> Iterator[bytes]:
 def _uploading(connection: "http.client.HTTPConnection", upload: StreamedBody) -> Iterator[None]:
     """End the request's headers, and send its body from a thread, because the app may respond while it reads.
 
-    The body waits for 100 Continue. With unread data on the connection, the server would not notice Ctrl-C.
+    The body is sent only after 100 Continue. If it were sent while the call is still queued, the unread data would
+    keep the server from noticing that Ctrl-C has closed the connection.
     """
     import http.client
     import socket

@@ -1,4 +1,7 @@
-"""The Kubernetes queries of `meshq check`."""
+"""The Kubernetes queries of `meshq check`.
+
+This module only collects facts with kubectl, concurrently. The imported check functions turn them into findings.
+"""
 
 import http.client
 import ssl
@@ -121,6 +124,8 @@ def run_post_install_checks(kubectl: Kubectl) -> Iterable[Finding]:
         sidecars = checks.select_sidecar_pods(injected_pods_future.result())
         readiness_futures = [submit(_query_pod, kubectl, pod, port, _fetch_readiness_checks) for pod, port in sidecars]
 
+        # These pods should have a sidecar, by their own label or their namespace's, but lack the service label that
+        # injected pods have.
         uninjected_pods = opted_in_pods_future.result()
         for future in unlabeled_pod_futures:
             uninjected_pods += future.result()

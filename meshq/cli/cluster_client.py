@@ -44,9 +44,11 @@ class ClusterClient(ControlApiClient):
         self.namespace = namespace
         self._lock = threading.Lock()
         self._forward: PortForward | None = None
+        """The port-forward for new requests. None after a failure, so that the next request starts another."""
         self._request_counts: Counter[PortForward] = Counter()
         """The requests in progress on each open port-forward. A replaced one stays open until they have finished."""
         self._failed_pod = ""
+        """The name of the pod whose connection failed last; empty if none has failed."""
         self._has_responded = False
         self._closed = threading.Event()
         self._connect()
@@ -132,7 +134,8 @@ class ClusterClient(ControlApiClient):
     def _find_namespace(self) -> str:
         """Return the namespace that meshq's webhook configuration names, or else the default one.
 
-        Only a cluster operator can write that object. A search for pods would also find any tenant's imitation.
+        Only a cluster operator can write that object. Searching all namespaces by label would be unsafe, because any
+        tenant could label a pod as the control API, and would then receive the operator's requests.
         """
         try:
             configuration = self._kubectl.get(WEBHOOK_PATH, missing_ok=True) or {}
@@ -166,6 +169,7 @@ class ClusterClient(ControlApiClient):
         raise KubectlError(f"no pod is ready: see `kubectl -n {self.namespace} describe pods -l {POD_SELECTOR}`")
 
     def _read_token(self, pod: Pod) -> None:
+        """Set `token` from the pod's MESHQ_API_TOKEN, and `missing_token_hint` for the case that it is empty."""
         variables = {item["name"]: item for container in pod["spec"]["containers"] for item in container.get("env", ())}
         variable = variables.get("MESHQ_API_TOKEN", {})
         token = variable.get("value", "")

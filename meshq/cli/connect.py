@@ -81,7 +81,9 @@ def _connect_to_dev_mesh(folder: Path | None) -> client.MeshClient:
         f"no dev mesh is running in {location} or its parents: start one with `meshq dev`, or select another mesh with "
         "--control, MESHQ_CONTROL_URL, or MESHQ_BROKER_URL and MESHQ_REGISTRY_URL"
     )
-    if dev_mesh.hint:  # the command was probably meant for the dev mesh that died, so it must not reach a cluster
+    # A hint means that a killed dev mesh left its state file here. The command was probably meant for that mesh, so it
+    # must not fall back to a cluster.
+    if dev_mesh.hint:
         raise client.MeshUnreachableError(
             f"{message}; {dev_mesh.hint}. To use the current kubeconfig, delete that file or pass --control kubernetes:"
         )

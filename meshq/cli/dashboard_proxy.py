@@ -1,4 +1,8 @@
-"""The local reverse proxy of `meshq dashboard`, which exchanges a session key for the operator token."""
+"""The local reverse proxy of `meshq dashboard`, which exchanges a session key for the operator token.
+
+The operator token is the control API's long-lived credential for changes, and must not reach the browser. The browser
+gets a random session key instead, which is valid only for this proxy process.
+"""
 
 import hmac
 from contextlib import suppress
@@ -80,7 +84,8 @@ class _Handler(BaseHTTPRequestHandler):
         """Return the request to forward. Raise ProblemError if it comes from another website or is too large."""
         headers = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in self.headers.items()]
         request = HttpRequest(self.command.encode(), self.path.encode("latin-1"), headers, body=None)
-        ApiAccessRules(DOMAIN).check_host(request)  # the control API sees neither the browser's Host nor its Origin
+        # Reject requests from other websites here, because Host and Origin are not forwarded to the control API.
+        ApiAccessRules(DOMAIN).check_host(request)
         length = self.headers.get("Content-Length", "0")
         if not length.isdecimal() or int(length) > MAX_BODY_BYTES:
             raise problem_error(Code.TOO_LARGE, f"Content-Length must be a number of at most {MAX_BODY_BYTES}")
@@ -88,8 +93,10 @@ class _Handler(BaseHTTPRequestHandler):
             (name, value) for name, value in headers if name.decode("latin-1").title() in _FORWARDED_REQUEST_HEADERS
         ]
         token = self.headers.get("Meshq-Token", "").encode("latin-1")
+        # `ControlApiClient` adds the operator token to any request without Meshq-Token. So omitting the header grants
+        # access, and a request with a wrong or missing key must get the header, even with an empty value.
         if not hmac.compare_digest(token, self.server.session_key):
-            headers.append((b"Meshq-Token", token))  # even if it is empty, this stops the client from adding its token
+            headers.append((b"Meshq-Token", token))
         return request._replace(headers=headers, body=self.rfile.read(int(length)) or None)
 
     def _send_problem(self, problem: Problem) -> None:

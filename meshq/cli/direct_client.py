@@ -1,4 +1,8 @@
-"""Connects to a mesh's broker and registry directly, by running the control API's code in the CLI process."""
+"""Connects to a mesh's broker and registry directly, by running the control API's code in the CLI process.
+
+The CLI is synchronous, and the control API's code is asynchronous. `DirectClient` owns an event loop, which runs only
+while one of its methods does.
+"""
 
 import asyncio
 import logging
@@ -190,4 +194,5 @@ async def _send(
 ) -> HttpResponse:
     if upload is None:
         return await send(request)
+    # `max_body=0` forces streaming: the command has already found the body too large to buffer.
     return await Upload(upload.chunks, upload.length).send(send, request, max_body=0)

@@ -25,6 +25,9 @@ _RUN_UNTIL_STDIN_CLOSES = """ "$@" & trap '' TERM; exec >&- 2>&-; read _; kill 0
 """A shell script that runs its arguments, and terminates its process group when its standard input closes.
 
 The kernel closes that pipe however this process exits, so even SIGKILL leaves no kubectl behind.
+
+In order, the script starts the command in the background, ignores SIGTERM, closes its own output (so that the output
+pipe ends when the command exits), waits for the end of its input, signals the group, and waits for the command.
 """
 
 

@@ -71,6 +71,7 @@ AllNamespacesOption = Annotated[
 ]
 
 
+# The -A of commands that change something, where it is a confirmation. Listings use `AllNamespacesOption`.
 EveryNamespaceOption = Annotated[
     bool, typer.Option("-A", "--all-namespaces", help="Confirm that the change applies to all namespaces.")
 ]

@@ -22,7 +22,7 @@ import typer
 from meshq.cli import client
 from meshq.cli.connect import build_request, open_client, parse_json_body
 from meshq.cli.tables import COLUMN_GAP, Cell, Column, Table, sanitize_line
-from meshq.cli.targets import Target, check_registered, describe_absent, resolve_target
+from meshq.cli.targets import Target, describe_absent, describe_unregistered, resolve_target
 from meshq.core.http import get_header
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ def show_resource(
                 query["service"] = target.name
         bodies = map(select, watch_resource(mesh_client, path, query))
         is_empty_at_zero_replicas = path in ("/v1/instances", "/v1/stats")
-        describe = partial(describe_absent if is_empty_at_zero_replicas else check_registered, mesh_client)
+        describe = partial(describe_absent if is_empty_at_zero_replicas else describe_unregistered, mesh_client)
         show_matching(bodies, table_builder, output, watch=watch, target=target, describe_unknown=describe)
 
 
@@ -151,6 +151,8 @@ def watch_resource(mesh_client: client.MeshClient, path: str, query: dict[str, A
 
     For registry resources, every request after the first is a blocking query, which waits up to
     `REFRESH_INTERVAL_SECONDS` for a change.
+
+    A blocking query is a long poll: it sends back the revision from the previous response's `Meshq-Index` header.
     """
     blocking_query_params: dict[str, str] = {}
     last_warning = None

@@ -1,6 +1,12 @@
 """Stops direct scaling before an uninstallation, and starts the workloads that nothing could activate afterwards.
 
-It uses only the Kubernetes API, so it works while the mesh is down. A workload counts as scaled to zero by meshq if it
+With direct scaling, meshq's autoscaler (`meshq signals`) sets a workload's replica count itself, without KEDA or an
+HPA. A workload that it has scaled to zero would stay at zero once meshq is gone. The autoscaler is stopped first, so
+that it cannot undo the restoration.
+
+This module uses only the Kubernetes API, so it works while the mesh is down.
+
+A workload counts as scaled to zero by meshq if it
 has no replicas while direct scaling controls it, because direct scaling overrides any count that a user sets.
 """
 

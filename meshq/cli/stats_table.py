@@ -1,4 +1,8 @@
-"""The golden metrics as table columns, for `meshq stat` and `meshq top`."""
+"""Success rate, request rate and latency percentiles as table columns, for `meshq stat` and `meshq top`.
+
+The rows come from `GET /v1/stats`. WAIT is the time in the queue, and PROC is the app's processing time. A heading that
+starts with `>` is right-aligned.
+"""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
@@ -63,6 +67,7 @@ METRIC_COLUMNS = {
     "PROC P99": _percentile_metric("processingSeconds", "p99"),
 }
 DROP_ORDER = ("WAIT P99", "PROC P99", "WAIT P50", "PROC P50", "P50", "P99", "WAIT P95", "PROC P95")
+"""The columns that a narrow terminal may omit, least important first."""
 
 
 def _build_table(rows: Iterable[Row], key_columns: tables.Columns) -> Table:
@@ -79,6 +84,11 @@ def _build_table(rows: Iterable[Row], key_columns: tables.Columns) -> Table:
 
 
 def _format_note(row: Row) -> str:
+    """Return the NOTE text, which depends on the kind of row.
+
+    A row with a `destination` counts calls that a sidecar intercepted, but did not send through the mesh. A row without
+    a `version` counts calls to which no instance replied.
+    """
     if row.get("destination"):
         outcome = "bypassed the mesh" if row["passthrough"] else "failed"
         return tables.sanitize_line(f"calls to {row['destination']} {outcome}: {row['detail']}")

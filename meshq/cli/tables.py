@@ -1,4 +1,14 @@
-"""Converts control API responses to tables, and formats their values. Does no I/O."""
+"""Converts control API responses to tables, and formats their values. Does no I/O.
+
+Each `*_table` function takes the JSON body of one endpoint, and declares its columns for `build_table`. In those
+bodies:
+
+- A `topic` is one major version of a service or event, such as `orders.v2`.
+- `weights` divide the calls that name no version between major versions. Without weights, the `current` one gets all.
+- A `split` divides one major version's traffic between subsets of its instances, selected by release or by labels. A
+  version's `share` is its part of that split.
+- `ready` counts a version's ready instances, but a queue's waiting messages, as in RabbitMQ.
+"""
 
 import json
 import re
@@ -391,8 +401,10 @@ def _format_queue_note(queue: dict[str, Any], consumed_topics: Collection[str]) 
     """Return the NOTE cell text of a queue. `consumed_topics` are the topics that have consumers."""
     if failures := queue.get("failures"):
         return f"messages await a retry; the last attempt failed with {sanitize_line(', '.join(failures))}"
+    # `limitedBy` lists why instances accept no more messages. The ordinary reasons only mean that they are busy.
     if reasons := queue.get("limitedBy"):
         return sanitize_line(describe_reasons(set(reasons) - ORDINARY_REASONS))
+    # The service is running, since its work queue has consumers, but it no longer consumes this event queue.
     is_orphaned = queue["kind"] == "event" and queue["consumers"] == 0 and queue["topic"] in consumed_topics
     return "a subscription has no consumers: see meshq subscriptions" if is_orphaned else ""
 

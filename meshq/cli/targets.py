@@ -1,6 +1,16 @@
 """Parses the service versions that commands take, finds their namespaces, and reports names that match nothing.
 
 A version is written `ocr`, `ocr@1` or `ocr.v1`, and with a namespace `ocr.shop@1` or `-n shop ocr@1`.
+
+A service has a name, which users type (`ocr.shop`), and an internal identifier (`Target.id`). Both include the
+Kubernetes namespace, if there is one. A topic is an identifier followed by a major version, as in `ocr.v1`.
+
+A command narrows its argument in steps:
+
+1. `parse_target` parses the text.
+2. `Target.within` or `select_target` applies -n and -A.
+3. `resolve_target` queries the mesh for the namespace, if that is still unspecified.
+4. `resolve_version` or `resolve_versions` queries the major versions, if the command needs them.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -86,7 +96,10 @@ class Target:
 
 
 def get_service_id(row: Mapping[str, Any]) -> str:
-    """Return the identifier of the service that a control API record belongs to. A queue's may have an empty name."""
+    """Return the identifier of the service that a control API record belongs to.
+
+    The name in the identifier is empty for a queue that belongs to no service.
+    """
     if row.get("topic"):
         service_id, _, _ = str(row["topic"]).rpartition(".v")
         return service_id
@@ -164,7 +177,7 @@ def find_namespace(target: Target, known_services: Collection[str]) -> Target:
 def resolve_target(mesh_client: MeshClient, target: Target, *, must_exist: bool = True) -> Target:
     """Like `find_namespace`, but query the mesh.
 
-    If the registry is unavailable, the target is returned unchanged, and its `name` then reaches no namespace.
+    If the control API responds but cannot list the services, the target is returned unchanged, without a namespace.
 
     Raises:
         ApiError: `must_exist` is set, and the name is unknown in a mesh whose services all have namespaces.
@@ -207,7 +220,7 @@ def describe_unknown(target: Target, majors_by_service: MajorsByService) -> str:
     return f"{target.name} has no v{target.major}; it has {existing_versions}"
 
 
-def check_registered(mesh_client: MeshClient, target: Target) -> str:
+def describe_unregistered(mesh_client: MeshClient, target: Target) -> str:
     """Like `describe_unknown`, but query the mesh. The message is only a hint, so a failed query also returns ""."""
     try:
         return describe_unknown(target, fetch_majors(mesh_client))
@@ -216,14 +229,14 @@ def check_registered(mesh_client: MeshClient, target: Target) -> str:
 
 
 def describe_absent(mesh_client: MeshClient, target: Target) -> str:
-    """Like `check_registered`, but also return a message if the target is scaled to zero."""
+    """Like `describe_unregistered`, but also return a message if the target is scaled to zero."""
     with suppress(ApiError, MeshUnreachableError):
         services = filter(target.matches, request_json(mesh_client, build_request("GET", "/v1/services")))
         prefix = "" if target.major is None else f"{target.major}."
         versions = [row for service in services for row in service["versions"] if row["version"].startswith(prefix)]
         if any(row.get("scaledToZero") for row in versions) and not any(row["instances"] for row in versions):
             return f"{target} is scaled to zero"
-    return check_registered(mesh_client, target)
+    return describe_unregistered(mesh_client, target)
 
 
 def resolve_versions(mesh_client: MeshClient, target: Target) -> list[Target]:
@@ -267,6 +280,6 @@ def open_client_for(control: str | None, target: Target, namespace: str | None) 
         except ApiError as error:
             if error.status != 404:
                 raise
-            if message := check_registered(mesh_client, replace(target, major=None)):
+            if message := describe_unregistered(mesh_client, replace(target, major=None)):
                 raise ApiError(message, error.status, error.body) from error
             raise

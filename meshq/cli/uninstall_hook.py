@@ -1,6 +1,11 @@
 """The program of the chart's pre-delete hook (`meshq uninstall-hook`).
 
 A step that fails only prints a warning, because a failed hook would prevent the removal of a broken mesh.
+
+Sidecars stay in their pods after the uninstallation, and continue to capture (transparently intercept) calls to
+Kubernetes Services. Without the mesh, most calls pass through to their original destination. A Service fails closed if
+its calls are rejected instead, for example because passing through would bypass an access rule. The hook lists those
+Services from the registry's capture tables, which describe the ports and callers of one namespace each.
 """
 
 from collections.abc import Callable, Mapping
@@ -64,6 +69,7 @@ def describe_fail_closed_ports(snapshot: Snapshot) -> list[str]:
     lines = []
     for table_name, table in snapshot.capture_tables.items():
         for port in table.ports:
+            # A port without addresses is neither HTTP nor gRPC, and is not captured.
             if port.addresses:
                 address = f"{port.name}.{get_namespace(table_name)}:{port.port}"
                 lines += [f"{address} {text}" for text in _describe_failing_callers(snapshot, port, callers)]
@@ -71,6 +77,7 @@ def describe_fail_closed_ports(snapshot: Snapshot) -> list[str]:
 
 
 def _describe_failing_callers(snapshot: Snapshot, port: ServicePort, callers: Mapping[str, CaptureCaller]) -> list[str]:
+    # A default caller has no restrictions of its own, so any reason here comes from the port.
     if reason := find_mesh_only_reason(snapshot, port, CaptureCaller()):
         return [f"from all callers: {MESH_ONLY_REASONS[reason]}"]
     names_by_reason: dict[str, list[str]] = {}

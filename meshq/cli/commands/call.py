@@ -25,7 +25,7 @@ from meshq.cli.output import ControlOption, OutputFormat, format_option, write_o
 from meshq.cli.targets import (
     Target,
     address_callback,
-    check_registered,
+    describe_unregistered,
 )
 from meshq.core.errors import Code
 from meshq.core.http import HttpRequest, HttpResponse, are_valid_header_names, get_error_code, get_header
@@ -118,6 +118,7 @@ def call(
             with client.call(request, address, timeout_seconds, upload) as (response, chunks):
                 if include:
                     _print_head(response)
+                # Only the mesh's own errors have a code. `_exit_if_failed` prints those to stderr.
                 if get_error_code(response):
                     response = response._replace(body=b"".join(chunks))
                 elif output is not None and response.status == 202:
@@ -133,7 +134,7 @@ def _exit_if_failed(client: MeshClient, service: Target, response: HttpResponse)
     """Exit with code 1 if the mesh or the app reported an error. For an unknown name, suggest the closest one."""
     code = get_error_code(response)
     if code in (Code.UNKNOWN_SERVICE, Code.NO_SUCH_VERSION):
-        message = check_registered(client, service)
+        message = describe_unregistered(client, service)
         if message:
             exit_with_error(EXIT_FAILURE, f"{message} ({code})")
     if code:
@@ -162,6 +163,7 @@ def _format_labels(labels: list[str], is_durable: bool) -> bytes:
     if not is_durable:
         raise typer.BadParameter("requires --async; only jobs have labels", param_hint="--label")
     try:
+        # `parse_labels` returns the stored form, which has a comma at each end.
         return parse_labels(",".join(labels)).strip(",").encode()
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--label") from None

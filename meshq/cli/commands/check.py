@@ -128,6 +128,10 @@ def _get_context_to_check(control: str | None) -> str:
 
 
 def _check_mesh(control: str | None) -> "tuple[dict[str, list[Finding]], MeshSize]":
+    """Return the running mesh's findings by heading, and its size.
+
+    Capture is the transparent redirection of a pod's outgoing connections to its sidecar.
+    """
     from meshq.control.checks import MeshSize, check_capture, check_mesh, get_mesh_size
 
     with closing(create_client(control)) as mesh_client:
@@ -147,6 +151,7 @@ def _check_blob_store(url: str, mesh: str) -> Finding:
     from meshq.interfaces import BlobError
 
     async def probe() -> bool:
+        """Write, verify and delete a test object. Return whether it appeared in the listing."""
         store = create_blob_store(url, mesh)
         assert store is not None
         prefix = f"{OPERATOR_NAME}/check"

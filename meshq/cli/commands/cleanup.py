@@ -65,6 +65,7 @@ def retire(
         else:
             result = _send_retire_request(mesh_client, path, {"idleFor": idle_for, "force": force})
     _print_retire_result(result, output)
+    # A dry run does not send --force, so the blockers that it would override are removed here.
     blockers = result["reasons"]
     if dry_run and force:
         blockers = [reason for reason in blockers if not reason["forcible"]]
@@ -124,6 +125,7 @@ def gc(
     """
     target = select_target(target=None, namespace=namespace, all_namespaces=all_namespaces)
     with open_client(control) as mesh_client:
+        # GET is a preview, in which the outcome `deleted` means that the queue would be deleted.
         rows = request_json(mesh_client, build_request("GET", "/v1/gc", force=force))
         rows = [row for row in rows if target is None or target.matches(row)]
         deletable_queues = [row["queue"] for row in rows if row["outcome"] == "deleted"]

@@ -33,6 +33,7 @@ def dashboard(
 
     session_key = secrets.token_urlsafe(24)
     with open_client(control) as client, suppress(KeyboardInterrupt):
+        # Exit now if the mesh is unreachable, before a browser is opened.
         request_json(client, build_request("GET", "/v1/status"))
 
         def announce(bound_port: int) -> None:
@@ -50,6 +51,7 @@ def dashboard(
                     announce(proxy.server_address[1])
                     proxy.serve_forever()
             else:
+                # There is no control API to forward requests to, so run one in this process.
                 from meshq.cli.direct_client import DirectClient
 
                 assert isinstance(client, DirectClient)

@@ -1,5 +1,9 @@
 """`meshq dead`: lists, shows, replays and drops dead letters, and returns them to external queues.
 
+A dead letter is a job or event that failed permanently. Dead letters are grouped by topic: one major version of a
+service or event, such as `orders.v2`. The special topic `lost` holds the unroutable messages of all namespaces. An
+external queue is a RabbitMQ queue that a sidecar consumes, but that meshq does not manage.
+
 The formatting functions do no I/O. They replace control characters in untrusted text, because a terminal would
 interpret them.
 """
@@ -82,7 +86,11 @@ app = typer.Typer(help="Inspect, replay and delete dead letters.", no_args_is_he
 
 
 def _parse_topic(text: str, namespace: str | None = None, known_services: Collection[str] = ()) -> Target | str:
-    """Return the service or version that an argument names, or else the topic of an event, or `lost`."""
+    """Return the service or version that an argument names, or else the topic of an event, or `lost`.
+
+    A string result is a complete topic. A `Target` is a service whose namespace and major version may still have to be
+    looked up. `known_services` distinguishes a service with its namespace from an event name with a dot.
+    """
     from meshq.core.protocol.dead_letters import LOST_TOPIC
 
     if text == LOST_TOPIC:

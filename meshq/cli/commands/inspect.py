@@ -117,6 +117,7 @@ def tap(
             if warning:  # not an error: the tap may be waiting for a new service
                 typer.echo(f"meshq: {warning}", err=True)
         filters = {"of": scope.address, "namespace": scope.namespace, "status": status, "slow": slow, "failed": failed}
+        # `tap` is a random session name: each poll returns the messages since the last poll with that name.
         request = build_request("GET", "/v1/tap", tap=secrets.token_hex(8), **filters, payload=payload)
         with suppress(KeyboardInterrupt):
             _poll_tap(client, request, limit, output)
@@ -144,7 +145,11 @@ def _poll_tap(client: MeshClient, request: HttpRequest, limit: int | None, outpu
 
 
 def _resolve_tap_scope(client: MeshClient, text: str, namespace: str | None, all_namespaces: bool) -> _TapScope:
-    """Find the namespace of the tapped service. An event without a namespace is tapped in all of them."""
+    """Decide whether `text` names a service or an event, and find its namespace.
+
+    Registered services are tried first, and then subscribed events. An event without a namespace is tapped in all
+    namespaces. An unknown name is still tapped, with a warning.
+    """
     if not text and not namespace:
         return _TapScope()
     majors_by_service = fetch_majors(client)
@@ -205,6 +210,7 @@ def _print_messages(messages: list[dict[str, Any]], output: OutputFormat) -> Non
 def format_message_row(message: dict[str, Any]) -> list[Cell]:
     """Return the cells of one line of `meshq tap`."""
     code = str(message["code"] or message["decision"])
+    # A withdrawn call has not failed: the caller's sidecar took it back to send it by another path.
     is_success = code.startswith(("1", "2", "3")) or code == "withdrawn"
     label = format_topic(message["event"] or "") or message["request"] or UNKNOWN_PLACEHOLDER
     _, _, instance = message["by"].rpartition("/")

@@ -1,4 +1,9 @@
-"""`meshq pause`, `meshq resume` and `meshq drain`: operator commands for instances, versions and services."""
+"""`meshq pause`, `meshq resume` and `meshq drain`: operator commands for instances, versions and services.
+
+The control API returns one of two status shapes. An instance has its `id`, its `state` and possibly a `pause`. A
+service or version has its `address` (such as `orders@2`), its `pauses` and its `instances`. A pause has an `address`
+only if it covers a service or version, and its `by` is `operator`, or `self` if the app requested it.
+"""
 
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -1,6 +1,9 @@
 """`meshq jobs`: lists, shows and cancels jobs.
 
 Services write the job records, so all text from a record passes through `sanitize_line`.
+
+A job is an HTTP request that the mesh stores and retries. The jobs that its handler sends are its children. A record
+has the key `stale` if its state is unconfirmed, because the job's instance has stopped reporting.
 """
 
 from datetime import UTC, datetime
@@ -32,7 +35,7 @@ from meshq.cli.tables import (
     format_time_ago,
     sanitize_line,
 )
-from meshq.cli.targets import Target, check_registered, parse_target, resolve_target, select_target
+from meshq.cli.targets import Target, describe_unregistered, parse_target, resolve_target, select_target
 from meshq.core.jobs import MAX_JOBS_PER_PAGE, JobState
 from meshq.core.labels import parse_label_filter
 from meshq.core.names import format_topic
@@ -103,7 +106,7 @@ def list_jobs(
             target = resolve_target(client, target, must_exist=False)
             filters |= {"service": target.name} if target.service else {"namespace": target.namespace}
         listing = _fetch_jobs(client, filters, target, limit)
-        unknown_service = check_registered(client, target) if target and not listing.jobs else ""
+        unknown_service = describe_unregistered(client, target) if target and not listing.jobs else ""
 
     is_filtered = target is not None or any(filters.values())
     empty_message = "no jobs match" if is_filtered else "no jobs"
@@ -126,6 +129,7 @@ class _JobListing(NamedTuple):
 def _fetch_jobs(client: MeshClient, filters: dict[str, Any], target: Target | None, limit: int) -> _JobListing:
     jobs: list[dict[str, Any]] = []
     notices: list[str] = []
+    # The empty cursor requests the first page. After the last page, the cursor is None.
     cursor: str | None = ""
     while cursor is not None and len(jobs) < limit:
         page_size = min(limit - len(jobs), MAX_JOBS_PER_PAGE)

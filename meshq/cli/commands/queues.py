@@ -1,4 +1,8 @@
-"""`meshq queues`: shows the backlog of each topic, and purges the queues of a service."""
+"""`meshq queues`: shows the backlog of each topic, and purges the queues of a service.
+
+A topic is one major version of a service. `purge` is parsed from the arguments, and is not a typer subcommand, because
+the same position can hold a service name.
+"""
 
 from typing import Annotated, Any
 
@@ -75,6 +79,7 @@ def queues(
 
 
 def _purge(control: str | None, target: Target, output: OutputFormat, *, dry_run: bool, is_confirmed: bool) -> None:
+    """Preview the purge, prompt, and purge. --yes (`is_confirmed`) skips to the purge, and --dry-run only previews."""
     needs_prompt = not dry_run and not is_confirmed
     if needs_prompt:
         require_terminal("the purge", "add --yes")

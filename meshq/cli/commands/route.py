@@ -1,6 +1,10 @@
 """`meshq route`: shows, sets and clears the route policy of a service.
 
 Only the syntax of the options is checked here. The control API validates the resulting policy.
+
+A route policy is one JSON document with a service's traffic rules. `set` reads it, merges the options into it, and
+writes it back whole. Its `weights` divide the calls that name no version between major versions, whereas its `split`
+divides one major version's traffic between two releases.
 """
 
 from collections.abc import Mapping
@@ -25,7 +29,7 @@ from meshq.cli.output import (
     write_output,
 )
 from meshq.cli.output import show as show_bodies
-from meshq.cli.targets import Target, check_registered, open_client_for, parse_target, select_target
+from meshq.cli.targets import Target, describe_unregistered, open_client_for, parse_target, select_target
 from meshq.core.http import get_header
 from meshq.core.names import parse_service
 from meshq.core.registry.route_policy import WhenAbsent
@@ -234,7 +238,7 @@ def set_policy(
     file_policy = None if file is None else _read_policy(str(file))
     with open_client_for(control, service, namespace) as (mesh_client, target):
         path = f"/v1/routes/{target.name}"
-        if message := check_registered(mesh_client, target):
+        if message := describe_unregistered(mesh_client, target):
             typer.echo(f"meshq: {message}", err=True)  # not an error: a policy may be set before the first deployment
         old_policy = _fetch_policy(mesh_client, path, target.name)
         base_policy = old_policy if file_policy is None else file_policy

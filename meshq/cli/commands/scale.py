@@ -1,4 +1,8 @@
-"""`meshq scale`: shows, explains and simulates autoscaling decisions, and prints autoscaler manifests."""
+"""`meshq scale`: shows, explains and simulates autoscaling decisions, and prints autoscaler manifests.
+
+The autoscaler makes one decision per topic, which is one major version of a service. A decision, also called a scaling
+signal, has the desired replica count and its terms: the inputs and intermediate values of the calculation.
+"""
 
 from collections.abc import Iterable
 from dataclasses import replace

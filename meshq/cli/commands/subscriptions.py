@@ -78,6 +78,7 @@ def _remove_subscription(
         service = resolved_target.name
         path = f"/v1/subscriptions/{service}/{quote_segment(name)}"
         if dry_run or not yes:
+            # GET is a preview: `dropped` is the number of queued events that the removal would delete.
             result = request_json(client, build_request("GET", path), REMOVE_TIMEOUT_SECONDS)
             event_count_text = pluralize(result["dropped"], "event")
             if result["dropped"] != 0 and not dry_run:  # an unknown count (None) needs confirmation too

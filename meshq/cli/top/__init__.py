@@ -22,6 +22,7 @@ def top(
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         exit_with_error(EXIT_USAGE, "top needs a terminal: use `meshq queues --watch` instead, optionally with -o json")
     with open_client(control) as client:
+        # Exit now if the mesh is unreachable, before the UI takes over the terminal.
         request_json(client, build_request("GET", "/v1/status"))
         from meshq.cli.top.screen import TopApp
 

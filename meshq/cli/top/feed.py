@@ -1,4 +1,8 @@
-"""The data source of `meshq top`: the control API's overview, updated by its server-sent events."""
+"""The data source of `meshq top`: the control API's overview, updated by its server-sent events.
+
+The stream starts with an `overview` event, which contains all records. Each `change` event then contains the changed
+records, with null for a deleted one. A topic is one major version of a service, with its queues.
+"""
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,4 +1,11 @@
-"""The terminal UI of `meshq top`. It uses the terminal's own palette, and is readable without colour."""
+"""The terminal UI of `meshq top`. It uses the terminal's own palette, and is readable without colour.
+
+A thread receives the mesh's state from the control API (feed.py), and posts each update to `TopApp`, which redraws the
+current view (views.py). Instances are not part of that stream, and are polled while their view is open. Opening a row
+switches to a more detailed view, restricted to the row's `scope`: its service or topic.
+
+Textual calls the `on_*` methods for messages, and the `action_*` methods for the key bindings that name them.
+"""
 
 import asyncio
 import threading
@@ -316,6 +323,8 @@ class TopApp(App[None]):
         """Poll the instance list while the instances view is open.
 
         After a slow response the interval is longer, to limit the load on a large mesh.
+
+        Calling this starts a background worker, and cancels the previous one.
         """
         while self._view is INSTANCES_VIEW:
             started_at = time.monotonic()

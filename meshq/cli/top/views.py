@@ -1,4 +1,9 @@
-"""The views of `meshq top`: their rows, columns, filtering and sorting. Does no terminal I/O."""
+"""The views of `meshq top`: their rows, columns, filtering and sorting. Does no terminal I/O.
+
+A view builds its rows from the `Overview`, the local copy of the mesh's state. A row is a `Record`: a dict whose
+missing keys read as None. A topic is one major version of a service; the view that users see as "queues" has one row
+per topic (`TOPICS_VIEW`), and opening a row shows that topic's queues (`QUEUES_VIEW`).
+"""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
