@@ -103,7 +103,7 @@ class AppClient:
         return key in self._received_idempotency_keys
 
     async def deliver(self, message: Message) -> Attempt:
-        """The handler below all inbound layers."""
+        """Send the message to the app and await the outcome. Until then, `message.lease.abort` cancels the request."""
         done: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
         started_at = self._clock.monotonic()
         lease = message.lease

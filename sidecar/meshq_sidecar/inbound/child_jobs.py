@@ -1,4 +1,11 @@
-"""Makes a job that has `Meshq-Parent` the child of the job that this instance is running."""
+"""Makes a job that has `Meshq-Parent` the child of the job that this instance is running.
+
+The child inherits the parent's labels, and is cancelled with the parent. While it has unfinished children, the parent
+is *parked*: it counts toward no concurrency limit, because waiting parents could otherwise block their own children.
+
+A job with an idempotency key keeps its ID when it is sent again, so a *submission* token tells the sends apart. A
+child's token is derived from its parent, which lets a retried parent recognize a child that has already failed.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -23,7 +30,7 @@ from meshq_sidecar.inbound.receiver import Receiver
 
 @dataclass(frozen=True, slots=True)
 class AdoptChildren:
-    """A layer of the stack that sends jobs. `get_outcome` returns the response of a job's status URL."""
+    """Middleware for outbound jobs: `inner` sends the job. `get_outcome` returns the response of a job's status URL."""
 
     service: str
     store: Store
@@ -76,6 +83,7 @@ class AdoptChildren:
         return await self._send(inner, child, parent)
 
     def _send(self, inner: SendCall, child: OutboundCall, parent: HeldJob) -> Awaitable[HttpResponse]:
+        """Send the child, register it with its parent, and park the parent until its children have finished."""
         pending = inner(child)
         service = child.call.address.service
         self.get_receiver().jobs.add_child(parent, service, child.id, child.submission)

@@ -1,4 +1,9 @@
-"""The life of a job, an event or a callback, from its first attempt until it leaves this instance."""
+"""The life of a job, an event or a callback, from its first attempt until it leaves this instance.
+
+`make_attempt` runs the remaining layers (middleware) and the app, and returns a decision. `Settlement` publishes what
+the decision requires. The message's `Lease` wraps its AMQP delivery, and `reply_to` is set only if the sender expects a
+result.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -36,7 +41,7 @@ async def consume(
     while isinstance(attempt.decision, RetryAfterDelay) and (message.source.ordered or attempt.retries_in_place):
         retry = attempt.decision
         del attempt  # frees the response
-        await lease.deactivate()  # a pause or a drain may requeue it during the backoff
+        await lease.deactivate()  # a pause or a drain may requeue the message during the backoff
         attempt = await make_attempt(replace(message, request=retry.request, backoff_seconds=retry.delay_seconds))
 
     lease.activate()  # from here on, a pause or a drain waits for the message instead of requeueing it

@@ -1,4 +1,15 @@
-"""Consumes the durable queues as far as admission allows, and runs each message in a task of its own."""
+"""Consumes the durable queues as far as admission allows, and runs each message in a task of its own.
+
+Each fetched message has a `Lease`, which wraps its delivery. The message is *waiting* until it goes to the app or is
+being settled, and then *active*. Only waiting messages are requeued when `Admission` lowers the prefetch. A redelivery
+or a duplicate is recognized by its *fingerprint*, and joins the existing lease instead of running again.
+
+An ordered queue has one consumer at a time, and is given up in a *handover*: no further message starts, the active ones
+finish, and then the consumer unsubscribes and requeues the rest together.
+
+While the route policy splits the traffic between two subsets of instances, as for a canary, a queue also has a *split
+queue* for the smaller share (see `releases`).
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -44,6 +55,7 @@ class QueueConsumer:
         self._settled = settled
         self._source = source
         self._serve: Serve | None = None
+        """Delivers and settles one message. None while the consumer is stopped."""
         self._memory = context.admission.result_memory if source.holds_results else context.admission.memory
         self._subscription: ConsumerHandle | None = None
         self._prefetch = Prefetch(limit=0)
@@ -179,6 +191,7 @@ class QueueConsumer:
                 shared_delivery.requeue()
 
     async def _receive_result(self, delivery: Delivery, result: Response | ErrorReply) -> None:
+        """Store the result of a job that this service has sent, and deliver its callback, if any, to the app."""
         attempt_key = result.id, 0, 0, 0  # a result has neither attempts nor replays
         fingerprint = get_fingerprint(self._source.queue, delivery, attempt_key)
         lease = Lease(delivery, attempt_key, fingerprint, settled=self._settled)
@@ -195,6 +208,10 @@ class QueueConsumer:
             self._receive(delivery, callback, selector=None, is_wanted=True)
 
     def _receive(self, delivery: Delivery, request: Request, selector: Selector | None, is_wanted: bool) -> None:
+        """Start a task for a request, unless it duplicates a known message.
+
+        `is_wanted` is False if the consumer has unsubscribed or is out of memory. A new message is then requeued.
+        """
         context = self._context
         if not request.is_durable:  # it is from an external client, which may send identical messages
             request = request.to_durable(context.clock.mesh_ms()).with_delivery(may_recur=True)
@@ -296,6 +313,7 @@ class QueueConsumer:
 
 
 def _is_dead_letter_copy(delivery: Delivery) -> bool:
+    """Return whether the delivery announces a dead-lettered job whose caller has no result yet (see `unreported`)."""
     exchange, _ = delivery.published_to
     return exchange == DEAD_LETTER_EXCHANGE
 

@@ -48,7 +48,7 @@ class InboundContext:
     journal: Journal
     tracer: Tracer | None
     inbox: int
-    """This instance's `Instance.inbox`."""
+    """The random number that identifies this sidecar process to callers (`Instance.inbox`)."""
     rng: Callable[[], float]
     """Returns a random number between 0 and 1, for retry jitter."""
     tasks: BackgroundTasks
@@ -58,12 +58,14 @@ class InboundContext:
         sender = identify_sender(
             caller, verified_caller, delivery.user_id, self.identity.service, self.verifies_callers
         )
+        # While the broker is known to deny replies to unauthenticated senders, do not attempt any more of them.
         is_unauthenticated = self.verifies_callers and not sender.verified
         if is_unauthenticated and self.publisher.denials.find(REPLIES_EXCHANGE, UNVERIFIED_CALLER_KEY):
             return sender._replace(accepts_replies=False)
         return sender
 
     def add_open_streams(self, topic: str, count: int) -> None:
+        """Count requests that stay open without occupying one of the app's slots. A negative `count` removes them."""
         self.counters.add_open_streams(topic, count, self.clock.monotonic())
         self.admission.add_open_streams(count)
 

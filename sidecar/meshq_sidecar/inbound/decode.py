@@ -1,4 +1,9 @@
-"""Decodes the deliveries from durable queues, and disposes of those that cannot be decoded."""
+"""Decodes the deliveries from durable queues, and disposes of those that cannot be decoded.
+
+A delivery holds one or more *records*: requests or job results. A delivery in a newer wire format is *deferred*: it is
+wrapped in an *envelope* that names its original sender, and returns to the queue later (see `version_skew`). An
+envelope fails the first decoding, because it is no request, and is then unwrapped and decoded again.
+"""
 
 import logging
 
@@ -19,9 +24,13 @@ Records = list[tuple[Request | Response | ErrorReply, Selector | None]]
 
 
 def decode_or_settle(context: InboundContext, source: QueueSource, delivery: Delivery, is_wanted: bool) -> Records:
-    """Return the delivery's records. If it cannot be decoded, defer or dead-letter it, or requeue it if not wanted."""
+    """Return the delivery's records, each with its version selector.
+
+    An undecodable delivery is deferred or dead-lettered, and the result is empty. It is requeued instead if `is_wanted`
+    is False, which means that the consumer has unsubscribed or is out of memory.
+    """
     if source.format is not None and not _may_hold_records(context, source, delivery):
-        delivery.content_type = ""
+        delivery.content_type = ""  # the body is then treated as an opaque payload
     deferred_since_ms = None
     while True:  # at most twice: for the delivery, and for the deferred message inside it
         try:
@@ -52,6 +61,7 @@ def _may_be_envelope(context: InboundContext, delivery: Delivery) -> bool:
 
 
 def _is_own(context: InboundContext, delivery: Delivery) -> bool:
+    """Return whether this service or an operator published the delivery. With a shared broker user, assume so."""
     return not context.verifies_callers or delivery.user_id in (context.identity.service, OPERATOR_NAME)
 
 

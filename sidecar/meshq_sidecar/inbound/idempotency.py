@@ -6,8 +6,13 @@ scope of a key, which responses complete it, and who may read them.
 
 The first message claims the key in the store and is processed. Its claim is renewed until `complete` or `release` is
 called. Later messages poll the store until a response is stored, the key is released, or the claim is no longer
-renewed. In the last two cases they claim the key themselves. If the SDK generated the key and its stored response is
-not available, the procedure is repeated with a key from `derive_retry_key`.
+renewed. In the last two cases they claim the key themselves.
+
+A completed key may have no usable response: it was not stored, or it belongs to other credentials. That is an error if
+the app chose the key. If the SDK generated the key, the request runs again instead. The completed record must stay
+unchanged, so the new run claims a key that is derived from the first. An earlier retry may have completed the derived
+key in the same way, so derived keys form a chain. Retries follow it to the first key that is free or has a usable
+response.
 
 While the store is unavailable, no message with a key starts. A durable message waits until the store recovers, and a
 request-reply call waits for `MAX_STORE_OUTAGE_SECONDS`. A message that has already started continues, and its response
@@ -60,8 +65,8 @@ MAX_STORE_OUTAGE_SECONDS = 3.0
 MIN_BACKOFF_SECONDS = 0.05
 """The first delay of the exponential backoff between store requests."""
 MAX_BACKOFF_SECONDS = 1.0
-MAX_UNCERTAIN_CLAIMS = 1000
-"""Maximum number of idempotency claims that a store outage left in an unknown state, tracked for later release.
+MAX_UNCONFIRMED_CLAIMS = 1000
+"""Maximum number of unconfirmed claims (see `_track_unconfirmed_claim`) that are tracked for later release.
 
 Claims beyond this number are not released, and expire with their lease.
 """
@@ -69,6 +74,8 @@ MAX_WATCHED_CLAIMS = 1000
 """Maximum number of other instances' claims whose time without a renewal is remembered."""
 CLOSE_TIMEOUT_SECONDS = 1.0
 """Time allowed at shutdown to write the remaining responses for idempotency keys to the store."""
+_NO_EXPIRY = 0
+"""An expiry time that matches no claim."""
 
 
 class ClaimToken(NamedTuple):
@@ -82,15 +89,22 @@ class ClaimToken(NamedTuple):
     attempt: int
     is_durable: bool
     is_long_job: bool = False
+    """Whether the message's timeout exceeds the default app timeout."""
 
 
 class _WatchedClaim(NamedTuple):
     """Another delivery's claim on a key for which this instance is waiting."""
 
-    expires_at_ms: int = 0
-    """The claim's expiry at the latest poll, which each renewal changes; 0 if it is unknown."""
+    expires_at_ms: int = _NO_EXPIRY
+    """The claim's expiry at the latest poll, which each renewal changes; `_NO_EXPIRY` if it is unknown."""
     unrenewed_seconds: float = 0.0
     """How long this instance has polled the claim without seeing a renewal."""
+
+    def after_poll(self, claim: IdempotencyClaim, elapsed_seconds: float) -> "_WatchedClaim":
+        """Add the time since the previous poll, or start again from zero if `claim` has a new expiry."""
+        if claim.expires_at_ms != self.expires_at_ms:
+            return _WatchedClaim(claim.expires_at_ms)
+        return self._replace(unrenewed_seconds=self.unrenewed_seconds + elapsed_seconds)
 
 
 class ClaimAcquired(NamedTuple):
@@ -135,7 +149,7 @@ class IdempotencyGuard:
         self._active_claims: set[ClaimToken] = set()
         self._is_renewing_claims = False
         self._unconfirmed_claims: dict[ClaimToken, float] = {}
-        """Claims that may or may not exist because the store became unavailable, each with its lease expiry."""
+        """The claims that await a precautionary release, each with its lease expiry in monotonic seconds."""
         self._watched_claims: dict[IdempotencyKey, _WatchedClaim] = {}
         """Kept across deliveries, because a busy instance requeues a waiting message before the claim becomes stale."""
         self._writes = BackgroundTasks()
@@ -173,7 +187,7 @@ class IdempotencyGuard:
         reprocess_reason = ""
         try:
             result = self._to_claim_result(await self._wait_for_claim(token), token)
-            # Each iteration skips one earlier retry that succeeded but stored no response for these credentials.
+            # Follow the chain of derived keys, past each one that was completed without a usable response.
             while request.key_generated and isinstance(result, Problem) and result.code is Code.RESPONSE_NOT_STORED:
                 reprocess_reason = result.detail
                 token = token._replace(key=derive_retry_key(token.key, token.credentials_hash))
@@ -235,26 +249,28 @@ class IdempotencyGuard:
         return self._finish_claim(token, write_to_store, delivery=None)
 
     async def _wait_for_claim(self, token: ClaimToken) -> IdempotencyClaim:
-        """Poll the store until no other delivery holds the idempotency key.
+        """Poll the store until the key is claimed for `token`, or another message has completed it.
 
-        For a request-reply call, it stops after one lease period.
-        For a long job, it stops when the other delivery renews its claim.
+        Each poll tries to claim the key. Once the other message's claim has gone without a renewal for
+        `STALE_CLAIM_SECONDS`, the poll also asks the store to replace that claim.
 
         Returns:
-            The state of the claim: RUNNING if polling stopped early.
+            The key's state. It is RUNNING if the message has given up (see `_should_give_up`).
 
         Raises:
-            StoreUnavailableError: A request-reply call has waited for `MAX_STORE_OUTAGE_SECONDS`.
+            StoreUnavailableError: A request-reply call has had no response from the store for
+                `MAX_STORE_OUTAGE_SECONDS`. Jobs and events wait until the outage ends.
         """
         get_time = self._clock.monotonic
         last_response_at = get_time()
-        deadline = last_response_at + self._lease_seconds
+        call_deadline = last_response_at + self._lease_seconds
         backoff_seconds = MIN_BACKOFF_SECONDS
         watched = self._watched_claims.get(token.key, _WatchedClaim())
         has_polled = False
         while True:
             is_stale = watched.unrenewed_seconds + get_time() - last_response_at >= STALE_CLAIM_SECONDS
-            stale_expiry_ms = watched.expires_at_ms if is_stale else 0  # the store replaces a claim with this expiry
+            # The store replaces a claim only if it still has this expiry, so a last-moment renewal protects it.
+            stale_expiry_ms = watched.expires_at_ms if is_stale else _NO_EXPIRY
             try:
                 claim = await self._store.claim_key(token.key, token.owner, self._lease_seconds, stale_expiry_ms)
             except StoreUnavailableError:
@@ -265,19 +281,26 @@ class IdempotencyGuard:
             else:
                 elapsed_seconds = get_time() - last_response_at
                 last_response_at = get_time()
-                is_renewed = has_polled and watched.expires_at_ms not in (0, claim.expires_at_ms)
-                has_timed_out = not token.is_durable and get_time() >= deadline
-                if claim.state is not ClaimState.RUNNING or has_timed_out or (token.is_long_job and is_renewed):
+                # At the first poll, `watched` may be from an earlier delivery, and so proves no recent renewal.
+                is_renewed = has_polled and watched.expires_at_ms not in (_NO_EXPIRY, claim.expires_at_ms)
+                if claim.state is not ClaimState.RUNNING or self._should_give_up(token, call_deadline, is_renewed):
                     self._watched_claims.pop(token.key, None)
                     return claim
-                if claim.expires_at_ms == watched.expires_at_ms:
-                    watched = watched._replace(unrenewed_seconds=watched.unrenewed_seconds + elapsed_seconds)
-                else:
-                    watched = _WatchedClaim(claim.expires_at_ms)
+                watched = watched.after_poll(claim, elapsed_seconds)
             has_polled = True
             self._remember_watched_claim(token.key, watched)
             await asyncio.sleep(backoff_seconds)
             backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
+
+    def _should_give_up(self, token: ClaimToken, call_deadline: float, is_renewed: bool) -> bool:
+        """Return whether a message stops waiting for a key that another message still holds.
+
+        A long job stops once a renewal shows that the key's owner is alive. A request-reply call stops at
+        `call_deadline` (monotonic seconds). Any other job or event keeps waiting.
+        """
+        if token.is_long_job and is_renewed:
+            return True
+        return not token.is_durable and self._clock.monotonic() >= call_deadline
 
     def _remember_watched_claim(self, key: IdempotencyKey, watched: _WatchedClaim) -> None:
         self._watched_claims[key] = watched
@@ -291,6 +314,8 @@ class IdempotencyGuard:
                 return ClaimAcquired(token, claim.retry_state)
             case ClaimState.REUSED:
                 return KEY_REUSED_PROBLEM
+            case ClaimState.RUNNING if token.is_long_job:
+                return unavailable_problem("another message with this idempotency key is still in progress")
             case ClaimState.RUNNING:
                 return unavailable_problem(
                     "another message with this idempotency key has been in progress "
@@ -301,7 +326,7 @@ class IdempotencyGuard:
                     f"this idempotency key was processed with status {claim.status}, but the response was not stored: "
                     "it exceeded MESHQ_MAX_BODY or the store's quota, or the store rejected it"
                 )
-            case _:
+            case _:  # DONE
                 return self._decode_response(claim, token)
 
     def _decode_response(self, claim: IdempotencyClaim, token: ClaimToken) -> StoredResponse | Problem:
@@ -344,13 +369,19 @@ class IdempotencyGuard:
             return
         with suppress(StoreUnavailableError):
             claim = await self._store.claim_key(token.key, token.owner, self._lease_seconds)
-            if claim.state is not ClaimState.NEW:  # another message has taken the key over
+            # Claiming again as the same owner renews the claim. NEW means that this owner holds it, also for a renewal.
+            is_still_owner = claim.state is ClaimState.NEW
+            if not is_still_owner:  # another message has taken the key over
                 self._active_claims.discard(token)
 
     def _track_unconfirmed_claim(self, token: ClaimToken) -> None:
+        """Release, in the background, a claim whose request to the store failed or was cancelled.
+
+        Such a claim is *unconfirmed*: the store may have granted it, and it would then hold up the message's retry.
+        """
         if not self._unconfirmed_claims:
-            self._writes.start(self._release_unconfirmed_claims(), "release uncertain claims")
-        elif len(self._unconfirmed_claims) >= MAX_UNCERTAIN_CLAIMS:
+            self._writes.start(self._release_unconfirmed_claims(), "release unconfirmed claims")
+        elif len(self._unconfirmed_claims) >= MAX_UNCONFIRMED_CLAIMS:
             return
         self._unconfirmed_claims[token] = self._clock.monotonic() + self._lease_seconds
 

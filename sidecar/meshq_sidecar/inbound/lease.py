@@ -1,4 +1,11 @@
-"""This instance's hold on a message, which survives a reconnection to the broker."""
+"""This instance's hold on a message, which survives a reconnection to the broker.
+
+The same message can arrive twice: as a *redelivery* after a lost connection, or as a *copy* from a publisher that
+missed its confirm. Both have the original's fingerprint. If the original is still here, its lease takes over the new
+delivery (`adopt`). If the original is settled, the new delivery is only acknowledged (`ack_if_settled`).
+
+This lease is local to the process, and does not expire.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -98,11 +105,13 @@ class Lease:
         """Cancels the request to the app. The attempt ends as a failure once the app has stopped working on it."""
 
     def activate(self) -> None:
+        """Keep the consumer from requeueing the message, because it now goes to the app or is being settled."""
         self.is_active = True
         self.was_active = True
         self.may_have_run_elsewhere = False
 
     async def deactivate(self) -> None:
+        """Let the consumer requeue the message again, as during the backoff before a retry."""
         self.is_active = False
         self._on_inactive()
         await asyncio.sleep(0)  # raises if the consumer has now cancelled this task

@@ -68,10 +68,11 @@ class InboundCounters:
         self._counters_by_topic[topic].throttled += 1
 
     def record_fast_path_call(self, topic: str) -> None:
+        """Count a direct call: one that its caller sent to this instance without the topic's queue."""
         self._counters_by_topic[topic].fast_path_calls += 1
 
     def measure_fast_path_rate(self, topic: str, now: float) -> float:
-        """Return the direct calls per second since the previous measurement."""
+        """Return the direct calls per second since the previous measurement, and start the next measurement."""
         count = self._counters_by_topic[topic].fast_path_calls if topic in self._counters_by_topic else 0
         since, previous_count = self._fast_path_readings.get(topic, (now, 0))
         self._fast_path_readings[topic] = now, count
@@ -82,7 +83,10 @@ class InboundCounters:
         self._pending_retries[topic][int(due_at)] += 1
 
     def count_pending_retries(self, now: float) -> dict[str, int]:
-        """Return the number of retries that are not due yet at `now` (monotonic seconds), by topic."""
+        """Return the number of retries that are not due yet at `now` (monotonic seconds), by topic.
+
+        Retries that have become due are forgotten.
+        """
         for topic, counts_by_second in list(self._pending_retries.items()):
             past_seconds = [second for second in counts_by_second if second < now]
             for second in past_seconds:

@@ -1,4 +1,7 @@
-"""What passes through the inbound layers: a `Message` on the way to the app, and an `Attempt` on the way back."""
+"""What passes through the inbound layers: a `Message` on the way to the app, and an `Attempt` on the way back.
+
+A layer is middleware around a `Serve` function. `stacks` lists the layers in order.
+"""
 
 import asyncio
 
@@ -22,9 +25,11 @@ class Message(Struct, frozen=True, kw_only=True):
 
     request: Request
     selector: Selector | None
+    """The versions of this service that may handle the message; None if any may."""
     sender: SenderIdentity
     source: QueueSource
     lease: Lease
+    """Wraps the AMQP delivery. All copies of this `Message` share it."""
     received_at: float
     """Monotonic time, in seconds."""
     reply_to: str

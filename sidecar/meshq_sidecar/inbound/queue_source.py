@@ -39,7 +39,7 @@ class QueueSource(NamedTuple):
     Retries and replayed dead letters go to the main queue, because it outlives the share.
     """
     split_queue: str = ""
-    """The queue for the lighter subset's share under a `split`; "" if the messages cannot be divided."""
+    """The queue for the smaller share of a traffic split, such as a canary's; "" if the messages cannot be divided."""
     exclusive: bool = False
     """Whether only one instance at a time consumes this queue (subscription mode `exclusive`).
 

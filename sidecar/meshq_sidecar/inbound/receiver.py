@@ -1,4 +1,8 @@
-"""The inbound side as the rest of the sidecar sees it."""
+"""The inbound side as the rest of the sidecar sees it.
+
+It combines two paths to the app: `CallReceiver` for request-reply calls, and `DurableConsumers` for jobs, events and
+job results. `Admission` divides the app's capacity between them.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -54,7 +58,7 @@ class Receiver:
         self.consumers = DurableConsumers(context, results, build_queue_stack)
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
-        """Under a split, the consumed queues depend on the route policy and on which instances are ready."""
+        """Update the consumers after a route policy change or, while traffic is split, after any registry change."""
         updated_ms = snapshot.policy_updated_ms.get(self._context.identity.service)
         has_changed = updated_ms != self._policy_updated_ms
         self._policy_updated_ms = updated_ms
@@ -87,7 +91,8 @@ class Receiver:
     def park(self, job: Message) -> Iterator[None]:
         """For the duration of the block, count a running job toward neither the app's concurrency nor its limits.
 
-        It only keeps a request open, so admission and the autoscaler treat it like a streamed response.
+        This is for a job that waits for its child jobs. Such a job only keeps a request open, so admission and the
+        autoscaler treat it like a streamed response.
         """
         self._context.add_open_streams(job.source.topic, count=1)
         try:

@@ -1,5 +1,10 @@
 """Applies a `split` and the messages' selectors to this instance's durable queues (docs/internals/releases.md).
 
+A route policy's `split` divides the traffic by weight between two *subsets* of instances, such as a stable release and
+a canary. Each subset is a *side*: `HEAVIER` or `LIGHTER`. A message is assigned to a side by a pseudo-random *draw*, or
+by the hash of the policy's sticky header. A *selector* names the versions that a message needs, and overrides the
+split.
+
 The heavier subset consumes each shared queue, and forwards the lighter subset's share to its split queue. No queue
 belongs to a release, so none outlives its consumers. Instances whose snapshots differ skew the split for a moment, but
 cannot lose or duplicate a message.
@@ -100,12 +105,13 @@ class ReleaseRouter:
         return end_early(self._pass_on(message, peers, side))
 
     def _pass_on(self, message: Message, peers: _Peers, side: int) -> Attempt:
+        """Decide where a message goes that this instance may not take. Dead-letter it if no instance ever matches."""
         request = message.request
         source = message.source
         selector = message.selector
         takers = [peer for peer in peers.instances if peers.eligibility.may_take(peer, selector, side)]
-        is_certain = request.selector_misses >= MAX_SELECTOR_MISSES and not self._snapshot.stale
-        if selector is not None and not takers and is_certain:
+        has_searched_enough = request.selector_misses >= MAX_SELECTOR_MISSES and not self._snapshot.stale
+        if selector is not None and not takers and has_searched_enough:
             detail = f"no instance satisfies {selector.text!r} any longer"
             decision = SendToDeadLetters(dead_letters.NO_SUCH_VERSION, detail)
             return Attempt(request, decision, started_at=self._clock.monotonic())
@@ -115,11 +121,12 @@ class ReleaseRouter:
         request = replace(request, selector_misses=request.selector_misses + 1)
         if source.ordered:
             return Attempt(request, RetryAfterDelay(request, delay_seconds))
-        if source.holds_jobs:  # the autoscaler would count the job twice
+        if source.holds_jobs:  # otherwise the autoscaler would count the forwarded job as a new arrival
             self._counters.record_requeue(source.topic)
         sides = {get_side(peers.eligibility.split, peer) for peer in takers if peer.state is InstanceState.READY}
         is_for_lighter = LIGHTER in sides and source.split_queue in self.split_queues
-        return Attempt(request, Forward(source.split_queue if is_for_lighter else "", delay_seconds))
+        queue = source.split_queue if is_for_lighter else ""  # "" stands for the main queue
+        return Attempt(request, Forward(queue, delay_seconds))
 
     def _get_peers(self, source: QueueSource) -> _Peers:
         if self._snapshots.snapshot is not self._snapshot:

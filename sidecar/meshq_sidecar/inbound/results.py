@@ -1,7 +1,11 @@
-"""Stores the results of this service's durable calls, and builds the callback requests for the app.
+"""Stores the results of this service's jobs, and builds the callback requests for the app.
 
 While the store is unavailable or full, a result stays unacknowledged and the write is retried every second. Requeueing
 it would count toward the broker's delivery limit. The consumer's prefetch bounds the number of pending results.
+
+Other services can publish to the results queue, so a result may be forged. A job's ID is signed over its callee and its
+callback, and a result is *authentic* if that signature matches. Any other result is stored only if the store knows the
+job, and never causes a callback, which could otherwise invoke any path of the app.
 """
 
 import asyncio
@@ -30,7 +34,10 @@ MAX_CONCURRENT_WRITES = 64
 """Maximum number of call results written to the store concurrently. The Redis adapter batches the commands."""
 RETRY_INTERVAL_SECONDS = 1.0
 REFERENCE_QUOTA_FACTOR = 1.25
-"""A result without a body may exceed the quota, because its body moves to the object store when that is used up."""
+"""How far results without a body may exceed the store's quota.
+
+Once the quota is used up, bodies move to the object store, and the references to them must still fit.
+"""
 
 
 class ResultWriter:
@@ -76,7 +83,8 @@ class ResultWriter:
             self._context.metrics.count("forged_reply")
             return None
         blob = get_result_blob(stored)
-        is_needed_by_callback = stored is message and message.callback and is_authentic
+        was_body_moved = stored is not message  # the callback then uses the original body, not the stored object
+        is_needed_by_callback = not was_body_moved and message.callback and is_authentic
         if blob is not None and not is_needed_by_callback:
             self._claim_check.expire_result(blob, callee, message.id)
         if not message.callback:

@@ -130,6 +130,7 @@ class Settlement:
             self._broker.send(self._shrink(copy))
 
     async def _publish_results(self, reply_to: str, batch: list[tuple[str, bytes]]) -> PublishOutcome:
+        """Publish pairs of job ID and encoded result as one message. A spooled batch counts as CONFIRMED."""
         first_job_id, _ = batch[0]
         reply = Publication(
             exchange=topology.REPLIES_EXCHANGE,
@@ -172,6 +173,7 @@ class Settlement:
                 self._describe_denial(reply.exchange, reply.routing_key),
             )
         elif outcome is PublishOutcome.UNROUTABLE:
+            # RabbitMQ reports a direct reply-to message as unroutable even if it was delivered.
             if reply.routing_key.startswith(DIRECT_REPLY_TO_PREFIX):
                 return PublishOutcome.CONFIRMED
             self._metrics.count("result_unroutable")
@@ -180,11 +182,15 @@ class Settlement:
     # --- retries ------------------------------------------------------------------------------------------------------
 
     def try_requeue(self, message: Message) -> bool:
-        """Requeue an unstarted message. Return False if it must be republished instead."""
+        """Requeue an unstarted message. Return False if it must be republished instead.
+
+        That is so if it is near the broker's delivery limit, or shares its delivery with the other messages of a batch.
+        An ordered message is always requeued, because republishing would change the order.
+        """
         self._metrics.count("requeued:not-ready")
         delivery = message.lease.delivery
         source = message.source
-        if not delivery.can_settle:
+        if not delivery.can_settle:  # the channel is closed, so the broker requeues the message itself
             return True
         threshold = 1 if source.retry_queue else REPUBLISH_AFTER_DELIVERIES
         is_near_limit = delivery.redelivered and (delivery.delivery_count or 0) >= threshold

@@ -92,6 +92,7 @@ class StoppedVersionShovel:
             self._stopped_topics_changed.set()
 
     def _find_stopped_topics(self, snapshot: Snapshot) -> Iterator[str]:
+        """Update `_current_topic`, and yield the stopped versions' topics if this is the instance that sweeps them."""
         service_name = self._identity.service
         service = snapshot.services.get(service_name)
         policy = snapshot.get_policy(service_name)

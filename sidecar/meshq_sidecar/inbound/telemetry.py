@@ -1,4 +1,9 @@
-"""The one record of each attempt, and the recorders that read it."""
+"""Reports each attempt to deliver a message to the metrics, the load report, the journal, the tracer and the log.
+
+An attempt's *outcome* is the app's response or the transport failure, or None if nothing was sent to the app. Its
+*decision* is what the sidecar does next, such as a reply, a retry or a dead letter. The *journal* is the in-memory
+history behind `meshq trace`, and the *golden metrics* are the request rate, success rate and latency in `meshq stat`.
+"""
 
 import logging
 from collections.abc import Hashable
@@ -179,7 +184,8 @@ class Telemetry:
             return
         else:
             failure = _describe_failure(outcome, result)
-        series = record.source.topic, record.sender.name, request.event, False  # the fields of `SeriesKey`
+        # The fields of a `SeriesKey`, whose last one is `is_outbound`. A plain tuple is faster to build.
+        series = record.source.topic, record.sender.name, request.event, False
         stats = self._stats.get_series(series, now)
         if outcome is not None:
             add_sample(stats.processing, record.duration_seconds)

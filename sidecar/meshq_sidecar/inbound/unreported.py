@@ -1,4 +1,10 @@
-"""Fails the jobs that were dead-lettered without a result (`topology.unreported_dead_letter_key`)."""
+"""Fails the jobs that were dead-lettered without a result (`topology.unreported_dead_letter_key`).
+
+Normally, the sidecar that dead-letters a job also sends the failure to the job's caller. That does not happen if, for
+example, the spool could not forward the job or its processing raised an unexpected error. The broker then routes a copy
+of the dead letter to this service's results queue. From that copy, this module sends the result and updates the job's
+record, so that the job does not stay pending for ever.
+"""
 
 import asyncio
 import logging
@@ -24,7 +30,8 @@ logger = logging.getLogger(__name__)
 async def report_dead_letter(context: InboundContext, delivery: Delivery) -> None:
     """Settle the copy of a dead letter. The original is in the dead-letter queue, so the copy is never kept or run."""
     letter = decode_delivery(delivery)
-    # Only this service's own sidecars may name the sender, and a spooled job's target.
+    # A dead letter names a sender and a target queue. Trust them only if one of this service's sidecars wrote it,
+    # because a forged one could fail other jobs. The target is another service if the job comes from the spool.
     is_own = bool(letter.served_by) and delivery.user_id == context.broker.user
     callee = topology.parse_job_service(letter.queue) if is_own else context.identity.service
     try:
@@ -54,7 +61,12 @@ async def _report_job(
 async def _try_report(
     context: InboundContext, letter: DeadLetterEntry, request: Request, callee: str, caller: str
 ) -> bool:
-    """Return False if the store is unavailable, or if the job's holder may be alive and still finish it."""
+    """Send the job's result and mark its record as finished, unless another message has finished or continues the job.
+
+    Returns:
+        False if this must be retried: the store is unavailable, or an instance still has a lease on the job's record
+        and may finish the job.
+    """
     now_ms = context.clock.mesh_ms()
     identity = context.identity
     report = Report(

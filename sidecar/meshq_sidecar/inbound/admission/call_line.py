@@ -1,4 +1,14 @@
-"""Decides how many request-reply calls this instance takes, so that none waits here while another instance is idle."""
+"""Decides how many request-reply calls this instance takes, so that none waits here while another instance is idle.
+
+A *slot* is one of the app's concurrent requests. The *line* holds the few calls that may wait for a slot (the
+lookahead), and *room* is the number of further calls that fit into the slots and the line. Each call has a `Place`,
+which is in one of four states:
+
+- Outside the line: it is new, or has left. It can join again.
+- Upcoming: `reserve` is waiting for room, on behalf of a call that has not arrived yet.
+- Waiting: it is in the line.
+- Holding a slot.
+"""
 
 import asyncio
 from collections import OrderedDict
@@ -39,6 +49,7 @@ class Place:
         self._line.remove(self)
 
     def leave(self) -> None:
+        """Free the slot or the position in the line. This has no effect if the place has neither."""
         self._line.remove(self)
 
     async def acquire_slot(self, timeout: float) -> bool:
@@ -72,6 +83,7 @@ class CallLine:
         slots.add_source(self._grant_next, self._waiting, self._upcoming)
 
     def configure(self, is_open: bool, service_time_seconds: float | None) -> None:
+        """Set whether calls are admitted, and size the lookahead from the app's time per message (None if unknown)."""
         per_slot = 0.0
         if service_time_seconds is not None:
             per_slot = LOOKAHEAD_SECONDS / max(service_time_seconds, MIN_SERVICE_TIME_SECONDS)
@@ -97,12 +109,13 @@ class CallLine:
         return min(MAX_CALL_PREFETCH, max(1, self.room, self._lookahead))
 
     def enter(self) -> Place:
+        """Return a new place with a slot or in the line, without checking for room."""
         place = Place(self)
         self.add(place)
         return place
 
     def try_enter_from_queue(self) -> Place | None:
-        """Admit a call that was already on its way, which may wait for twice as long as a new one."""
+        """Admit a call that the broker has already delivered, up to twice the lookahead. Otherwise return None."""
         return self.enter() if self.is_open and self.room + self._lookahead > 0 else None
 
     async def reserve(self, place: Place, timeout: float | None) -> bool:
@@ -137,6 +150,7 @@ class CallLine:
             self._admit_upcoming()
 
     def _grant_next(self) -> bool:
+        """Give a free slot to the oldest waiting place, or else to the oldest upcoming one. This always succeeds."""
         places = self._waiting or self._upcoming
         place, _ = places.popitem(last=False)
         self._slots.acquire()
@@ -146,6 +160,7 @@ class CallLine:
         return True
 
     def _admit_upcoming(self) -> None:
+        """Move upcoming places into the line while it has room. If it is closed, wake them without admitting them."""
         while self._upcoming and (self.room > 0 or not self.is_open):
             place, _ = self._upcoming.popitem(last=False)
             if self.is_open:

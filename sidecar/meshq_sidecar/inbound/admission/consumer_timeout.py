@@ -1,4 +1,8 @@
-"""Detects queues on which the broker would redeliver a long job that is still running."""
+"""Detects queues on which the broker would redeliver a long job that is still running.
+
+RabbitMQ requeues a delivery that is not acknowledged within its *consumer timeout*. If the app may take longer than
+that, the job could run twice at once, so the sidecar does not consume the queue, and fails a readiness check.
+"""
 
 import logging
 from dataclasses import dataclass, field

@@ -1,4 +1,17 @@
-"""The admission controller."""
+"""The admission controller, which decides how many messages this instance fetches and runs.
+
+A job or an event needs a *slot*, one of the app's concurrent requests. It calls `request_slot`, waits if necessary,
+runs, and releases the slot, whereupon its outcome adjusts the limits. Request-reply calls take the same slots through
+`CallLine`. Some messages get special treatment:
+
+- A *suspect* was in flight during a crash. Suspects wait in a separate line (the quarantine) and run one at a time.
+- The *trial* is the single message that a half-open circuit breaker admits.
+- A *long job* has a timeout above the default. After `SLOW_JOB_SECONDS` it is a *slow job*, and reduces the prefetch.
+- A *parked* job is waiting for child jobs that it has sent. It frees its slot, because the children may need it.
+
+RabbitMQ counts a message toward the prefetch of the consumer that fetched it. So a new subscription starts with an
+unused prefetch, although slow or parked jobs are still unacknowledged. Raising `Prefetch.generation` requests that.
+"""
 
 import asyncio
 import logging
@@ -39,11 +52,14 @@ logger = logging.getLogger(__name__)
 
 _SHARE_BITS = 32
 _WHOLE_SHARE = 1 << _SHARE_BITS
-"""All of the open requests and the memory. Parked jobs' shares are integers, so that their sum returns to exactly 0."""
+"""100 % of the open requests and memory, in fixed point. With floats, released shares would not sum to exactly 0."""
 
 
 class _Level(NamedTuple):
-    """The parked jobs that have one budget. Large parents have their own, so that they cannot hold up small jobs."""
+    """A group of parked jobs that share a budget: those with the same number of ancestors and the same size class.
+
+    Jobs with large bodies have a separate budget, so that they cannot hold up small jobs.
+    """
 
     depth: int
     is_large: bool
@@ -84,7 +100,7 @@ class Slot:
         self.concurrency = 0
         """The number of requests in flight when the slot was granted, including this one."""
         self.outcome: HttpResponse | RequestFailure | None = None
-        """Set by the holder, so that the limits can learn from it."""
+        """The app's response or failure. The layer `admit` sets it, and `Admission.release` learns from it."""
         self.parked_seconds = 0.0
         """How long the job has waited for its children."""
 
@@ -241,8 +257,8 @@ class Admission:
 
     def get_prefetch(self, source: QueueSource) -> Prefetch:
         """Return how a durable queue is to be consumed, as long as its memory budget has room."""
-        # For queues whose surplus no other instance could take. An ordered queue also needs it to keep its order: a
-        # quorum queue moves requeued messages behind those that a consumer with a small prefetch has not fetched.
+        # The largest prefetch is used where no other instance could take the waiting messages. It also preserves order:
+        # a quorum queue moves requeued messages behind those that a consumer with a small prefetch has not fetched.
         fixed_limit = compute_prefetch(self._max_concurrency, service_time_seconds=0.0)
         if source.holds_results:  # results do not depend on the app
             return Prefetch(0 if self.stop_reason is AdmissionReason.DRAINING else fixed_limit)
@@ -289,6 +305,7 @@ class Admission:
         return self.adaptive_limit.has_capacity and self._trial is None
 
     def _grant_next(self) -> bool:
+        """Grant a slot to the next waiting message, or skip a cancelled one. Return False if none may start."""
         line = self._quarantined if self._quarantined and self._running_suspect is None else self._waiting
         if not (line and self._may_grant()):
             return False
@@ -405,6 +422,7 @@ class Admission:
             self._update()
 
     def _end_isolation(self, slot: Slot) -> None:
+        """If the message was the running suspect or the trial, let the next one start."""
         if self._running_suspect is slot:
             self._running_suspect = None
         if self._trial is slot:
@@ -453,6 +471,7 @@ class Admission:
             self._generation += 1
 
     def _update(self) -> None:
+        """Recompute the limits and the prefetch after any input has changed, and notify the consumers."""
         if not self._is_taking_messages():
             self._refuse_waiting_slots()
         self._apply_concurrency_limit()

@@ -1,4 +1,8 @@
-"""The memory budget for fetched messages and open streams, which applies backpressure to the consumers."""
+"""The memory budget for fetched messages and open streams, which applies backpressure to the consumers.
+
+Memory is not released explicitly. A `MemoryReservation` is attached to its delivery, and returns its bytes when the
+delivery is garbage-collected. Once the budget is full, fetching resumes when half of it is free.
+"""
 
 import asyncio
 from collections.abc import Callable

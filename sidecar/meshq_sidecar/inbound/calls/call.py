@@ -1,4 +1,4 @@
-"""What the layers of a request-reply call share besides its `Message`."""
+"""The mutable state of one request-reply call, which `CallReceiver` and the layers (middleware) share."""
 
 import asyncio
 from dataclasses import dataclass
@@ -14,12 +14,15 @@ class InboundCall:
     """A call from its arrival until its response, including any stream, has been sent."""
 
     place: Place
+    """The call's slot at the app, or its position in the line for a slot."""
     lease: Lease
+    """Holds the AMQP delivery, and can abort the request to the app."""
     may_finish: bool = False
     """Whether the running call outlasts its caller, so that a retry with its idempotency key gets the response."""
     started_at: float | None = None
     """When the app received the call, in monotonic seconds."""
     interruption: CancelRequest | Release | None = None
+    """Set if the call must end early: it is dropped (`CancelRequest`) or returned to its caller (`Release`)."""
     task: "asyncio.Task[object] | None" = None
     """The call's task, while the layer `decide` can handle its cancellation."""
     idle_since: float | None = None
@@ -35,7 +38,8 @@ class InboundCall:
     def cancel(self) -> None:
         """Stop the call, because its caller is no longer waiting."""
         self.interrupt(CancelRequest())
-        self.interruption = CancelRequest()  # also for a call that has started, or was already interrupted
+        # `interrupt` ignores a call that has started or is already interrupted, but a cancellation always applies.
+        self.interruption = CancelRequest()
         if not self.may_finish:
             self.lease.abort()
 

@@ -1,4 +1,11 @@
-"""Processes each `Idempotency-Key` of a request-reply call once (see `meshq_sidecar.inbound.idempotency`)."""
+"""Processes each `Idempotency-Key` of a request-reply call once (see `meshq_sidecar.inbound.idempotency`).
+
+The first call claims the key, runs, and stores its response. A duplicate waits for that response. Streams need two
+additions: a streamed response is recorded while it is forwarded, and a streamed request body (an *upload*) is hashed,
+so that the reuse of a key with another body is detected.
+
+A layer is middleware: it passes a `Message` toward the app by calling `inner`, and returns the resulting `Attempt`.
+"""
 
 from collections.abc import Awaitable, Callable
 
@@ -42,6 +49,7 @@ class DeduplicateCalls:
     async def _run_without_storing(self, inner: Serve, message: Message) -> Attempt:
         """Run a call whose key is not deduplicated. The app may still finish its response after the caller has left."""
         attempt = await inner(message)
+        # Nothing is stored. The recorder only keeps reading the app's stream if the caller disconnects.
         self._try_record(message, attempt, max_bytes=0, store=noop)
         return attempt
 
@@ -55,7 +63,7 @@ class DeduplicateCalls:
         if isinstance(claim, Problem):
             raise ProblemError(claim)
         if isinstance(claim, StoredResponse):
-            message.call.place.leave()
+            message.call.place.leave()  # a duplicate needs no slot at the app
             return await self._repeat_response(message, claim)
         if claim.retry_state:
             message = replace(message, request=replace(request, retry_state=claim.retry_state))
@@ -91,12 +99,14 @@ class DeduplicateCalls:
         return True
 
     async def _repeat_response(self, message: Message, stored: StoredResponse) -> Attempt:
+        """Return the stored response to a duplicate, after checking that any upload matches the original one."""
         self._context.admission.memory.reserve_response(message.lease.delivery, stored.response)
         upload = message.body_stream
         digest = get_header(stored.response.headers, UPLOAD_DIGEST_HEADER)
         if isinstance(upload, HashedBody) and digest:  # only its length was known when the key was looked up
             assert message.call is not None
-            message.call.started_at = self._context.clock.monotonic()  # it can no longer move to another instance
+            # An upload can be read only once. Marking the call as started keeps it from moving to another instance.
+            message.call.started_at = self._context.clock.monotonic()
             upload.start(upload.read)  # discards the body, of which only the hash is needed
             await wait_until_done(upload)
             if upload.digest != digest:

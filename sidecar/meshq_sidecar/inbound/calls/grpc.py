@@ -1,4 +1,11 @@
-"""The two rules that apply only to a gRPC call while the app has it."""
+"""The two rules that apply only to a gRPC call while the app has it.
+
+- The app's `grpc-timeout` is reduced by the time that the call has already spent in the mesh.
+- An idle stream frees its slot (one of the app's concurrent requests), so that it does not block other calls.
+
+A call with a streamed request body (an *upload*) is idle once no more data arrives. A *watch*, a server stream that
+waits for its first message, looks like a slow unary call, and can only be guessed from its duration.
+"""
 
 import asyncio
 
@@ -25,6 +32,7 @@ async def run_grpc_call(context: InboundContext, inner: Serve, message: Message,
         headers = [(name, value) for name, value in request.headers if name != b"grpc-timeout"]
         headers.append((b"grpc-timeout", b"%dm" % remaining_ms))
         message = replace(message, request=replace(request, headers=headers))
+    # A wrong guess exceeds the concurrency limit, so guess only if the app has not asked for that limit.
     may_be_watch = context.admission.is_default_call_limit and timeout_ms is None
     if call is None or (upload is None and not may_be_watch):
         return await inner(message)

@@ -1,4 +1,17 @@
-"""The layers that only request-reply calls have."""
+"""The layers that only request-reply calls have.
+
+A layer is middleware: it passes a `Message` toward the app by calling `inner`, and returns the resulting `Attempt`.
+`inbound.stacks` gives the layers' order. Three values describe how a call ends:
+
+- The *outcome* (`Attempt.outcome`) is what came back from the app: a response or a transport failure.
+- An *interruption* (`InboundCall.interruption`) comes from outside the layers: the caller has cancelled the call, or
+  this instance has stopped taking calls. If the call has not started, its task is cancelled too.
+- The *decision* (`Attempt.decision`) is what `CallReceiver` must do: reply, drop the call, or release it, which returns
+  it to its caller for another instance. `NOT_READY` is such a release.
+
+A call arrives with a *place*: either a slot (one of the app's concurrent requests) or a position in the line for a
+slot.
+"""
 
 import asyncio
 import logging
@@ -32,7 +45,7 @@ SUSPECT_POLL_SECONDS = 0.05
 
 
 async def decide(context: InboundContext, inner: Serve, message: Message) -> Attempt:
-    """Turn the app's response, an interruption or a lower layer's `ProblemError` into the reply to the caller."""
+    """Make sure that the attempt has a decision, derived from a `ProblemError`, an interruption or the outcome."""
     call = message.call
     request = message.request
     assert call is not None
@@ -42,7 +55,7 @@ async def decide(context: InboundContext, inner: Serve, message: Message) -> Att
     if not call.is_interrupted:
         task = asyncio.current_task()
         assert task is not None
-        call.task = task
+        call.task = task  # lets `call.interrupt` cancel the waits in the lower layers
         try:
             attempt = await inner(message)
         except ProblemError as error:
@@ -53,14 +66,14 @@ async def decide(context: InboundContext, inner: Serve, message: Message) -> Att
                 raise
         finally:
             call.task = None
-    if attempt is None:
+    if attempt is None:  # interrupted before the app received the call
         return Attempt(request, call.interruption, started_at=context.clock.monotonic())
     outcome = attempt.outcome
-    if attempt.decision is not None or outcome is None:
+    if attempt.decision is not None or outcome is None:  # a lower layer has decided
         return attempt
     if isinstance(outcome, HttpResponse):
         attempt.decision = outcome
-    elif call.is_interrupted:
+    elif call.is_interrupted:  # the caller has cancelled the running call, and needs no error
         attempt.decision = CancelRequest()
     else:
         attempt.decision = _decide_after_failure(context, message, outcome)
@@ -115,6 +128,9 @@ def _count_as_open_stream(context: InboundContext, topic: str, body: BodyStream)
 class IsolatePoisonRequests:
     """A layer that separates the requests that have crashed the app from all others, and finally blocks them.
 
+    A *suspect* is a call with the same method and path as a request that was running during a recent crash of the app.
+    A normal response clears the suspicion. `PoisonRequestDetector` keeps that history, and decides when to block.
+
     Args:
         context: The dependencies of inbound delivery.
         list_running: Returns the calls that the app is handling.
@@ -134,6 +150,7 @@ class IsolatePoisonRequests:
         return self._run(inner, message)
 
     async def _run(self, inner: Serve, message: Message) -> Attempt:
+        """Run a call, and report its response or a possible crash to the detector."""
         attempt = await inner(message)
         outcome = attempt.outcome
         if isinstance(outcome, HttpResponse):
@@ -144,7 +161,7 @@ class IsolatePoisonRequests:
         return attempt
 
     async def _record_if_crash(self, request: Request, in_flight: int) -> None:
-        """Many apps reject a request by closing its connection, so that alone is no evidence of a crash."""
+        """Record a crash if the app has died. A broken connection is no proof: many apps reject requests that way."""
         if not await self._context.has_app_died():
             return
         seconds = self._detector.record_crash(request, in_flight, self._clock.monotonic())
@@ -157,6 +174,7 @@ class IsolatePoisonRequests:
             )
 
     async def _run_suspect(self, inner: Serve, message: Message) -> Attempt:
+        """Poll until the suspect is either blocked or allowed to start."""
         request = message.request
         arrived_at = self._clock.monotonic()
         assert message.call is not None
@@ -168,16 +186,22 @@ class IsolatePoisonRequests:
             if self._may_start_suspect(request, arrived_at):
                 self._last_suspect_at = self._clock.monotonic()
                 return await self._run(inner, message)
+            # Free the place, so that other calls can use it during the wait. Only the first `leave` has an effect, and
+            # `admit` rejoins the line when the suspect starts.
             message.call.place.leave()
             await asyncio.sleep(SUSPECT_POLL_SECONDS)
 
     def _may_start_suspect(self, request: Request, arrived_at: float) -> bool:
-        """A suspect runs alone if it can, so that a crash harms no other call and identifies its cause."""
+        """Return whether the app is idle and has responded since its crash, or the suspect has waited long enough.
+
+        A suspect should run alone, because a crash then harms no other call and identifies its cause.
+        """
         running = self._list_running()
         if not (running or self._detector.is_app_suspect):
             return True
-        crash_count = self._detector.get_crash_count(request)
+        crashes_on_this_path = self._detector.get_crash_count(request)
         has_waited = self._clock.monotonic() - max(arrived_at, self._last_suspect_at) >= SUSPECT_DELAY_SECONDS
-        # A call that has survived a crash is on its last attempt, so a likelier cause must not run beside it.
-        endangers_retry = any(0 < other.crash_count < crash_count for other in running)
+        # `other.crash_count` travels with one call, and counts the crashes that hit its own attempts on any instance.
+        # Such a call is on its last attempt, so a suspect whose path has crashed this app more often must wait for it.
+        endangers_retry = any(0 < other.crash_count < crashes_on_this_path for other in running)
         return has_waited and not endangers_retry

@@ -1,4 +1,13 @@
-"""Offers room to callers whose calls cannot wait in the queue, because only some instances may take them."""
+"""Offers room to callers whose calls cannot wait in the queue, because only some instances may take them.
+
+Such calls wait in the caller's sidecar. The exchange has three steps:
+
+- The caller reports how many calls are waiting (`on_waiting`).
+- Once the app has capacity (*room*), this instance reserves places in its `CallLine`, and sends their number.
+- The caller sends calls, each of which takes a reserved place (`take_place`). Its next report answers the offer.
+
+Unused places are freed after that answer, or after `MAX_UNUSED_SECONDS`.
+"""
 
 import asyncio
 from dataclasses import dataclass, field

@@ -1,4 +1,10 @@
-"""The layer that confines captured calls to the ports that a Service exposes."""
+"""The layer that confines captured calls to the ports that a Service exposes.
+
+A captured call was redirected from a Kubernetes Service, and names the pod's port for which it is meant. The caller
+supplies that port, so without this check it could reach ports that the pod does not expose.
+
+A layer is middleware: it passes a `Message` toward the app by calling `inner`, and returns the resulting `Attempt`.
+"""
 
 import asyncio
 from collections.abc import Awaitable
@@ -17,6 +23,10 @@ def check_port(context: InboundContext, inner: Serve, message: Message) -> Await
 
 
 async def _deliver(context: InboundContext, inner: Serve, message: Message) -> Attempt:
+    """Deliver a call to an exposed port. If a healthy app refuses the connection twice, fail the call.
+
+    A refusal normally returns the call to its caller to be resent, which cannot help if the port never opens.
+    """
     port = message.request.call.target_port
     assert message.call is not None
     if not context.is_port_exposed(port):
@@ -30,7 +40,7 @@ async def _deliver(context: InboundContext, inner: Serve, message: Message) -> A
         return attempt
     if await context.has_app_died() or message.call.is_interrupted:
         return attempt
-    attempt = await inner(message)  # the app may have restarted just before that probe
+    attempt = await inner(message)  # the app may have restarted just before `has_app_died` probed it
     if _is_refused(attempt):
         raise problem_error(Code.BAD_GATEWAY, f"the app is healthy, but refuses connections to port {port}")
     return attempt

@@ -1,4 +1,8 @@
-"""Takes calls from a topic's replicated queue as far as the app has room for them."""
+"""Takes calls from a topic's replicated queue as far as the app has room for them.
+
+The queue holds only a *copy* of each call. The caller keeps the original, and grants it to one instance, its *holder*.
+A call that this instance takes needs a *place* in the `CallLine`, and *room* is the number of free places.
+"""
 
 import asyncio
 from collections import deque
@@ -56,6 +60,7 @@ class CallQueue:
         await self._tasks.close()
 
     def reconcile(self) -> None:
+        """Subscribe, resubscribe or unsubscribe, so that the prefetch follows the room in the line."""
         prefetch = 0 if self._is_full or not self._has_share() else self._line.prefetch
         if not prefetch or prefetch >= 2 * self._prefetch:  # a smaller change is not worth a new subscription
             self._unsubscribe()
@@ -86,7 +91,13 @@ class CallQueue:
             self._tasks.start(self._ask_for_next_call(delivery=None, has_backlog=True), "resume consuming calls")
 
     async def _ask_for_next_call(self, delivery: Delivery | None, has_backlog: bool) -> None:
-        """Wait for room, and then acknowledge `delivery` or, without one, subscribe again."""
+        """Wait for room, and then let the broker deliver another call.
+
+        Args:
+            delivery: The copy whose acknowledgement was put off. None if the consumer was cancelled for lack of room,
+                and must subscribe again.
+            has_backlog: Whether to keep the free place briefly for the call that is expected next.
+        """
         place = Place(self._line)
         has_room = await self._line.reserve(place, MAX_UNSTARTED_SECONDS)
         if delivery is None:
@@ -95,7 +106,9 @@ class CallQueue:
             self.unacked_count -= 1
             delivery.ack()
             delivery = None  # frees its share of the memory budget
-        if not has_room:  # the broker's consumer timeout must not expire
+        # After a long wait, the copy was acknowledged only to avoid the broker's consumer timeout. Unsubscribe, because
+        # the next call would still find no room.
+        if not has_room:
             self._stop_until_there_is_room()
         elif self._subscription is None:
             self.reconcile()

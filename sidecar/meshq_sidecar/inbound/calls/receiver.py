@@ -1,4 +1,16 @@
-"""The life of a request-reply call at its instance, from its arrival until its response has been sent."""
+"""The life of a request-reply call at its instance, from its arrival until its response has been sent.
+
+The caller's sidecar tracks each call, and *appoints* one instance at a time to run it. That instance is the call's
+*holder*, and a `Hold` represents the appointment. A call arrives in one of three ways:
+
+- Directly (the fast path, `on_records`): the caller has already appointed this instance.
+- As a copy in the topic's queue (`_on_queued_call`): this instance sends a *claim* to the caller, and runs the call
+  only after the caller's *grant*. A redelivered copy therefore cannot start the call twice.
+- From that queue, but *without a caller* that tracks it: a mirrored call, or a call from an external AMQP client.
+
+Each call takes a *place* in the line for the app (`CallLine`). `serve` then passes it to the app and returns a
+decision: reply, drop the call, or *release* it, which returns it to the caller for another appointment.
+"""
 
 import logging
 from collections.abc import Iterator
@@ -74,7 +86,7 @@ class CallReceiver:
         self._offers = RoomOffers(self._line, holder)
         self._serve = serve
         self._calls: dict[InboundCall, Message] = {}
-        """Only this refers to the message, so that a stream can outlive the request's body."""
+        """Long-running coroutines look a message up here instead of keeping it, so that `_stream` can free its body."""
         self._tasks = BackgroundTasks()
         sources = [QueueSource(topology.call_queue(topic), topic, holds_calls=True) for topic in topics]
         self._direct_sources = {
@@ -154,7 +166,9 @@ class CallReceiver:
             user = None
         origin = Origin(message.sender.verified_name, user, message.reply_to)
         is_denied = self._context.policy.check_caller(message.sender) is not None
-        if is_denied:  # such a caller must not block the queue by staying silent
+        # A denied caller could occupy the place and the prefetch by never answering the claim, so free both first. The
+        # claim is still needed to send it the error.
+        if is_denied:
             call.place.leave()
             delivery.ack()
         return await call.place.keep_during(self.holder.claim(origin, request, call.cancel))
@@ -185,6 +199,7 @@ class CallReceiver:
                 upload.cancel()
 
     async def _stream(self, call: InboundCall, hold: Hold, decision: CallDecision, served_by: str) -> None:
+        """Send the response or the error over the call's stream, and wait until the stream has ended."""
         request = replace(self._calls[call].request, body=None)
         topic = self._calls[call].source.topic
         call.is_streaming = True
@@ -347,7 +362,7 @@ class CallReceiver:
         """Return an unclaimed call to its queue."""
         delivery = message.lease.delivery
         self._metrics.count("requeued:not-ready")
-        # The flag that a requeue sets would suggest that a call without a caller has started.
+        # A requeue sets `redelivered`, which `_serve_without_caller` takes as a sign that the call may have started.
         needs_republish = not (message.request.call.needs_grant or delivery.redelivered)
         if needs_republish and self._try_republish(message, NOT_READY):
             delivery.ack()
@@ -454,7 +469,10 @@ class CallReceiver:
         return iter(self._calls.items())
 
     def count_uncounted(self, topic: str) -> int:
-        """Return how many more of the topic's calls await their response than the broker counts as in flight."""
+        """Return how many more of the topic's calls await their response than the broker counts as in flight.
+
+        The result is negative if the broker counts more, because acknowledgements are being put off.
+        """
         held = [
             call
             for call, message in self._calls.items()

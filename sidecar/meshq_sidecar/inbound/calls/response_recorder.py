@@ -43,6 +43,7 @@ class ResponseRecorder:
         self._source.start(self._forward)
 
     def _forward(self) -> None:
+        """Move the available data at the caller's pace or, once the caller has left, only into the recording."""
         source = self._source
         forwarded_body = self.forwarded_body
         while source.outcome is None and (forwarded_body.is_writable or forwarded_body.is_closed):
@@ -59,12 +60,13 @@ class ResponseRecorder:
         if self._recording is None or not data:
             return
         if len(self._recording) + len(data) > self._max_bytes or not self._budget.has_capacity(len(data)):
-            self._take_recording()  # and discard it
+            self._take_recording()  # discards the body so far: only the status will be stored
         else:
             self._budget.reserve(len(data), "")
             self._recording += data
 
     def _take_recording(self) -> bytearray | None:
+        """End the recording, release its memory budget, and return it. Return None if it has already ended."""
         recording = self._recording
         self._recording = None
         if recording:

@@ -1,4 +1,8 @@
-"""Starts a message when the app has capacity for it."""
+"""Starts a message when the app has capacity for it.
+
+A layer is middleware: it passes a `Message` toward the app by calling `inner`, and returns the resulting `Attempt`. A
+*slot* is one of the app's concurrent requests.
+"""
 
 from collections.abc import Awaitable
 
@@ -16,16 +20,19 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
             await slot.decided
         if not message.lease.delivery.can_settle:  # the broker may have given the message to another instance
             return Attempt(message.request, Requeue())
-        if not slot.is_granted:  # a callback: any other waiting message is requeued when its consumer stops
+        # Only a callback gets here, because the results queue is consumed even while the app takes no messages. The
+        # consumers of other queues cancel and requeue their waiting messages.
+        if not slot.is_granted:
             raise problem_error(Code.UNAVAILABLE, "the app is not taking messages")
         attempt = await inner(message)
         slot.outcome = attempt.outcome
+    # The time for which a job waited for its child jobs is not processing time.
     attempt.duration_seconds -= min(slot.parked_seconds, attempt.duration_seconds)
     return attempt
 
 
 def commit(inner: Serve, message: Message) -> Awaitable[Attempt]:
-    """From here on, a pause or a drain waits for the attempt instead of requeueing the message."""
+    """Mark the message as active: a pause or a drain now waits for the attempt instead of requeueing the message."""
     message.lease.activate()
     return inner(message)
 

@@ -1,4 +1,13 @@
-"""The receiver's side of the claim check (docs/internals/claim-check.md)."""
+"""The receiver's side of the claim check (docs/internals/claim-check.md).
+
+A body that is too large for the broker is in an object store, and the message carries only a `BlobRef`. The sender
+chooses that reference, so `_authorize` checks it: a forged one could read or delete another message's body.
+
+Before a finished job's body is deleted, a *mark* is written to Redis. If a body is missing later, the mark tells a
+duplicate, which is dropped, from a lost body, whose message is dead-lettered.
+
+A layer is middleware: it passes a `Message` toward the app by calling `inner`, and returns the resulting `Attempt`.
+"""
 
 import logging
 from collections.abc import AsyncIterator, Awaitable
@@ -53,7 +62,7 @@ class StoredBodies:
         self._max_stream_body = max_stream_body
         self._claim_check = claim_check
         self._store = context.store
-        self._is_store_unavailable = False
+        self._is_object_store_unavailable = False
 
     async def delete_when_finished(self, inner: Serve, message: Message) -> Attempt:
         """Delete the stored body of a message that has completed or was cancelled, unless other messages share it."""
@@ -68,8 +77,11 @@ class StoredBodies:
         return attempt
 
     async def _mark_and_delete(self, key: BlobKey) -> None:
-        with suppress(StoreUnavailableError):  # without the mark, a duplicate needs the object; the sweep deletes it
+        """Mark the message as finished, and delete its body. The mark is stored as an offset, whose value is unused."""
+        # If the mark cannot be written, the body must stay for a possible duplicate. `BlobSweeper` deletes it later.
+        with suppress(StoreUnavailableError):
             await self._store.put_offset(self._get_mark_name(key), offset=1, ttl_seconds=FINISHED_TTL_SECONDS)
+            # The job's status URL or a mirrored copy may still need these bodies.
             if key.kind == BlobKind.RESULT or key.token.endswith(MIRRORED_SUFFIX):
                 self._claim_check.delete_later(str(key))
             else:
@@ -111,14 +123,15 @@ class StoredBodies:
             return failure
         try:
             body = await self._claim_check.store.open(ref)
-            self._is_store_unavailable = False
+            self._is_object_store_unavailable = False
             try:
                 attempt = await inner(replace(message, body_stream=body))
             finally:
                 body.cancel()
             if not body.error:
                 return attempt
-            # Whatever the app responded, it has not seen the real body. Only a second read shows if that is damaged.
+            # The download failed, so the app's response is void. `verify` reads the object again, and raises if it is
+            # damaged. Otherwise the failure was temporary.
             if attempt.result_blob is not None:
                 self._claim_check.delete_soon(attempt.result_blob.key)
             await self._claim_check.store.verify(ref)
@@ -130,9 +143,9 @@ class StoredBodies:
     async def _decide_after_error(self, request: Request, ref: BlobRef, error: BlobError) -> DurableDecision:
         deferral = RetryAfterDelay(request, DEFERRAL_SECONDS)
         if isinstance(error, BlobUnavailableError):
-            if not self._is_store_unavailable:
+            if not self._is_object_store_unavailable:
                 logger.warning("cannot read stored bodies: %s; their messages are retried until that works", error)
-            self._is_store_unavailable = True
+            self._is_object_store_unavailable = True
             return deferral
         try:
             finished_mark = await self._store.get_offset(self._get_mark_name(BlobKey.parse(ref.key)))

@@ -1,4 +1,9 @@
-"""Applies the retry policy."""
+"""Applies the retry policy to jobs, events and callbacks.
+
+A layer is middleware: it passes a `Message` toward the app by calling `inner`, and returns the resulting `Attempt`. The
+attempt's *outcome* is the app's response or the transport failure. Its *decision* is what happens to the message, such
+as a retry or a dead letter.
+"""
 
 from http import HTTPStatus
 
@@ -18,7 +23,7 @@ async def decide(context: InboundContext, inner: Serve, message: Message) -> Att
     except ProblemError as error:
         return Attempt(message.request, decide_after_rejection(message.request, error.problem))
     outcome = attempt.outcome
-    if attempt.decision is not None or outcome is None:
+    if attempt.decision is not None or outcome is None:  # a lower layer has decided
         return attempt
     if isinstance(outcome, HttpResponse) and is_completed(outcome.status):
         attempt.decision = Completion(outcome)

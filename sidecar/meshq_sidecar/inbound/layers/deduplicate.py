@@ -1,4 +1,8 @@
-"""Processes each `Idempotency-Key` once (see `meshq_sidecar.inbound.idempotency`)."""
+"""Processes each `Idempotency-Key` once (see `meshq_sidecar.inbound.idempotency`).
+
+This is the layer for jobs and events. A layer is middleware: it passes a `Message` toward the app by calling `inner`,
+and returns the resulting `Attempt`.
+"""
 
 from collections.abc import Awaitable
 
@@ -21,8 +25,9 @@ async def _run_once(context: InboundContext, inner: Serve, message: Message) -> 
     guard = context.idempotency_guard
     request = message.request
     source = message.source
-    # A key claimed long before its message can start would block other instances. The slot is given up again, so that
-    # duplicates and store outages cannot occupy the app.
+    # Wait until the app has a free slot, because a key that is claimed long before its message can start would block
+    # other instances. Then free the slot at once, so that the wait for the key does not occupy the app. The layer
+    # `admit` takes a slot again.
     with context.admission.request_slot(message) as slot:
         if slot.decided is not None:
             await slot.decided

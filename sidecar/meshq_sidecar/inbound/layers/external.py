@@ -1,4 +1,7 @@
-"""The layers for messages from external AMQP clients, whose conventions a `Format` describes."""
+"""The layers for messages from external AMQP clients, whose conventions a `Format` describes.
+
+A layer is middleware: it passes a `Message` toward the app by calling `inner`, and returns the resulting `Attempt`.
+"""
 
 from msgspec.structs import replace
 
@@ -15,6 +18,7 @@ from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
 
 async def unwrap(message_format: Format, inner: Serve, message: Message) -> Attempt:
+    """Extract the request from the client's own message format, or dead-letter a malformed message."""
     request, error = message_format.unwrap(message.request)
     if error:
         return Attempt(request, SendToDeadLetters(dead_letters.UNDECODABLE, error))
@@ -28,6 +32,7 @@ async def translate(context: InboundContext, message_format: Format, inner: Serv
     except ProblemError as error:
         return Attempt(message.request, decide_after_rejection(message.request, error.problem))
     if delay_seconds := message_format.get_delay_seconds(request, context.clock.mesh_ms()):
+        # The message is not due yet. An empty `queue` returns it to its own queue after the delay.
         return Attempt(request, Forward(queue="", delay_seconds=delay_seconds))
     attempt = await inner(replace(message, request=request))
     response = attempt.decision.response if isinstance(attempt.decision, Completion) else attempt.outcome

@@ -1,5 +1,13 @@
 """Lets a job's record decide whether it runs (`meshq.core.job_updates.decide_start`), and keeps it up to date.
 
+The broker can deliver several messages for one job, but the job has one *record* in the store. Before an attempt, this
+process *claims* the record. That makes it the job's *holder* for `LEASE_MS`, and turns the other messages away. A
+*report* is a later write, which renews that lease, gives it up or records the outcome. The record's lease is unrelated
+to `Message.lease`, which wraps the AMQP delivery, and identifies the message here.
+
+A job passes three layers (middleware around `inner`): `hold` spans the message's stay in this instance, `watch` spans
+each attempt, and `claim` runs just before the app. `record_outcome` follows once the broker has confirmed the result.
+
 A job has no connected caller, and any replica of the caller or an operator can cancel it. So a cancellation travels
 through the job's record, where it also outlasts a retry or a crash, instead of through this instance's queue.
 """
@@ -51,6 +59,8 @@ LEASE_MS = 10_000
 RENEW_BEFORE_EXPIRY_MS = LEASE_MS * 2 // 3
 MAX_CAUSE_BYTES = 100
 MAX_REMEMBERED_WAITS = 1000
+_NO_LEASE = 0
+"""The `lease_until_ms` with which a report gives up the record's lease."""
 _READ = Read()
 
 
@@ -116,7 +126,7 @@ class JobTracker:
         finally:
             del self._jobs[message.lease]
             if job.report is not None:
-                self._release(job, replace(job.report, state=JobState.QUEUED, lease_until_ms=0))
+                self._release(job, replace(job.report, state=JobState.QUEUED, lease_until_ms=_NO_LEASE))
 
     async def record_outcome(self, message: Message) -> None:
         """Record a job as finished. Its result must have been confirmed, because its other messages are then dropped."""
@@ -199,7 +209,9 @@ class JobTracker:
         try:
             records = await self._updates.submit(caller, (request.id, claim))
         except asyncio.CancelledError:  # the claim may have been granted, and must not look like a crash
-            self._release(job, replace(running, state=JobState.QUEUED, lease_until_ms=0, attempt=request.attempt - 1))
+            self._release(
+                job, replace(running, state=JobState.QUEUED, lease_until_ms=_NO_LEASE, attempt=request.attempt - 1)
+            )
             raise
         if records is None:  # the store is unavailable, so the job starts, and is reported in the background
             self._report(job, running)
@@ -274,7 +286,7 @@ class JobTracker:
     def _turn_away(self, message: Message, request: Request, decision: DurableDecision) -> Attempt:
         """End an attempt before it has started.
 
-        A redelivered job waits here for one lease period, and so keeps its turn and its delivery count. It
+        A redelivered job waits here for one lease period, and so keeps its position and its delivery count. It
         occupies the prefetch meanwhile, so the period does not start again if the job is requeued and comes back.
         """
         if not (isinstance(decision, RetryAfterDelay) and message.lease.delivery.redelivered):
@@ -288,7 +300,10 @@ class JobTracker:
         return Attempt(request, decision, retries_in_place=is_immediate or (has_time and is_brief))
 
     def _refuse(self, job: HeldJob, request: Request, record: JobRecord | None) -> DurableDecision | None:
-        """Return what to do with a message that the record does not allow to run, or None if it does."""
+        """Return what to do with a message that the record does not allow to run, or None if it does.
+
+        If the record shows a cancellation, this also sets `job.cancelled_by` and starts to cancel the job's children.
+        """
         now_ms = self._clock.mesh_ms()
         claimant = self._claimed.get((job.message.sender.name, request.id))
         if claimant is not None and claimant is not job:
@@ -304,7 +319,8 @@ class JobTracker:
         if decision is StartDecision.FINISHED:
             self._context.metrics.count("copy_dropped")
             return DropRequest()
-        # The message must outlast the other one, whose holder may yet die. A job that has just started may end soon.
+        # Another message of this job is running or awaits its retry. Keep this one, in case the other is lost. Check
+        # again when the lease expires, or sooner if the job has only just started, because it may be short.
         if record.lease_until_ms:
             wait_ms = min(record.lease_until_ms - now_ms, now_ms - record.started_ms)
         else:
@@ -312,6 +328,10 @@ class JobTracker:
         return RetryAfterDelay(request, max(0, wait_ms) // 1000 + 1)
 
     def _decide_after_crash(self, request: Request) -> DurableDecision | None:
+        """Dead-letter a job whose holder died in its last attempt, or retry it as a crash suspect.
+
+        Suspects run one at a time (the quarantine). Return None if the job is already a suspect, and may start.
+        """
         if request.counted_attempts > self._context.policy.retry_policy.attempts:
             detail = (
                 f"the instance died during the last of {request.attempt - 1} attempts: check its memory and disk limits"
@@ -354,7 +374,7 @@ class JobTracker:
         status = None
         if attempt.outcome is not None:
             status = attempt.outcome.status or 0  # 0 stands for no response
-        released = replace(report, lease_until_ms=0, status=status)
+        released = replace(report, lease_until_ms=_NO_LEASE, status=status)
         finished = replace(released, overrides_lease=True, finished_ms=now_ms)
         match attempt.decision:
             case Completion(response):
@@ -383,6 +403,7 @@ class JobTracker:
         self._writer.put(self._service, job.message.sender.name, job.message.request.id, report)
 
     def _release(self, job: HeldJob, report: Report | None) -> None:
+        """Forget this message's claim, and write `report`, if there is one, in the background."""
         if report is not None:
             self._report(job, report)
         job.report = None
@@ -391,7 +412,11 @@ class JobTracker:
             del self._claimed[key]
 
     async def _write(self, caller: str, batch: list[tuple[str, JobUpdate]]) -> dict[str, JobRecord] | None:
-        """Return the noteworthy records, or None if the store is unavailable."""
+        """Apply updates to job records. Return None if the store is unavailable.
+
+        Otherwise return, by job ID, only the records that need a reaction: the job is cancelled, or its claim was
+        refused, got another attempt number or follows a crash.
+        """
         try:
             records: dict[str, JobRecord] = {}
             for updates in _split_at_repeated_jobs(batch):
@@ -423,7 +448,7 @@ class JobTracker:
                 self._report(job, replace(report, lease_until_ms=now_ms + LEASE_MS, is_alone=is_alone))
 
     async def _interrupt_cancelled_jobs(self) -> None:
-        # A job that moves quickly needs only its claim.
+        # Skip the jobs that have only just arrived: their claim reveals a cancellation without an extra read.
         cutoff = self._clock.monotonic() - CANCELLATION_CHECK_SECONDS / 2
         jobs = [job for job in self._jobs.values() if job.message.received_at <= cutoff]
         reads = [self._reads.submit(job.message.sender.name, (job.message.request.id, _READ)) for job in jobs]

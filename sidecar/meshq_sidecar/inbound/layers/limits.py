@@ -1,4 +1,14 @@
-"""Defers the jobs that exceed the route policy's `limits` (see `meshq.core.job_limits`)."""
+"""Defers the jobs that exceed the route policy's `limits` (see `meshq.core.job_limits`).
+
+All instances share these rate and concurrency limits through the store:
+
+- An *allowance* is one limit's budget for one label value, such as a tenant. A job takes all that apply, or none.
+- A *permit* is a running job's share of its concurrency allowances. It expires unless this instance renews it.
+- A *turn* is the time at which a refused job should try again. The job waits for it in the broker's delay queues, which
+  count only whole seconds.
+
+A layer is middleware: it passes a `Message` toward the app by calling `inner`, and returns the resulting `Attempt`.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Iterator
@@ -39,6 +49,7 @@ class JobLimiter:
         self._jobs = jobs
         self._permits: dict[Lease, _Permit] = {}
         self._suspended: set[str] = set()
+        """The IDs of the permits that are given up while their jobs wait for child jobs."""
         self._renewer: asyncio.Task[None] | None = None
 
     def wait_for_turn(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
@@ -65,19 +76,20 @@ class JobLimiter:
         return inner(message)
 
     async def _take(self, inner: Serve, message: Message, permit: _Permit) -> Attempt:
+        """Take the job's allowances and run it, or defer it if the store refuses them or is unavailable."""
         store = self._context.store
         request = message.request
         lease = message.lease
         try:
             refusal = await self._jobs.check(message)
-            if refusal is not None:  # it must not use up an allowance
+            if refusal is not None:  # a cancelled or duplicate job must not use up an allowance
                 return refusal
             turn = await store.use_allowances(
                 self._context.identity.service, AllowanceAction.TAKE, permit.allowances, permit.id, request.durable.turn
             )
         except StoreUnavailableError:
             return await self._defer(message)
-        if turn is not None:
+        if turn is not None:  # refused
             description = next(item.description for item in permit.allowances if item.name == turn.allowance)
             return await self._defer(message, limit=description, turn=turn)
         message = replace(message, request=request.with_delivery(turn=None))  # a retry needs a new turn
@@ -97,6 +109,7 @@ class JobLimiter:
         request = message.request
         now_ms = self._context.clock.mesh_ms()
         if turn is None:
+            # `hops` counts how often the job was republished for this attempt, so each deferral doubles the bound.
             max_seconds = min(2 ** min(request.durable.hops, MAX_BACKOFF_DOUBLINGS), MAX_BACKOFF_SECONDS)
             delay_seconds = 1 + int(max_seconds * self._context.rng())
             due_ms = now_ms + delay_seconds * 1000

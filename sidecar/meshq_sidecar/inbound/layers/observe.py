@@ -1,4 +1,7 @@
-"""Reports each attempt to the sidecar's telemetry."""
+"""Reports each attempt to the sidecar's telemetry.
+
+A layer is middleware: it passes a `Message` toward the app by calling `inner`, and returns the resulting `Attempt`.
+"""
 
 from msgspec.structs import replace
 
@@ -33,7 +36,8 @@ async def trace(tracer: Tracer, inner: Serve, message: Message) -> Attempt:
     span_key = message.call or message.lease
     request = tracer.start_attempt(span_key, message.request, message.source.topic, message.received_at)
     attempt = await inner(replace(message, request=request))
-    attempt.request = message.request  # a retry is not a child of this span
+    # Restore the request without this span's trace context, so that a retry does not become the span's child.
+    attempt.request = message.request
     if isinstance(attempt.decision, RetryAfterDelay):
         attempt.decision = attempt.decision._replace(request=message.request)
     return attempt

@@ -2,6 +2,10 @@
 
 An ordered message is retried in place, so no republished copy carries the count. The broker's delivery count cannot be
 used, because it includes requeues of messages that never started.
+
+*In place* means that the message stays unacknowledged in this sidecar during its backoff. A *deferral* is a retry that
+the app requested with 429 and `Retry-After`, and does not count against the retry limit. `resume_attempts` reads the
+stored numbers, and `count_attempt` writes them when an attempt starts. Both are layers: middleware around `inner`.
 """
 
 import asyncio
@@ -47,14 +51,17 @@ async def resume_attempts(context: InboundContext, inner: Serve, message: Messag
         attempt = await inner(message)
     decision = attempt.decision
     if isinstance(decision, Requeue):
-        if attempt.outcome is not None:  # the app refused the connection. Retry until a health check stops the consumer
+        # The app refused the connection. A requeue could change the order, so undo the count and retry in place, until
+        # a health check stops the consumer.
+        if attempt.outcome is not None:
             _store_count(context, message, message.request, count=message.request.attempt - 1)
             attempt.decision = RetryAfterDelay(attempt.request, delay_seconds=1)
     elif isinstance(decision, RetryAfterDelay):
         if decision.is_deferral:
             due_ms = context.clock.mesh_ms() + decision.delay_seconds * 1000
             _store_count(context, message, decision.request, count=message.request.attempt, due_ms=due_ms)
-    elif message.source.format is not None:  # an external client's next message may be identical
+    elif message.source.format is not None:
+        # Reset the numbers: an external client's next message may be identical, and would inherit them.
         _store_count(context, message, message.request.with_delivery(deferrals=0, first_deferred_ms=0), count=0)
     return attempt
 

@@ -1,4 +1,8 @@
-"""The layers that apply only to a subscription's queues."""
+"""The layers that apply only to a subscription's queues.
+
+A layer is middleware: it passes a `Message` toward the app by calling `inner`, and returns the resulting `Attempt`.
+These layers can end an event early, by returning a decision without calling `inner`.
+"""
 
 from collections.abc import Awaitable, Callable
 

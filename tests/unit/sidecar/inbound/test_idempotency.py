@@ -432,7 +432,7 @@ async def test_idempotency_key_is_released_after_a_store_outage_that_interrupted
 async def test_cleanup_of_idempotency_keys_after_a_store_outage_is_limited_by_count_and_age(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, outage: int, freed: int
 ) -> None:
-    monkeypatch.setattr("meshq_sidecar.inbound.idempotency.MAX_UNCERTAIN_CLAIMS", 3)
+    monkeypatch.setattr("meshq_sidecar.inbound.idempotency.MAX_UNCONFIRMED_CLAIMS", 3)
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="5s")
     with harness.faults.outage("store", orders):
         await asyncio.gather(*(pay(checkout) for _ in range(5)))
