@@ -5,7 +5,9 @@ from collections.abc import Collection
 from meshq_sidecar.capture.rules import iter_tcp_sockets, parse_address, send_to_rules
 
 ADD_MONITOR = b"meshq:m\n"
+"""The command that makes the rules ignore the connections from a host (see `rules.send_to_rules`)."""
 IS_VISITED = b"meshq:?\n"
+"""A query, which the rules acknowledge only if another host has connected to the port in the last minute."""
 MAX_MONITORS = 64
 _ANY_PORT = 1
 """The port for `ADD_MONITOR`, which uses only the address."""
@@ -16,7 +18,7 @@ class DirectTraffic:
     """Asks the capture rules for new connections, and reads the pod's TCP sockets for open ones.
 
     In a pod without rules, it sees a closed connection only if the app has closed it first (TIME_WAIT).
-    A host that connects to the sidecar's admin port, as the kubelet and Prometheus do, does not count as a client.
+    A host that connects to the sidecar's admin port, as the kubelet and Prometheus do, is a *monitor*, not a client.
     """
 
     def __init__(self, admin_port: int) -> None:
@@ -24,6 +26,7 @@ class DirectTraffic:
         self._monitors: set[str] = set()
 
     def is_present(self, app_ports: Collection[int]) -> bool:
+        """Return whether the app has or recently had a direct client. Also report new monitors to the rules."""
         clients, monitors = self._list_peers(app_ports)
         for address in monitors - self._monitors:
             if len(self._monitors) < MAX_MONITORS:

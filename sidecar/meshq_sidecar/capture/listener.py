@@ -1,4 +1,15 @@
-"""Accepts captured connections, and relays those that the mesh cannot carry."""
+"""Accepts captured connections, and relays those that the mesh cannot carry.
+
+A *captured* connection is one that the app opened to a Kubernetes Service, and that the pod's nftables rules redirected
+to the sidecar. The controller's *capture table* lists the Service ports for which that happens. There are three cases:
+
+- HTTP is *served*: `CapturedRequests` chooses a path for each request.
+- An HTTP request that needs a connection of its own is *forwarded* verbatim to the original destination.
+- Any other protocol is *relayed* to the original destination, byte for byte.
+
+The last two *pass through*: they bypass the mesh and its access rules. A `mesh_only` destination forbids that, so its
+connections are always served as HTTP.
+"""
 
 import asyncio
 import logging
@@ -64,6 +75,7 @@ class Capture:
         """Start to capture, if the pod has the rules."""
         if self._settings.capture == "disabled":
             return
+        # Test for the rules with a harmless command: the removal of a destination that is never redirected.
         self._lacks_rules = not rules.send_to_rules(rules.REMOVE, ("127.0.0.1", CAPTURE_PORT))
         if self._lacks_rules:
             return
@@ -107,11 +119,16 @@ class Capture:
         self._tasks.start(coroutine, "serve a captured connection").add_done_callback(lambda _: client.close())
 
     async def _serve(self, client: Pipe, endpoint: Endpoint | None) -> None:
+        """Detect the connection's protocol, and serve or relay it. `endpoint` is None if it was not redirected.
+
+        The permission to pass through is checked twice, because it can change during the wait for the first bytes.
+        """
         if endpoint is None:
             self._server.adopt(client, ClientContext(_reject_uncaptured))
             return
         with client.abort_on_error():
-            await self._watcher.first_read_attempted.wait()  # the rules outlast a crash of the sidecar
+            # The rules outlast a crash of the sidecar, so a connection can arrive before the first capture table.
+            await self._watcher.first_read_attempted.wait()
             self._redirects.on_connection(endpoint)
             if not self._may_pass_through(endpoint):
                 self._serve_http(client, endpoint)
@@ -144,7 +161,10 @@ class Capture:
         return not self._requests.get_destination(endpoint).mesh_only
 
     def _may_forward(self, endpoint: Endpoint) -> bool:
-        """Any client can send a request that needs its own connection, so that must not get past a pause."""
+        """Return whether a request may bypass the mesh on a connection of its own.
+
+        Any client can craft such a request, so forwarding to a paused service would let clients evade the pause.
+        """
         instances = self._watcher.snapshot.get_instances(self._requests.get_destination(endpoint).port.service)
         states = {instance.state for instance in instances}
         is_paused = InstanceState.PAUSED in states and InstanceState.READY not in states
@@ -167,6 +187,7 @@ class Capture:
             self._end_if_forbidden(client, endpoint)
 
     def _end_if_forbidden(self, client: Pipe, endpoint: Endpoint) -> None:
+        """Abort a connection that bypasses the mesh if strict capture or an access rule now applies to it."""
         if self._requests.get_destination(endpoint).mesh_only in ("strict", "allow", "access"):
             client.abort()
 
@@ -194,7 +215,7 @@ class Capture:
             stack.callback(upstream.close)
             await run_with_timeout(upstream.wait_readable(), GREETING_TIMEOUT_SECONDS)
             if upstream.buffer and not is_http_response(upstream.buffer):
-                stack.pop_all()
+                stack.pop_all()  # keeps the connection open
                 return cast(Pipe, upstream)
         return None
 

@@ -1,4 +1,12 @@
-"""Keeps the rules' destinations in line with the capture tables, and detects the connections that escape them."""
+"""Keeps the rules' destinations in line with the capture tables, and detects the connections that escape them.
+
+The *rules* are the pod's nftables rules, which redirect a set of destinations to the sidecar (see `rules`). The
+*capture tables* in the registry snapshot list the Service ports that belong in that set. A destination is *released* if
+no table lists it any more.
+
+A connection escapes if it was opened before its destination was added, or if the cluster's load balancer rewrites the
+destination before the rules see it. `problem` reports both.
+"""
 
 import asyncio
 import logging
@@ -66,10 +74,13 @@ class Redirects:
         return Destination(ServicePort(name=address, port=port), obstacle="released", mesh_only=mesh_only)
 
     def on_connection(self, endpoint: Endpoint) -> None:
+        """Note the arrival of a redirected connection, and stop redirecting its destination if that is obsolete."""
         if self._probe is not None and endpoint == self._probe.endpoint:
             self._probe.arrived.set()
         if endpoint not in self._redirected and not self.get_destination(endpoint).is_redirected:
-            rules.send_to_rules(rules.REMOVE, endpoint)  # an earlier process has left it, and the set cannot be listed
+            # An earlier sidecar process added this destination. The set cannot be listed, so only a connection reveals
+            # such an entry.
+            rules.send_to_rules(rules.REMOVE, endpoint)
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
         self._has_snapshot = snapshot is not EMPTY_SNAPSHOT
@@ -110,7 +121,10 @@ class Redirects:
             self._has_redirected.set()
 
     async def _check_bypass(self, endpoint: Endpoint) -> None:
-        """Connect to a captured destination. A socket-level load balancer replaces it before the rules can see it."""
+        """Connect to a redirected destination, and record whether the connection arrives at the sidecar.
+
+        It does not arrive if a socket-level load balancer replaces the destination before the rules can see it.
+        """
         arrived = asyncio.Event()
         self._probe = _Probe(endpoint, arrived)
         with suppress(OSError):

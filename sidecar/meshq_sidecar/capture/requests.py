@@ -1,4 +1,13 @@
-"""Sends each captured request through the mesh, or else to its original destination."""
+"""Sends each captured request through the mesh, or else to its original destination.
+
+A *captured* request is one that the app sent to a Kubernetes Service, and that nftables redirected to the sidecar.
+`choose_path` decides whether it uses the mesh, *passes through* to the Service's own address, waits or fails. Two
+fields of its `Destination` restrict the choice: an `obstacle` rules out the mesh, and `mesh_only` rules out passing
+through.
+
+The choice is repeated until the deadline if the request had to wait, the Service refused the connection, or the call
+was *withdrawn*, that is, taken back from the mesh.
+"""
 
 import asyncio
 import logging
@@ -67,6 +76,7 @@ class CapturedRequests:
         """The services whose last call was denied. The table does not know of permissions that were set by hand."""
 
     def get_destination(self, endpoint: Endpoint) -> Destination:
+        """Return the destination. A service that has denied a call is mesh-only, so that no retry evades the denial."""
         destination = self._redirects.get_destination(endpoint)
         if destination.port.service in self._denied_services and not (destination.mesh_only or destination.obstacle):
             return destination._replace(mesh_only="access")
@@ -111,21 +121,22 @@ class CapturedRequests:
         endpoint = upstream.endpoint
         destination = self.get_destination(endpoint)
         call = _parse_call(request, destination.port)
-        waits_anyway = get_header(request.headers, b"meshq-timeout") is not None
+        # With this header, the caller asks to wait even if no pod is known to be starting.
+        has_timeout_header = get_header(request.headers, b"meshq-timeout") is not None
         timeout = self._get_timeout(call)
         deadline = started_at + (DEFAULT_TIMEOUT_MS / 1000 if timeout is None else timeout)
-        is_new = True
+        is_new = True  # no path has been tried yet
         while (remaining := deadline - self._clock.monotonic()) > 0:
             destination = self.get_destination(endpoint)
-            path, reason = self._choose_path(destination, waits_anyway=waits_anyway, is_new=is_new)
+            path, reason = self._choose_path(destination, has_timeout_header=has_timeout_header, is_new=is_new)
             if path is Path.MESH:
                 if timeout is not None and not is_new:
                     call = replace(call, timeout_ms=max(1, round(1000 * remaining)))
-                if response := await self._call(endpoint, destination, call, waits_anyway=waits_anyway):
+                if response := await self._call(endpoint, destination, call, has_timeout_header=has_timeout_header):
                     return response
             elif path is Path.FAIL:
                 raise ProblemError(_explain_failure(destination, reason))
-            else:
+            else:  # PASSTHROUGH or WAIT
                 self.activate(destination.port)
                 if path is Path.PASSTHROUGH:
                     response = await _pass_through(upstream, destination, call, None if timeout is None else remaining)
@@ -146,7 +157,7 @@ class CapturedRequests:
             timeout_ms = min(timeout_ms or DEFAULT_TIMEOUT_MS, call.deadline_ms - self._clock.mesh_ms())
         return None if timeout_ms is None else timeout_ms / 1000
 
-    def _choose_path(self, destination: Destination, *, waits_anyway: bool, is_new: bool) -> Decision:
+    def _choose_path(self, destination: Destination, *, has_timeout_header: bool, is_new: bool) -> Decision:
         snapshot = self._sender.snapshots.snapshot
         is_silent = partial(self._caller.request_reply_client.balancer.is_silent, now=self._clock.monotonic())
         return choose_path(
@@ -154,12 +165,12 @@ class CapturedRequests:
             destination,
             find_reach(snapshot, destination.port, is_silent),
             has_broker=self._sender.has_broker,
-            may_wait=waits_anyway or should_wait_for_pod(snapshot, destination.port, self._clock.mesh_ms()),
+            may_wait=has_timeout_header or should_wait_for_pod(snapshot, destination.port, self._clock.mesh_ms()),
             is_new=is_new,
         )
 
     async def _call(
-        self, endpoint: Endpoint, destination: Destination, call: Call, *, waits_anyway: bool
+        self, endpoint: Endpoint, destination: Destination, call: Call, *, has_timeout_header: bool
     ) -> HttpResponse | None:
         """Send the call through the mesh. Return None if it has left the mesh, to be decided again."""
         port = destination.port
@@ -168,7 +179,7 @@ class CapturedRequests:
             latest = self.get_destination(endpoint)
             if (latest.port.service, latest.port.target_port) != (port.service, port.target_port):
                 return True
-            return self._choose_path(latest, waits_anyway=waits_anyway, is_new=False).path is not Path.MESH
+            return self._choose_path(latest, has_timeout_header=has_timeout_header, is_new=False).path is not Path.MESH
 
         options = CaptureOptions(may_pass_through=not destination.mesh_only, should_withdraw=should_withdraw)
         try:
@@ -194,8 +205,8 @@ class CapturedRequests:
     ) -> tuple[asyncio.Transport, Any]:
         """Connect to the original destination. Raises `OSError`."""
         destination = self.get_destination(endpoint)
-        has_pods = destination.obstacle or destination.port.ready
-        timeout = CONNECT_TIMEOUT_SECONDS if has_pods else ABSENT_CONNECT_TIMEOUT_SECONDS
+        may_have_pods = destination.obstacle or destination.port.ready
+        timeout = CONNECT_TIMEOUT_SECONDS if may_have_pods else ABSENT_CONNECT_TIMEOUT_SECONDS
         return await rules.connect_directly(endpoint, timeout, protocol_factory)
 
     def activate(self, port: ServicePort) -> None:

@@ -1,4 +1,16 @@
-"""The kernel's part of capture: the rules in sidecar/capture.nft, and the pod's TCP sockets."""
+"""The kernel's part of capture: the rules in sidecar/capture.nft, and the pod's TCP sockets.
+
+Capture redirects the app's connections to Kubernetes Services into the sidecar. The pod's nftables rules do that for
+each destination (address and port) that is in a dynamic set.
+
+The sidecar lacks CAP_NET_ADMIN, so it cannot edit that set directly. But an nftables rule can update a set from a
+packet that it matches. The sidecar therefore sends a UDP datagram from `CAPTURE_PORT` to the destination, with a
+command as its payload. A rule in the output hook matches the source port and the payload, and adds or deletes the
+datagram's destination.
+
+A final rule drops the datagram, so that it never leaves the pod. Linux fails `sendto` with EPERM when the output hook
+drops a packet. EPERM is thus the acknowledgement, whereas in a pod without the rules, `sendto` succeeds.
+"""
 
 import asyncio
 import errno
@@ -15,6 +27,7 @@ from meshq.http.sockets import get_original_destination as get_original_destinat
 from meshq.runtime.tasks import run_with_timeout
 
 ADD = b"meshq:+\n"
+"""The command that starts to redirect new connections to the datagram's destination. `REMOVE` stops that."""
 REMOVE = b"meshq:-\n"
 SO_PRIORITY = 12
 """From asm-generic/socket.h."""
@@ -35,7 +48,11 @@ class TcpSocket(NamedTuple):
 
 
 def send_to_rules(command: bytes, endpoint: Endpoint) -> bool:
-    """Send a command to the rules, and return whether they consumed it, which the kernel reports as EPERM."""
+    """Send a command about `endpoint` to the rules.
+
+    Returns:
+        True if the rules dropped the datagram (EPERM). False if they did not, or if it could not be sent.
+    """
     with suppress(OSError), socket.socket(_get_family(endpoint), socket.SOCK_DGRAM) as sock:
         sock.bind(("", CAPTURE_PORT))
         try:
@@ -54,7 +71,7 @@ async def connect_directly(
     try:
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, SO_PRIORITY, EXEMPT_PRIORITY)
-        # The app's own keep-alive probes end at the sidecar.
+        # The app's own TCP keep-alive probes end at the sidecar, so the sidecar must probe the destination.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS)

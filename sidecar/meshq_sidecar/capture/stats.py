@@ -1,4 +1,8 @@
-"""Counts the captured calls that do not use the mesh, for the metrics, the log and the load report."""
+"""Counts the captured calls that do not use the mesh, for the metrics, the log and the load report.
+
+A captured call is one that nftables redirected from a Kubernetes Service to the sidecar. It *passes through* if the
+sidecar sends it on to that Service instead of through the broker.
+"""
 
 import heapq
 import logging
