@@ -1,4 +1,7 @@
-"""Writes this service's current major version to the registry."""
+"""Writes this service's current major version to the registry.
+
+The *current* major version receives the calls that specify no version.
+"""
 
 from collections.abc import Callable
 
@@ -39,6 +42,7 @@ class CurrentVersionWriter:
         if service is None:
             return
         policy = snapshot.get_policy(self._service)
+        # No first-call record is needed once a version is recorded or pinned. `major` does not affect that test.
         self._is_current_version_decided = (
             bool(policy.weights) or get_first_call_record(service, policy.current, major=0) is None
         )

@@ -35,7 +35,7 @@ class LabelFile:
                 logger.warning("failed to read MESHQ_LABELS: %s; keeping the previous labels", error)
             self._error = str(error)
             return
-        removals = dict.fromkeys(self._labels.keys() - labels.keys())
+        removals = dict.fromkeys(self._labels.keys() - labels.keys())  # the value None removes an entry
         metadata = merge_metadata(self._registration.instance.metadata, removals)
         changed_labels = labels.items() - self._labels.items()
         # The shortest come first, so that a few long labels do not displace those that selectors use.

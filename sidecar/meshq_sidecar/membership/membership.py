@@ -5,6 +5,9 @@ The resulting state is reported to the registry.
 
 The snapshot also provides operator commands, the readiness of the services in MESHQ_WAIT_FOR, and whether all instances
 of this service are unhealthy (panic mode).
+
+The instance consumes nothing while its route policy is unknown, because the policy may restrict its callers. If the
+registry cannot provide the policy, a *route lookup* requests it from the other instances through the broker.
 """
 
 import asyncio
@@ -81,7 +84,8 @@ class Membership:
     ) -> None:
         self._settings = settings
         self._begin_drain = begin_drain
-        self.inbox = secrets.randbits(52) | 2**52  # the wire format's largest integers
+        self.inbox = secrets.randbits(52) | 2**52
+        """Identifies this process to callers. It is never 0, and has 53 bits, the most that the wire format allows."""
         self.topic_usage = TopicUsage()
         initial_inputs = ReadinessInputs(
             serves=bool(settings.majors), waiting=bool(settings.wait_for), policy_unknown=True

@@ -3,6 +3,9 @@
 The sidecar is the source of truth for its instance. If the registry loses the instance, the sidecar registers it again
 with its state, its own pause and the operator commands. Registration runs in the background, with one registry request
 at a time.
+
+Each registration gets a *generation* number. If another process registers with the same instance ID, the registry
+rejects the older generation. This process is then *fenced*: it stops its heartbeats and consumes no more messages.
 """
 
 import asyncio
@@ -117,7 +120,11 @@ class Registration:
         self.instance = replace(self.instance, commands=commands)
 
     def set_holds_policy(self, holds_policy: bool, *, is_lost: bool) -> None:
-        """Set `holds_policy` for the next registration, which is immediate only if the registry lost the policy."""
+        """Record whether this process has its service's route policy, for the next registration.
+
+        If the registry has lost that policy (`is_lost`), announce this at once, so that new instances wait for the
+        policy instead of running without it.
+        """
         self.instance = replace(self.instance, holds_policy=holds_policy)
         if is_lost and not self._is_policy_lost:
             self.request_sync()

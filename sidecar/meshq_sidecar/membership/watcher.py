@@ -2,6 +2,9 @@
 
 While the registry is unavailable, the last snapshot is used and marked stale. If the registry is unavailable at
 startup, the snapshot cached on disk is used.
+
+If the registry loses its data, `SnapshotRecovery` keeps the lost entries in the snapshot, and `RegistryRestorer` writes
+this service's own data back.
 """
 
 import asyncio
@@ -39,6 +42,7 @@ SAVE_DELAY_SECONDS_PER_INSTANCE = 0.02
 
 It does not apply once a route policy or a service's pause has changed.
 """
+_OLDEST_TIMESTAMP_MS = 1
 
 
 class SnapshotStorage(Protocol):
@@ -108,16 +112,20 @@ class RegistryWatcher:
         self._callbacks.append(callback)
 
     def remember(self, snapshot: Snapshot) -> None:
-        """Keep the result of a route lookup in effect while the registry lacks that data.
+        """Keep the route policy and pauses that a peer has provided in effect while the registry lacks them.
 
-        It gets the oldest timestamp, so that a compromised peer cannot override the operator's records.
+        They get the oldest timestamp, so that a compromised peer cannot override the operator's records.
         """
         own = snapshot.select_service(self._own_service)
-        pauses = {name: tuple(pause._replace(updated_ms=1) for pause in own.pauses[name]) for name in own.pauses}
-        self._recovery.seed(replace(own, policy_updated_ms=dict.fromkeys(own.policy_updated_ms, 1), pauses=pauses))
+        pauses = {
+            name: tuple(pause._replace(updated_ms=_OLDEST_TIMESTAMP_MS) for pause in own.pauses[name])
+            for name in own.pauses
+        }
+        policy_updated_ms = dict.fromkeys(own.policy_updated_ms, _OLDEST_TIMESTAMP_MS)
+        self._recovery.seed(replace(own, policy_updated_ms=policy_updated_ms, pauses=pauses))
         if self.has_snapshot:
             self._set_snapshot(replace(self._recovery.snapshot, stale=self.snapshot.stale))
-            self._set_error(self.error)
+            self._set_error(self.error)  # updates the two events, because `holds_lost_policy` may have changed
 
     async def watch(self) -> None:
         if self._cache is not None:
