@@ -1,4 +1,9 @@
-"""One subscription of this instance: its queues on the broker, its consumers and its stream replay."""
+"""One subscription of this instance: its queues on the broker, its consumers and its stream replay.
+
+New events arrive in the subscription's *main queue*. If several major versions of the service share them, an
+`EventSplitter` forwards each other version's share to its *version queue*. `EventRoutes` decides which version consumes
+which queue. A *split queue* divides one version's share further, for a canary (see `inbound.releases`).
+"""
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
@@ -115,6 +120,7 @@ async def undeclare_all(broker: Broker, topologies: Iterable[Topology]) -> bool:
 def build_queue_source(
     subscription: Subscription, identity: InstanceIdentity, queue: str, event_splitter: EventSplitter | None = None
 ) -> QueueSource:
+    """Return the rules for consuming one of the subscription's queues: an external, a version or a main queue."""
     source = QueueSource(
         queue,
         topic_name(identity.service, identity.version.major),
@@ -134,7 +140,7 @@ def build_queue_source(
     if queue == subscription.external_queue:
         return source._replace(retry_queue=main_queue)
     parsed_name = parse_subscription_queue(queue)
-    if parsed_name is not None and parsed_name.major is not None:
+    if parsed_name is not None and parsed_name.major is not None:  # a version queue
         return source._replace(event_splitter=None, forwarded_from_queue=main_queue, split_queue=split_queue(queue))
     if event_splitter is not None:
         return source._replace(split_queue=split_queue(version_queue(queue, identity.version.major)))

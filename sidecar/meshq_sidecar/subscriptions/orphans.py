@@ -57,6 +57,7 @@ class OrphanCleaner:
         self._service = self.subscription_manager.service
         self._major = self.subscription_manager.major
         self._next_log_at: dict[str, float] = {}
+        """For each orphan's record key, the monotonic time at which it may be logged again."""
         self._subscriptions_changed = asyncio.Event()
         self._last_change_at = self.clock.monotonic()
         """Monotonic time at which the app last created or changed a subscription."""

@@ -1,4 +1,9 @@
-"""Keeps the subscriptions' queues and consumers in line with the service's major versions and route policy."""
+"""Keeps the subscriptions' queues and consumers in line with the service's major versions and route policy.
+
+If several major versions share a subscription, each has a *version queue* for its share of the events. A version is
+*absent* if it has no instances, and counts as *stopped* once events have waited for it for a while. Other versions may
+then consume its queues.
+"""
 
 import asyncio
 import logging

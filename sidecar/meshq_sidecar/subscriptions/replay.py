@@ -2,7 +2,7 @@
 
 The copy is needed because streams do not support competing consumers.
 
-The copying instance holds and renews a lease in the store. If it dies, another takes over within `LEASE_SECONDS`. Each
+That instance, the *leader*, renews a lease in the store. If it dies, another takes over within `LEASE_SECONDS`. Each
 message is read from the event log, published to the queue and confirmed. Its offset is then stored, and only then is it
 acknowledged so that the log sends more. A crash therefore loses no message, and duplicates at most one window of
 messages. A graceful shutdown stores the exact offset and causes no duplicates.
@@ -232,7 +232,7 @@ class ReplayCopier:
         start_position = self._get_start_position()
         if start_position == "next":
             await self._position.put(self._replay_spec.store_key, -self._clock.mesh_ms())  # see `NO_OFFSET`
-        started_ms = await self._get_start_time_ms()
+        started_ms = await self._ensure_start_time_ms()
         has_nothing_to_copy = start_position == "next" or log_stats[0].ready == 0
         log_length = log_stats[0].ready if has_nothing_to_copy else None
         await self._report_progress(COPY_INCOMPLETE_MARKER if log_length is None else log_length)
@@ -282,7 +282,7 @@ class ReplayCopier:
         fingerprint = position.get(spec.fingerprint_key)
         return fingerprint is not None and await log_contains(self._broker, spec.log_stream, fingerprint)
 
-    async def _get_start_time_ms(self) -> int:
+    async def _ensure_start_time_ms(self) -> int:
         """Return the mesh time at which the stream replay started, storing it so that later leaders use the same value.
 
         The time identifies the stream replay, so events that were handled in an earlier replay are not deduplicated in

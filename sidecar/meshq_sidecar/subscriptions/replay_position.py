@@ -1,4 +1,9 @@
-"""The position of a stream replay, which survives the loss of the store's data."""
+"""The position of a stream replay, which survives the loss of the store's data.
+
+The position consists of four numbers in the store, whose keys `ReplaySpec` describes. Every instance keeps a copy in
+memory and, if it has a cache, on disk (`load`, `save`). The *leader*, which holds the replay's lease and copies the
+events, writes back any value that the store loses (`restore`).
+"""
 
 import asyncio
 import logging
@@ -37,7 +42,8 @@ class ReplayPosition:
     async def refresh(self, *, was_leader: bool) -> list[str]:
         """Update the copy from the store, and return the keys that the store has lost.
 
-        Only the latest leader can tell that a lower offset is outdated, because a recreated event log also lowers it.
+        With `was_leader`, a stored offset below this instance's own counts as lost too. Any other instance must accept
+        the lower offset, because the leader may have reset it for a recreated event log.
         """
         spec = self._spec
         keys = spec.store_key, spec.started_at_key, spec.start_position_key, spec.fingerprint_key
@@ -47,6 +53,7 @@ class ReplayPosition:
             if value is not None:
                 stored[key] = value
         is_same_replay = stored.get(spec.started_at_key) == self.get(spec.started_at_key)
+        # With these defaults, the store is not behind if neither side has an offset.
         is_store_behind = stored.get(spec.store_key, 0) < self._values.get(spec.store_key, -1)
         if was_leader and is_same_replay and is_store_behind:
             stored.pop(spec.store_key, None)
