@@ -1,4 +1,9 @@
-"""The `Sidecar` class, which wires the components together and controls their lifecycle."""
+"""The `Sidecar` class, which wires the components together and controls their lifecycle.
+
+The `_init_*` methods run in dependency order. Where a component needs one that is created later, it gets a lambda.
+*Outbound* components carry the app's calls, jobs and events to the broker, and *inbound* ones deliver messages to the
+app.
+"""
 
 import asyncio
 import logging
@@ -326,7 +331,8 @@ class Sidecar:
         app = self.app
         context = self._build_inbound_context(rng)
         self._app_client = context.app_client
-        self._own(self._tasks)  # again, for the tasks that start during the shutdown
+        # `stop` closes the tasks first. This closes them once more, for those that start during the shutdown.
+        self._own(self._tasks)
         holder = Holder(sender, self._admission.memory.budget, self._tasks)
         client = self.caller.request_reply_client
         client.inbox.endpoint.idle_timeout = settings.stream_idle_timeout

@@ -65,8 +65,11 @@ class LoadReporter:
         stats_by_topic |= self.inbound_counters.get_stats_by_topic(now)
         parked_counts = Counter(slot.message.source.topic for slot in receiver.admission.parked)
         for topic, stats in stats_by_topic.items():
+            # The autoscaler takes the broker's unacknowledged messages as the work in flight. Report the corrections:
+            # the broker misses direct and acknowledged calls (positive), and counts delayed acknowledgements
+            # (negative).
             difference = receiver.calls.count_uncounted(topic)
-            # The broker counts these as in flight, although they occupy no slot.
+            # It also counts parked jobs, which only wait for their child jobs.
             overcounted = max(0, -difference) + parked_counts[topic]
             stats_by_topic[topic] = replace(
                 stats,

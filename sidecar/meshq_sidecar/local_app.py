@@ -1,4 +1,9 @@
-"""The sidecar's connections to its app, and the app's health."""
+"""The sidecar's connections to its app, and the app's health.
+
+A *link* is a multiplexed connection that the SDK opens to the sidecar. `LinkPool` is the default transport, and uses
+the app's HTTP port if there is no link. A *captured* call was redirected from a Kubernetes Service, and names its own
+target port, which such a Service must expose. An *explicit* call was addressed to the mesh, and goes to the app's port.
+"""
 
 import asyncio
 import logging
@@ -59,6 +64,7 @@ class LocalApp:
         self._hosts = (*settings.pod_ips, LOCALHOST) if settings.app_loopback else self._pod_hosts
         """Where explicit calls, jobs, events and probes go."""
         self._may_be_loopback_only = self._hosts != self._pod_hosts
+        """Whether the app may listen only on loopback. It becomes False once a probe reaches the app at a pod IP."""
         self._is_link_only = settings.app_port is None
         self._exposed_ports: set[int] = set()
         self._http1_clients: dict[_Listener, Client] = {}
@@ -91,7 +97,8 @@ class LocalApp:
 
     def select_client(self, request: Request) -> HttpClient:
         """Return the transport for a request."""
-        if request.is_durable or self._grpc_port is None:
+        has_no_port = self._grpc_port is None  # the gRPC port defaults to the HTTP port
+        if request.is_durable or has_no_port:
             return self.links
         call = request.call
         if call.target_port:
@@ -116,7 +123,7 @@ class LocalApp:
         return self.links if is_for_link else self._get_http1_client(listener)
 
     def on_connection_refused(self, request: Request) -> float:
-        """Return the seconds to wait before the request is requeued.
+        """Update the app's health after a refused connection, and return the seconds to wait before the requeue.
 
         Only the probed port decides about health. Another may never open, and its calls must not stop all others.
         """
@@ -149,6 +156,7 @@ class LocalApp:
             if port.service == settings.service and port.may_use_mesh and port.selects(settings.instance, labels)
         }
         own_ports = {settings.port, settings.admin_port, settings.dns_port, *settings.intercept, *settings.host_ports}
+        # A remote caller must never reach the sidecar's own ports. 0 is a port name that the pod does not have.
         self._exposed_ports = numbers - own_ports - {0, CAPTURE_PORT}
 
     def _find_listener(self, request: Request) -> _Listener:

@@ -1,8 +1,12 @@
-"""`/v1/requests/<id>`: returns or streams the state of a durable call, returns its result, or cancels the call.
+"""`/v1/requests/<id>`: returns or streams the state of a job, returns its result, or cancels the call.
 
 Calls are recorded in the store, which all instances of the service share. Accepted calls are written in background
 batches, so that no call waits for the store. During a store outage, the sidecar can still report the calls that it
 accepted itself as pending.
+
+A job has two records. The caller's `RequestRecord` names the callee, and later holds the result. The callee's
+`JobRecord` has the state and the progress. A stored result is final, unless the job was *reopened* by a dead-letter
+replay or a new submission with the same ID.
 """
 
 import asyncio
@@ -58,11 +62,11 @@ logger = logging.getLogger(__name__)
 
 REQUESTS_PATH_PREFIX = b"/v1/requests/"
 MAX_UNRECORDED_CALLS = 100_000
-"""Maximum number of accepted durable calls waiting to be written to the store. Above it, the oldest are dropped."""
+"""Maximum number of accepted jobs waiting to be written to the store. Above it, the oldest are dropped."""
 MAX_RECORDED_CALLS = 10_000
-"""Number of durable calls that stay in memory after they are written to the store, in case it loses data."""
+"""Number of jobs that stay in memory after they are written to the store, in case it loses data."""
 PENDING_CALL_TTL_SECONDS = 14 * 24 * 3600.0
-"""How long the store keeps the record of a durable call that has no result yet.
+"""How long the store keeps the record of a job that has no result yet.
 
 It exceeds the longest possible delivery delay plus the time for all retries.
 """
@@ -92,7 +96,7 @@ class _AcceptedCall(Struct, frozen=True):
 
 
 class RequestsApi:
-    """Handles `/v1/requests/<id>`: status queries and cancellations of durable calls.
+    """Handles `/v1/requests/<id>`: status queries and cancellations of jobs.
 
     `ApiRouter` authorizes DELETE requests before they reach this class.
 
@@ -140,7 +144,7 @@ class RequestsApi:
             stream.abort("the sidecar is stopping")
 
     def on_accepted(self, request: Request, callee: str) -> None:
-        """Record a durable call that the broker or the spool has accepted."""
+        """Record a job that the broker or the spool has accepted."""
         self._job_writer.put_accepted(request, callee)
         self._unrecorded_calls[request.id] = _AcceptedCall(callee, request.durable.accepted_ms)
         if len(self._unrecorded_calls) > MAX_UNRECORDED_CALLS:
@@ -188,6 +192,7 @@ class RequestsApi:
         exchange.respond(response)
 
     async def _look_up_record(self, call_id: str) -> RequestRecord | None:
+        """Read the caller's record, and read it again if another instance may be about to write it."""
         record = await self._read_record(call_id)
         if record is None and not self.get_callee(call_id):
             await asyncio.sleep(LOOKUP_RETRY_SECONDS)
@@ -269,6 +274,7 @@ class RequestsApi:
         return job if job.is_reopened and not has_ended_again else None
 
     async def _read_job(self, call_id: str, callee: str) -> JobRecord:
+        """Return the job's record, including an acceptance that this sidecar has not written to the store yet."""
         acceptance = self._job_writer.get(callee, self._service, call_id)
         job = await self._store.get_job(callee, self._service, call_id)
         if acceptance is not None:
@@ -346,7 +352,8 @@ class RequestsApi:
                 for callee, call_ids in call_ids_by_service.items():
                     await self._store.record_accepted(self._service, callee, call_ids, PENDING_CALL_TTL_SECONDS)
             except StoreFullError:
-                # Results are still stored. A record that is written after its result has expired would stay pending.
+                # A full store still accepts results. If a job's acceptance were written after its result had expired,
+                # the job would appear pending. So give up on the jobs that are older than half of a result's lifetime.
                 cutoff_ms = self._clock.mesh_ms() - self._result_ttl * 1000 / 2
                 self._stop_recording(self._list_unrecorded_before(cutoff_ms))
                 return False

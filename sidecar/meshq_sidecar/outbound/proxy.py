@@ -293,6 +293,8 @@ class OutboundProxy:
         cross_origin = self._is_foreign_origin(origin, self._domain) if origin else is_cross_site(headers)
         if check_host and host and not cross_origin:
             cross_origin = self._is_foreign_origin(f"http://{host}", self._domain)
+        # A browser sends certain headers only after a successful CORS preflight, and preflights are rejected here. A
+        # request with such a header therefore comes from an app that has copied its own caller's `Origin`.
         if cross_origin and (is_preflight(exchange.request.method, headers) or not has_preflighted_header(headers)):
             raise problem_error(
                 Code.DENIED,

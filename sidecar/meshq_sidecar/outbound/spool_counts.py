@@ -14,7 +14,7 @@ If there are more, the counts are too low until those messages have been forward
 
 
 class SpoolCounts:
-    """Counts the spooled durable calls per topic, which the load report provides to the autoscaler.
+    """Counts the spooled jobs per topic, which the load report provides to the autoscaler.
 
     Events are not counted, because their subscribers are unknown here. Delayed messages are not counted, because they
     are not due yet. Create this object before any record is read from the spool.

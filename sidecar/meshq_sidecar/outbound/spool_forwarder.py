@@ -242,7 +242,9 @@ class SpoolForwarder:
         while True:
             for _ in range(MAX_SENDS_PER_ITERATION):
                 while (record := self._spool.read_next()) is None:
-                    self._spool_changed.set()  # for `drain`: the last records may have been suspended or corrupt
+                    # Wake `drain` before waiting, because skipping suspended or corrupt records may have ended the
+                    # backlog.
+                    self._spool_changed.set()
                     self._spool_changed.clear()
                     await self._spool_changed.wait()
                 await self._send(_Attempt(record, get_ordering_scopes(record.publication)))
