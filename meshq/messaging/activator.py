@@ -2,6 +2,8 @@
 
 The activation is broadcast through the registry immediately. If the registry is unavailable, it is dropped: the
 broker's queue statistics show the same messages a few seconds later.
+
+A *topic* is one major version of a service.
 """
 
 from contextlib import suppress

@@ -1,4 +1,7 @@
-"""Combines the items of one event loop iteration, because the servers' cost per message limits throughput."""
+"""Batches the items of one event loop iteration, because the cost per message or round trip limits throughput.
+
+`Batcher` is for items that are sent and forgotten, and `BatchedOperation` for items whose callers await a result.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -40,7 +43,9 @@ class Batcher(Generic[KeyT, ItemT]):
         self._max_items = max_items
         self._should_linger = should_linger
         self._batches: dict[_Batch[KeyT, ItemT], None] = {}
+        """All unsent batches, as an ordered set."""
         self._open_batches: dict[KeyT, _Batch[KeyT, ItemT]] = {}
+        """For each destination, the unsent batch that still accepts items."""
         self._is_scheduled = False
 
     @property
@@ -49,7 +54,7 @@ class Batcher(Generic[KeyT, ItemT]):
         return not self._batches
 
     def add(self, destination: KeyT, item: ItemT, size_bytes: int = 0, max_items: int = 0) -> bool:
-        """Add an item, and return whether its batch is now full. `max_items` overrides the batcher's limit."""
+        """Add an item, and return whether its batch is now full. A nonzero `max_items` overrides the default."""
         batch = self._open_batches.get(destination)
         if batch is None or batch.size_bytes + size_bytes > MAX_BATCH_BYTES:
             batch = _Batch(destination)
@@ -113,6 +118,7 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
         self._tasks = tasks
         self._max_items = max_items
         self._unsent: dict[KeyT, list[_Submission[ItemT, ResultT]]] = {}
+        """A destination has an entry, possibly empty, for as long as its `_send_all` task runs."""
 
     def submit(self, destination: KeyT, item: ItemT, size_bytes: int = 0) -> asyncio.Future[ResultT]:
         """Add an item. It is left out if the returned future is cancelled before its batch starts."""

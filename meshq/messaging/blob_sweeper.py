@@ -1,4 +1,10 @@
-"""Deletes the stored bodies that no message needs any more (docs/internals/claim-check.md, "The sweep")."""
+"""Deletes the stored bodies that no message needs any more (docs/internals/claim-check.md, "The sweep").
+
+A large body is kept in an object store, and its message carries only a reference. If such an object is left behind, the
+broker cannot be asked whether a message still refers to it. So once an hour, one instance of the writing service
+deletes the objects that are older than the retention, provided that all queues in which their messages could be are
+*quiet*: empty now, and in the previous sweep. If in doubt, it keeps the object.
+"""
 
 import asyncio
 import logging
@@ -22,8 +28,10 @@ FIRST_SWEEP_SECONDS = 60.0
 """The time from startup to the first sweep. It is short, because a service that scales to zero may not run for long."""
 SWEEP_INTERVAL_SECONDS = 3600.0
 QUIET_SECONDS = 0.9 * SWEEP_INTERVAL_SECONDS
-"""Queues must be empty in two sweeps this far apart, because a message in flight or between retries is in neither."""
+"""Queues must be empty in two sweeps this far apart, because one sweep misses messages in flight or between retries."""
 QUIET_RECORD_TTL_SECONDS = 7 * 86400.0
+_NOT_EMPTY = 0
+"""Stored in place of the time since which queues have been empty. The store calls any such number an offset."""
 
 
 class _BlobGroup(NamedTuple):
@@ -32,6 +40,7 @@ class _BlobGroup(NamedTuple):
     kind: str
     recipient: str
     may_be_delayed: bool
+    """Whether the objects are young enough for their messages to be in a delay queue or an event log."""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -75,7 +84,7 @@ class BlobSweeper:
                 continue
             group = _BlobGroup(key.kind, key.recipient, may_be_delayed=age < DEFAULT_RETENTION_SECONDS)
             if group not in is_unused:
-                is_unused[group] = await self._has_been_quiet(group)
+                is_unused[group] = await self._record_and_check_quiet(group)
             if is_unused[group]:
                 await self.blob_store.delete(info.key)
                 deleted_count += 1
@@ -84,12 +93,12 @@ class BlobSweeper:
         if deleted_count or kept_count:
             logger.info("deleted %d expired objects, and kept %d that a message may need", deleted_count, kept_count)
 
-    async def _has_been_quiet(self, group: _BlobGroup) -> bool:
-        """Return whether the queues that could hold such a message are empty, and were in the previous sweep."""
+    async def _record_and_check_quiet(self, group: _BlobGroup) -> bool:
+        """Record since when the group's queues have been empty, and return whether that is `QUIET_SECONDS` or more."""
         name = f"sweep:meshq.{self.service}.{group.kind}.{group.recipient}.{group.may_be_delayed:d}"
         now = self.clock.mesh_ms() // 1000
         is_empty = await self._are_queues_empty(group)
-        empty_since = 0
+        empty_since = _NOT_EMPTY
         if is_empty:
             empty_since = await self.store.get_offset(name) or now
         await self.store.put_offset(name, empty_since, QUIET_RECORD_TTL_SECONDS)
@@ -108,7 +117,8 @@ class BlobSweeper:
             if kind == BlobKind.EVENT:
                 queues.add(topology.log_queue(recipient))
         all_stats = await self.get_queue_stats([*queues, topology.LOST_QUEUE])
-        # A queue is also omitted if the broker is disconnected. This one always exists.
+        # The statistics omit queues that do not exist, and all queues while the broker is disconnected. The queue of
+        # unroutable messages always exists, so its absence shows that the result cannot be trusted.
         if not any(stats.queue == topology.LOST_QUEUE for stats in all_stats):
             logger.warning(
                 "keeping expired objects, because the broker does not report the length of %s", topology.LOST_QUEUE

@@ -1,4 +1,9 @@
-"""The entry point for every call and job from an app, the gateway, the control API or `meshq call`."""
+"""The entry point for every call and job from an app, the gateway, the control API or `meshq call`.
+
+A *job* is a call that is stored durably and run later; its `Call.durable` is set. `Caller._start` finds the route,
+assigns the ID and hands the call to the middleware stack (stacks.py). `Caller._finish` awaits the outcome and responds
+to the client. Until the first registry snapshot arrives, a route lookup over the broker may come first.
+"""
 
 import asyncio
 import logging
@@ -34,20 +39,23 @@ class _Client:
         self.on_response = on_response
         self.is_connected = True
         self.task: asyncio.Task[None] | None = None
-        """The task that waits for a response. A job's acceptance continues without its client."""
+        """The task to cancel on a disconnect. None for a job without `wait`, which is sent regardless."""
 
     def disconnect(self) -> None:
         self.is_connected = False
-        if self.task is not None:  # a task that is cancelled before its first step could not clean up
+        # The cancellation is deferred, because a task that is cancelled before its first step cannot clean up.
+        if self.task is not None:
             self.task.get_loop().call_soon(self.task.cancel)
 
 
 class _CallIdentity(Struct, frozen=True):
-    """A call's ID and, for a job, the `proof` and the `submission` of its `DurableOptions`."""
+    """A call's ID. The other fields are set only for a job."""
 
     id: str
     proof: str = ""
+    """The secret from which a job's ID is derived. It shows the receiver that the message is entitled to that ID."""
     submission: str = ""
+    """A random value that tells apart the submissions of a job with an idempotency key, which share an ID."""
 
 
 class Caller:
@@ -89,7 +97,7 @@ class Caller:
         return client.disconnect
 
     async def call_captured(self, call: Call) -> HttpResponse:
-        """Send a captured call in the current task, and return its response.
+        """Send a call that was captured on its way to a Kubernetes Service, and await its response in this task.
 
         Raises:
             CallWithdrawnError: The call has left the mesh.
@@ -169,7 +177,7 @@ class Caller:
         secret = self.sender.broker.secret
         proof = self.sender.random_bytes(16).hex()
         submission = ""
-        # The content of a stream is still unknown, so it cannot be told from a reuse of its key.
+        # A shared ID depends on the body's hash, which is not known yet for a streamed body.
         if call.stream is None and call.idempotency_key is not None:
             unidentified = OutboundCall(id="", call=call, route=route, started_at=0.0)
             request = build_job_request(unidentified, job, caller, now_ms=0)

@@ -1,4 +1,9 @@
-"""Writes to the job history in the background, and cancels jobs."""
+"""Writes to the job history in the background, and cancels jobs.
+
+The store keeps one *history* of job records for each pair of a called service and a caller. The caller writes an
+`Accept` when it has sent a job. The instance that runs the job writes a `Claim` to start it, and `Report`s of its
+state. A cancellation only marks the record, where that instance finds it.
+"""
 
 import asyncio
 import logging
@@ -44,6 +49,7 @@ class JobWriter:
         self._unwritten: defaultdict[tuple[str, str], dict[str, Accept | Report]] = defaultdict(dict)
         """Maps (service, caller) to the updates by job ID."""
         self._lost_until_ms: dict[tuple[str, str], int] = {}
+        """For each history, the creation time of the newest job whose update was dropped, until the store has it."""
         self._flush_loop = FlushLoop("write the job history", self._unwritten, self._flush, FLUSH_INTERVAL_SECONDS)
 
     async def close(self) -> None:
@@ -64,7 +70,7 @@ class JobWriter:
         self._flush_loop.wake()
 
     def put_accepted(self, request: Request, callee: str) -> None:
-        """Queue the caller's record of a durable call that the broker or the spool has accepted."""
+        """Queue the caller's record of a job that the broker or the spool has accepted."""
         created_ms = request.durable.accepted_ms
         delay_ms = request.durable.delay_seconds * 1000
         acceptance = Accept(
@@ -88,6 +94,7 @@ class JobWriter:
         Raises:
             StoreUnavailableError: The updates are not retried.
         """
+        # A job's queued update is older than its claim or report, so it must reach the store first.
         job_ids = [job_id for job_id, update in updates.items() if isinstance(update, Claim | Report)]
         await self.write_earlier(service, caller, job_ids)
         return await self._store.update_jobs(service, caller, updates)
@@ -121,6 +128,7 @@ class JobWriter:
         batch = {job_id: updates[job_id] for job_id in job_ids if job_id in updates}
         service, caller = history
         await self._store.update_jobs(service, caller, batch, lost_until_ms)
+        # Only what was written is removed: `put` may have stored newer values during the write.
         if self._lost_until_ms.get(history) == lost_until_ms:
             del self._lost_until_ms[history]
         for job_id, update in batch.items():
@@ -157,7 +165,7 @@ async def cancel_job(store: Store, service: str, caller: str, job_id: str, cance
         store: The store.
         service: The called service.
         caller: The calling service.
-        job_id: The ID of the durable call.
+        job_id: The ID of the job.
         cancelled_by: `CANCELLED_BY_CALLER`, or `CANCELLED_BY_OPERATOR`, in which case the caller's callback is invoked.
 
     Raises:
@@ -203,7 +211,7 @@ async def cancel_jobs(store: Store, jobs: Iterable[Job | JobRef], cancelled_by: 
 
 
 async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> None:
-    """Mark durable calls as cancelled because their messages are being removed from the queue.
+    """Mark jobs as cancelled because their messages are being removed from the queue.
 
     Their callers find that result at the status URL. Callbacks are not invoked.
 

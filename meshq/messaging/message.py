@@ -1,4 +1,4 @@
-"""The immutable messages that pass through the outbound stacks."""
+"""The immutable messages that pass through the outbound middleware (stacks.py), and the requests built from them."""
 
 from enum import Enum
 
@@ -28,8 +28,11 @@ class OutboundCall(Struct, frozen=True, kw_only=True):
     mirror_topic: str = ""
     """The topic that receives a copy, if any."""
     proof: str = ""
+    """The secret from which a job's ID is derived. It shows the receiver that the message is entitled to that ID."""
     submission: str = ""
+    """A random value that tells apart the submissions of a job with an idempotency key, which share an ID."""
     lineage: Lineage | None = None
+    """The parent and root of a job that another job has sent."""
 
 
 def get_timeout_ms(message: OutboundCall, now_ms: int) -> int:
@@ -44,7 +47,7 @@ def get_timeout_ms(message: OutboundCall, now_ms: int) -> int:
 
 
 def build_call_request(message: OutboundCall, caller: str, now_ms: int, timeout_ms: int, number: int) -> Request:
-    """Return the first copy of a request-reply call, which has the caller's `number`."""
+    """Return the request of a request-reply call. `number` tells this transmission from later resends."""
     call = message.call
     options = CallOptions(
         needs_grant=True,

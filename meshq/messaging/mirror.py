@@ -2,7 +2,7 @@
 
 A mirrored request has its own ID, the `mirrored` flag and no reply address. It is sent once; if that fails, it is
 dropped and counted. It therefore never delays the original call and never uses the spool. A request-reply call is
-mirrored after it is sent, with the same deadline. A durable call is mirrored once it is accepted.
+mirrored after it is sent, with the same deadline. A job is mirrored once it is accepted.
 """
 
 import asyncio
@@ -107,7 +107,7 @@ def _count(sender: Sender, is_sent: bool) -> None:
 
 
 DURABLE_MIRROR_TTL_MS = 60_000
-"""Time to live of the mirrored copy of a durable call that has no deadline."""
+"""Time to live of the mirrored copy of a job that has no deadline."""
 
 
 def build_mirror_request(request: Request, message_id: str) -> Request:

@@ -14,6 +14,7 @@ class KeyLocks:
 
     def __init__(self) -> None:
         self._lines: dict[Hashable, dict[asyncio.Future[None], None]] = {}
+        """For each key, an ordered set with one future per task: the first has the lock, and the others wait."""
 
     def hold(self, key: Hashable) -> AbstractAsyncContextManager[None]:
         """Return the key's lock, for one `async with` block. The key None needs no lock."""

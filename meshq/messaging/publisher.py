@@ -54,7 +54,9 @@ class Publisher:
         self._clock = clock
         self._unavailable_since = None if broker.state.can_publish else clock.monotonic()
         self._waiting_for_capacity: dict[asyncio.Future[None], None] = {}
+        """One future for each message that got FULL, oldest first. Resolving it ends the backoff early."""
         self._waiting_for_retry: dict[asyncio.Future[None], None] = {}
+        """The same for all other outcomes. These are woken early only at the end of an outage."""
         broker.on_state_change(self._on_broker_state)
 
     def publish_once(
@@ -112,19 +114,19 @@ class Publisher:
         if max_seconds <= 0:
             return False
         if outcome is PublishOutcome.FULL:
-            line = self._waiting_for_capacity
-            seconds = backoff_seconds(retry_count if line else 0, MIN_FULL_BACKOFF_SECONDS, MAX_FULL_BACKOFF_SECONDS)
+            waiters = self._waiting_for_capacity
+            seconds = backoff_seconds(retry_count if waiters else 0, MIN_FULL_BACKOFF_SECONDS, MAX_FULL_BACKOFF_SECONDS)
         else:
-            line = self._waiting_for_retry
+            waiters = self._waiting_for_retry
             seconds = backoff_seconds(retry_count, retry.min_backoff_seconds, retry.max_backoff_seconds)
         if self._unavailable_since is not None:
             seconds = OUTAGE_BACKOFF_SECONDS
         woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        line[woken] = None
+        waiters[woken] = None
         try:
             await asyncio.wait([woken], timeout=min(seconds, max_seconds))
         finally:
-            line.pop(woken, None)
+            waiters.pop(woken, None)
         return woken.done() or seconds < max_seconds
 
     def _on_outcome(
@@ -133,6 +135,7 @@ class Publisher:
         resolve_future(future, outcome)
         if outcome is PublishOutcome.CONFIRMED:
             on_confirm()
+        # A finished message makes room for the one that has waited longest.
         if self._waiting_for_capacity and outcome is not PublishOutcome.FULL:
             woken = next(iter(self._waiting_for_capacity))
             del self._waiting_for_capacity[woken]

@@ -124,8 +124,10 @@ def _reply(sender: Sender, snapshot: Snapshot, lookup: Delivery) -> None:
     service = routing_key.partition(".")[0]
     reply_to = lookup.reply_to
     caller = parse_reply_service(reply_to)
-    # Otherwise a caller could use this service's broker permissions to publish to another service.
-    is_own_address = caller == lookup.user_id or sender.broker.user != sender.service
+    # The reply address must belong to the authenticated sender. Otherwise a caller could use this service's broker
+    # permissions to publish to another service. That can be checked only if broker users are named after services.
+    can_authenticate = sender.broker.user == sender.service
+    is_own_address = caller == lookup.user_id or not can_authenticate
     may_reply = caller and is_own_address and sender.denials.find(REPLIES_EXCHANGE, reply_to) is None
     if snapshot is EMPTY_SNAPSHOT or not may_reply:
         return

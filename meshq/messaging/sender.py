@@ -64,9 +64,9 @@ class Sender:
     journal: Journal = field(default_factory=Journal)
     tracer: Tracer | None = None
     inbox: int = 0
-    """The `Instance.inbox` of a sidecar; 0 for a tool that receives no calls."""
+    """The random number by which callers address this sidecar; 0 for a tool that receives no calls."""
     served_topics: tuple[str, ...] = ()
-    """The topics whose calls this instance receives."""
+    """The topics (major versions of the service) whose calls this instance receives."""
     claim_check: ClaimCheck = field(default_factory=ClaimCheck)
     """Stores the bodies of large durable messages. The default has no object store."""
     activate: Callable[[str], None] = noop
@@ -97,7 +97,7 @@ class Sender:
         return self.check_backlog(service, destination.queue) if destination.queue else None
 
     def record_demand(self, inner: SendCall, message: OutboundCall) -> Awaitable[HttpResponse]:
-        """A layer that records the use of a topic, and triggers scale from zero if the topic has no instance."""
+        """Pass a call to the handler `inner`, record the use of its topic, and trigger scale from zero if needed."""
         response = inner(message)
         route = message.route
         job = message.call.durable

@@ -1,4 +1,8 @@
-"""The layers through which an app's calls, jobs and events pass, in order."""
+"""The layers through which an app's calls, jobs and events pass, in order.
+
+A *layer* is a middleware function: it gets a message and `inner`, the next handler. `stack` chains layers, and skips
+None. A message passes through each list from top to bottom, and the comments give the reasons for that order.
+"""
 
 from collections.abc import Awaitable
 from functools import partial
@@ -30,7 +34,11 @@ def build_call_stack(
     divert_to_workers: Layer[OutboundCall, HttpResponse] | None = None,
     adopt_children: Layer[OutboundCall, HttpResponse] | None = None,
 ) -> SendCall:
-    """Return the handler for request-reply calls and jobs."""
+    """Return the handler for request-reply calls and jobs.
+
+    Three features are disabled by None: `record` records each accepted job, `divert_to_workers` takes over the messages
+    for external AMQP workers, and `adopt_children` links a job to the running job that sends it.
+    """
     require_queue = RequireQueue(get_queue_stats, sender.clock)
     publish_job: SendDurable = stack(
         # First, so that no body is uploaded for a delayed job whose queue is missing.
@@ -65,7 +73,8 @@ def build_call_stack(
     def by_kind(message: OutboundCall) -> Awaitable[HttpResponse]:
         if message.call.durable is not None:
             return send_job(message)
-        # Not in `parse_call`, after which the gateway can make a call a job, and the proxy drops a copied key.
+        # Only a job may have an ordering key. `parse_call` is too early to check that: afterwards, the gateway can
+        # still turn a call into a job, and the proxy can drop a key that the app has merely copied.
         if message.call.key:
             raise ProblemError(problems.ORDERING_NEEDS_JOB)
         return send_call(message)

@@ -1,4 +1,4 @@
-"""Tracks which topics an instance calls, for its usage reports to the registry."""
+"""Tracks which topics (major versions of services) an instance calls, for its usage reports to the registry."""
 
 MAX_TRACKED_TOPICS = 10_000
 """Maximum number of called topics that are tracked for usage reports.

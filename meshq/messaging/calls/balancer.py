@@ -1,4 +1,16 @@
-"""Tracks a caller's instances: which of them may take a call, which have capacity, and which are ejected."""
+"""Client-side load balancing: chooses the instance for a request-reply call.
+
+The candidates narrow in four steps:
+
+- *Ready*: the ready instances of the call's topic (a service's major version) in the registry snapshot.
+- *Peers*: the ready instances that the call's `Restriction` and the service's traffic split allow.
+- *Eligible*: the peers without the *ejected* ones, which fail far more often than the rest. With session affinity, only
+  the session's instance is eligible.
+- *Available*: the eligible instances that respond, and have room for another call from this caller.
+
+A call that finds no available instance waits in its topic's queue, from which an instance *claims* it, or at the
+caller. See client.py.
+"""
 
 import logging
 import math
@@ -34,11 +46,15 @@ class Restriction(NamedTuple):
     """What limits the instances that may take a call."""
 
     selector: Selector | None = None
+    """The versions that the call is addressed to."""
     draw: int = 0
-    """Selects the side of a split."""
+    """A number that selects one of the two subsets (*sides*) of a traffic split."""
     session: bytes = b""
+    """The key for session affinity; empty without affinity."""
     port: ServicePort | None = None
+    """The Kubernetes Service port to which the call was addressed, if the sidecar has captured it from there."""
     may_pass_through: bool = False
+    """Whether a captured call may leave the mesh and go to that Service. Otherwise it *fails closed*."""
 
 
 UNRESTRICTED = Restriction()
@@ -60,6 +76,7 @@ class Target:
 
     service: str
     inbox: int
+    """The random number by which callers address the instance's sidecar."""
     version: str = ""
     capacity: int = 1
     window: int = 1
@@ -69,20 +86,28 @@ class Target:
     ends a full window, and shrinks when a call is rejected, as in TCP slow start (RFC 5681, section 3.1).
     """
     call_count: int = 0
+    """The number of this caller's calls that the instance has now."""
     backoff_until: float = 0.0
     awaited_since: float = math.inf
-    """The monotonic time of the oldest message to which the instance has not responded."""
+    """The monotonic time of the oldest message to which the instance has not responded; infinity if there is none."""
     instance: Instance | None = None
     """None if the instance is missing from the snapshot."""
     health: Health = field(default_factory=Health)
     waiting: dict["PendingCall", None] = field(default_factory=dict)
     """The calls that wait at the caller until this instance or another has room, oldest first."""
     asked_at: float = -math.inf
-    """When the instance was told that calls are waiting, unless it has offered room since."""
+    """When the instance was last notified of `waiting` calls; minus infinity if a new call must notify it at once."""
 
     def is_available(self, now: float) -> bool:
         is_responsive = now - self.awaited_since <= OVERDUE_SECONDS
         return self.call_count < self.window and now >= self.backoff_until and is_responsive and not self.waiting
+
+    @property
+    def owes_response(self) -> bool:
+        return self.awaited_since < math.inf
+
+    def is_overdue(self, now: float) -> bool:
+        return now - self.awaited_since > OVERDUE_SECONDS
 
     def is_silent(self, now: float) -> bool:
         return now - self.awaited_since >= SILENT_SECONDS
@@ -140,6 +165,7 @@ class Balancer:
         if len(idle) == 1:
             return idle[0]
         first, second = random.sample(idle or available, 2)
+        # Compares call_count / capacity, without a division.
         return first if first.call_count * second.capacity <= second.call_count * first.capacity else second
 
     def list_eligible(self, topic: str, restriction: Restriction, now: float) -> list[Target]:
@@ -169,7 +195,9 @@ class Balancer:
         """Return whether an instance may take a call from the queue. The snapshot may not show yet that it is ready."""
         if restriction is UNRESTRICTED and not self._ejected:
             return True
-        if target.instance is None:  # its labels are unknown, but a call that fails closed has no other path
+        # The instance is not in the snapshot, so a captured call's Service may not select its pod. Such a call takes
+        # that risk only if the snapshot is stale and the call cannot pass through.
+        if target.instance is None:
             return restriction.port is None or (self._snapshot.stale and not restriction.may_pass_through)
         if target in self._list_ready(topic) or (restriction.session and self._list_peers(topic, restriction, now)):
             return target in self.list_eligible(topic, restriction, now)
@@ -195,7 +223,8 @@ class Balancer:
         peers = self._peers.get(group)
         if peers is None:
             eligibility = self._build_eligibility(topic, restriction, now)
-            # A stale snapshot cannot show that an instance has stopped, and none shows that it has lost the broker.
+            # Silent instances are excluded where the snapshot is not enough: a stale snapshot still lists stopped
+            # instances, and no snapshot shows that an instance has lost the broker.
             if self._snapshot.stale or restriction.may_pass_through:
                 ready = [target for target in ready if not target.is_silent(now)]
             peers = [
@@ -249,7 +278,7 @@ class Balancer:
 
     def list_ejected(self) -> tuple[str, ...]:
         """Return the value of `LoadReport.ejected`."""
-        self._forget_stopped_instances()
+        self._adopt_latest_snapshot()
         return tuple([f"{target.service}/{target.id}" for target in self._ejected])
 
     # --- instances ----------------------------------------------------------------------------------------------------
@@ -279,11 +308,13 @@ class Balancer:
         ]
 
     def list_awaited(self) -> list[Target]:
-        self._forget_stopped_instances()
-        return [target for target in self._targets.values() if target.awaited_since < math.inf]
+        """Return the instances that owe this caller a response."""
+        self._adopt_latest_snapshot()
+        return [target for target in self._targets.values() if target.owes_response]
 
     def _list_ready(self, topic: str) -> list[Target]:
-        self._forget_stopped_instances()
+        """Return a topic's ready instances. The first call for each snapshot creates or updates their targets."""
+        self._adopt_latest_snapshot()
         targets = self._ready_by_topic.get(topic)
         if targets is not None:
             return targets
@@ -307,7 +338,8 @@ class Balancer:
         self._ready_by_topic[topic] = targets
         return targets
 
-    def _forget_stopped_instances(self) -> None:
+    def _adopt_latest_snapshot(self) -> None:
+        """If the snapshot has changed, clear the caches and forget the instances that have stopped."""
         snapshot = self._snapshots.snapshot
         if snapshot is not self._snapshot:
             self._snapshot = snapshot

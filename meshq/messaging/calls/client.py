@@ -1,4 +1,17 @@
-"""The life of a request-reply call at its caller: one coroutine finds it a holder, and follows that to the response."""
+"""The caller's end of a request-reply call: one coroutine per call finds an instance and awaits its response.
+
+Only the caller decides which instance runs a call, so a call never runs twice unless the caller retries it. The
+instance that it appoints is the call's *holder*. There are three ways to find one:
+
+- The caller sends the call directly to an instance that has free capacity (the *fast path*).
+- It publishes a *copy* of the call to the called version's queue. The instance that consumes the copy sends a *claim*,
+  which the caller accepts with a *grant* or rejects with a *reset*.
+- If only some of that queue's consumers may take the call, it waits at the caller until one of them offers *room*.
+
+The caller then repeats the grant as a liveness *probe*, until the holder responds, *releases* (returns) the call, or is
+lost. A *captured* call, which the app had addressed to a Kubernetes Service, may also be *withdrawn* from the mesh in
+order to *pass through* to that Service.
+"""
 
 import math
 from collections.abc import Awaitable
@@ -161,10 +174,11 @@ class RequestReplyClient:
     # --- in the queue -------------------------------------------------------------------------------------------------
 
     async def _await_claim(self, call: PendingCall) -> HttpResponse | None:
-        """Keep a copy of the call in its queue until an instance claims it, and appoint that one if it is eligible.
+        """Keep a copy of the call in its queue until an instance claims it, and appoint the instance if eligible.
 
         A copy cannot start without a grant, so sending another one is always safe.
         """
+        # Copies have increasing numbers, so taking a new number invalidates all copies that were sent earlier.
         oldest_valid_copy = next(self._encoder.numbers) if call.is_sent else call.number
         copy = _Copy.DUE
         sent_count = 0
@@ -173,7 +187,7 @@ class RequestReplyClient:
                 if copy is _Copy.DUE and self._dispatcher.try_enqueue(call):
                     copy = _Copy.QUEUED
                     sent_count += 1
-                if call.restriction.port is not None:
+                if call.restriction.port is not None:  # a captured call checks regularly whether to reroute or withdraw
                     self._timers.wake_at(call, self._clock.monotonic() + WAITING_REPEAT_SECONDS)
                 event = await call.receive()
                 if isinstance(event, Signal):
@@ -185,7 +199,7 @@ class RequestReplyClient:
                         raise ProblemError(event)
                     case frames.Claim() if self._dispatcher.may_claim(call, event):
                         self._dispatcher.on_claim(call, event, oldest_valid_copy)
-                    case frames.Claim():
+                    case frames.Claim():  # by an instance that may not take the call, which now waits at the caller
                         self.inbox.send_reset(call.id, event.address)
                         break
                     case Signal.TIMER if copy is not _Copy.DUE and self._try_reroute(call):
@@ -214,6 +228,7 @@ class RequestReplyClient:
         return delay
 
     def _try_reroute(self, call: PendingCall) -> bool:
+        """Move a captured call that no instance may take to another major version. Return whether it has moved."""
         route = self._dispatcher.find_other_route(call)
         if route is None:
             return False
@@ -261,13 +276,13 @@ class RequestReplyClient:
             is_streaming = call.id in self.inbox.streams
             match event:
                 case Problem():
-                    is_unknown = event is DEADLINE_PASSED and not is_streaming and watch.is_suspect(now)
-                    if is_unknown and not call.is_idempotent:
+                    may_be_lost = event is DEADLINE_PASSED and not is_streaming and watch.is_suspect(now)
+                    if may_be_lost and not call.is_idempotent:
                         raise ProblemError(problems.explain_unknown_outcome(call))
                     raise ProblemError(event)
                 case _ if is_streaming:  # a stream detects losses itself, and cannot move to another holder
                     watch.heard_at = now
-                    call.probe_at = math.inf
+                    call.probe_at = math.inf  # no more probes
                 case frames.Claim():
                     self._dispatcher.on_claim(call, event, oldest_valid_copy=call.number)
                 case frames.CallFrame() if not call.is_held_at(event.address):
@@ -306,7 +321,8 @@ class RequestReplyClient:
                     _withdraw_if_asked(call)
 
     def _on_release(self, call: PendingCall, holder: Target, release: frames.Release) -> None:
-        if call.appointment is not None and call.appointment.copy is None:
+        was_sent_directly = call.appointment is not None and call.appointment.copy is None
+        if was_sent_directly:
             self._sender.metrics.count(f"fast_path_fallback:{release.reason.value}")
         match release.reason:
             case ReleaseReason.NOT_READY:
@@ -332,6 +348,9 @@ class RequestReplyClient:
 
 
 def _withdraw_if_asked(call: PendingCall) -> None:
-    """A copy that stays in the queue is harmless, because it cannot start without a grant."""
+    """Raise `CallWithdrawnError` if a captured call should leave the mesh.
+
+    A copy that stays in the queue is harmless, because it cannot start without a grant.
+    """
     if call.call.capture is not None and call.call.capture.should_withdraw():
         raise CallWithdrawnError

@@ -1,4 +1,12 @@
-"""Sends a call to an instance, directly or through its queue, and appoints that instance as its holder."""
+"""Sends a request-reply call to an instance, and appoints that instance as its *holder*, which alone may run it.
+
+A call reaches its holder in one of three ways, each with a section below:
+
+- Directly, in a batch to the instance's own queue. The message itself is the appointment.
+- As a *copy* in the shared queue. The instance that consumes the copy sends a *claim*, and the caller responds with a
+  *grant*, which appoints the instance, or with a *reset*, which makes it drop the copy.
+- After waiting at the caller, which notifies the instances that may take the call until one offers *room*.
+"""
 
 import math
 from functools import partial
@@ -54,6 +62,7 @@ class Dispatcher:
         )
         self._batch_count = 0
         self._batching_for: Target | None = None
+        """The instance whose batch is being filled. It is preferred for the next call."""
 
     # --- directly -----------------------------------------------------------------------------------------------------
 
@@ -104,7 +113,8 @@ class Dispatcher:
     # --- through the queue --------------------------------------------------------------------------------------------
 
     def may_use_queue(self, call: PendingCall) -> bool:
-        if not self._inbox.can_send_frames:  # the queue's rules for an outage apply
+        # Without the broker, no instance can be asked for room. The queue's `Outbox` handles the outage.
+        if not self._inbox.can_send_frames:
             return True
         return self._balancer.may_share_queue(call.route.topic, call.restriction, self._clock.monotonic())
 
@@ -176,6 +186,7 @@ class Dispatcher:
                 self.send_directly(call, target, now)
                 call.post(Signal.APPOINTED)
         self._batcher.flush()
+        # Once no call waits, the next one must notify the instance without delay.
         target.asked_at = now if target.waiting else -math.inf
         self._inbox.send_frame(target, frames.Waiting(count=len(target.waiting)))
 
@@ -207,6 +218,7 @@ class Dispatcher:
         self._timers.wake_at(call, now + FIRST_PROBE_SECONDS)
 
     def send_grant(self, call: PendingCall, now: float) -> None:
+        """Send the holder its grant. A repeated grant is a probe, which asks for the state of the call."""
         if call.holder is not None and call.appointment is not None:
             call.holder.on_sent(now)
             grant = frames.Grant(id=call.id, address=_get_address(call, call.appointment), copy=call.appointment.copy)
@@ -217,8 +229,11 @@ class Dispatcher:
         appointment = call.appointment
         if call.id in self._inbox.streams:
             self._inbox.streams[call.id].reset(CALLER_GONE)
-        elif appointment is not None and (appointment.copy is not None or call.batch is not None):
-            self._inbox.send_reset(call.id, _get_address(call, appointment))
+        elif appointment is not None:
+            was_claimed = appointment.copy is not None
+            was_sent_directly = call.batch is not None
+            if was_claimed or was_sent_directly:
+                self._inbox.send_reset(call.id, _get_address(call, appointment))
 
 
 def _get_address(call: PendingCall, appointment: Appointment) -> CallAddress:

@@ -1,4 +1,9 @@
-"""Turns a routed call into a pending one, and keeps its encoded request up to date for each copy."""
+"""Encodes a routed request-reply call, and builds the `PendingCall` that tracks it.
+
+A call may be published several times, for example after the broker has lost it. Each such *copy* gets a higher number,
+by which the caller recognizes obsolete ones. An *appointment*, which allows one instance to run the call, is numbered
+from the same sequence.
+"""
 
 from itertools import count
 
@@ -49,7 +54,9 @@ class CallEncoder:
         if call.stream is not None:
             request = _with_streamed_body(request, call.stream)
 
-        # Nobody has chosen the default timeout for an upload of any size, or for an app that is unaware of the mesh.
+        # The default timeout would cut off a long upload, and an open-ended call: gRPC, or a call from an app that is
+        # unaware of the mesh. Unless a timeout was set explicitly, theirs is therefore extended while they make
+        # progress (timers.py), and the request carries no deadline.
         is_open_ended = request.is_open_ended
         is_upload = call.stream is not None and not call.stream.is_tunnel
         has_own_timeout = call.timeout_ms or route.timeout_ms or call.deadline_ms
@@ -76,6 +83,7 @@ class CallEncoder:
         )
 
     def _get_restriction(self, message: OutboundCall) -> Restriction:
+        """Return what limits the choice of an instance: version selector, traffic split, session and Service port."""
         call = message.call
         policy = self._sender.snapshots.snapshot.get_policy(call.address.service)
         port = call.address.port
@@ -83,6 +91,7 @@ class CallEncoder:
         if not affinity and port is not None and port.has_affinity:
             affinity = CLIENT_AFFINITY
         session = get_session(affinity, call, self._sender.instance)
+        # Calls with the same sticky header or session get the same draw, and so the same side of a traffic split.
         sticky_header = get_header(call.headers, policy.sticky.encode()) if policy.sticky else None
         sticky_value = sticky_header or session
         return Restriction(

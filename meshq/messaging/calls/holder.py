@@ -1,4 +1,13 @@
-"""The instance's end of the call protocol: it claims queued calls, and replies to the calls that it holds."""
+"""The called instance's end of the request-reply protocol.
+
+An instance may run a call only after the caller has appointed it as the call's *holder*. A call that was sent directly
+is its own appointment. For a *copy* of a call from the shared queue, the instance sends the caller a *claim*, and gets
+a *grant* (the appointment) or a *reset* (drop the copy). A later reset cancels the call.
+
+The holder ends its appointment with a reply, or with a *release*, which returns the call to the caller. Any of these
+messages can be lost, so the caller repeats its grant as a *probe*. The holder then reports that the call is running, or
+repeats its reply or release. A `Ledger` of past appointments ensures that none starts twice.
+"""
 
 import asyncio
 from collections import OrderedDict
@@ -96,7 +105,7 @@ class ClaimFailedError(Exception):
 
 
 class Holder:
-    """Applies `decide_grant` for one instance.
+    """Tracks the claims and appointments of one instance.
 
     Only the broker user that has sent a call can grant it, cancel it, or redirect its reply. The buffers of its
     streams are charged to `budget`.
@@ -117,6 +126,7 @@ class Holder:
         self._kept_replies: OrderedDict[AppointmentKey, _KeptReply] = OrderedDict()
         self._kept_bytes = 0
         self._silent_addresses: set[str] = set()
+        """The reply addresses of callers that have not responded to a claim in time, or sent any frame since."""
         self._late_claims: dict[str, _LateClaims] = {}
 
     # --- becoming the holder ------------------------------------------------------------------------------------------
@@ -131,8 +141,8 @@ class Holder:
     async def claim(self, origin: Origin, request: Request, on_reset: Callable[[], None]) -> Hold | None:
         """Ask the caller of a queued copy for its appointment. Return None if the copy is to be dropped.
 
-        A silent caller must not block the queue, so its copy is dropped. If the caller reads the claim later, its grant
-        is released. If it has lost its reply queue, it resends the call anyway.
+        A silent caller must not block the queue, so its copy is dropped. The call is not lost: a caller that grants the
+        claim later gets a release and resends the call, and a caller that has lost its reply queue resends it anyway.
 
         Raises:
             ClaimFailedError: This sidecar cannot publish the claim.
@@ -191,7 +201,7 @@ class Holder:
                         del records[record]
                 else:
                     await asyncio.sleep(CLAIM_TIMEOUT_SECONDS)
-                # The time counts only while no claim comes or goes, although this sidecar's own connection works.
+                # The time limit restarts if claims were added or confirmed, or if this sidecar was disconnected.
                 was_connected = could_publish and self._sender.broker.state.can_publish
                 if len(records) != count or not was_connected:
                     ends_at = self._clock.monotonic() + UNREACHABLE_CALLER_SECONDS
@@ -266,8 +276,10 @@ class Holder:
         self.peers.send_reply(reply_to, encode(frames.Pong(service=self._sender.service, inbox=self._sender.inbox)))
 
     def on_frame(self, frame: frames.CallFrame, origin: Origin) -> None:
+        """Handle a caller's grant, reset or stream frame, unless it is forged or meant for another instance."""
         key = origin.service, frame.id, frame.address.number
         hold = self._holds.get(key)
+        # A grant has the number of the new appointment, and names the claimed copy separately.
         copy = frame.copy if isinstance(frame, frames.Grant) else frame.address.number
         claim = None if copy is None else self._claims.get((origin.service, frame.id, copy))
         if frame.address != self._get_address(frame.address.number):
@@ -292,7 +304,7 @@ class Holder:
             case frames.Reset() if claim is not None:
                 resolve_future(claim.hold, result=None)
             case frames.Reset() if self._ledger.get_status(key) is Status.UNSEEN:
-                self._ledger.end(key)  # it has overtaken its call
+                self._ledger.end(key)  # the reset has arrived before its call, which must then not start
 
     def _on_grant(self, grant: frames.Grant, key: AppointmentKey, origin: Origin, claim: _Claim | None) -> None:
         decision = decide_grant(self._ledger.get_status(key), has_copy=claim is not None)
@@ -302,11 +314,13 @@ class Holder:
         if decision is GrantDecision.RUNNING:
             self.peers.send_reply(origin.reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
         elif decision is GrantDecision.RELEASE:
+            # The call never arrived, or its copy was dropped. The ledger now keeps it from starting later.
             self.release(self._start(key, origin, noop), ReleaseReason.LOST)
         elif decision is GrantDecision.REPEAT_REPLY:
             self._repeat_reply(grant, key, origin.reply_to)
 
     def _repeat_reply(self, grant: frames.Grant, key: AppointmentKey, reply_to: str) -> None:
+        """Respond to a probe of an ended appointment. A reply is repeated only to the service that first got it."""
         kept = self._kept_replies.get(key)
         now = self._clock.monotonic()
         if kept is None or parse_reply_service(kept.reply_to) != parse_reply_service(reply_to):
@@ -323,6 +337,7 @@ class Holder:
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send_room(self, reply_to: str, count: int) -> None:
+        """Invite a caller to send `count` of the calls that are waiting there."""
         self.peers.send_reply(
             reply_to, encode(frames.Room(service=self._sender.service, inbox=self._sender.inbox, count=count))
         )

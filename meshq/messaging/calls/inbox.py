@@ -1,4 +1,14 @@
-"""An instance's reply queue: authenticates what arrives there, and passes it to the call or the job that awaits it."""
+"""An instance's reply queue: authenticates what arrives there, and passes it to the call or the job that awaits it.
+
+Each sidecar has one exclusive reply queue. It receives:
+
+- Responses, and *frames* (the protocol's control and stream records), from the instances that this sidecar calls. Most
+  become events for the call's coroutine in client.py. A call's *holder* is the instance appointed to run it.
+- Replies from external AMQP workers.
+- Calls and frames from this sidecar's own callers, which are passed on to `serve`.
+
+Other sidecars address the queue by a service name and a random number, which is the `inbox` in their records.
+"""
 
 import asyncio
 import logging
@@ -47,7 +57,10 @@ class ExpectedReplies(NamedTuple):
 
 
 def format_return_id(service: str, inbox: int, batch: int = 0) -> str:
-    """Return the ID of a message to one instance, by which `Inbox.on_unroutable` recognizes it. No call ID has a "#"."""
+    """Return the ID of a message to one instance, by which `Inbox.on_unroutable` recognizes it.
+
+    `batch` is the serial number of a batch of calls, or 0 for a message with only frames. No call ID has a "#".
+    """
     return f"{service}#{inbox}#{batch}"
 
 
@@ -108,6 +121,7 @@ class Inbox:
         return ExpectedReplies(replies.get, close)
 
     def remember_service(self, service: str) -> None:
+        """Record that this sidecar calls `service`, and may therefore send it resets."""
         if service not in self._called_services:
             if len(self._called_services) >= MAX_CALLED_SERVICES:
                 self._called_services.clear()
@@ -126,6 +140,7 @@ class Inbox:
         self.peers.send(PeerAddress(CALLS_EXCHANGE, routing_key, return_id), encode(frame))
 
     def send_reset(self, call_id: str, address: CallAddress) -> None:
+        """Make an instance drop or cancel a call."""
         self.send_frame(address, frames.Reset(id=call_id, address=address, from_caller=True, error=CALLER_GONE))
 
     # --- messages -----------------------------------------------------------------------------------------------------
@@ -185,7 +200,8 @@ class Inbox:
             service = call.service
         # The control plane may reply to a job or a route lookup on a service's behalf.
         is_expected_user = user_id == service or (call is None and user_id == OPERATOR_NAME)
-        if not service or reply.id in self.streams:
+        is_awaited = service != "" and reply.id not in self.streams
+        if not is_awaited:
             self._metrics.count("late_reply")
         elif self._verifies_sender and not is_expected_user:
             logger.warning(
@@ -223,7 +239,7 @@ class Inbox:
             if is_holder or isinstance(frame, frames.Claim):
                 call.post(frame)
                 return
-        # Nothing here awaits the frame, so stop its sender, unless that has ended the call itself.
+        # Nothing here awaits the frame, so reset the call at the instance, unless the frame itself ends the call.
         if not isinstance(frame, frames.Reset | frames.Release) and service in self._called_services:
             self.send_reset(frame.id, frame.address)
 
@@ -305,6 +321,7 @@ class Inbox:
             call.post(Signal.DISCONNECTED)
 
     def on_rejected(self, exchange: str, routing_key: str, reason: str) -> None:
+        """Cache a denied destination, and fail the calls to it. An empty `routing_key` denies the whole exchange."""
         for call in self._calls:  # one permission covers a topic's queue and its instances
             if call.holder is not None and routing_key == fast_path_routing_key(call.route.topic, call.holder.inbox):
                 routing_key = call_routing_key(call.route.topic)

@@ -1,4 +1,9 @@
-"""Publishes calls to their queues, and lets them wait in order while the broker accepts no messages."""
+"""Publishes calls to their queues, and lets them wait in order while the broker accepts no messages.
+
+A call that cannot be published is listed in `blocked_calls`, and its coroutine waits. The blocked calls are woken,
+oldest first, when the broker recovers. They are also woken once the outage has lasted `MAX_OUTAGE_WAIT_SECONDS`, so
+that those that were never sent can fail.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -11,6 +16,7 @@ from meshq.messaging.publisher import MAX_OUTAGE_WAIT_SECONDS
 from meshq.messaging.sender import Sender
 
 TIMER_RESOLUTION_SECONDS = 0.002
+"""How early a timer may fire. A call that is woken that early must still give up."""
 
 
 class Outbox:
@@ -19,6 +25,7 @@ class Outbox:
     def __init__(self, sender: Sender) -> None:
         self._sender = sender
         self._blocked_since: float | None = None
+        """The monotonic time at which the broker stopped accepting messages; None while it accepts them."""
         self.blocked_calls: dict[AwaitedCall, None] = {}
         """Oldest first."""
 
@@ -27,7 +34,7 @@ class Outbox:
         self._on_broker_state(self._sender.broker.state)
 
     def try_publish(self, call: AwaitedCall, build_publication: Callable[[int], Publication]) -> bool:
-        """Publish a call, or return False. It then gets `Signal.BROKER_CHANGED` when it should try again.
+        """Publish a call, and return whether it was sent. If not, it should try again on `Signal.BROKER_CHANGED`.
 
         Args:
             call: The call. If it stops trying, it must be passed to `forget`.

@@ -1,4 +1,8 @@
-"""Sends replies and frames to the reply queues of other sidecars."""
+"""Sends replies and frames to the reply queues of other sidecars.
+
+A *record* is one encoded reply or frame (a control message of the call protocol). A broker message carries several. A
+sidecar has one `PeerSender` as a caller, whose messages carry its reply address, and one as a called instance.
+"""
 
 import asyncio
 from collections import deque
@@ -31,7 +35,7 @@ _OwnedRecord = tuple[bytes, object]
 class PeerSender:
     """Batches records per recipient, and buffers them while the broker is unavailable.
 
-    Records are not confirmed. If one is lost, the caller's next probe causes it to be sent again.
+    Records are not confirmed. If one is lost, the caller's periodic probe of its call causes it to be resent.
     """
 
     def __init__(self, sender: Sender, *, is_caller: bool) -> None:

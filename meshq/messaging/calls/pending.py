@@ -1,4 +1,9 @@
-"""A call at its caller, and the events for which its coroutine waits."""
+"""The caller's state for one request-reply call, and the events for which the call's coroutine waits.
+
+The reply queue and the timers `post` events to a call, and its coroutine (client.py) `receive`s them in order. A call's
+*holder* is the one instance that the caller has appointed to run it. Until it has a holder, the call waits as a *copy*
+in a broker queue, or at the caller for an instance to offer *room* (free capacity).
+"""
 
 import asyncio
 from enum import Enum, auto
@@ -27,8 +32,8 @@ class Signal(Enum):
 
     TIMER = auto()
     APPOINTED = auto()  # an instance has offered room, and the call has been sent to it
-    BROKER_CHANGED = auto()
-    BROKER_WORKS = auto()  # it has just delivered a message
+    BROKER_CHANGED = auto()  # a call that could not be published should try again
+    BROKER_WORKS = auto()  # the broker has just delivered a message
     UNROUTABLE = auto()  # a copy for the call's queue has reached no queue
     RETURNED = auto()  # the call was sent directly, and has certainly not reached its holder
     HOLDER_UNREACHABLE = auto()  # the holder's queue is missing
@@ -87,17 +92,20 @@ class PendingCall(AwaitedCall, kw_only=True):
     restriction: Restriction
     is_idempotent: bool
     is_open_ended: bool
-    """See `Request.is_open_ended`."""
+    """Whether the call is exempt from the default timeouts once it has started, as gRPC calls are."""
     is_timeout_extensible: bool
     """Whether the timeout restarts whenever the request's upload makes progress, or while an open-ended call runs."""
     number: int
     """The number of the latest copy."""
     crash_count: int = 0
+    """The number of attempts that have ended without a response, for example because the holder was lost."""
     holder: Target | None = None
     appointment: Appointment | None = None
+    """Identifies the choice of `holder` in frames. Both are set and cleared together."""
     batch: int | None = None
     """The serial number of the message that has carried the call directly to `holder`."""
     probe_at: float = 0.0
+    """The monotonic time from which the call gets `Signal.TIMER` at every tick."""
     awaited_targets: list[Target] | None = None
     """While the call waits at its caller instead of in its queue, the instances that may offer it room."""
 
@@ -129,11 +137,12 @@ class PendingCall(AwaitedCall, kw_only=True):
         return request
 
     def count_crash(self, reported_count: int = 0) -> None:
-        """Prepare the next attempt. The holder may have reported more crashes than this one."""
+        """Count a crash, and encode the next attempt. `reported_count` is the holder's total, which may be higher."""
         self.crash_count = max(reported_count, self.crash_count + 1)
         request = self.decode_request()
         self.encoded_message = encode(replace(request, attempt=request.attempt + 1, crash_count=self.crash_count))
 
     def count_selector_miss(self) -> None:
+        """Record in the request that an instance has returned it because its version does not match the selector."""
         request = self.decode_request()
         self.encoded_message = encode(replace(request, selector_misses=request.selector_misses + 1))

@@ -28,6 +28,7 @@ def explain_blocked_broker(state: BrokerState) -> Problem:
 
 def explain_timeout(call: PendingCall, sender: Sender) -> Problem:
     cause = sender.broker.state.error or _describe_missing_instances(call.service, sender.snapshots.snapshot)
+    # Without a holder (an instance that was appointed to run it), the call is not running anywhere.
     return Problem(Code.DEADLINE, describe_timeout(call, cause), retryable=call.is_idempotent or call.holder is None)
 
 

@@ -1,4 +1,8 @@
-"""Records the outcomes of calls, for outlier detection, the golden metrics and the load reports that drive autoscaling."""
+"""Records the outcomes of a caller's request-reply calls.
+
+They feed outlier detection (`Balancer`), load shedding (`CallTable`), the golden metrics (requests, failures and
+latency) and the load reports that drive autoscaling. A call's *holder* is the instance that was appointed to run it.
+"""
 
 from collections import Counter
 from dataclasses import dataclass
@@ -67,7 +71,10 @@ class CallStats:
             self._balancer.record_outcome(call.holder, call.route.topic, call.restriction, has_failed=True, now=now)
 
     def record_failure(self, call: PendingCall, code: Code) -> None:
-        """Count a call that got no reply in the golden metrics, for the release that held it. No holder counts it."""
+        """Count a call that got no reply in the golden metrics, under its holder's version if it has a holder.
+
+        Calls that get a reply are counted by the instance that replies.
+        """
         now = self._clock.monotonic()
         topic = call.route.topic
         version = "" if call.holder is None else call.holder.version

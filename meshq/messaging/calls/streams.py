@@ -3,6 +3,10 @@
 The broker may lose a frame whenever either sidecar reconnects. Frames are therefore numbered and acknowledged, and are
 retransmitted from the first unacknowledged one (go-back-N). Credits limit how far a writer can be ahead of its reader.
 docs/internals/streaming.md describes the protocol.
+
+A response is a `Head` frame, `Data` frames and an `End` frame; a request body has no `Head`. Each `Ack` carries the
+number of frames received and the *credit*: the total number of body bytes that the writer may have sent. A `Stream`
+with something to send wakes its `StreamEndpoint`, which collects the frames of all streams and publishes them.
 """
 
 import asyncio
@@ -101,9 +105,11 @@ class Stream:
 
         self._outgoing_body: BodyStream | None = None
         self._credit = 0 if endpoint.is_caller else MIN_WINDOW_BYTES
+        """The credit from the peer. A response may start at once, and a request body only when it is asked for."""
         self._next_sequence = 0
         self._acked_count = 0
         self._retained_bytes = 0
+        """The size of `_unacked_frames` and `_unsent_frames` together."""
         self._bulk_in_transit = 0
         self._unacked_frames: deque[bytes] = deque()
         self._unsent_frames: deque[bytes] = deque()
@@ -114,6 +120,7 @@ class Stream:
         self._max_incoming_bytes: int | None = None
         self._received_count = 0
         self._granted_bytes = MIN_WINDOW_BYTES if endpoint.is_caller else 0
+        """The credit that this side has given the peer."""
         self._granted_at = self.last_progress_at
         self._window = MIN_WINDOW_BYTES
         self._owes_ack = False
@@ -227,6 +234,7 @@ class Stream:
             self._grant_credit()
 
     def _grant_credit(self) -> None:
+        """Once the reader has used half of the window, adapt the window to its speed and send new credit."""
         body = self._incoming_body
         endpoint = self._endpoint
         if body is None or body.is_closed or self._granted_bytes - body.read_bytes > self._window // 2:
@@ -286,7 +294,8 @@ class Stream:
             else:  # it was about to be retransmitted
                 encoded_frame = self._unsent_frames.popleft()
             self._add_retained(-len(encoded_frame))
-        if self._has_sent_end and self._acked_count == self._next_sequence and not self._endpoint.is_caller:
+        is_body_delivered = self._has_sent_end and self._acked_count == self._next_sequence
+        if is_body_delivered and not self._endpoint.is_caller:
             self._close(reason="")
             return
         if credit > self._credit:
@@ -357,6 +366,7 @@ class Stream:
         return min(body.buffered_bytes, self._credit - body.read_bytes, room, endpoint.max_frame_bytes)
 
     def send_next_frame(self) -> None:
+        """Send one frame: the oldest unsent one, or else a new one from the outgoing body."""
         body = self._outgoing_body
         if not self._unsent_frames and body is not None and self._peek() is not _NextFrame.NONE:
             if data := body.read(self._get_sendable_bytes(body)):
@@ -451,6 +461,7 @@ class Stream:
         )
 
     def _close(self, reason: str) -> None:
+        """Close this side. `reason` is that of a reset, or "" if the whole response has been transferred."""
         if self.is_closed:
             return
         self.is_closed = True
@@ -576,7 +587,7 @@ class StreamEndpoint:
         return max(1, min(MAX_FRAME_BYTES, max_message_bytes - FRAME_OVERHEAD_BYTES))
 
     def send_encoded(self, peer: Peer, encoded_frame: bytes) -> None:
-        self._schedule_flush()  # first, so that the frames that it collects join this batch
+        self._schedule_flush()  # before the batcher's own flush, so that the streams' frames join this batch
         self._batcher.add(peer, encoded_frame, len(encoded_frame))
 
     def charge(self, body: BodyStream) -> None:
@@ -615,7 +626,7 @@ class StreamEndpoint:
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
-        self._is_flush_scheduled = True  # the frames that this flush collects need no other one
+        self._is_flush_scheduled = True  # keeps the frames that are collected here from scheduling another flush
         try:
             if self._publish_blocked() and self._own_address:
                 self._collect_frames()

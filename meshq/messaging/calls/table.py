@@ -125,6 +125,7 @@ class CallTable(DeadlineTable[CallT]):
         self._clock = clock
         self._count_by_service: Counter[str] = Counter()
         self._load_shedders: dict[str, LoadShedder] | None = None
+        """By service; None while load shedding is disabled."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline = math.inf
 
@@ -159,6 +160,7 @@ class CallTable(DeadlineTable[CallT]):
             self._load_shedders[call.service].record_reply(call.started_at, now)
 
     def release(self, call: CallT) -> None:
+        """End an admitted call. Until then it counts against its service's share, even if it has left the table."""
         self.pop(call.id)
         self._count_by_service[call.service] -= 1
         if not self._count_by_service[call.service]:

@@ -1,4 +1,13 @@
-"""When a call probes its holder, when it gives the holder up, and when it times out."""
+"""The caller's timers for request-reply calls: probes, pings and timeouts.
+
+A caller appoints one instance to run each call. That instance is the call's *holder*. The broker does not report that a
+holder has died, so the caller detects that itself:
+
+- `CallTimers` wakes the call's coroutine (client.py) periodically. The coroutine then *probes* the holder: it sends a
+  frame to which a live holder responds with the state of the call.
+- `HolderWatch` decides when a holder that does not respond counts as lost, so that the call is retried or fails.
+- An unresponsive instance that holds no call gets no probes. It is *pinged* instead, to detect its recovery.
+"""
 
 import asyncio
 import math
@@ -10,7 +19,7 @@ from msgspec import Struct
 
 from meshq.core.protocol import frames
 from meshq.core.registry.capture import ServicePort
-from meshq.messaging.calls.balancer import OVERDUE_SECONDS, Balancer, Target
+from meshq.messaging.calls.balancer import Balancer, Target
 from meshq.messaging.calls.inbox import Inbox
 from meshq.messaging.calls.outbox import Outbox
 from meshq.messaging.calls.pending import DEADLINE_PASSED, PendingCall, Signal
@@ -20,21 +29,25 @@ from meshq.messaging.sender import Sender
 PROBE_SECONDS = 0.25
 """The interval between two probes of a holder that has not replied. It is also the tick of the probe timer."""
 FIRST_PROBE_SECONDS = 0.1
-"""The minimum age of an appointment at its first probe."""
+"""The minimum time from appointing a holder to its first probe."""
 RUNNING_PROBE_SECONDS = 0.75
-"""The minimum interval after the holder has reported the call as running."""
+"""The minimum time until the next probe, after the holder has reported the call as running."""
 WAITING_REPEAT_SECONDS = 0.75
-"""The minimum interval at which a call that waits at its caller looks for instances again, and reminds them."""
+"""The minimum interval at which a waiting call without a holder looks for an instance again."""
+
+_NO_PROGRESS = -math.inf
+"""The time of the last progress of a call that has made none."""
 
 
 class HolderTimeouts(NamedTuple):
     """After how many seconds a holder counts as lost."""
 
     unreachable: float
-    """If its queue is missing."""
+    """Since the broker reported that the holder's reply queue is missing."""
     silent: float
+    """Since the holder's last response."""
     reconnect: float
-    """The minimum after this sidecar has lost a broker node, because the holder may still be leaving the same node."""
+    """A grace period after a broker failure at this sidecar, from which the holder may still be recovering too."""
 
 
 RETRY_TIMEOUTS = HolderTimeouts(unreachable=0.25, silent=3.0, reconnect=3.0)
@@ -44,18 +57,21 @@ FAILURE_TIMEOUTS = HolderTimeouts(unreachable=7.0, silent=20.0, reconnect=10.0)
 
 
 class HolderWatch(Struct):
-    """The failure detector for one appointment. Times are monotonic."""
+    """The failure detector for one holder of one call. Times are monotonic."""
 
     heard_at: float
+    """When the holder last responded, or was appointed."""
     unreachable_since: float = math.inf
+    """When the holder's queue was first reported missing; infinity if that has not happened since `heard_at`."""
     interrupted_at: float = -math.inf
-    """The last time at which this sidecar's own broker connection could not be relied on."""
+    """When this sidecar's own broker connection was last unreliable; minus infinity if it never was."""
 
     def on_heard(self, now: float) -> None:
         self.heard_at = now
         self.unreachable_since = math.inf
 
     def is_suspect(self, now: float) -> bool:
+        """Return whether there are signs that the holder has failed, even if it does not count as lost yet."""
         return self.unreachable_since < now or now - self.heard_at >= RETRY_TIMEOUTS.silent
 
     def is_lost(self, now: float, *, may_retry: bool) -> bool:
@@ -95,10 +111,19 @@ class CallTimers:
         self._schedule_tick()
 
     def on_deadline(self, call: PendingCall) -> None:
-        """End a call whose timeout has passed, unless the timeout restarts with its progress."""
+        """Handle a call that has expired and left the table: time it out, or put it back with a later deadline.
+
+        An extensible timeout counts from the call's last progress, instead of from its start.
+        """
         now = self._clock.monotonic()
         if call.is_timeout_extensible:
-            deadline = self._get_last_progress(call, now) + call.timeout_ms / 1000
+            if call.is_open_ended and call.holder is not None:
+                # An open-ended call, such as a gRPC stream, may run for any time once it has a holder. Its timeout
+                # then limits only the length of a broker outage, so it counts from the start of the outage.
+                last_progress_at = now if self._sender.has_broker else self._outbox.record_outage()
+            else:
+                last_progress_at = self._get_last_upload_progress(call, now)
+            deadline = last_progress_at + call.timeout_ms / 1000
             if deadline > now:
                 with suppress(CallTableFullError):
                     self._calls.add(call.id, deadline, len(call.encoded_message), call)
@@ -106,14 +131,15 @@ class CallTimers:
                     return
         call.post(DEADLINE_PASSED)
 
-    def _get_last_progress(self, call: PendingCall, now: float) -> float:
-        if call.is_open_ended and call.holder is not None:  # the timeout limits the wait for one, or for the broker
-            return now if self._sender.has_broker else self._outbox.record_outage()
+    def _get_last_upload_progress(self, call: PendingCall, now: float) -> float:
+        """Return the monotonic time at which the call's streamed request body last made progress."""
         stream = self._inbox.streams.get(call.id)
         if stream is None:
-            return -math.inf
-        body = call.call.stream  # a pause of its client is limited by the stream's idle timeout
-        return now if body is not None and body.is_starved else stream.last_progress_at
+            return _NO_PROGRESS
+        body = call.call.stream
+        # Waiting for the client's data counts as progress, because the stream's idle timeout limits that wait.
+        is_waiting_for_client = body is not None and body.is_starved
+        return now if is_waiting_for_client else stream.last_progress_at
 
     def _wake_for_resend(self, call_id: str) -> None:
         call = self._calls.get(call_id)
@@ -126,33 +152,49 @@ class CallTimers:
             asyncio.get_running_loop().call_later(PROBE_SECONDS, self._tick)
 
     def _tick(self) -> None:
-        """Wake the calls whose probe is due, and ping each silent instance that holds none."""
+        """Wake calls and ping instances. The timer keeps running while any call or instance needs it."""
         self._is_tick_scheduled = False
         now = self._clock.monotonic()
         self._balancer.refresh()
-        waiting_ports: dict[ServicePort, None] = {}
+        ports_to_check = self._wake_due_calls(now)
+        self._ping_unresponsive_instances()
+        if self._inbox.can_send_frames:
+            for port in ports_to_check:
+                self._ping_pods(port, now)
+
+    def _wake_due_calls(self, now: float) -> list[ServicePort]:
+        """Wake the calls that are due, and return the Kubernetes Service ports whose pods should be pinged.
+
+        A *captured* call was addressed to such a port, and diverted into the mesh. While it has no holder, it may be
+        allowed to *pass through* to the Service instead, so its caller must learn whether the mesh reaches the pods.
+        """
+        ports_to_check: dict[ServicePort, None] = {}
         for call in self._calls:
-            port = call.restriction.port
-            if call.holder is None and call.awaited_targets is None and port is None:
-                continue  # it waits in its queue, and has no reason to leave
+            captured_port = call.restriction.port
+            needs_probe = call.holder is not None
+            waits_at_caller = call.awaited_targets is not None
+            if not needs_probe and not waits_at_caller and captured_port is None:
+                continue  # an ordinary call in a broker queue has nothing to do until an instance takes it
             self._schedule_tick()
             if now >= call.probe_at:
                 call.post(Signal.TIMER)
-                if call.holder is None and call.restriction.may_pass_through and port is not None:
-                    waiting_ports[port] = None
+                may_pass_through = call.holder is None and call.restriction.may_pass_through
+                if may_pass_through and captured_port is not None:
+                    ports_to_check[captured_port] = None
+        return list(ports_to_check)
+
+    def _ping_unresponsive_instances(self) -> None:
         for target in self._balancer.list_awaited():
             self._schedule_tick()
-            if not target.call_count and self._inbox.can_send_frames:
+            is_probed_by_calls = target.call_count != 0
+            if not is_probed_by_calls and self._inbox.can_send_frames:
                 self.ping(target)
-        if self._inbox.can_send_frames:
-            for port in waiting_ports:
-                self._ping_pods(port, now)
 
     def _ping_pods(self, port: ServicePort, now: float) -> None:
         """Find out whether calls wait because a Service's pods are busy, or because they are unreachable."""
         targets = self._balancer.list_pods(port)
-        if targets and all(now - target.awaited_since <= OVERDUE_SECONDS for target in targets):
-            targets = [random.choice(targets)]  # one response is enough
+        if targets and not any(target.is_overdue(now) for target in targets):
+            targets = [random.choice(targets)]  # one response proves that the Service is reachable
         for target in targets:
-            if target.awaited_since == math.inf:
+            if not target.owes_response:
                 self.ping(target)

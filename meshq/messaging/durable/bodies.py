@@ -1,4 +1,8 @@
-"""The sender's side of the claim check (docs/internals/claim-check.md)."""
+"""The sender's side of the claim check: a large body goes to the object store, and its message carries a reference.
+
+A *layer* is a middleware function: it gets a message and `inner`, the next handler. This one deletes the object again
+if the message is certain not to be delivered. See docs/internals/claim-check.md.
+"""
 
 from msgspec.structs import replace
 
@@ -37,7 +41,7 @@ class StoreLargeBody:
                         blob = await self._claim_check.upload(self._make_key(message), stream)
         if blob is None:
             return await inner(message)
-        # The upload does not count as queue wait.
+        # The time of acceptance is reset, so that the upload is not measured as time spent in the queue.
         request = replace(request, body=None).with_delivery(blob=blob, accepted_ms=self._sender.clock.mesh_ms())
         try:
             acceptance = await inner(replace(message, request=request, stream=None))
@@ -50,9 +54,13 @@ class StoreLargeBody:
         return acceptance
 
     def _make_key(self, message: DurableMessage) -> BlobKey:
+        """Return the object's key, whose last part is a secret token."""
         if message.request.event:
             return self._claim_check.make_key(BlobKind.EVENT, message.topic, message.request.id)
         key = make_call_key(self._sender.service, self._sender.broker.secret, message.service, message.request.id)
-        if message.request.durable.submission:  # deleting its body must not affect the job's other submissions
+        # Submissions with the same idempotency key share a job ID. Each gets its own object, so that deleting one body
+        # does not affect the others.
+        if message.request.durable.submission:
             key = key._replace(token=message.request.durable.submission)
+        # The suffix marks an object that the mirrored copy of the job needs too.
         return key._replace(token=key.token + MIRRORED_SUFFIX) if message.mirror_topic else key

@@ -1,4 +1,8 @@
-"""Moves the bodies of large durable messages to and from the object store (docs/internals/claim-check.md)."""
+"""Moves the bodies of large durable messages to and from the object store (docs/internals/claim-check.md).
+
+This is the claim check pattern: the message carries only a `BlobRef`. An object that is not deleted here is left to the
+hourly sweep (blob_sweeper.py).
+"""
 
 import asyncio
 import logging
@@ -132,6 +136,10 @@ class ClaimCheck:
             self.delete_later(ref.key)
 
     def _is_own_result(self, ref: BlobRef, callee: str, call_id: str) -> bool:
+        """Return whether the key names a result of this call, written by the callee or by this service.
+
+        The callee supplies the reference. Unchecked, it could make this service read or delete any other object.
+        """
         key = BlobKey.parse(ref.key)
         return any(
             key.belongs_to(writer, BlobKind.RESULT, self._service, call_id) for writer in (callee, self._service)

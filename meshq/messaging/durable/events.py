@@ -281,6 +281,7 @@ async def _build_batch_response(
     body = json.dumps({"topic": topic, "events": rows}, ensure_ascii=False).encode() + b"\n"
     if problems and len(problems) == len(rows):
         rejection = problems[0].as_response()
+        # Joins the two JSON objects, so that the error's body also has `topic` and `events`.
         merged_object = rejection.body.removesuffix(b"}") + b", " + body.removeprefix(b"{")
         return rejection._replace(body=merged_object)
     return HttpResponse(202, [_JSON_CONTENT_TYPE], body)

@@ -1,4 +1,8 @@
-"""The small layers of the stacks that send jobs and events, and the handler below them."""
+"""The small layers of the stacks that send jobs and events, and the handler below them.
+
+A *layer* is a middleware function: it gets a message and `inner`, the next handler. stacks.py chains the layers and
+binds their leading arguments. `publish` is the last handler of each chain.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -30,7 +34,8 @@ async def resend_unroutable(sender: Sender, inner: SendDurable, message: Durable
     started_at = sender.clock.monotonic()
     while (acceptance := await inner(message)) is Acceptance.UNROUTABLE:
         delay = sender.get_resend_delay(message.topic, started_at)
-        if delay is None or message.request.key:  # the next message with that key would overtake it
+        # A job with an ordering key is not resent, because the next job with that key could overtake it.
+        if delay is None or message.request.key:
             sender.metrics.count("unroutable")
             break
         sender.metrics.count("outbound_resent")
@@ -45,9 +50,10 @@ class ActivateSubscribers:
         self._sender = sender
         self._snapshot = sender.snapshots.snapshot
         self._queues_by_routing_key: dict[str, list[str]] = {}
+        """The subscription queues to activate, cached for `_snapshot`."""
 
     def __call__(self, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
-        if message.request.durable.delay_seconds:
+        if message.request.durable.delay_seconds:  # the subscribers are not needed yet
             return inner(message)
         snapshot = self._sender.snapshots.snapshot
         routing_key = message.destination.key

@@ -1,4 +1,8 @@
-"""Checks that the destination queue of a delayed message exists, before the message is published."""
+"""Checks that the destination queue of a delayed message exists, before the message is published.
+
+A delayed job first goes to a delay queue, so the broker confirms it even if its final queue is missing. Without this
+check, the client would get 202 for a job that turns out to be unroutable when it is due.
+"""
 
 import asyncio
 from collections.abc import Awaitable
@@ -23,7 +27,7 @@ class _Lookup(NamedTuple):
 
 
 class RequireQueue:
-    """A layer that looks up the queue of a delayed job, which the broker would report as unroutable too late."""
+    """Middleware that returns UNROUTABLE for a delayed job without a queue, and passes other jobs to `inner`."""
 
     def __init__(self, get_queue_stats: GetQueueStats, clock: Clock) -> None:
         self._get_queue_stats = get_queue_stats
@@ -55,8 +59,10 @@ class RequireQueue:
             async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
                 all_stats = await self._get_queue_stats((call_queue, queue))
         except (BrokerUnavailableError, TimeoutError):
+            # Expires at once, so only the jobs that are already waiting use this assumption.
             return _Lookup(exists=True, expires_at=self._clock.monotonic())
         queues = {stats.queue for stats in all_stats}
-        # A service declares its call queue last, so another queue is missing only if that one exists.
+        # A starting service declares its queue for request-reply calls last. Until that queue exists, the queue for
+        # jobs may still appear, so it does not count as missing.
         exists = queue in queues or call_queue not in queues
         return _Lookup(exists, expires_at=self._clock.monotonic() + CACHE_TTL_SECONDS)

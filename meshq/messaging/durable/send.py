@@ -1,4 +1,8 @@
-"""Hands a durable message to the broker or, if the broker does not accept it in time, to the spool."""
+"""Hands a durable message to the broker or, if the broker does not accept it in time, to the spool.
+
+A durable message is a job or an event. The *spool* is a buffer on the pod's disk, from which messages are forwarded to
+the broker later.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -109,7 +113,8 @@ class DurableSender:
         size = len(publication.body)
         max_size = self._broker.max_message_bytes
         # A message that returns to an external queue needs no headroom for the metadata of retries.
-        if max_size is not None and publication.encoded_properties is None and not fits_broker_limit(size, max_size):
+        needs_headroom = publication.encoded_properties is None
+        if max_size is not None and needs_headroom and not fits_broker_limit(size, max_size):
             raise ProblemError(request_too_large(size, max_size))
         with self._pending.reserve(size):
             if self._spool is None:
@@ -123,6 +128,7 @@ class DurableSender:
     async def _publish_or_spool(
         self, publication: Publication, key: str, spool: StoreAndForward
     ) -> Acceptance | Problem:
+        # Resolved by whichever comes first: the spool's outcome, or the broker's confirm, which can arrive late.
         stored: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         result = await self._publish(publication, key, partial(resolve_future, stored, Acceptance.CONFIRMED))
         if isinstance(result, Acceptance) or result.code not in (Code.UNAVAILABLE, Code.OVERLOADED):
@@ -144,6 +150,10 @@ class DurableSender:
     async def _publish(
         self, publication: Publication, key: str, on_confirm: Callable[[], None]
     ) -> Acceptance | Problem:
+        """Publish with retries, behind earlier messages with the same ordering `key` ("" for none).
+
+        A failure is returned, not raised, because an `unavailable` or `overloaded` message may still be spooled.
+        """
         outcomes = [PublishOutcome.FULL]  # applies if the time runs out behind other messages with this key
         try:
             with self._broker_time_limit:

@@ -38,10 +38,11 @@ ASYNC_APPLIED_HEADER = (b"Preference-Applied", b"respond-async")
 
 
 def check_job(sender: Sender, inner: SendCall, message: OutboundCall) -> Awaitable[HttpResponse]:
-    """Reject a job that no destination could accept."""
+    """Reject a job that no destination could accept, and pass any other to `inner`, the next handler."""
     call = message.call
     if call.stream is not None and call.stream.is_tunnel:
         raise ProblemError(WEBSOCKET_PROBLEM)
+    # An earlier handler has set `lineage` if this instance is running the parent job.
     if call.durable is not None and call.durable.parent and message.lineage is None:
         raise problem_error(Code.DENIED, "Meshq-Parent: only the instance that is running a job can send its children")
     if not sender.has_durable_queues():
@@ -62,6 +63,7 @@ class JobSubmitter:
         self._tasks = tasks
 
     def submit(self, message: OutboundCall) -> Awaitable[HttpResponse]:
+        """Send a job, and return its future response. Raise `ProblemError` if the job is rejected before it is sent."""
         sender = self._sender
         call = message.call
         topic = message.route.topic
@@ -125,10 +127,11 @@ class JobSubmitter:
         replies: ExpectedReplies,
         seconds: int,
     ) -> HttpResponse:
+        """Return the job's result if it arrives within `seconds`, and otherwise the response of `_build_receipt`."""
         reply = self._tasks.start(replies.get(), "wait for a result")
         try:
             await asyncio.wait([sending, reply], return_when=asyncio.FIRST_COMPLETED)
-            # A spooled job is forwarded later, when the reply queue may be gone.
+            # Only a confirmed job is awaited. A spooled job is forwarded later, when the reply queue may be gone.
             if not reply.done() and sending.result() is Acceptance.CONFIRMED:
                 # The time of an upload does not count as waiting.
                 elapsed = 0.0 if message.call.stream else self._sender.clock.monotonic() - message.started_at
@@ -149,6 +152,7 @@ class JobSubmitter:
 
 
 def _build_receipt(message: OutboundCall, acceptance: Acceptance | Problem) -> HttpResponse:
+    """Return 202 with the URL of the job's result, or the error if the job was not accepted."""
     if isinstance(acceptance, Problem):
         return acceptance.as_response()
     location = (b"Location", (REQUESTS_PATH + message.id).encode())

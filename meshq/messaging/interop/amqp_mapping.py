@@ -175,6 +175,7 @@ def decode_value(value: bytes) -> bytes:
 def _to_amqp_header_value(value: bytes) -> str | bytes:
     """Return the AMQP string or byte array for an HTTP header value: the reverse of `_encode_value`."""
     data = decode_value(value)
+    # Only a byte sequence that `_encode_value` could have produced is decoded. Any other value is literal text.
     if data == value or _encode_value(data) != value:
         return as_text(value)
     try:
@@ -336,6 +337,7 @@ def render_key(template: str, headers: Headers) -> str:
 
 
 def _resolve_placeholder(placeholder: str, headers: Headers, template_kind: str) -> bytes:
+    """Return the value of `header:<name>`, `type`, `id`, `key`, or `key:<n>`, the n-th word of the routing key."""
     if placeholder.startswith("header:"):
         name = placeholder.removeprefix("header:")
         candidates = (get_header(headers, alias) for alias in header_aliases(name.encode()))

@@ -1,4 +1,7 @@
-"""Converts native AMQP messages to dead letters, and restores them for destinations outside the mesh."""
+"""Converts native AMQP messages to dead letters, and restores them for destinations outside the mesh.
+
+A *native* message is a plain AMQP message of a client outside the mesh, as opposed to one in meshq's wire format.
+"""
 
 from hashlib import sha256
 from typing import NamedTuple

@@ -1,4 +1,7 @@
-"""Converts native AMQP messages, which can arrive in any queue, to requests."""
+"""Converts native AMQP messages, which can arrive in any queue, to requests.
+
+A *native* message is a plain AMQP message of a client outside the mesh, as opposed to one in meshq's wire format.
+"""
 
 from contextlib import suppress
 from hashlib import sha256

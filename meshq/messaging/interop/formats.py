@@ -1,4 +1,8 @@
-"""The formats of messages from external AMQP clients: native AMQP and Celery."""
+"""The formats of messages from external AMQP clients: native AMQP and Celery.
+
+Both classes implement `interfaces.format.Format`, which documents the methods. A sidecar uses one for each subscription
+to an external source, to turn messages into requests for its app, and responses into replies.
+"""
 
 from msgspec.structs import replace
 
@@ -144,6 +148,7 @@ class CeleryFormat(AmqpFormat):
     def encode_failure(self, request: Request, reply_to: str, problem: Problem) -> list[Publication]:
         replies = super().encode_failure(request, reply_to, problem)
         if self._may_reply(reply_to):
+            # The client of a Celery chain waits for the last task, so each following task is reported as failed too.
             chain = celery.chained_task_ids(request.body)
             replies += [self._encode(request, reply_to, problem, task_id) for task_id in chain]
         return replies

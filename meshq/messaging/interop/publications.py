@@ -27,7 +27,7 @@ from meshq.messaging.interop.amqp_mapping import (
 ORDERING_KEY_HEADER = "meshq-key"
 """The AMQP header that carries the ordering key in a native AMQP message."""
 DISCARD_REPLY_TO = f"{topology.NAME_PREFIX}nobody"
-"""The `reply_to` of a durable call to an external worker. No queue has this name, so replies are discarded.
+"""The `reply_to` of a job to an external worker. No queue has this name, so replies are discarded.
 
 The property cannot be omitted, because many workers fail on a message without it.
 """

@@ -1,6 +1,7 @@
 """The life of a request-reply call to an external AMQP worker: publish once, and await the reply or the deadline.
 
-Such a worker starts whatever it receives, without a grant. The call is therefore never resent, probed or cancelled.
+A sidecar asks the caller before it starts a queued call, but an external worker starts whatever it receives. The call
+is therefore never resent, because it might run twice, and it cannot be cancelled.
 """
 
 from collections.abc import Awaitable
@@ -25,7 +26,7 @@ from meshq.messaging.sender import Sender
 
 
 class WorkerClient:
-    """Sends calls to external workers, whose replies may have `max_reply_bytes`."""
+    """Sends calls to external workers, whose replies may have at most `max_reply_bytes`."""
 
     def __init__(self, sender: Sender, inbox: Inbox, outbox: Outbox, max_reply_bytes: int) -> None:
         self._sender = sender

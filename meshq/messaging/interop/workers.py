@@ -1,4 +1,11 @@
-"""Sends calls, jobs and events to external AMQP clients (MESHQ_CALL and MESHQ_PUBLISH)."""
+"""Sends calls, jobs and events to external AMQP clients (MESHQ_CALL and MESHQ_PUBLISH).
+
+An *external worker* is a plain AMQP or Celery consumer that is called like a service. An *event sink* is an external
+exchange or queue that receives one type of event.
+
+A *layer* is a middleware function: it gets a message and `inner`, the next handler. The two layers here convert and
+publish the messages for such destinations, and pass all others on.
+"""
 
 from collections.abc import Awaitable, Iterable
 from typing import Any, NamedTuple
@@ -59,7 +66,7 @@ class _NativeCall(NamedTuple):
 
 
 class DivertToWorkers:
-    """A layer that handles the calls and jobs for external workers, whose replies may have `max_reply_bytes`."""
+    """A layer for the calls and jobs to external workers, whose replies may have at most `max_reply_bytes`."""
 
     def __init__(
         self, sender: Sender, client: RequestReplyClient, durable_sender: DurableSender, max_reply_bytes: int
