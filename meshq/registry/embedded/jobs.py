@@ -20,9 +20,9 @@ class JobIndex:
         self._unfinished: dict[str, Job] = {}
         self._finished: dict[str, Job] = {}
         self._eviction_order: list[tuple[str, str]] = []
-        """The cursor and the name of each finished job, sorted."""
+        """The cursor (creation time and ID) and the name of each finished job, oldest first."""
         self.gaps: dict[tuple[str, str], HistoryGaps] = {}
-        """The gaps in the history of each service and caller."""
+        """For each (service, caller), the creation times up to which jobs are missing from the index."""
 
     def __contains__(self, name: str) -> bool:
         return name in self._unfinished or name in self._finished

@@ -1,4 +1,11 @@
-"""Instance leases of the embedded registry: visible states, expiry and eviction."""
+"""Instance leases of the embedded registry: visible states, expiry and eviction.
+
+Each heartbeat renews an instance's lease for one TTL. When the lease expires, a ready instance is shown as suspect. One
+TTL later it can be *evicted*, which shows it as down, and after `DOWN_RETENTION_MS` more it is removed.
+
+Missing heartbeats may be the fault of the network or the registry. So evictions are rate-limited, and are postponed
+while too many leases have expired (*self-preservation*), and for a *grace period* after an expired lease is renewed.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -155,6 +162,7 @@ class LeaseTable:
         """Renew the lease. Return whether its visible state changed, as it does if the instance was suspect or down."""
         grace_period_ms = EVICTION_GRACE_MS * self._ttl_ms // LEASE_TTL_MS
         service = lease.record.service
+        # Grace periods are spaced out, so that a flapping instance cannot block all evictions.
         next_grace_ms = self._grace_ends_ms.get(service, 0) + (GRACE_PERIOD_SPACING_FACTOR - 1) * grace_period_ms
         if now_ms >= max(lease.deadline_ms, next_grace_ms):
             self._grace_ends_ms[service] = now_ms + grace_period_ms
@@ -218,6 +226,7 @@ class LeaseTable:
             pause_expired = lease.clear_expired_pauses(now_ms)
             if lease.refresh_state(now_ms) or pause_expired:
                 changed_services.add(lease.record.service)
+        # A change time in the past is an eviction that is still due. It waits for the next rate limit window.
         next_eviction_slot_ms = self._eviction_window_end_ms if self._recent_evictions else NEVER_MS
         change_times = (
             at_ms

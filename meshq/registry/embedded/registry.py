@@ -1,6 +1,9 @@
 """An in-process registry for `meshq dev` and tests, which behaves like the Redis registry.
 
 An optional JSON file holds a `_SavedState`. Instances are not persisted, because they register again.
+
+`interfaces.Registry` documents the methods. There is no background task: operations call `_apply_due_changes` to expire
+leases and pauses, and `_note_change` to publish a change to readers.
 """
 
 import asyncio
@@ -248,6 +251,7 @@ class EmbeddedRegistry:
         return max(self._apply_due_changes(), self._policy_updated_ms.get(name, 0) + 1)
 
     def _write_policy_key(self, name: str, content: Policy | CaptureTable | None, updated_ms: int) -> None:
+        """Store a route policy or a capture table, which share one set of names as in Redis. None removes either."""
         self._policy_updated_ms[name] = updated_ms
         match content:
             case Policy():
@@ -393,6 +397,7 @@ class EmbeddedRegistry:
             self._note_change(record.service)
 
     def _set_pause(self, service: str, instance: str, pause: Pause | None, generation: int | None) -> bool:
+        """Set the instance's own pause, or the operator's if `generation` is None. Return False without a lease."""
         lease = self._get_lease(service, instance, generation)
         if lease is None:
             return False
@@ -424,6 +429,7 @@ class EmbeddedRegistry:
         )
 
     def _note_change(self, *services: str) -> None:
+        """Update the lowest ready versions of `services`, increase the revision, wake all readers and save the file."""
         for name in services:
             majors = self._majors.get(name, {})
             ready_instances = [

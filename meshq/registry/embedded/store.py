@@ -1,6 +1,6 @@
 """An in-process store for `meshq dev` and tests, which behaves like the Redis store.
 
-With a file, long-lived entries survive a restart and use no memory: responses, durable call records, results, job
+With a file, long-lived entries survive a restart and use no memory: responses, accepted jobs, results, job
 records and offsets. Claims and leases stay in memory, because their owners are in this process too. So does the index
 of the job history.
 Without a file, everything is in memory.
@@ -146,7 +146,7 @@ def _must_survive_crash(update: JobUpdate) -> bool:
 
 
 class _CallEntry(NamedTuple):
-    """The stored state of a durable call. Its result is kept until `until_ms`."""
+    """The stored state of a job. Its result is kept until `until_ms`."""
 
     callee: str
     status: int | None = None
@@ -194,7 +194,7 @@ class EmbeddedStore:
         self._used_bytes: Counter[str] = Counter()
         """The total size of the stored responses and results, by service."""
         self._tombstone_count = 0
-        """The number of durable call records that are kept after their result expires, to report that it has expired.
+        """The number of `_CallEntry` records that are kept after their result expires, to report that it has expired.
         """
         self._job_index = JobIndex(job_history_share(self._retention, other_jobs=0))
         self._file = None if path is None else KeyStore(path)
@@ -322,7 +322,7 @@ class EmbeddedStore:
         now_ms = self._clock.mesh_ms()
         if lost_until_ms:
             self._add_gaps(service, caller, HistoryGaps(missed_ms=lost_until_ms))
-        noteworthy = {}
+        records_for_writer = {}
         for job_id, update in updates.items():
             name = f"job:{service}:{caller}:{job_id}"
             stored = self._get(name, JobRecord)
@@ -330,19 +330,20 @@ class EmbeddedStore:
                 self._put_job(name, Job(job_id, service, caller, record), stored)
             record = record or stored
             if record and is_noteworthy(record, update):
-                noteworthy[job_id] = record
+                records_for_writer[job_id] = record
         for name, job in self._job_index.evict():
             self._add_gaps(job.service, job.caller, HistoryGaps(evicted_ms=job.record.created_ms))
             if not job.record.cancelled_by:
                 self._put(name, job.record, self._retention.evicted_job_ttl)
         if any(_must_survive_crash(update) for update in updates.values()):
             await self._sync()
-        return noteworthy
+        return records_for_writer
 
     def _put_job(self, name: str, job: Job, stored: JobRecord | None) -> None:
         """Store a job's record, and index it by the rules of lua/store/update_jobs.lua."""
         record = job.record
         index = self._job_index
+        # A cancellation keeps the longer TTL, because it must last until the message is delivered.
         is_settled = record.is_finished and not record.cancelled_by
         ttl_seconds = self._retention.finished_job_ttl if is_settled else self._retention.unfinished_job_ttl
         if record.is_finished:
@@ -351,11 +352,13 @@ class EmbeddedStore:
             is_indexed = not index.is_full
             if not is_indexed:
                 self._add_gaps(job.service, job.caller, HistoryGaps(missed_ms=record.created_ms))
-                if not (stored or record.lease_until_ms):  # a held job needs its record, which receives cancellations
+                # A running job needs its record even outside the index, because the record receives cancellations.
+                if not (stored or record.lease_until_ms):
                     return
         else:
             is_indexed = name in index
-            if not is_indexed and index.is_full and not record.lease_until_ms:  # it counts against no limit
+            # A waiting job outside the index counts against no limit, so its record must expire soon.
+            if not is_indexed and index.is_full and not record.lease_until_ms:
                 ttl_seconds = self._retention.evicted_job_ttl
         self._put(name, record, ttl_seconds, on_disk=True)
         if is_indexed:
@@ -471,7 +474,7 @@ class EmbeddedStore:
             case _Entry(_CallEntry(until_ms=result_expiry_ms), until_ms) if (
                 result_expiry_ms and until_ms != result_expiry_ms
             ):
-                self._tombstone_count += sign
+                self._tombstone_count += sign  # the record outlives its result
             case _Entry(JobRecord()) if sign < 0:
                 self._job_index.remove(name)
             case _Entry(HistoryGaps() as gaps):

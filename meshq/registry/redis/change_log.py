@@ -9,6 +9,9 @@ In a Redis cluster, a service's keys and the mesh-wide keys can be on different 
 If the append fails, this process retries it before its next query. Any other process that finds the mark also appends
 the change. Neither a lost reply nor a crashed process can therefore leave readers with a stale snapshot. A registration
 needs no mark, because the instance retries it until it succeeds.
+
+The *revision* increases with each change. The *epoch* is a random ID that changes when Redis has lost data. A *subject*
+names what has changed: a service or one instance. A *sweep* processes expired leases (leases.py).
 """
 
 import random
@@ -24,6 +27,8 @@ SWEEP_TIMEOUT_MS = 1000
 """Time that a process has to finish its sweep for expired leases before another process can take over."""
 MAX_INSTANCES_PER_ENTRY = 20
 """Maximum number of instances listed in one change-log entry. Above it, readers reread the whole service."""
+_NEVER = -1
+"""The time by which the Lua scripts mean that nothing is due."""
 _CHANGE_ID_PATTERN = re.compile(rb"[0-9]{1,16}-[0-9]{1,20}")
 
 
@@ -69,6 +74,7 @@ def format_subjects(service: str, instances: Sequence[str]) -> list[str]:
 
 
 def format_subject(service: str, instance: str) -> str:
+    """Return an instance's subject, or the whole service's if the ID contains whitespace, which separates subjects."""
     return service if any(character.isspace() for character in instance) else f"{service}/{instance}"
 
 
@@ -78,7 +84,7 @@ def parse_revision(change_id: str) -> int:
 
 def get_earliest_ms(times_ms: Iterable[int]) -> int:
     """Return the earliest time. As in the Lua scripts, -1 means "never"."""
-    return min((time_ms for time_ms in times_ms if time_ms >= 0), default=-1)
+    return min((time_ms for time_ms in times_ms if time_ms >= 0), default=_NEVER)
 
 
 class LogCursor(NamedTuple):
@@ -114,7 +120,7 @@ class ChangeLog:
             since: Position after which changes are listed. If None, no subjects are returned.
         """
         if self._unlogged_changes:
-            await self.append_change("again")
+            await self.append_change(op="again")  # retries the appends that have failed
         cursor = _NO_SUBJECTS if since is None else since
         args = (
             SWEEP_TIMEOUT_MS,
@@ -141,7 +147,7 @@ class ChangeLog:
     async def poll_revision(self, previous_state: MeshState) -> MeshState:
         """Return `previous_state` with the current change ID and registry epoch: the cheapest check for a change."""
         if self._unlogged_changes:
-            await self.append_change("again")
+            await self.append_change(op="again")  # retries the appends that have failed
         state_key = self._keys.state_key
         change_id, epoch = await self._script_runner.execute(
             RedisCommand(state_key, ("HMGET", state_key, "rev", "epoch"))
@@ -151,7 +157,9 @@ class ChangeLog:
             change_id=change_id.decode() if is_valid else "0-0", epoch=(epoch or b"").decode(errors="replace")
         )
 
-    async def append_change(self, op: str, subject: str = "", due_ms: int = -1, *, removed_service: str = "") -> int:
+    async def append_change(
+        self, op: str, subject: str = "", due_ms: int = _NEVER, *, removed_service: str = ""
+    ) -> int:
         """Append a change to the log, together with earlier changes that could not be appended.
 
         Args:
@@ -164,7 +172,7 @@ class ChangeLog:
             The new registry revision.
         """
         if subject:
-            self._unlogged_changes[subject] = get_earliest_ms((due_ms, self._unlogged_changes.get(subject, -1)))
+            self._unlogged_changes[subject] = get_earliest_ms((due_ms, self._unlogged_changes.get(subject, _NEVER)))
         unlogged_changes = dict(self._unlogged_changes)
         change_id = await self._run_script(
             "append_change", op, " ".join(unlogged_changes), get_earliest_ms(unlogged_changes.values()), removed_service
@@ -184,7 +192,7 @@ class ChangeLog:
             empty_services: Services without any data, which are removed from the list of services.
         """
         for subject in changed_subjects:
-            self._unlogged_changes.setdefault(subject, -1)
+            self._unlogged_changes.setdefault(subject, _NEVER)
         unlogged_changes = dict(self._unlogged_changes)
         await self._run_script(
             "finish_sweep", " ".join(unlogged_changes), due_ms, int(self_preservation), *empty_services

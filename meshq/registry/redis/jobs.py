@@ -11,6 +11,9 @@ access to their common jobs, and to no others. Keys, all prefixed with `meshq:<m
 
 There is no index by state or label. A listing scans in short pages instead, which keeps the writes cheap. The limit on
 the number of jobs bounds the cost of a scan.
+
+A history's *name* is `<service>/<caller>`. An index is a sorted set of *cursors*: a job's creation time followed by its
+ID. A *gap* records that jobs were evicted or never written, so that a listing can report that it is incomplete.
 """
 
 import time
@@ -43,6 +46,8 @@ REPORT_INTERVAL_SECONDS = 5.0
 """How often a writer reports the size of a history and learns its share of the mesh-wide limit."""
 MAX_REMEMBERED_SHARES = 1000
 
+_COUNT_ONLY = 0
+"""The limit that makes scan_jobs.lua return a count for each state, instead of jobs."""
 _RECORD_DECODER = msgspec.msgpack.Decoder(JobRecord)
 
 FunctionCaller = Callable[[str, str, list[str], Sequence[Any]], Awaitable[list[Any]]]
@@ -55,6 +60,24 @@ class _Share(NamedTuple):
     max_jobs: int
     report_due_at: float
     """In monotonic seconds."""
+
+
+class _ScanArgs(NamedTuple):
+    """The arguments of scan_jobs.lua, in its order."""
+
+    record_prefix: str
+    newest_bound: str
+    oldest_bound: str
+    page_size: int
+    max_matches: int
+    id_prefix: str
+    states: dict[JobState, bool]
+    """A set, in the form of a Lua table."""
+    now_ms: int
+    required_substrings: list[str]
+    """A quick test on the encoded record. It can match too much, so `_scan` checks each job again."""
+    tree_level: str
+    """Selects jobs with a parent job ("child"), without one ("top"), or both ("")."""
 
 
 class RedisJobHistory:
@@ -86,20 +109,27 @@ class RedisJobHistory:
     async def update(
         self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int
     ) -> dict[str, JobRecord]:
+        """Apply the updates, and return only the records that the writer must react to, by job ID.
+
+        Examples are a cancelled job, and a job that another instance is already running. See `Store.update_jobs`.
+        """
         name = f"{service}/{caller}"
         share = self._shares.get(name, self._initial_share)
         keys = [self._index_key(name, kind) for kind in ("unfinished", "finished", "gaps")]
         encoded_updates = msgspec.msgpack.encode(dict(updates))
         args = (self._record_prefix(name), encoded_updates, share.max_jobs, lost_until_ms, *self._ttls_ms)
-        ((size, noteworthy),) = await self._batcher.call("update_jobs", name, keys, args)
-        # A history that is no larger than this update may be new, because Redis has lost its data.
-        if time.monotonic() >= share.report_due_at or size <= len(updates):
+        ((size, records_for_writer),) = await self._batcher.call("update_jobs", name, keys, args)
+        # Listings find a history only through its size report. A new history must therefore report at once, also if
+        # it is new because Redis has lost its data.
+        may_be_new = size <= len(updates)
+        if time.monotonic() >= share.report_due_at or may_be_new:
             with suppress(StoreUnavailableError):  # the records matter more, and the next update tries again
                 await self._report_size(name, size)
-        return dict(_decode_records(noteworthy))
+        return dict(_decode_records(records_for_writer))
 
     async def _report_size(self, name: str, size: int) -> None:
-        # The entry must outlive the records that are written until the next report.
+        """Publish a history's number of jobs, and recompute its share from the sizes of all other histories."""
+        # The report must outlive the records that are written until the next report.
         args = (name, size, max(self._ttls_ms) + round(REPORT_INTERVAL_SECONDS * 1000))
         (other_jobs,) = await self._batcher.call("report_history", QUOTA_HASH_TAG, [self._sizes_key], args)
         if len(self._shares) >= MAX_REMEMBERED_SHARES:
@@ -113,6 +143,7 @@ class RedisJobHistory:
         return _decode_record(value) if value else None
 
     async def search(self, query: JobQuery, now_ms: int) -> JobListing:
+        """Return the newest matching jobs of all histories. An unreadable history is reported as a gap."""
         states = query.states or frozenset(JobState)
         index_kinds = []
         if states - FINISHED_STATES:
@@ -128,7 +159,7 @@ class RedisJobHistory:
                 try:
                     matches, history_gaps = await self._scan(name, kind, remaining_query, now_ms)
                 except (StoreUnavailableError, ValueError):
-                    await self._list_histories(query)  # raises if Redis has failed, and not just this history
+                    await self._raise_if_redis_is_down(query)
                     gaps.append(HistoryGaps(missed_ms=now_ms))
                     continue
                 jobs.update((job.id, job) for job in matches)
@@ -141,7 +172,7 @@ class RedisJobHistory:
 
     async def count(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
         counts = dict.fromkeys(JobState, 0)
-        counting_query = query._replace(limit=0)  # the scan then returns a count for each state, instead of jobs
+        counting_query = query._replace(limit=_COUNT_ONLY)
         for name in await self._list_histories(query):
             for kind in ("unfinished", "finished"):
                 async for states_and_counts, _ in self._scan_pages(name, kind, counting_query, now_ms):
@@ -149,6 +180,10 @@ class RedisJobHistory:
                     for state in counts:
                         counts[state] += page_counts.get(state.encode(), 0)
         return counts
+
+    async def _raise_if_redis_is_down(self, query: JobQuery) -> None:
+        """Tell an outage from one unreadable history, by repeating a read that depends on no history's keys."""
+        await self._list_histories(query)
 
     async def _list_histories(self, query: JobQuery) -> list[str]:
         """Return the names of the histories that can have matching jobs."""
@@ -175,19 +210,32 @@ class RedisJobHistory:
         return jobs, gaps
 
     async def _scan_pages(self, name: str, kind: str, query: JobQuery, now_ms: int) -> AsyncIterator[tuple[Any, Any]]:
-        """Yield the matches and the gap times that scan_jobs.lua returns for each page of one index."""
+        """Yield the matches and the gap times that scan_jobs.lua returns for each page of one index.
+
+        The matches are a flat list in which IDs and encoded records alternate, or with `_COUNT_ONLY`, states and
+        counts.
+        """
         keys = [self._index_key(name, kind), self._index_key(name, "gaps")]
         substrings = query.label_patterns + [job_id for job_id in (query.parent, query.root) if job_id]
-        generation = ""
+        tree_level = ""
         if query.is_child is not None:
-            generation = "child" if query.is_child else "top"
-        filters = (query.id_prefix, dict.fromkeys(query.states or JobState, True), now_ms, substrings, generation)
+            tree_level = "child" if query.is_child else "top"
+        states = dict.fromkeys(query.states or JobState, True)
         before = query.before
         while True:
             # In a lexicographical range of Redis, "(" excludes a bound, "[" includes it, and "+" is infinity.
-            newest = f"({before}" if before else "+"
-            oldest = f"[{query.since_ms:0{CURSOR_TIME_DIGITS}d}"
-            args = (self._record_prefix(name), newest, oldest, SCAN_PAGE_SIZE, query.limit, *filters)
+            args = _ScanArgs(
+                record_prefix=self._record_prefix(name),
+                newest_bound=f"({before}" if before else "+",
+                oldest_bound=f"[{query.since_ms:0{CURSOR_TIME_DIGITS}d}",
+                page_size=SCAN_PAGE_SIZE,
+                max_matches=query.limit,
+                id_prefix=query.id_prefix,
+                states=states,
+                now_ms=now_ms,
+                required_substrings=substrings,
+                tree_level=tree_level,
+            )
             ((last_cursor, matches, gap_times),) = await self._call_for_scan("scan_jobs", name, keys, args)
             yield matches, gap_times
             if not last_cursor:

@@ -6,6 +6,10 @@ instances to evict, for the mesh as a whole (core/registry/instances.py).
 
 Readers derive the `suspect` state from the lease's expiry time, without a sweep; only `down` is written. Redis users
 that are restricted to one service's keys (core/acl/permissions.py) never sweep.
+
+Missing heartbeats may be the fault of Redis or the network, so evictions are postponed in three cases: while too many
+leases have expired (*self-preservation*), after a Redis restart (the *guard* period), and after an expired lease is
+renewed (the *grace* period). Readers see all three as `self_preservation`.
 """
 
 import random
@@ -81,13 +85,15 @@ class LeaseSweeper:
         """Read the change log like `ChangeLog.read_changes`, first running any lease sweep that is due."""
         state = await self.change_log.read_changes(service, since)
         for _ in range(MAX_CONSECUTIVE_SWEEPS):
-            if state.next_sweep_in_ms != 0:
+            must_sweep_now = state.next_sweep_in_ms == 0
+            if not must_sweep_now:
                 break
             await self.sweep(state.now_ms)
             state = await self.change_log.read_changes(since=since)
         return state
 
     async def sweep(self, now_ms: int) -> None:
+        """Scan all services, evict the instances that are due, log the changes, and schedule the next sweep."""
         replies = await self._scan_services()
         lease_count = sum(reply.lease_count for reply in replies.values())
         expired_count = sum(reply.expired_count for reply in replies.values())

@@ -1,6 +1,9 @@
 """Limits the registry data that a reader loads for one namespace.
 
 A service's Redis user can write anything to the service's keys, and every sidecar and component reads them.
+
+A read therefore takes up to two rounds. In the first, Redis returns small replies in full, and only the size of large
+ones. The second fetches the large replies that fit the quota.
 """
 
 from collections import Counter
@@ -37,12 +40,12 @@ async def read_within_quota(
         incremental: The services whose reply adds to that data, instead of replacing it.
     """
 
-    async def run(limits: Mapping[str, int]) -> dict[str, bytes | int]:
+    async def read_up_to(limits: Mapping[str, int]) -> dict[str, bytes | int]:
         limited_calls = [calls[name]._replace(args=(*calls[name].args, limit)) for name, limit in limits.items()]
         replies = zip(limits, await scripts.run_skipping_corrupt_data(limited_calls), strict=True)
         return {name: reply for name, reply in replies if reply is not None}
 
-    replies = await run({name: FIRST_READ_BYTES + _add_margin(held_bytes.get(name, 0)) for name in calls})
+    replies = await read_up_to({name: FIRST_READ_BYTES + _add_margin(held_bytes.get(name, 0)) for name in calls})
     # A function whose reply exceeds its limit returns only the size.
     sizes = {name: reply if isinstance(reply, int) else len(reply) for name, reply in replies.items()}
     used = Counter[str]()
@@ -57,7 +60,8 @@ async def read_within_quota(
             )
         else:
             used[get_tenant(name)] += growth
-    replies |= await run({name: _add_margin(size) for name, size in replies.items() if isinstance(size, int)})
+    second_round_limits = {name: _add_margin(size) for name, size in replies.items() if isinstance(size, int)}
+    replies |= await read_up_to(second_round_limits)
     return {name: reply for name, reply in replies.items() if isinstance(reply, bytes)}
 
 

@@ -53,7 +53,7 @@ _StringMap = Annotated[dict[str, str], Meta(max_length=MAX_METADATA_ENTRIES)]
 class _InstanceRecord(Struct, frozen=True, kw_only=True):
     """The fields of an `Instance` that are fixed at registration.
 
-    None can be `bytes`: the Lua scripts also read the record, and their MessagePack has no binary type.
+    No field can be `bytes`: the Lua scripts also read the record, and their MessagePack has no binary type.
     """
 
     version: str
@@ -231,6 +231,7 @@ def decode_instance(
     """
     record = cache.get_or_parse(instance_id, fields[instance_id], _decode_instance_record)
     generation, reported_state, *numeric_fields = fields[instance_id + b":status"].split()
+    # `expiry_marker` is 0 until a sweep has seen the lease expire, then 1, and the lease's expiry time after eviction.
     _, in_flight, capacity, ttl, expiry_marker = map(parse_int, numeric_fields)
     is_evicted = instance_id not in lease_expiries
     lease_expiry_ms = expiry_marker if is_evicted else parse_int(float(lease_expiries[instance_id]))

@@ -1,6 +1,10 @@
 """The service registry on Redis.
 
 Each update is a small Lua function on the keys of one service. All timestamps come from the Redis server's clock.
+
+`interfaces.Registry` documents the methods. An update that reports an *unlogged change* is then appended to the
+mesh-wide change log, which readers watch (change_log.py). A *generation* is the fencing token of one registration. Each
+script's header lists its arguments, in which "" stands for an absent value.
 """
 
 import asyncio
@@ -81,6 +85,7 @@ class _UpdateReply(NamedTuple):
     """The reply of `update_instance` in lua/service/common.lua."""
 
     ownership: bytes
+    """`ok`, `unknown` (the instance must register again) or `fenced` (another process has registered its ID)."""
     now_ms: int
     has_unlogged_change: int
     write_count: int
@@ -219,6 +224,7 @@ class RedisRegistry:
     async def _put_pause(
         self, service: str, selector: str, pause: Pause | None, updated_ms: int = 0, duration_ms: int | None = None
     ) -> None:
+        """Store a pause, or end it if `pause` is None. `updated_ms` is the time of a restored pause, or 0 for now."""
         scope = selector or records.WHOLE_SERVICE
         args = (scope, records.encode_pause(pause), "" if duration_ms is None else duration_ms, updated_ms or "")
         await self._update_service("put_pause", service, self._keys.service_and_policy_keys(service), *args)
@@ -252,6 +258,7 @@ class RedisRegistry:
         return revision
 
     def _owner_token(self, generation: int | None) -> str:
+        """Return the value by which a script checks that this process owns a registration; "" for an operator."""
         return "" if generation is None else f"{generation} {self._process_id}"
 
     async def _mark_change_logged(self, service: str, now_ms: int, instance: str = "") -> None:

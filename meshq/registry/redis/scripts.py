@@ -57,7 +57,8 @@ traffic must therefore check `get_memory` in lua/store/common.lua.
 ALIASES = {"claim_key_when_full": "claim_key"}
 """Second names for scripts, with their own flags.
 
-Idempotency keys have no quota, so their limit must not depend on INFO, which a managed Redis may withhold.
+A full Redis rejects `claim_key`, and the store then calls the alias, which serves only existing idempotency keys.
+That bounds these keys, which have no quota, without the INFO command, which a managed Redis may withhold.
 """
 
 

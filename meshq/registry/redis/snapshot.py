@@ -332,6 +332,7 @@ class SnapshotReader:
         """How long the last snapshot took to read, in seconds."""
 
     async def wait_for_change(self, revision: int, timeout: float) -> int:
+        """Wait until the revision differs or the epoch changes (data loss), or for `timeout`. Return the revision."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout
         state = self._last_state
@@ -371,6 +372,7 @@ class SnapshotReader:
         return await self._sweeper.read_changes()
 
     async def read_snapshot(self) -> Snapshot:
+        """Read a snapshot. If the data shows an overdue lease sweep or data loss, handle that and read again."""
         clock = asyncio.get_running_loop().time
         started_at = clock()
         full_read_interval = (

@@ -5,7 +5,7 @@ Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that desc
     dedup:{<callee>}:<scope>                 an idempotency key (`find_claim` in common.lua)
     dedup:{<callee>}:<scope>:<digest>:retry  retry state for the next attempt (release_key.lua)
     dedup:{<callee>}:<scope>:<id>:response   a large response, referenced from the key as `@<status>:<id>`
-    req:{<caller>}:<id>                      the record of a durable call (record_accepted.lua)
+    req:{<caller>}:<id>                      the record of a job (record_accepted.lua)
     result:{<caller>}:<id>                   its result (put_result.lua)
     leader:{<name>}                          a leader lease (acquire_lease.lua)
     offset:{<name>}                          a stream offset
@@ -25,6 +25,8 @@ Large responses and results are transferred one at a time, over a second connect
 shared round trip they would delay all other operations, and concurrent reads would exceed the reply size limit.
 
 All expiry times are based on the Redis server's clock.
+
+A *tombstone* is a job's record that outlives its result, so that an expired result can be told from an unknown job.
 """
 
 import asyncio
@@ -65,6 +67,7 @@ LARGE_VALUE_TIMEOUT_FACTOR = 10
 """Multiplier applied to the timeout for the transfer of a large response."""
 LARGE_RESPONSE_REF_PREFIX = b"@"
 """Marks a stored value as a reference to a large response. Inline responses start with a hex digit instead."""
+_NO_SIZE_LIMIT = 0
 BYTES_QUOTA_KIND = "bytes"
 PENDING_QUOTA_KIND = "pending"
 TOMBSTONE_QUOTA_KIND = "tombstones"
@@ -138,6 +141,7 @@ class RedisStore:
         try:
             ((state, *details),) = await self._batcher.call("claim_key", key.service, keys, (*args, False))
         except StoreFullError:
+            # A full Redis still runs this variant. The last argument, `is_full`, limits it to existing keys.
             ((state, *details),) = await self._batcher.call("claim_key_when_full", key.service, keys, (*args, True))
         if state == b"evicted":
             raise StoreUnavailableError(KEYS_EVICTED_MESSAGE)
@@ -165,7 +169,7 @@ class RedisStore:
         if is_storable(response):
             space = _Reservation(kind=BYTES_QUOTA_KIND, amount=len(response), ttl_seconds=ttl_seconds, limit=quota)
             granted = await self._reserve_quota([space], key.service)
-        payload = response if granted else b""
+        payload = response if granted else b""  # without a payload, only the status is stored
         response_id = ""
         if len(payload) > LARGE_RESPONSE_BYTES:
             response_id = uuid4().hex
@@ -246,7 +250,7 @@ class RedisStore:
         )
         granted = await self._reserve_quota([tombstone, space] if is_storable(result) else [tombstone], caller)
         payload = result if space in granted else b""
-        if quota_factor and not payload:
+        if quota_factor and not payload:  # with a `quota_factor`, storing only the status is not acceptable
             self._release_quota(granted, caller)
             raise StoreFullError(QUOTA_MESSAGE)
         args = (
@@ -259,7 +263,7 @@ class RedisStore:
         )
         call = self._call_for_large_value if len(payload) > LARGE_RESPONSE_BYTES else self._batcher.call
         ((outcome, pending_ms),) = await call("put_result", caller, self._request_keys(caller, message_id), args)
-        if pending_ms > 0:
+        if pending_ms > 0:  # the remaining TTL of the pending job's record, which the result has replaced
             pending = _Reservation(kind=PENDING_QUOTA_KIND, amount=1, ttl_seconds=pending_ms / 1000)
             self._release_quota([pending], caller)
         if outcome != b"stored":
@@ -271,11 +275,12 @@ class RedisStore:
         keys = self._request_keys(caller, message_id)
         (record,) = await self._batcher.call("get_request", caller, keys, (LARGE_RESPONSE_BYTES,))
         if record is True:  # the result is too large for a shared round trip
-            (record,) = await self._call_for_large_value("get_request", caller, keys, (0,))
+            (record,) = await self._call_for_large_value("get_request", caller, keys, (_NO_SIZE_LIMIT,))
         if not record:
             return None
         callee, status, is_expired, result = record
-        if is_expired or result or status is False:
+        is_pending = status is False
+        if is_expired or result or is_pending:
             return RequestRecord(result or None, callee.decode(), expired=is_expired)
         return RequestRecord(result=None, callee=callee.decode(), status=status)
 

@@ -18,6 +18,7 @@ local function renew(_, status)
   if report ~= '' then
     redis.call('HSET', REPORTS, id, format_int(NOW) .. ' ' .. report)
   end
+  -- Called for its side effect: it records the server's run ID, by which a Redis restart is detected.
   get_guard_end(tonumber(guard_ms), false)
   -- Renewing an expired lease suspends evictions for one guard period. These periods are spaced out, so that a flapping
   -- instance cannot block all evictions.

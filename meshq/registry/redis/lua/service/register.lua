@@ -6,6 +6,7 @@
 -- Returns: {generation, time of the next lease or pause expiry}.
 local id, record, metadata, state, load, ttl_ms, own_pause, operator_pause, guard_ms = unpack(ARGV)
 local generation = TIME[1] * 1000000 + TIME[2]
+-- An operator's pause survives registration. The instance's copy of it is used only if Redis may have lost the pause.
 local previous = read_status(id)
 local operator
 if previous then
@@ -37,5 +38,6 @@ local pause_end_ms = write_commands(id, {
   operator = operator and operator.reason and operator,
 })
 refresh_readiness(id, status)
+-- Called for its side effect: it records the server's run ID, by which a Redis restart is detected.
 get_guard_end(tonumber(guard_ms), false)
 return {generation, pause_end_ms < 0 and due_ms or math.min(due_ms, pause_end_ms)}

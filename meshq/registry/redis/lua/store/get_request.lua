@@ -1,4 +1,4 @@
--- Reads the state and result of a durable call.
+-- Reads the state and result of a job.
 -- KEYS: as for put_result.lua.
 -- ARGS: size limit for the result in bytes (0 for none).
 -- Returns: false if the call is unknown; true if the result exceeds the limit; otherwise {callee, status or false,

@@ -1,4 +1,4 @@
--- Stores the result of a durable call.
+-- Stores the result of a job.
 -- The first successful result is final. A later result replaces a failure, because a failed call can be replayed.
 -- KEYS: the call's record (see record_accepted.lua), its result.
 -- ARGS: callee, status, result ('' to store only the status), TTL of the result, TTL of the record,

@@ -1,4 +1,4 @@
--- Records that a durable call was accepted.
+-- Records that a job was accepted.
 -- KEYS: the call's record, a hash with the fields `called` (the callee) and `until` (when it expires). put_result.lua
 --   adds `status`, and sets `until` to when the result expires.
 -- ARGS: callee, TTL of the record.

@@ -1,6 +1,7 @@
 -- Searches one page of a job index, from newer to older jobs. Decoding is slow, so a record must first pass substring
 -- tests on its encoded form. The caller checks the labels again, because their test can match too much.
 -- `read_summary` and CURSOR_TIME_DIGITS come from job_prelude.py.
+-- An index entry, called a cursor, is a job's creation time followed by its ID.
 -- KEYS: the index, the hash of gaps (see update_jobs.lua).
 -- ARGS: key prefix of the records, the newest and the oldest cursor (ZRANGE BYLEX bounds), page size, maximum number of
 --   matches, ID prefix, set of states, the mesh time, substrings of which a record needs all,
@@ -63,8 +64,9 @@ local function count_states(values, cursors, now, labels)
 end
 
 return for_each_item(2, 10, function(key_offset, arg_offset)
-  local prefix, newest, oldest, page_size, limit, id_prefix, states, now, labels, generation =
+  local prefix, newest, oldest, page_size, limit, id_prefix, states, now, labels, tree_level =
     unpack(ARGS, arg_offset + 1, arg_offset + 10)
+  -- A job also counts as queued if it is stored as scheduled and is due, or as running with an expired lease.
   local stored_states = states.queued and {'scheduled', 'running'} or {}
   for state in pairs(states) do
     table.insert(stored_states, 1, state)
@@ -91,7 +93,7 @@ return for_each_item(2, 10, function(key_offset, arg_offset)
   for i = 1, #values do
     local value = values[i]
     if value and #value <= MAX_RECORD_BYTES
-      and (generation == '' or (generation == 'top') == (value:byte(-1) == EMPTY_STRING))
+      and (tree_level == '' or (tree_level == 'top') == (value:byte(-1) == EMPTY_STRING))
       and (any_labels or has_all(value, labels)) and has_state(value, cursors[i], stored_states, states, now) then
       matches[#matches + 1] = sub(cursors[i], ID_START)
       matches[#matches + 1] = value

@@ -12,6 +12,7 @@ local CURSOR_TIME_FORMAT = '%0' .. CURSOR_TIME_DIGITS .. 'd'
 local now = now_ms()
 
 -- The rules. They follow core/job_updates.py, which explains them, but they change `stored` in place.
+-- A claim asks to start an attempt. If it is granted, its writer is the job's holder until its lease ends.
 
 local function is_new_submission(stored, update)
   if update.submission == '' then
@@ -232,6 +233,7 @@ local function apply_update(stored, update)
   return record
 end
 
+-- Whether the writer needs the record back: the job is cancelled, or a claim has not had the expected result.
 local function is_noteworthy(record, update)
   if record[CANCELLED_BY] ~= '' or record[STATE] == 'cancelled' or update.type == 'cancel' then
     return true

@@ -1,4 +1,7 @@
 -- Follows `use_allowances` in core/job_limits.py, and bounds the number of buckets.
+-- An allowance is a rate limit (concurrency 0) or a concurrency limit for jobs, and a bucket is its stored state. A
+-- running job holds an expiring permit of each concurrency limit. A job that may not start gets a turn: the time at
+-- which it should try again.
 -- KEYS: a hash of the service's buckets, and a sorted set of their names by `Bucket.idle_at_ms`.
 -- ARGS: the `AllowanceAction`, a list of {name, interval, concurrency}, the permit, the allowance and the time of the
 --   job's turn ('' and 0 for none), the maximum number of buckets.
@@ -61,6 +64,8 @@ local function save(hash, index, entry)
   end
 end
 
+-- Returns nil if every allowance lets the job start. Otherwise returns its turn: the one that it has, if it has come
+-- back too early, or a new one in the allowance that blocks it longest.
 local function schedule(entries, turn_name, turn_at)
   local latest, latest_at, latest_spacing
   for _, entry in ipairs(entries) do
