@@ -357,8 +357,10 @@ class Broker(Protocol):
     async def browse(self, queue: str, max_messages: int) -> BrowseResult:
         """Read up to `max_messages` messages from the head of a queue without removing them.
 
-        The caller must call the result's `release`. Until then, another call continues behind these messages, and it
-        skips none if they were at most `SMALL_BROWSE_SIZE`. A queue that does not exist is treated as empty.
+        The caller must call the result's `release`. Until then, another `browse` continues behind these messages.
+        It is sure to skip no message only if this call returned at most `SMALL_BROWSE_SIZE`.
+
+        A queue that does not exist is treated as empty.
 
         Raises:
             BrokerUnavailableError: The broker is unreachable, or a permission is missing.

@@ -13,7 +13,7 @@ class Format(Protocol):
     """Translates between one subscription's external messages and HTTP. `reply_to` is the message's AMQP property."""
 
     def unwrap(self, request: Request) -> tuple[Request, str]:
-        """Return the request without its envelope, and a decode error. The app must not get a request with an error."""
+        """Return the request without its envelope, and a decode error or "". An error keeps it from the app."""
 
     def route(self, request: Request) -> Request:
         """Return the request with its method and path. Raise `ProblemError` if the path needs a missing field."""

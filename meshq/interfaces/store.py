@@ -47,7 +47,7 @@ class IdempotencyClaim(NamedTuple):
 
 
 class RequestRecord(NamedTuple):
-    """The stored state of a durable call."""
+    """The stored state of a job."""
 
     result: bytes | None
     """The encoded `Response` or `ErrorReply`; None if the call is pending, or its result expired or was not stored."""
@@ -62,7 +62,7 @@ class RequestRecord(NamedTuple):
 class Store(Protocol):
     """State shared by the instances of a service.
 
-    The store holds idempotency keys, the results of durable calls, the job history, leases and offsets for stream
+    The store holds idempotency keys, the results of jobs, the job history, leases and offsets for stream
     replay, and rate limit usage. Every method except `open` and `close` may raise `StoreUnavailableError`.
     """
 
@@ -104,7 +104,10 @@ class Store(Protocol):
         """
 
     async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
-        """Record durable calls as accepted, for `ttl_seconds` or until they have a result. It replaces tombstones."""
+        """Record jobs as accepted, for `ttl_seconds` or until they have a result.
+
+        This replaces a *tombstone*: the record that remains of an earlier job with that ID after its result expires.
+        """
 
     async def put_result(
         self,
@@ -116,7 +119,7 @@ class Store(Protocol):
         ttl_seconds: float | None = None,
         quota_factor: float | None = None,
     ) -> None:
-        """Store the result of a durable call for `ttl_seconds`, and a tombstone for another day.
+        """Store the result of a job for `ttl_seconds`, and a tombstone for another day.
 
         An existing result is replaced only if it has expired or is a failure (status 400 or above), because a job may
         be replayed or submitted again.
@@ -133,7 +136,7 @@ class Store(Protocol):
         """
 
     async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
-        """Return the record of a durable call, or None if the call is unknown."""
+        """Return the record of a job, or None if the call is unknown."""
 
     async def update_jobs(
         self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int = 0
@@ -150,7 +153,8 @@ class Store(Protocol):
             lost_until_ms: The creation time of the newest job of which an update was lost, in mesh time; or 0.
 
         Returns:
-            The new record of each of these jobs for which `meshq.core.job_updates.is_noteworthy` holds, by job ID.
+            Only the records that the writer must react to, by job ID: for example a cancelled job, or a job that
+            another instance is already running. `meshq.core.job_updates.is_noteworthy` has the rule.
         """
 
     async def get_job(self, service: str, caller: str, job_id: str) -> JobRecord | None:
@@ -203,6 +207,9 @@ class Store(Protocol):
         turn: Turn | None = None,
     ) -> Turn | None:
         """Take all of a job's allowances or none, or renew or release its permits (see `meshq.core.job_limits`).
+
+        An *allowance* is one rate or concurrency limit. A running job holds an expiring *permit* of each concurrency
+        limit. A job that may not start gets a *turn*: the time at which it should try again.
 
         Args:
             service: The service that has the limits.

@@ -115,7 +115,7 @@ class Metrics(Protocol):
         """
 
     def record_passthrough(self, destination: str, reason: str) -> None:
-        """Count a captured request or connection that has passed through to a Service port."""
+        """Count an intercepted request or connection that went to its Kubernetes Service, bypassing the mesh."""
 
     def record_handled(self, topic: str, code: str, seconds: float) -> None:
         """Record an inbound message that the app has handled.
