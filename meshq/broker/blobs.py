@@ -1,5 +1,9 @@
 """The object store, in a directory or in an S3 bucket.
 
+It holds bodies that are too large for a broker message. The sender calls `put` and sends only the resulting `BlobRef`
+(key, size and checksum), which the receiver passes to `open`. `ObjectStore` validates keys and checksums, and leaves
+the I/O to one of two backends with the same methods: `_Directory` and `_Bucket`.
+
 S3 is accessed through obstore, which is imported on first use. Directories use the standard library, because obstore
 does not sync files to disk.
 """
@@ -59,9 +63,11 @@ class ObjectStore:
 
     @property
     def error(self) -> str:
+        """Why the store last failed, with the fix; "" once an operation has succeeded."""
         return self._backend.error
 
     async def put(self, key: str, stream: BodyStream, min_rate: float = 0) -> BlobRef:
+        """Store `stream` under `key`; see `BlobStore.put`. `min_rate` is in bytes per second, and 0 disables it."""
         digest = hashlib.sha256()
 
         async def read_chunks() -> AsyncGenerator[bytes, None]:
@@ -77,12 +83,14 @@ class ObjectStore:
                         yield bytes(buffer)
                         buffer.clear()
             except StreamAbortedError:
-                # obstore then waits for the part in flight, which S3 would keep if it arrived after the abort.
+                # One more chunk makes obstore wait for the part in flight before it aborts the upload. S3 would keep a
+                # part that arrived after the abort.
                 yield b""
                 raise
             yield bytes(buffer)
 
         async def write() -> Exception | None:
+            """Upload the object. An expected error is returned for `put` to raise, so that the task does not fail."""
             try:
                 await self._backend.write(_validate_key(key), read_chunks(), stream.length)
             except (BlobError, StreamAbortedError, ValueError) as error:
@@ -105,7 +113,11 @@ class ObjectStore:
         return BlobRef(key=key, size=stream.read_bytes, sha256=digest.digest())
 
     async def _enforce_rate(self, chunks: AsyncIterator[bytes], min_rate: float) -> AsyncIterator[bytes]:
-        """Yield `chunks`, but fail if they lag while other uploads are waiting. The store's own time does not count."""
+        """Yield `chunks`, but fail if a slow sender occupies an upload slot that other uploads are waiting for.
+
+        The lag is how far the sender is behind `min_rate` bytes per second. Only the time spent waiting for a chunk
+        counts, not the time that the backend takes to write it.
+        """
         get_time = asyncio.get_running_loop().time
         lag_seconds = 0.0
         requested_at = get_time()
@@ -149,7 +161,11 @@ class ObjectStore:
         await self._tasks.close()
 
     async def _read_verified(self, ref: BlobRef, chunk: bytes, size: int) -> AsyncGenerator[bytes, None]:
-        """Yield an object of `size` bytes that starts with `chunk`. The last range follows the checksum test."""
+        """Yield an object range by range, given its first range (`chunk`) and the `size` that the backend reported.
+
+        The last range is withheld until the size and the checksum match `ref`, so that a reader never receives a
+        complete but corrupt body.
+        """
         digest = hashlib.sha256(chunk)
         offset = len(chunk)
         while size == ref.size and chunk and offset < size:
@@ -183,6 +199,7 @@ class _Directory:
     """Stores each object as a file. All I/O runs in threads, because the directory is usually on a network volume."""
 
     waiting_count = 0
+    """The number of uploads that wait for a slot. A directory does not limit concurrent uploads."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -338,6 +355,7 @@ class _Bucket:
             except Exception as error:
                 if "416 Range Not Satisfiable" not in str(error):
                     raise
+                # The object has no byte at `offset`, for example because it is empty.
                 return b"", (await client.head_async(key))["size"]
             size = result.meta["size"]
             return bytes(await result.bytes_async()), size
@@ -380,6 +398,7 @@ class _Bucket:
 
     @contextmanager
     def _translate_errors(self, key: str = "") -> Iterator[None]:
+        """Convert obstore's errors and update `error`. Pass `key` if "not found" means that this object is missing."""
         try:
             yield
         except StreamAbortedError:

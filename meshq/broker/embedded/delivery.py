@@ -1,5 +1,11 @@
 """The embedded broker's data model: messages, deliveries, consumers and the base class of queues and streams.
 
+A `QueuedMessage` (an `entry` in the code) is the copy of a message in one queue. The queue passes it to a
+`ConsumerState`, which wraps it in a new `EmbeddedDelivery` for each delivery. The client then settles that delivery:
+`ack` removes the message, and `requeue` returns it to the queue.
+
+Times in seconds are monotonic. Timestamps in milliseconds are mesh time, which is Unix time on the registry's clock.
+
 Dead-lettering follows the rules of RabbitMQ's quorum queues. There is no cycle detection, because meshq declares no
 dead-letter cycles.
 """
@@ -64,6 +70,10 @@ def parse_dead_letter_target(arguments: Mapping[str, str | int]) -> DeadLetterTa
 
 
 def record_death(history: DeathHistory, death: DeathRecord) -> DeathHistory:
+    """Return `history` with `death` first.
+
+    If its queue and reason recur, the earlier record is counted again instead.
+    """
     for earlier_death in history:
         if (earlier_death.queue, earlier_death.reason) == (death.queue, death.reason):
             updated_death = replace(earlier_death, death_count=earlier_death.death_count + 1)
@@ -141,7 +151,7 @@ class EmbeddedDelivery:
     """A `Delivery` from the embedded broker. Its `consumer` becomes None once it is acknowledged or requeued."""
 
     content_type = CONTENT_TYPE
-    encoded_properties = bytes(2)  # no flags: this broker has no native AMQP messages
+    encoded_properties = bytes(2)  # AMQP's 16 property flags, all unset: only meshq publishes to this broker
 
     def __init__(self, entry: QueuedMessage, consumer: "ConsumerState", body: bytes) -> None:
         publication = entry.publication
@@ -158,6 +168,7 @@ class EmbeddedDelivery:
         self.queue = entry.queue.spec.name
         self.published_to = publication.exchange, publication.routing_key
         self.is_auto_acked = False
+        """Whether this is a reply, which needs no acknowledgement. As with RabbitMQ, `can_settle` then stays true."""
 
     @property
     def can_settle(self) -> bool:
@@ -245,6 +256,7 @@ class ConsumerState:
         self._finish_draining()
 
     def _finish_draining(self) -> None:
+        """Return a cancelled consumer's requeued messages, and let its queue activate the next consumer."""
         if self.draining_from is not None:
             queue = self.draining_from
             self.draining_from = None

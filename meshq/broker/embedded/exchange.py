@@ -1,4 +1,9 @@
-"""The embedded broker's topology (exchanges, bindings, queues and streams) and its AMQP routing rules."""
+"""The embedded broker's topology (exchanges, bindings, queues and streams) and its AMQP routing rules.
+
+Declarations are idempotent, as in AMQP. One that conflicts with the existing topology does not raise: the `_declare_*`
+methods return an error message, or "" on success. A `client` of None is the broker itself. Dictionaries with None
+values serve as ordered sets.
+"""
 
 import re
 from collections.abc import Callable, Sequence
@@ -58,6 +63,7 @@ class MessageRouter:
         return target_queues
 
     def _resolve_queue_names(self, name: str, key: str, visited_exchanges: set[str]) -> dict[str, None]:
+        """Return the queues that `key` reaches from the exchange `name`, also through bound and alternate exchanges."""
         exchange = self._exchanges.get(name)
         if exchange is None or name in visited_exchanges:
             return {}
@@ -143,6 +149,7 @@ class MessageRouter:
                 self._exclusive_queue_owners[spec.name] = client
             if queue.is_persistent and self._store is not None:
                 self._store.put_queue(spec)
+            # Start the consumers that have waited for this queue. `consume` puts the others back on the list.
             pending_consumers = self._pending_consumers
             self._pending_consumers = []
             for name, consumer, consumer_client in pending_consumers:
@@ -211,6 +218,7 @@ class MessageRouter:
             self._pending_consumers = [entry for entry in self._pending_consumers if entry.consumer is not consumer]
 
     def get_accessible_queue(self, name: str, client: Client) -> BaseQueue | None:
+        """Return the queue, or None if it does not exist or is exclusive to another client."""
         return self.queues.get(name) if self._exclusive_queue_owners.get(name, client) is client else None
 
 
@@ -237,6 +245,8 @@ def _describe_queue_mismatch(existing_spec: QueueSpec, desired_spec: QueueSpec) 
 
 
 class _Exchange:
+    """An exchange and its bindings, indexed by key. A fanout exchange ignores keys, so it indexes all under ""."""
+
     def __init__(self, spec: ExchangeSpec) -> None:
         self.spec = spec
         self.alternate_exchange = str(dict(spec.arguments).get("alternate-exchange", ""))

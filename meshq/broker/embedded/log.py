@@ -2,6 +2,9 @@
 
 Reading a record does not remove it. Each consumer has its own offset and prefetch limit. Old records are deleted by age
 and total size, one segment at a time. Requeueing a record only settles it, because it stays in the stream anyway.
+
+A segment is only a summary of consecutive records; a `StreamStorage` holds the records themselves. Appending takes two
+steps: `reserve_offset` numbers a record before it is written, and `put` makes it readable afterwards.
 """
 
 from collections import deque
@@ -98,6 +101,7 @@ class EmbeddedStream(BaseQueue):
         self._end_offset = 0
         """The offset after the last readable record."""
         self._next_offset = 0
+        """The next offset to reserve. It is ahead of `_end_offset` while records are being written."""
 
     def reserve_offset(self) -> int:
         """Allocate the offset for a record that is about to be written. If the write fails, it stays unused."""
@@ -111,6 +115,7 @@ class EmbeddedStream(BaseQueue):
         self._storage.add(StreamRecord(entry.seq, at_ms, entry.publication, entry.user))
         self._add_to_segment(entry.seq, at_ms, entry.size)
         self._trim(at_ms)
+        # A stored record counts against the stream's retention limits, and no longer against the broker's capacity.
         self._hooks.on_removed(entry)
         self._schedule_dispatch()
 
@@ -183,6 +188,7 @@ class EmbeddedStream(BaseQueue):
         return any(has_more)
 
     def _deliver_to(self, consumer: ConsumerState, now: float, max_messages: int) -> bool:
+        """Deliver the consumer's next records. Return whether it could receive more immediately."""
         start_offset = max(self._consumer_offsets.get(consumer, self._end_offset), self._first_offset)
         if start_offset >= self._end_offset or consumer.free_slots <= 0:
             return False

@@ -1,5 +1,9 @@
 """The embedded broker's message life cycle: admission, persistence, dead-lettering and removal.
 
+Publishing has three steps. `_admit` routes the message and checks the limits. `_create_entries` creates an entry (a
+`QueuedMessage`) for each target queue and charges it to the broker's capacity. `_persist_and_enqueue` writes the
+entries and then passes them to their queues. On disk, the entries of one message share a reference-counted `DiskBody`.
+
 A durable message enters its queues after one transaction has written it for all of them. A dead letter is moved in one
 transaction, so it is never in both queues or in neither. An unroutable dead letter is retained until a matching queue
 is declared.
@@ -107,6 +111,7 @@ class MessageManager:
         return PublishOutcome.CONFIRMED
 
     def publish(self, publication: Publication, user: str, on_done: Callable[[PublishOutcome], None]) -> None:
+        """Enqueue a durable message. `on_done` receives the outcome, after the commit if the message is written."""
         queues = self._admit(publication)
         if isinstance(queues, PublishOutcome):
             on_done(queues)
@@ -125,9 +130,10 @@ class MessageManager:
         queues = self._router.route(publication.exchange, publication.routing_key)
         if not queues:
             return PublishOutcome.UNROUTABLE
-        return queues if self._check_capacity(len(queues), publication) else PublishOutcome.FULL
+        return queues if self._try_making_capacity(len(queues), publication) else PublishOutcome.FULL
 
-    def _check_capacity(self, copies: int, publication: Publication) -> bool:
+    def _try_making_capacity(self, copies: int, publication: Publication) -> bool:
+        """Return whether `copies` of the message fit, after expiring overdue messages if that is necessary."""
         size = copies * (MESSAGE_OVERHEAD_BYTES + len(publication.body))
         if self._has_capacity(copies, size):
             return True
@@ -141,12 +147,14 @@ class MessageManager:
         return self._message_count + count <= self._max_messages and self._total_bytes + size <= self._max_bytes
 
     def _new_body(self, queues: Sequence[BaseQueue], publication: Publication) -> DiskBody | None:
+        """Allocate the message's body on disk, or return None if none of its queues is stored there."""
         if self._store is None or not any(queue.is_persistent and not queue.is_stream for queue in queues):
             return None
         size = len(publication.body)
         cached = self._cached_bytes + size <= self._max_cached_bytes
         if cached:
             self._cached_bytes += size
+        # The ID is the sequence number that the message's first queue entry is about to get, so it is unique.
         return DiskBody(self._last_seq + 1, size, cached)
 
     def _create_entries(
@@ -211,6 +219,7 @@ class MessageManager:
         return [] if self._store is None else build_inserts(entries, self.now(), self.mesh_ms())
 
     def _enqueue(self, entries: list[QueuedMessage], on_done: Callable[[PublishOutcome], None], written: bool) -> None:
+        """Pass the entries to their queues, or undo `_create_entries` if the write failed or the queue is deleted."""
         now = self.now()
         for entry in entries:
             entry.queue.pending_writes -= 1
@@ -278,7 +287,9 @@ class MessageManager:
         on_done = partial(self._on_dead_letter_moved, entry, entries)
         statements = self._build_inserts(entries)
         if self._store is not None and (statements or body is not None):
-            self._store.move(statements, None if body is None else entry.seq, self._release_body(body), on_done)
+            stored_seq = None if body is None else entry.seq
+            unreferenced_body_id = self._release_body(body)
+            self._store.move(statements, stored_seq, unreferenced_body_id, on_done)
         else:
             on_done()
 

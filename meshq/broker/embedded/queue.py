@@ -1,4 +1,9 @@
-"""The embedded broker's queue: ordering, dispatch to consumers, and expiry."""
+"""The embedded broker's queue: ordering, dispatch to consumers, and expiry.
+
+A message is either ready (in a heap) or in flight (delivered, but not yet acknowledged or requeued). A change does not
+deliver anything by itself: the queue requests a dispatch through its `QueueHooks`, and the scheduler calls `deliver` in
+the next event loop iteration.
+"""
 
 import heapq
 from collections import deque
@@ -128,7 +133,10 @@ class EmbeddedQueue(BaseQueue):
         self._schedule_dispatch()
 
     def deliver(self, now: float, max_messages: int) -> bool:
-        """Deliver up to `max_messages` messages round-robin. Expired messages count towards the limit."""
+        """Deliver up to `max_messages` messages round-robin, and return whether that limit left work undone.
+
+        Expired messages are dead-lettered on the way, and count towards the limit.
+        """
         ready_heap = self._ready_heap
         while ready_heap:
             expires_at = ready_heap[0].entry.expires_at

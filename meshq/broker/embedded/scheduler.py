@@ -1,4 +1,9 @@
-"""Schedules message dispatch and expiry for the embedded broker's queues."""
+"""Schedules message dispatch and expiry for the embedded broker's queues.
+
+A dispatch is a call of a queue's `deliver`, which passes ready messages to consumers and dead-letters expired ones. It
+is deferred so that a consumer never runs inside a publisher's call. An expiry check is only a timed dispatch: the
+checks of all queues are in one heap, and one timer is set for the earliest.
+"""
 
 import asyncio
 import heapq

@@ -1,5 +1,9 @@
 """SQLite persistence for the embedded broker.
 
+The table `message` has a row for each message in each queue, and the copies of one message share a row in `body`.
+`delivered` counts their deliveries. `record` holds the records of streams: `log` is the stream's name and `number` the
+offset. Stored times are mesh time, which is Unix milliseconds on the registry's clock.
+
 Files use WAL mode and are synced at every commit. Only one process at a time can open a file.
 
 One thread performs all writes (see meshq/runtime/sqlite.py). New messages are written last in each batch. That is safe

@@ -1,4 +1,8 @@
-"""Batches consumer acknowledgements, to reduce the disk writes of quorum queues."""
+"""Batches consumer acknowledgements, to reduce the disk writes of quorum queues.
+
+A channel numbers its deliveries with consecutive tags, but they are settled (acknowledged or requeued) in any order. If
+tags 1, 2, 3 and 5 are acknowledged while 4 is still being handled, `flush` sends two frames: "all up to 3" and "5".
+"""
 
 import asyncio
 from collections import deque
@@ -86,6 +90,7 @@ class AckBatcher:
         self._settled_tags |= new_tags
         first_tag = self._settled_up_to_tag + 1
         self._advance_settled_tag()
+        # The frame must name a tag of this batch, because the broker rejects a tag that is already settled.
         contiguous_tags = [tag for tag in range(first_tag, self._settled_up_to_tag + 1) if tag in new_tags]
         encoded_frames = []
         if contiguous_tags:

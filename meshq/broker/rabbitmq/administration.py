@@ -1,6 +1,9 @@
 """Manages RabbitMQ users, permissions and the mesh's shared topology.
 
 It uses the management API, because managed brokers do not offer `rabbitmqctl`.
+
+"Definitions" are RabbitMQ's JSON export format: lists of users, permissions, queues and so on, keyed by kind. A caller
+passes the desired definitions to `diff`, and the resulting changes to `apply`, `update_user` or `remove`.
 """
 
 import json

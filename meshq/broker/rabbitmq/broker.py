@@ -3,6 +3,15 @@
 Publishing and consuming use separate connections, because a memory or disk alarm blocks every connection that
 publishes, but not consume-only connections. The desired topology, the consumers and the reply queue are restored on
 every new connection. The reply queue is exclusive to its connection, so each connection gets a new one.
+
+Each connection runs a session, a coroutine that starts again after every reconnect:
+
+- The consume session is a reconcile loop. `declare`, `subscribe` and `open_reply_queue` only record the desired state
+  and set `_desired_state_changed`. The loop then declares and starts whatever is missing, and retries rejections.
+- The publish session waits until the topology exists, and then runs two publishers: one for meshq's own messages, and
+  one for external AMQP clients (applications that use the broker without meshq).
+
+An outgoing message passes through `MessageSizeProbe` to `AmqpPublisher`.
 """
 
 import asyncio
@@ -70,6 +79,9 @@ IN_TRANSIT_SECONDS = 0.1
 
 class ReplyQueue:
     """The exclusive reply queue of one instance.
+
+    Besides replies, it receives the calls that are addressed directly to this instance. Its name and routing key
+    contain an epoch, a random token that is new for each declaration.
 
     Args:
         service: The service name.
@@ -211,11 +223,14 @@ class AmqpBroker:
         self._topology_lock = asyncio.Lock()
         """Held while queues are declared or deleted."""
         self._declared_topology: Topology | None = None
-        """The topology that is known to exist on the broker. It is redeclared if the desired topology differs."""
+        """The topology that is known to exist on the broker. None forces the reconcile loop to declare it again."""
         self._declare_attempted = asyncio.Event()
         """Set after each attempt to declare the topology."""
         self._has_declared_topology = False
-        """Whether any attempt has finished without an error for an event log."""
+        """Whether an attempt has declared all event logs (the streams that retain events for replay).
+
+        Publishing waits for this. An error for any other queue does not delay publishing.
+        """
         self.restricts_stats = False
         self.priority_support: PrioritySupport | None = None
         self.has_queue_consumer_timeouts: bool | None = None
@@ -296,6 +311,7 @@ class AmqpBroker:
                 callback(state)
 
     def _notify_writable(self) -> None:
+        """Call the state callbacks even if the state is unchanged, so that senders retry their rejected messages."""
         self._last_notified_state = None
         self._notify_state()
 
@@ -376,9 +392,10 @@ class AmqpBroker:
     async def _wait_for_topology(self, connection: FastConnection) -> None:
         """Wait until the topology that publishing depends on has been declared on the consuming connection.
 
-        Publishing to a missing exchange would close the channel and lose all of its messages in flight. An event that
-        precedes its log, or a job that precedes the results queue, would be confirmed although a part of it is lost.
-        Only the first connection waits for the queues, so that one without a leader cannot delay a reconnection.
+        Publishing to a missing exchange would close the channel and lose all of its messages in flight. A missing queue
+        loses data silently: an event would be confirmed without reaching its event log, and a job's result would have
+        no results queue to go to. Only the first connection waits for the queues, so that a queue without a leader
+        cannot delay a reconnection.
         """
         declarer = TopologyDeclarer(connection, self.user)
         has_waited = False
@@ -577,6 +594,7 @@ class AmqpBroker:
         if connection is None:
             return []
         results: list[QueueStats | None] = [QueueStats(queue) for queue in queues]
+        # The workers share this iterator, so each queue is queried once. A missing queue's result becomes None.
         remaining_queues = iter(enumerate(queues))
         loop_time = asyncio.get_running_loop().time
         deadline = loop_time() + STATS_TIMEOUT_SECONDS

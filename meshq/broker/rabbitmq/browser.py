@@ -1,5 +1,8 @@
 """Reads messages from a queue and returns each to its original position.
 
+This is how dead letters are listed. `browse` returns unacknowledged deliveries. The reader may acknowledge some of them
+to remove them, and then releases the rest.
+
 The messages are consumed and then released by closing the channel, because only that preserves their order: RabbitMQ
 3.10 and 4.0 then requeue them consumer by consumer, oldest first. The alternatives do not work. On 3.10, a nack of more
 than 32 messages reorders them. Basic.Get reorders them on both versions, and on 3.10 it even requeued acknowledged
@@ -43,6 +46,8 @@ If the queue has more of them, the browsed messages are requeued behind those th
 """
 DELIVERY_GRACE_SECONDS = 0.1
 """Time to wait for a delivery that may still be in transit after the queue has reported no ready messages."""
+_ASSUME_NOT_EMPTY = 1
+"""Stands for the number of remaining messages until the queue has reported it."""
 MAX_CONSUMER_REMOVAL_POLLS = 20
 RELEASE_DELAY_SECONDS = 1.0
 """Time to wait for concurrent `browse` callers to release their messages, so that all are requeued in order."""
@@ -85,6 +90,7 @@ class QueueBrowser:
         return BrowseResult(deliveries, remaining_count, partial(self._release, batch))
 
     async def _release(self, batch: "_BrowsedBatch") -> None:
+        """Return a batch to the queue by closing the channel, or by nacks if other readers keep it open too long."""
         batch.released = True
         async with self._lock:
             if batch in self._batches:
@@ -138,7 +144,7 @@ class _BrowseChannel:
         self._channel = channel
         self._queue = queue
         self._ack_batcher = AckBatcher(connection, channel)
-        self._consumer_count = 0
+        self._next_consumer_number = 0
         self._unsettled_count = 0
         self._delivered_count = 0
         """The number of deliveries to the current consumer."""
@@ -180,7 +186,7 @@ class _BrowseChannel:
         self._batch = batch
         self._fetched_bytes = 0
         fetched_count = 0
-        remaining_count = 1
+        remaining_count = _ASSUME_NOT_EMPTY
         batch_size = min(SMALL_BROWSE_SIZE, max_messages)
         while remaining_count and batch_size > 0:
             try:
@@ -194,7 +200,8 @@ class _BrowseChannel:
             fitting_count = math.ceil(free_bytes / self._largest_body_bytes)
             batch_size = min(max_messages - fetched_count, MAX_BATCH_SIZE, fitting_count)
         self._batch = None
-        return batch, remaining_count + fetched_count - len(batch.deliveries)
+        omitted_count = fetched_count - len(batch.deliveries)  # fetched, but beyond `MAX_BROWSE_BYTES`
+        return batch, remaining_count + omitted_count
 
     async def close(self) -> None:
         """Close the channel and wait until its messages are back in the queue, unless the broker is unavailable."""
@@ -228,7 +235,8 @@ class _BrowseChannel:
             await self._consume(max_messages=1)
 
     async def _fetch_requeued(self) -> None:
-        remaining_count = 1
+        """Fetch the messages that were requeued earlier, so that they do not end up ahead of the browsed ones."""
+        remaining_count = _ASSUME_NOT_EMPTY
         fetched_count = 0
         while self._last_was_redelivered and remaining_count and fetched_count < MAX_REQUEUED_TO_FETCH:
             remaining_count = await self._consume(MAX_BATCH_SIZE)
@@ -252,8 +260,8 @@ class _BrowseChannel:
     async def _consume(self, max_messages: int) -> int:
         """Fetch up to `max_messages` messages with a new consumer. Return the number left in the queue."""
         self._delivered_count = 0
-        tag = f"meshq-look-{self._consumer_count:06}"  # the broker requeues messages in consumer tag order
-        self._consumer_count += 1
+        tag = f"meshq-look-{self._next_consumer_number:06}"  # the broker requeues messages in consumer tag order
+        self._next_consumer_number += 1
         await self._channel.call(self._channel.pika_channel.basic_qos, prefetch_count=max_messages)
         await self._channel.consume(self._queue, consumer_tag=tag)
         idle_seconds = 0.0

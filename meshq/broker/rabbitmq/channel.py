@@ -124,6 +124,9 @@ ConfirmBatchCallback = Callable[["ConfirmedChannel", list[UnconfirmedMessage], b
 class ConfirmedChannel:
     """A channel with publisher confirms that tracks its unconfirmed messages.
 
+    Publisher confirms identify messages by delivery tag, which counts the channel's messages from 1. A message is
+    unconfirmed from `track` until its confirm arrives or the publisher times it out with `pop_overdue`.
+
     Args:
         connection: The channel's connection.
         channel: A channel in confirm mode.
@@ -165,7 +168,11 @@ class ConfirmedChannel:
         self.unconfirmed_messages[self._last_delivery_tag] = message
 
     def pop_overdue(self, sent_before: float) -> list[UnconfirmedMessage]:
-        """Stop tracking the messages that were sent before the monotonic time `sent_before`, and return them."""
+        """Stop tracking the messages that were sent before the monotonic time `sent_before`, and return them.
+
+        A message with `reports_late_confirm` moves to `_overdue_messages` for another `MAX_CONFIRM_TIMEOUT_SECONDS`. If
+        the broker confirms it after all, its `on_done` is called a second time.
+        """
         overdue_messages = {}
         for tag, message in self.unconfirmed_messages.items():
             if message.sent_at >= sent_before:
@@ -188,7 +195,9 @@ class ConfirmedChannel:
         Messages are returned in publishing order, so the search resumes after the previous match. The destination is
         compared too, because a message, its dead letter and its result have the same ID.
         """
-        self._overdue_messages.clear()  # it may be one of these, whose confirm then means nothing
+        # The returned message may be an overdue one. The broker confirms unroutable messages too, so a late confirm
+        # would no longer prove that a queue has the message.
+        self._overdue_messages.clear()
         message_id = frames.parse_header(header).message_id
         destination = frames.parse_return(method)
         oldest_unconfirmed_tag = next(iter(self.unconfirmed_messages), 1)
@@ -198,7 +207,8 @@ class ConfirmedChannel:
             if message is None or message.publication.destination != destination:
                 continue
             if message.publication.encoded_properties is not None:
-                # A republished native AMQP message may have no id. Marking too many risks a duplicate, never a loss.
+                # A message that is republished with an external client's original properties may have no ID, so all
+                # such messages to the destination are marked. Marking too many risks a duplicate, never a loss.
                 self.unconfirmed_messages[tag] = message._replace(returned=True)
             elif message.publication.message_id == message_id:
                 self.unconfirmed_messages[tag] = message._replace(returned=True)

@@ -61,6 +61,7 @@ class _PartialMessage:
     header_payload: bytes = b""
     body_chunks: list[bytes] = field(default_factory=list)
     remaining_bytes: int = -1
+    """The body bytes that are still to come; -1 until the content header has announced the size."""
 
 
 class _StreamProtocol(asyncio.Protocol):
@@ -162,6 +163,7 @@ class FastConnection(AsyncioConnection):
             OSError: The connection failed or timed out.
             pika.exceptions.AMQPError: The AMQP handshake failed.
         """
+        # When no attempt remains, the iterator raises `attempts.error`. So the loop ends only with a transport.
         attempts = tcp.ConnectAttempts(await tcp.resolve(parameters.host))
         for ip, timeout in attempts:
             connection = cls(parameters)

@@ -1,4 +1,12 @@
-"""Consumes one queue on a dedicated channel, and stops without disturbing message order."""
+"""Consumes one queue on a dedicated channel, and stops without disturbing message order.
+
+A delivery is unsettled until it is acknowledged or requeued. Closing the channel would requeue all unsettled
+deliveries, so a consumer stops in three stages:
+
+1. `_stopped`: `stop` was called. Messages in transit may still arrive.
+2. `_ended`: no further message is passed on. The unsettled ones are still being handled.
+3. `_closing`: all are settled. The channel closes once the last acknowledgements have had time to reach the queue.
+"""
 
 import asyncio
 from collections import deque
@@ -20,7 +28,8 @@ MIN_UNSETTLED_FOR_ACK_BATCHING = 64
 At least half of the prefetch count must be unsettled, too. Batching helps because a quorum queue writes each
 acknowledgement frame to disk on all of its members, which costs as much as delivering 50 messages.
 
-Request-reply calls have no minimum. A redelivered call cannot start without another grant from its caller.
+Queues of request-reply calls have no minimum, because losing a delayed acknowledgement is harmless there: an instance
+starts a queued call only with the caller's permission, so a redelivery alone cannot make the call run twice.
 """
 
 

@@ -20,6 +20,8 @@ class DeliverySettler(Protocol):
 
 
 class _NoOpSettler:
+    """Replaces the settler of a delivery that has been settled, so that a second `ack` or `requeue` does nothing."""
+
     is_open = False
 
     def settle(self, tag: int, requeue: bool) -> None:
@@ -72,6 +74,7 @@ class AmqpDelivery:
         self.reply_to = properties.reply_to
         self.message_id = properties.message_id
         self.priority = properties.priority
+        # An empty user ID means that the sender is not authenticated.
         self.user_id = properties.user_id if is_user_id_trusted(queue, message.exchange, message.header) else ""
 
     @property
@@ -84,6 +87,7 @@ class AmqpDelivery:
 
     @property
     def delivery_count(self) -> int | None:
+        """The number of earlier deliveries according to a quorum queue's headers, or None if they are malformed."""
         try:
             headers = decode_properties(self._header).headers or {}
         except DecodeError:
@@ -148,6 +152,7 @@ def is_user_id_trusted(queue: str, exchange: bytes, header: bytes) -> bool:
     """
     if exchange not in _TRUSTED_EXCHANGES_ENCODED:
         return False
+    # The substring test avoids decoding the headers of the many messages that were never dead-lettered.
     if b"x-death" in header and frames.has_headers(header):
         return not _has_foreign_hop(queue, header)
     return True
@@ -159,6 +164,7 @@ def _has_foreign_hop(queue: str, header: bytes) -> bool:
         death_records = (decode_properties(header).headers or {}).get("x-death")
     except DecodeError:  # an undecodable header cannot be verified
         return True
+    # The names of a service's queues start with `meshq.<service>.`.
     service_prefix = ".".join(queue.split(".")[:2]) + "."
     if not isinstance(death_records, list):
         return True

@@ -8,6 +8,8 @@ of native AMQP messages. Property-based tests compare both directions with pika'
 A frame consists of type u8, channel u16, size u32, the payload and 0xCE. A content header payload consists of class
 u16, weight u16, body size u64, flags u16, and the properties whose flags are set, in the order of the `FLAG_*`
 constants.
+
+A "native AMQP message" is one for an application that uses the broker without meshq, so it can have any properties.
 """
 
 import codecs

@@ -112,7 +112,8 @@ def _parse_queue_stats(queues: Iterable[dict[str, Any]], now: float, has_counter
         single_active_consumer = None
         if "arguments" in queue:
             single_active_consumer = as_object(queue["arguments"]).get("x-single-active-consumer") is True
-        if queue.get("state") in UNRELIABLE_QUEUE_STATES or not queue.get("leader", True):
+        has_lost_leader = "leader" in queue and not queue["leader"]  # only replicated queues have this key
+        if queue.get("state") in UNRELIABLE_QUEUE_STATES or has_lost_leader:
             yield QueueStats(name, single_active_consumer=single_active_consumer)
             continue
         head_timestamp = _to_float(queue.get("head_message_timestamp"))
@@ -131,11 +132,12 @@ def _parse_queue_stats(queues: Iterable[dict[str, Any]], now: float, has_counter
 
 
 def _count_dequeued(queue: dict[str, Any]) -> float | None:
+    """Return the total number of messages that consumers have removed from the queue, or None if it is unknown."""
     if "message_stats" not in queue:
         is_empty = queue.get("messages_ready") == 0 and queue.get("messages_unacknowledged") == 0
         return 0.0 if is_empty else None
     stats = as_object(queue.get("message_stats"))
-    if "ack" not in stats:
+    if "ack" not in stats:  # the queue never had a consumer, unless its other counters are missing too
         return 0.0 if _to_float(stats.get("publish")) is not None else None
     counts = [_to_float(stats.get(item, 0)) for item in DEQUEUE_COUNTERS]
     valid_counts = [item for item in counts if item is not None]

@@ -117,6 +117,8 @@ async def _delete_resources(connect: Connect, declared_resources: list[tuple[str
 
 
 class _BrokerChecker:
+    """Runs the tests in order on one connection. A test passes by returning, and fails by raising or timing out."""
+
     def __init__(self, connection: FastConnection, connect: Connect, user: str) -> None:
         self.connection = connection
         self._connect = connect
@@ -229,7 +231,8 @@ class _BrokerChecker:
     async def _check_unroutable(self) -> None:
         await self._publish("routed.lost", b"lost")
         await self._receive(self._dead_letter_queue, b"lost")
-        if await self._publish("nowhere", body=b"", mandatory=True):
+        was_routed = await self._publish("nowhere", body=b"", mandatory=True)
+        if was_routed:
             raise OSError("an unroutable mandatory message was not returned; a policy may set an alternate-exchange")
 
     async def _check_expiry(self) -> None:
@@ -238,6 +241,7 @@ class _BrokerChecker:
 
     async def _check_delivery_limit(self) -> None:
         await self._publish("routed.work", b"poison")
+        # The queue's delivery limit of 1 allows one redelivery, so the second requeue dead-letters the message.
         for _ in range(2):
             await self._receive(self._work_queue, b"poison", ack=False)
         await self._receive(self._dead_letter_queue, b"poison")
@@ -295,6 +299,7 @@ class _BrokerChecker:
         returned_messages: list[object] = []
         channel.pika_channel.add_on_return_callback(lambda *message: returned_messages.append(message))
 
+        # `channel.call` waits for `callback`. The sequence is: enable confirms, `send`, and receive the confirm.
         def publish(callback: Callable[[Any], None]) -> None:
             channel.pika_channel.confirm_delivery(ack_nack_callback=callback, callback=send)
 
@@ -314,7 +319,8 @@ class _BrokerChecker:
 
         def consume(callback: Callable[[Any], None]) -> None:
             def on_message(_: object, method: Any, properties: object, received_body: bytes) -> None:
-                if ack or received_body != body:  # a duplicate, or left by an earlier step
+                # A message with another body is left over from an earlier step, and is always removed.
+                if ack or received_body != body:
                     channel.pika_channel.basic_ack(method.delivery_tag)
                 if received_body == body:
                     callback(None)

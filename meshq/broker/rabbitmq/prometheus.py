@@ -160,6 +160,10 @@ class PrometheusQueueStats:
         return scrape
 
     def _build_stats(self, now: float, scrapes: list[NodeMetrics], *, complete: bool) -> Iterator[QueueStats]:
+        """Record one round of scrapes, and yield each known queue's statistics.
+
+        `complete` means that all nodes responded.
+        """
         gauges_by_queue: dict[str, list[Mapping[str, float]]] = defaultdict(list)
         for scrape in scrapes:
             for queue, gauges in scrape.gauges.items():
@@ -226,6 +230,10 @@ class _DequeueCounter:
             self._counters.update(previous_scrape_at, {})
 
     def update(self, now: float, counts: Mapping[str, float] | None) -> float | None:
+        """Add a scrape's counts and return the queue's total, or None if `counts` is unknown.
+
+        The total restarts at 0 if the increase is not known exactly, as when a channel's series has disappeared.
+        """
         self.counts = counts
         increase = self._counters.update(now, counts)
         if counts is None:

@@ -11,9 +11,9 @@ A channel's first message to a quorum queue determines the outcome of all later 
   reconnections.
 - A queue without a majority blocks the whole channel for a minute.
 
-So a destination that nacks a message, or does not confirm it in time, becomes a suspect and gets a dedicated channel.
-Once the broker confirms a message on that channel, it replaces the failed shared channel for all destinations. If the
-queue itself is failing, it no longer delays other messages.
+So a destination (an exchange and a routing key) that nacks a message, or does not confirm it in time, counts as failing
+and gets a dedicated channel. Once the broker confirms a message on that channel, it replaces the failed shared channel
+for all destinations. If the queue itself is failing, it no longer delays other messages.
 
 A channel without confirms cannot detect any of these failures. So calls to a destination use confirms at first, and
 switch to the channel without confirms only immediately after a successful confirm.
@@ -87,6 +87,7 @@ class _FailingDestination:
     """The state of a destination that nacked a message or did not confirm it in time."""
 
     reopen_at: float
+    """The earliest monotonic time at which to open another channel for the destination."""
     failed_channel: ConfirmedChannel | None = None
     """The shared channel on which publishing to this destination failed."""
     dedicated_channel: ConfirmedChannel | None = None
@@ -217,13 +218,14 @@ class AmqpPublisher:
         return self._connection is not None and self._connection.is_writable
 
     def send(self, publication: Publication) -> bool:
+        """Publish a call or a reply. Return False if the connection cannot take it now."""
         if not (self.can_publish and self._is_writable):
             return False
         if publication.native_properties is not None and self._external_publisher is not None:
             return self._external_publisher.send(publication)
         if publication.kind == "reply":
             self._write(publication, self._no_confirm_channel_number, mandatory=False)
-        elif publication.kind == FAST_PATH_KIND:
+        elif publication.kind == FAST_PATH_KIND:  # addressed to one instance, so no quorum queue is involved
             self._write(publication, self._no_confirm_channel_number, mandatory=True)
             assert self._connection is not None
             self._connection.flush()  # the receiver can start while this process reads further calls
@@ -306,12 +308,13 @@ class AmqpPublisher:
             self._settle(channel, message, PublishOutcome.UNROUTABLE if message.returned and is_ack else outcome)
 
     def _settle(self, channel: ConfirmedChannel, message: UnconfirmedMessage, outcome: PublishOutcome) -> None:
+        """Remove a message from the confirm window, update its destination's state, and report its outcome."""
         publication = message.publication
         self._unconfirmed_count -= 1
         self._unconfirmed_bytes -= len(publication.body)
         if not self._unconfirmed_count:
             self._all_confirmed.set()
-        if outcome.is_unknown:
+        if outcome.is_unknown:  # a nack or a timeout
             self._record_destination_failure(publication.destination, channel)
         elif self._failing_destinations:
             self._record_destination_success(publication.destination, channel)
@@ -373,7 +376,11 @@ class AmqpPublisher:
             failure_state.failed_channel = channel
 
     def _record_destination_success(self, destination: Destination, channel: ConfirmedChannel) -> None:
-        """Record a successful confirm for this destination on this channel."""
+        """Return a failing destination to the shared channel, if this confirm arrived on its dedicated channel.
+
+        The dedicated channel becomes the shared one, unless the shared channel on which the destination failed has
+        already been replaced.
+        """
         failure_state = self._failing_destinations.get(destination)
         if failure_state is not None and failure_state.dedicated_channel is channel:
             if failure_state.failed_channel is self._shared_channel:
@@ -423,6 +430,7 @@ class AmqpPublisher:
         self._shared_channel = None
         channels = self._channels
         self._channels = []
+        # No confirm will arrive any more, so every unconfirmed message is overdue.
         messages = [message for channel in channels for message in channel.pop_overdue(math.inf)]
         self._unconfirmed_count = 0
         self._unconfirmed_bytes = 0
@@ -443,6 +451,8 @@ class AmqpPublisher:
 
 class ExternalPublisher:
     """Publishes native AMQP messages for external AMQP clients on separate channels.
+
+    An external AMQP client is an application that uses the broker without meshq, with its own exchanges and queues.
 
     The broker closes a channel if an exchange or a permission is missing, which loses all messages in flight on it.
     Separate channels keep such errors from affecting mesh traffic. They are opened on first use, so a service without

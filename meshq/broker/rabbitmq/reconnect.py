@@ -63,6 +63,7 @@ class ReconnectingConnection:
 
     def __post_init__(self) -> None:
         self.error = "no connection to the broker yet"
+        """Why the connection is not ready; "" from `mark_ready` until the next failure."""
         self.is_rejected = False
         """Whether `error` is caused by the configuration, as opposed to an outage."""
         self.connection: FastConnection | None = None
@@ -86,10 +87,11 @@ class ReconnectingConnection:
             self.is_rejected = isinstance(error, _REJECTION_ERRORS)
             self._set_error(describe_connection_error(error, self.url, host, port))
             # The next host may be up, so it is tried quickly. The backoff grows after each pass over all hosts.
-            rounds, remainder = divmod(failure_count, len(self.url.hosts))
-            if rounds:
+            failed_passes, failures_in_pass = divmod(failure_count, len(self.url.hosts))
+            if failed_passes:
                 self.first_attempt_done.set()
-            backoff = backoff_seconds(0 if remainder else rounds, INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
+            backoff_step = 0 if failures_in_pass else failed_passes
+            backoff = backoff_seconds(backoff_step, INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
             await wait_for_event(self._stop_event, backoff * random.uniform(0.5, 1.5))
 
     async def close(self, timeout: float) -> None:
@@ -108,6 +110,7 @@ class ReconnectingConnection:
             self.connection.abort()
 
     async def _connect_and_run(self, host: str, port: int) -> BaseException:
+        """Open one connection and run the session on it. Return the reason why the connection failed or ended."""
         try:
             connection = await FastConnection.open(self._build_parameters(host, port))
             self.connection = connection
@@ -122,6 +125,7 @@ class ReconnectingConnection:
             self.connection = None
 
     async def _run_session(self, connection: FastConnection) -> BaseException:
+        """Run the session until it or the connection ends, and return the reason."""
         if self._stop_event.is_set():
             return ConnectionError("closed")
         closed_future = connection.closed

@@ -68,14 +68,20 @@ class MessageSizeProbe:
         self.max_message_bytes = None
 
     def accepts_size(self, size: int) -> bool:
+        """Return whether the broker is known to accept `size` bytes. If that is unknown, also start a probe."""
         if size > self._max_accepted_bytes and self._publisher.can_publish:
             self._start_probe(size)
         return size <= self._max_accepted_bytes
 
     def send(self, publication: Publication) -> bool:
+        """Send a transient message.
+
+        One of an untested size is not deferred: the result is False, and a probe starts.
+        """
         return self.accepts_size(len(publication.body)) and self._publisher.send(publication)
 
     def publish(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
+        """Publish a durable message, or defer it until a probe has tested its size."""
         size = len(publication.body)
         if size <= self._max_accepted_bytes or not self._publisher.can_publish:
             self._publisher.publish(publication, on_done)
@@ -109,6 +115,7 @@ class MessageSizeProbe:
             self._tasks.start(self._run_probe(self._connection, probe_size), "message size probe")
 
     async def _run_probe(self, connection: FastConnection, size: int) -> None:
+        """Test one size, and then pass the deferred messages to `publish` again, which may start another probe."""
         try:
             accepted = await self._is_size_accepted(connection, size)
             if accepted and connection is self._connection:
@@ -128,6 +135,7 @@ class MessageSizeProbe:
         """Publish a test message of `size` bytes. Return whether the broker accepted it, or raise `TimeoutError`."""
         try:
             channel = await Channel.open(connection)
+            # This has the form of a reply key, but with a made-up instance, so that no queue is bound to it.
             unbound_key = topology.reply_routing_key(self._user, "size", "tried")
             message = frames.encode_content(
                 channel.number, flags=0, properties=b"", body=bytes(size), frame_max=connection.params.frame_max

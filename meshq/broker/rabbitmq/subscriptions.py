@@ -1,4 +1,9 @@
-"""Tracks the queues to consume, and restarts their consumers after a reconnect or a cancellation by the broker."""
+"""Tracks the queues to consume, and restarts their consumers after a reconnect or a cancellation by the broker.
+
+A subscription is the lasting intent to consume a queue, and a consumer fulfils it on one channel. Adding a
+subscription, or losing its consumer, only sets `changed_event`. That wakes the reconcile loop in broker.py, which
+declares any missing queues and then calls `consume_all`.
+"""
 
 import asyncio
 import logging
@@ -24,10 +29,13 @@ class QueueSubscription:
     prefetch: int
     on_delivery: Callable[[Delivery], None]
     offset: Offset | None
+    """The start position in a stream; None for a queue."""
     in_order: bool
+    """Whether stopping the consumer must preserve the order of the remaining messages (see `ChannelConsumer`)."""
     changed_event: asyncio.Event
     consumer: ChannelConsumer | None = None
     cancelled: bool = False
+    """Whether the subscriber has called `cancel`. In contrast, `consumer.cancelled` is a cancellation by the broker."""
 
     @property
     def is_running(self) -> bool:
@@ -112,6 +120,7 @@ class ConsumerManager:
             subscription.consumer = None
 
     async def _consume(self, connection: FastConnection, subscription: QueueSubscription) -> list[str]:
+        """Start the subscription's consumer. Return a list with one error message if the broker rejected it."""
         channel = await Channel.open(connection)
         if subscription.cancelled:
             channel.close()

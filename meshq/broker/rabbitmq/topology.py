@@ -183,7 +183,12 @@ class TopologyDeclarer:
         return await self._try_operation(subject, permissions, operation, routing_key=binding.key, **endpoints)
 
     async def _query(self, operation: Callable[[Channel, str], Awaitable[T]], name: str, if_denied: T) -> T | None:
-        """Run a query on the named queue or exchange. Return None if it does not exist."""
+        """Run a passive declaration of the named queue or exchange.
+
+        Returns:
+            The operation's result, None if the resource does not exist, or `if_denied` if the user lacks the
+            permission. A denial also sets `is_restricted`.
+        """
         try:
             return await operation(await self._get_channel(), name)
         except ChannelClosedError as error:
@@ -401,8 +406,10 @@ async def _is_empty_and_unused(connection: FastConnection, channel: Channel, que
         counts.append(await _get_counts_unless_slow(channel, queue))
         await channel.call(pika_channel.basic_cancel, consumer_tag=tag)
         counts.append(await _get_counts_unless_slow(channel, queue))
-    # Both times, the broker must have counted no message, and this consumer only until its cancellation.
-    return not deliveries and counts == [(0, 1), (0, 0)] * 2
+    # In both rounds, the broker must have counted no message, and this consumer only until its cancellation.
+    counts_while_consuming = (0, 1)
+    counts_after_cancel = (0, 0)
+    return not deliveries and counts == [counts_while_consuming, counts_after_cancel] * 2
 
 
 async def _get_counts_unless_slow(channel: Channel, queue: str) -> tuple[int, int] | None:

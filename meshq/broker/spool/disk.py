@@ -1,5 +1,9 @@
 """The `Spool` implementation, which stores messages in `spool.db` in a dedicated directory.
 
+The spool is a store-and-forward buffer for messages that the broker cannot accept yet. The sender calls `append`, later
+reads the messages in order with `read_next`, and calls `remove` for each one that the broker has confirmed. Reads run
+on the event loop, and writes in a thread (`GroupCommitter`).
+
 Messages that are committed together share one row. Writing one large row takes half the time of many small ones,
 because the sqlite3 module releases and reacquires the GIL for every row. Each message is prefixed with its length and a
 checksum, because SQLite does not detect corrupted data.
@@ -83,6 +87,10 @@ class DiskSpool:
         self._committer = GroupCommitter(self._file.path, SpoolChanges, self._file.write, self._on_write_error)
         self.error = ""
         self.lost_count = self._file.repair_count
+        """The number of messages lost to corruption.
+
+        A repair at startup counts as one, because its losses are unknown.
+        """
         self._closed = False
         # For writing:
         self._pending_groups = deque[_CommitGroup]()
@@ -217,9 +225,11 @@ class DiskSpool:
             if row is not None and row.number <= self._last_written_row:
                 self._load_row(row)
                 return True
+            # No further row was found. The writer may have replaced the file, which an old connection does not see. So
+            # if messages are missing, try once more with a new connection before counting them as lost.
             if is_new_connection or not self._unread_count:
                 self._last_read_row = self._last_written_row
-            self._close_reader()  # the file may have been replaced
+            self._close_reader()
         if self._unread_count:
             self._report_lost(self._unread_count, "unreadable database rows")
             self.message_count -= self._unread_count
@@ -229,6 +239,10 @@ class DiskSpool:
         return False
 
     def _load_row(self, row: SpoolRow) -> None:
+        """Make `row` the source of `read_next`.
+
+        On its first read, count messages that it no longer contains as lost.
+        """
         self._last_read_row = row.number
         records = _split_row(row.content)
         if row.number not in self._remaining_positions:
@@ -238,7 +252,7 @@ class DiskSpool:
                 self._unread_count -= missing_count
                 self.message_count -= missing_count
                 self._report_lost(max(missing_count, 1), "invalid length prefix")
-                self._remove(row.number, set())
+                self._remove(row.number, set())  # removes nothing, but schedules writing the corrected positions
         remaining_positions = self._remaining_positions[row.number]
         self._unread_count -= len(remaining_positions)
         self._row_records = self._iter_records(row.number, remaining_positions, records)
@@ -284,6 +298,7 @@ class DiskSpool:
         if self._closed:
             return
         self._closed = True
+        # Submit all remaining groups now, instead of one after each completed write.
         while self._pending_groups:
             self._writing = False
             self._submit_next_group()

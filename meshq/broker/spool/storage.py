@@ -1,5 +1,9 @@
 """The spool's SQLite file, and its recovery from corruption.
 
+The spool buffers messages until the broker accepts them. A row of the table `messages` holds a batch of them, and is
+never updated. Once some of its messages have been removed, a row with the same number in `rest` records how many remain
+(`count`) and which ones (`places`, see `SpoolRow.position_flags`). Both rows are deleted with the last message.
+
 One thread writes the file, and `DiskSpool` reads it over a separate connection. The readable rows of a corrupt file are
 copied to a new file.
 """
@@ -82,6 +86,7 @@ class SpoolChanges:
         return [row for row, positions in self.remaining_positions.items() if not positions]
 
     def merge_for_retry(self, newer: "SpoolChanges") -> "SpoolChanges":
+        """Combine this failed transaction with the next. Its removals are retried, but its new rows are rejected."""
         callbacks = [callback for callback in self.callbacks if callback.retry] + newer.callbacks
         return SpoolChanges(
             newer.added_rows,
@@ -170,9 +175,10 @@ class SpoolFile:
             raise
 
     def _write(self, changes: SpoolChanges) -> None:
-        is_large = self._db is None or self._used_bytes > self._max_bytes // 16
+        # Recreating an emptied file is worthwhile if it is large, or if it is closed, as it is after a failed write.
+        should_delete_if_empty = self._db is None or self._used_bytes > self._max_bytes // 16
         db = self._db or self._open()
-        if changes.remaining_positions and is_large and not _has_remaining_messages(db, changes):
+        if changes.remaining_positions and should_delete_if_empty and not _has_remaining_messages(db, changes):
             # Deleting the file frees its space, and works even on a full disk.
             self.close()
             self.path.unlink()
@@ -181,7 +187,7 @@ class SpoolFile:
             if not changes.added_rows:
                 return
             db = self._open()
-        _write(db, changes)
+        _commit_changes(db, changes)
         self._update_used_bytes(db)
 
     def close(self) -> None:
@@ -196,6 +202,7 @@ class SpoolFile:
             FileNotFoundError: The file was deleted, so messages written to it would not survive a restart.
         """
         self._used_bytes = os.stat(self.path).st_size
+        # SQLite reuses free pages, so they are available space. Counting them is worth two queries only near the limit.
         if self._used_bytes > self._max_bytes // 2:
             (free_pages,) = db.execute("PRAGMA freelist_count").fetchone()
             (page_size,) = db.execute("PRAGMA page_size").fetchone()
@@ -273,7 +280,7 @@ def _has_remaining_messages(db: sqlite3.Connection, changes: SpoolChanges) -> bo
     return db.execute(sql, (json.dumps(changes.finished_rows),)).fetchone() is not None
 
 
-def _write(db: sqlite3.Connection, changes: SpoolChanges) -> None:
+def _commit_changes(db: sqlite3.Connection, changes: SpoolChanges) -> None:
     with db:  # rolls back if any statement fails
         if changes.remaining_positions:
             db.execute("BEGIN IMMEDIATE")
