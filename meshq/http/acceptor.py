@@ -35,6 +35,7 @@ class PendingHandshakes:
     def __init__(self, max_handshakes: int) -> None:
         self._max_handshakes = max_handshakes
         self._tasks = ClientIndex[asyncio.Task[None]]()
+        """The task of each pending handshake, grouped by client: an IPv4 address or an IPv6 /64 prefix."""
 
     def add(self, task: asyncio.Task[None], address: str) -> None:
         if len(self._tasks) >= self._max_handshakes:

@@ -132,7 +132,12 @@ class _ReceivedRequest(NamedTuple):
 
 
 class _AsgiConnection(H11Protocol, HttpConnection):
-    """A uvicorn connection that enforces the server's `Limits`."""
+    """A uvicorn connection that enforces the server's `Limits`.
+
+    It relies on these attributes of uvicorn's `H11Protocol`: `conn` (the h11 parser), `cycle` (the latest request and
+    its response, or None before the first), `flow` (pauses reading and writing) and `app`, which uvicorn calls for each
+    request. `Server` calls the methods from `check_timeouts` onwards.
+    """
 
     conn: _RequestParser
 
@@ -150,6 +155,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         self._disconnected_event = asyncio.Event()
         self._is_half_closed = False
         self._awaits_disconnect = False
+        """Whether the application has called `receive` after the body, which means that it waits for a disconnect."""
         self._client_name = ""
 
     def connection_made(self, transport: Any) -> None:
@@ -194,6 +200,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         upload_task = None
         try:
             try:
+                # Holding `_reservation` keeps the body charged to the memory budget until this method returns.
                 request, _reservation, upload_task = await self._read_request(receive)
             except MalformedRequestError as error:
                 await self._reject_and_linger(rejection_response(error.status, error.detail), receive, send)
@@ -229,7 +236,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
                 upload_task.cancel()
 
     async def _read_request(self, receive: Receive) -> _ReceivedRequest:
-        """Read the request, unless its body must be streamed."""
+        """Buffer a body of up to `Limits.max_body` bytes. For a larger one, start a task that streams it."""
         limits = self._limits
         loop = self.loop
         # Parse the head again with meshq's stricter parser, because these requests may be forwarded into the mesh.
@@ -238,7 +245,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         reservation = None
         more_body = head.body_length is not None
         if not more_body:
-            await receive()
+            await receive()  # consumes the empty body message, so that the next `receive` waits for a disconnect
         deadline = loop.time() + limits.body_grace_period
         length = None if head.body_length == CHUNKED else head.body_length
         while more_body and (length or len(body)) <= limits.max_body:
@@ -321,6 +328,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         unsent_bytes = self.transport.get_write_buffer_size()
         unparsed_data, _ = self.conn.trailing_data
         is_reading_head = self.is_evictable and bool(unparsed_data)
+        # Any change in these values since the previous check counts as progress, and restarts the timeouts.
         progress_marker = self.cycle, self.is_evictable, is_reading_head, unsent_bytes
         if progress_marker != self._last_progress_marker:
             self._last_progress_marker = progress_marker
@@ -345,6 +353,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
 
     @property
     def is_evictable(self) -> bool:
+        """Whether the connection is between requests: idle, or still receiving the next request's head."""
         return self.cycle is None or self.cycle.response_complete
 
     def count_slow_request_bytes(self, now: float) -> int:

@@ -13,6 +13,13 @@ Failures are classified by whether the request is safe to retry:
 Requests are sent together in the next event-loop iteration: the first write, which makes the kernel schedule the app,
 costs more than the rest of a request, while further writes are much cheaper. Response callbacks are batched too,
 because code that runs for many messages in a row stays in the CPU caches, and a socket read in between would evict it.
+
+A response is normally buffered and passed to the callback whole. If the request accepts a stream and the response is
+large or slow, the callback instead runs early, with a `BodyStream` that the connection keeps filling.
+
+The client also detects how many connections the app serves concurrently, so that the sidecar can limit its deliveries.
+If the app keeps responding on some connections while a new one stays in its listen backlog, the number of accepted
+connections becomes `Client.app_connection_limit`. A timer then tests higher limits until the limit can be lifted.
 """
 
 import asyncio
@@ -85,7 +92,14 @@ def _get_read_buffer(thread_id: int) -> memoryview:
 
 
 class _PendingRequest(msgspec.Struct, kw_only=True, eq=False):
-    """The state of one request, from `Client.request` until its response ends."""
+    """The state of one request, from `Client.request` until its response ends.
+
+    Two fields show its stage:
+
+    - Queued or connecting: `on_done` is set, and `connection` is None.
+    - Sent: both are set.
+    - Streaming its response: `on_done` is None, and `connection` is set.
+    """
 
     client: "Client"
     request: HttpRequest
@@ -158,7 +172,9 @@ class _PendingRequest(msgspec.Struct, kw_only=True, eq=False):
             self._abandon(self.cancellation)
 
     def on_timeout(self) -> None:
+        """Set the timer again if a stream justifies more time, or else time out the request's current stage."""
         if self.on_done is not None and self.request.stream is not None and self.request.stream.is_starved:
+            # The app is waiting for more of the request body, so the delay is not its fault.
             self.timeout_timer = asyncio.get_running_loop().call_later(self.timeout, self.on_timeout)
         elif self.last_progress_at is not None:
             deadline = self.last_progress_at + self.timeout
@@ -168,7 +184,7 @@ class _PendingRequest(msgspec.Struct, kw_only=True, eq=False):
             self._abandon(
                 RequestFailure(FailureKind.CONNECTION_REFUSED, "the app did not accept the connection in time")
             )
-        elif self.on_done is None:
+        elif self.on_done is None:  # the streamed response is idle
             self.connection.abort(f"no data moved for {self.timeout:g} s")
         elif self.connection.reader.headers_complete and self.request.accepts_stream:
             self.connection.start_streaming()
@@ -262,7 +278,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
             self.abort(detail)
 
     def stop_sending(self) -> None:
-        """Half-close the connection. An app that watches for a disconnect sees one, and any other still responds."""
+        """Half-close the connection. An app that watches for disconnects can stop its work; others still respond."""
         self._stop_stream_writer()
         half_close(self._transport)
 
@@ -316,7 +332,10 @@ class _ClientConnection(asyncio.BufferedProtocol):
                 writer.start()
 
     def start_streaming(self) -> None:
-        """Deliver the response with a stream, unless that has happened, and read only while the stream has room."""
+        """Pass the response to its callback with a stream, and pause reading while that stream is full.
+
+        This runs again after each read of a streamed response. Only the first call runs the callback.
+        """
         pending_request = self._pending_request
         if pending_request is None:
             return
@@ -367,6 +386,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
         self.reader.take_outcome()  # drop any partial response
 
     def _on_broken(self, was_reset: bool) -> None:
+        """Handle a connection lost during a request: recover an early response, retry if that is safe, or fail."""
         pending_request = self._pending_request
         assert pending_request is not None
         if pending_request.cancellation is not None:
@@ -736,6 +756,7 @@ class Client:
         self._schedule_limit_increase(self._limit_increase_delay)
 
     def _try_raising_connection_limit(self) -> None:
+        """Double the limit if it was reached. If a connection is stuck in the backlog, measure it again instead."""
         assert self.app_connection_limit is not None
         connected_before = asyncio.get_running_loop().time() - ACCEPT_CHECK_DELAY_SECONDS / 4
         if any(
@@ -758,6 +779,7 @@ class Client:
             )
 
     def _set_app_connection_limit(self, limit: int) -> None:
+        """Set the limit, or lift it (None) if it allows as many connections as this client would use anyway."""
         stream_count = sum(connection.reader.stream is not None for connection in self._open_connections)
         if limit >= min(self._max_connections, stream_count + self._max_concurrency):
             self.app_connection_limit = None

@@ -1,4 +1,8 @@
-"""A collection of items, grouped by the client that owns them."""
+"""A collection of items, grouped by the client that owns them.
+
+The HTTP server tracks its connections and pending handshakes in it. When it reaches a limit, it evicts from the client
+that holds the most, so that one client cannot lock out the others. A client ID is usually an IP address.
+"""
 
 from collections.abc import Collection, Iterator
 from typing import Generic, TypeVar

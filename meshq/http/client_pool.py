@@ -1,4 +1,9 @@
-"""HTTP clients for requests that leave the mesh, one for each server."""
+"""HTTP clients for requests that leave the mesh, one for each server.
+
+An `HttpClient` keeps connections to a single server, but the gateway and the sidecar also forward requests directly to
+arbitrary addresses. The pool creates a client on first use. It never closes a client that has an unfinished request or
+stream, so it can exceed `max_clients`.
+"""
 
 from collections import Counter
 from collections.abc import Callable
@@ -46,6 +51,7 @@ class ClientPool:
             else:
                 release()
             if isinstance(outcome, HttpResponse):
+                # For HEAD and 304, Content-Length describes the omitted body, so the next hop cannot recompute it.
                 headers = filter_response_headers(outcome.headers, keep_content_length=is_head or outcome.status == 304)
                 outcome = outcome._replace(headers=headers)
             on_done(outcome)

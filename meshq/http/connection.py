@@ -1,4 +1,13 @@
-"""The base class, interfaces and limits that the server's HTTP/1, HTTP/2 and ASGI connections share."""
+"""The base class, interfaces and limits that the server's HTTP/1, HTTP/2 and ASGI connections share.
+
+`Server` (server.py) and its connections know each other through these types:
+
+- `ConnectionOwner` is the server as a connection sees it: limits, memory budgets and timers.
+- `ManagedConnection` is any accepted connection as the server sees it, even one that does not carry HTTP.
+- `HttpConnection` adds what the server needs to shed load when it runs out of connections or memory.
+
+A memory budget is a byte limit that all connections share, and a reservation is the part that one body holds.
+"""
 
 import asyncio
 from abc import ABC, abstractmethod
@@ -74,7 +83,9 @@ class ManagedConnection(Protocol):
         """Respond with 503, because the server has reached its limit of `limit` connections."""
 
     def check_timeouts(self, now: float) -> None: ...
-    def drain(self) -> None: ...
+    def drain(self) -> None:
+        """Start a graceful shutdown: finish the requests in flight, and then close."""
+
     def abort(self) -> None: ...
 
 
@@ -103,7 +114,10 @@ class ConnectionOwner(Protocol):
 
 
 class Diversion(NamedTuple):
-    """Lets another protocol take over an HTTP/1 connection at the start of a request."""
+    """Lets another protocol take over an HTTP/1 connection at the start of a request.
+
+    A sidecar that intercepts its app's connections uses this for requests that the mesh cannot carry (verbatim.py).
+    """
 
     should_divert: Callable[[RequestHead | None], bool]
     """Receives each request's head, or None if the server would reject it."""
@@ -119,10 +133,12 @@ class ClientContext(NamedTuple):
     idle_timeout: float | None = None
     """How long the connection stays open between requests, in seconds. None selects `Limits.idle_timeout`."""
     rejection_filter: RejectionFilter | None = None
+    """Can change the error response with which the server itself rejects a request's body."""
     stream_filter: StreamFilter | None = None
+    """Decides whether the handler takes a slowly arriving body as a stream. Without it, such a body is buffered."""
     diversion: Diversion | None = None
     is_lenient: bool = False
-    """The value of `RequestReader.is_lenient`."""
+    """Whether to accept harmless deviations from the HTTP grammar; see `RequestReader`."""
     on_http1_close: Callable[[], None] = noop
 
     def offer_stream(self, head: RequestHead) -> BodyStream | None:

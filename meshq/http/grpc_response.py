@@ -1,4 +1,8 @@
-"""Converts the mesh's errors, and streams that break, into gRPC statuses for the client of an HTTP/2 connection."""
+"""Converts the mesh's errors, and streams that break, into gRPC statuses for the client of an HTTP/2 connection.
+
+meshq reports its own errors as problem+json with a `Meshq-Error` header. A gRPC client instead expects HTTP status 200
+and a `grpc-status`, either in the trailers or in a response that has only headers ("Trailers-Only").
+"""
 
 import json
 
@@ -30,9 +34,10 @@ STATUS_BY_CODE: dict[str, Status] = {
 def to_grpc_response(response: HttpResponse, budget: MemoryBudget) -> HttpResponse:
     """Return the response to a gRPC call. `budget` limits the memory for the incomplete messages of streams."""
     code = get_error_code(response)
-    # Only this sidecar writes the header's name in title case: HTTP/2 servers outside the mesh cannot.
+    # Only an error that this sidecar created is converted, because its body is known to be problem+json. The header's
+    # case identifies it: HTTP/2 header names are lowercase, so a relayed response cannot have `Meshq-Error`.
     if code and (b"Meshq-Error", code.encode("latin-1")) in response.headers:
-        # It is Trailers-Only, because a client's retry policy no longer applies once it has received headers.
+        # Use Trailers-Only, because a client's retry policy no longer applies once it has received separate headers.
         status = STATUS_BY_CODE.get(code, Status.INTERNAL).as_trailers(json.loads(response.body)["detail"])
         mesh_headers = [header for header in response.headers if header[0].startswith(b"Meshq-")]
         return HttpResponse(200, [CONTENT_TYPE, *status, *mesh_headers])
@@ -55,6 +60,7 @@ class _WholeMessages:
         self._message_start = 0
         """The offset of the latest message in `_buffer`. It is negative if a part of it has been forwarded."""
         self._message_end = 0
+        """The offset at which the latest message ends. It lies beyond `_buffer` while that message is incomplete."""
         self.body = BodyStream()
         self.body.on_writable = self._forward
         self.body.on_cancel = source.cancel
@@ -76,6 +82,10 @@ class _WholeMessages:
             body.end([*status, (b"meshq-error", Code.BAD_GATEWAY.encode())])
 
     def _take_messages(self) -> bytes:
+        """Remove and return the buffered bytes that can be forwarded, which are normally the complete messages.
+
+        An incomplete message is included if memory is short, or if its start has already been forwarded.
+        """
         buffer = self._buffer
         start = self._message_start
         end = self._message_end

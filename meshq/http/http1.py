@@ -1,5 +1,10 @@
 """The server side of an HTTP/1 connection: passes requests to the handler and writes responses in order.
 
+An exchange is one request and the slot for its response. The handler receives it and calls `respond`, immediately or
+later. `_exchanges` holds the pending exchanges in request order, and only the first may write. A tunnel is a WebSocket
+connection after its 101 response, carried as one stream in each direction. A `MemoryReservation` counts against the
+server's memory budget while it is referenced, so assigning None releases it.
+
 - A request is parsed only when it can be dispatched. Until then it stays in the read buffer, and reading pauses when
   that is full.
 - A body is streamed if it exceeds `Limits.max_body`, or if it arrives slowly and the `StreamFilter` accepts it.
@@ -247,6 +252,10 @@ class Http1Connection(HttpConnection):
         self._write_paused = False
         self._read_paused = False
         self._is_advancing = False
+        """Whether `advance_state_machine` is running or has scheduled its continuation.
+
+        Further calls then do nothing.
+        """
         self._is_tls = False
         self._has_stream_event = False  # a stream may be able to make progress
         self._has_websocket_request = False  # the connection's last request is a WebSocket handshake
@@ -271,6 +280,10 @@ class Http1Connection(HttpConnection):
         self._exchanges: list[_Http1Exchange] = []  # short; an empty deque takes ten times the memory of a list
         self._deferred_exchange: _Http1Exchange | None = None  # parsed, but waiting for the preceding responses
         self._output_buffers: list[bytes] = []
+        """The output for the next `_write`.
+
+        A buffered response adds two entries: its head and its body, even if empty.
+        """
         self._unsent_tls_chunks: list[memoryview] = []
         """Response chunks that have not been written to the TLS transport yet."""
         self._response_reservations: list[MemoryReservation] = []
@@ -321,6 +334,7 @@ class Http1Connection(HttpConnection):
         return ssl_object is not None and ssl_object.selected_alpn_protocol() == "h2"
 
     def eof_received(self) -> bool:
+        """Handle the client's FIN. Return True to stay open, because the client may still be waiting for responses."""
         self._has_received_eof = True
         if self._exchanges and (self._is_tls or self._is_peer_closed()):
             self._disconnect()
@@ -329,7 +343,8 @@ class Http1Connection(HttpConnection):
             return False  # TLS cannot half-close, and the event loop would warn if this returned True
         if self._state not in (_OPEN, _LAST_REQUEST) or not self._has_pending_requests():
             return False
-        # `close` sends its FIN just before it releases the socket, and many clients call `shutdown` first.
+        # This looks like a half-close, but check again soon: a client's `close` sends its FIN just before it releases
+        # the socket, and many clients call `shutdown` first.
         self._server.call_later(FIRST_POLL_SECONDS, partial(self._poll_for_disconnect, FIRST_POLL_SECONDS))
         if self._reader.stream is not None:
             self.advance_state_machine()
@@ -343,7 +358,11 @@ class Http1Connection(HttpConnection):
         return is_peer_closed(self._transport.get_extra_info("socket"), self._has_received_eof)
 
     def _poll_for_disconnect(self, delay: float = MAX_POLL_SECONDS) -> None:
-        """Check whether the client has disconnected, and repeat until the server's sweep is frequent enough."""
+        """Check whether the client has disconnected.
+
+        `delay` is the time since the previous check, in seconds. The check repeats at doubling delays up to
+        `MAX_POLL_SECONDS`, after which `check_timeouts` takes over. With the default, it runs once.
+        """
         if not self._exchanges or self._is_closed:
             return
         if self._is_peer_closed():
@@ -361,7 +380,7 @@ class Http1Connection(HttpConnection):
             self._response_stream = None
             self._exchanges.clear()
             self._server.call_later(TUNNEL_CLOSE_SECONDS, stream.cancel)
-            stream.start(stream.read)
+            stream.start(stream.read)  # reads and drops whatever arrives
         self._abandon_exchanges()
         self._server.call_soon(self.abort)  # a TLS transport cannot be aborted from within `eof_received`
 
@@ -607,6 +626,8 @@ class Http1Connection(HttpConnection):
             response = exchange.response
             if response is None:
                 break
+            # The last pending response announces the close if no further request can follow: the server is shutting
+            # down, the request body is unfinished, or the client has ended its input.
             if exchange.keep_alive and len(self._exchanges) == 1 and self._deferred_exchange is None:
                 exchange.keep_alive = not (
                     self._server.closing
@@ -710,6 +731,7 @@ class Http1Connection(HttpConnection):
         self._server.call_later(FIRST_POLL_SECONDS, partial(self._close_when_sent, must_reset, FIRST_POLL_SECONDS))
 
     def _close_when_sent(self, must_reset: bool, delay: float) -> None:
+        """Poll until the output is sent, then close. `must_reset` marks the body as truncated, with a TCP reset."""
         transport = self._transport
         if transport.is_closing():
             return
@@ -771,6 +793,7 @@ class Http1Connection(HttpConnection):
         return is_only_exchange and self._reader.stream is None and not is_closing
 
     def switch_protocol(self, head: bytes, upgraded: UpgradedConnection) -> None:
+        """Write `head` (a 101 response, or nothing), and pass the transport and its unparsed input to `upgraded`."""
         self._exchanges.clear()
         self._state = _CLOSED
         transport = self._transport
@@ -804,7 +827,7 @@ class Http1Connection(HttpConnection):
         # The two directions of a stream are independent. Discarding continues too, because the client may not read
         # before it has sent its whole body.
         is_blocked = self._write_paused and self._response_stream is None and self._reader.stream is None
-        must_pause = must_yield or is_buffer_full or is_blocked or self._is_waiting_for_memory()
+        must_pause = must_yield or is_buffer_full or is_blocked or self._reserve_body_memory_or_wait()
         if must_pause and self._state is _OPEN:
             if not self._read_paused and not self._transport.is_closing():
                 self._read_paused = True
@@ -816,7 +839,7 @@ class Http1Connection(HttpConnection):
             self._last_read_progress_at = self._phase_started_at
             self._transport.resume_reading()
 
-    def _is_waiting_for_memory(self) -> bool:
+    def _reserve_body_memory_or_wait(self) -> bool:
         """Try to reserve memory for a large incoming body, and return True if reading must wait for the reservation.
 
         The first `READ_AHEAD_BYTES` need no reservation, so a client cannot block others merely by declaring a large
@@ -1021,6 +1044,7 @@ class Http1Connection(HttpConnection):
         return self._transport.get_write_buffer_size() + sum(map(len, self._unsent_tls_chunks)) + queued_bytes
 
     def evict(self) -> None:
+        """Abort the connection, because the response budget needs the memory of its unread responses."""
         for exchange in self._exchanges:
             exchange.response_reservation = None
         self._unsent_tls_chunks.clear()

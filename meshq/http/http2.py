@@ -16,6 +16,10 @@ http2_session.py turns bytes into events with the h2 library. This module implem
   once. It may then be open for days, so it has no timeouts here and reserves no memory.
 
 Extended CONNECT (RFC 8441) is not advertised, so browsers open their WebSockets over HTTP/1.1.
+
+In this module, `stream` is always an HTTP/2 stream (`_Stream`), and `upload` and `download` are its `BodyStream`s. A
+`MemoryReservation` counts against the server's memory budget while it is referenced, so assigning None releases it.
+Dictionaries with None values serve as ordered sets.
 """
 
 import asyncio
@@ -101,7 +105,11 @@ FLOOD_CREDIT_PER_SWEEP = 33
 """Credit added to the allowance for useless frames (`FLOOD_BUDGET`) at each timeout check."""
 FLOOD_CREDIT_PER_RESPONSE = 2
 KEYED_UNARY_SECONDS = 1.0
-"""Replaces `UNARY_SECONDS` for a call with an idempotency key, whose duplicates must be buffered or streamed alike."""
+"""How long the request of a gRPC call with an idempotency key may stay open before it is streamed.
+
+It is much longer than the usual `UNARY_SECONDS`, because a call and its duplicates must be treated alike: a short delay
+must not cause one to be streamed while the other is buffered.
+"""
 
 _GRPC_UNSUPPORTED_PROBLEM = Problem(
     Code.MISDIRECTED, "meshq's gateway does not carry gRPC: use an ingress proxy that does"
@@ -149,7 +157,7 @@ class _Stream(BaseHttpExchange["Http2Connection"]):
         self.connection_bytes_at_check = connection_bytes
         self.stream_bytes_at_check = 0
         self.last_progress_bytes = 0  # the body bytes received
-        self.last_progress_at = opened_at  # the time since which the next ones are awaited
+        self.last_progress_at = opened_at  # when the server began to wait for more of the body
         self.request = _PLACEHOLDER_REQUEST
         self.incomplete_head: RequestHead | None = None  # kept while the body is being received
         self.rejection_response: HttpResponse | None = None
@@ -186,8 +194,8 @@ class Http2Connection(HttpConnection):
 
     It implements `interfaces.UpgradedConnection`, and takes over the transport from an `Http1Connection`.
 
-    `is_local` is for a sidecar's own app. It may call gRPC, and needs no flood protection. It gets as many streams as
-    it could open connections, because a gRPC channel has only one.
+    `is_local` means that the client is a sidecar's own app, which may call gRPC and needs no flood protection. The app
+    may open `Limits.max_connections` streams, because a gRPC channel sends all of its calls over one connection.
     """
 
     def __init__(self, server: ConnectionOwner, context: ClientContext, is_local: bool = False) -> None:
@@ -369,6 +377,7 @@ class Http2Connection(HttpConnection):
         elif size > limits.max_body or (stream.is_grpc and size >= STREAM_WINDOW_BYTES):
             self._begin_upload(stream, BodyStream())
         elif event.stream_ended is None:
+            # Padding uses up the window without adding to the body, so return that part of the window.
             if padding_bytes := event.flow_controlled_length - len(event.data):
                 self._session.increment_flow_control_window(padding_bytes, stream.id)
             if not stream.is_grpc and stream.max_body_bytes > STREAM_WINDOW_BYTES and size > STREAM_WINDOW_BYTES // 2:
@@ -448,6 +457,7 @@ class Http2Connection(HttpConnection):
             self._open_upload_window(stream, upload)
 
     def _open_upload_window(self, stream: _Stream, upload: BodyStream) -> None:
+        """Top up the stream's receive window, so that it and the unread bytes add up to `upload_window_bytes`."""
         if not stream.upload_window_bytes:  # the handler has just started to read
             if upload.expects_continue and not stream.has_response:
                 self._session.send_headers(stream.id, [(b":status", b"100")])
@@ -538,7 +548,8 @@ class Http2Connection(HttpConnection):
         if stream.upload is None:
             stream.body_reservation = None
         self._session.send_headers(stream.id, headers, end_stream=has_only_headers)
-        if not _is_malformed(stream):  # not at the end, which a client that cancels a download never reaches
+        # The credit is given at the start of the response, because a download that the client cancels has no end.
+        if not _is_malformed(stream):
             self._session.refill_flood_budget(FLOOD_CREDIT_PER_RESPONSE)
         stream.unsent_body = memoryview(body)
         stream.trailers = response.trailers
@@ -576,6 +587,7 @@ class Http2Connection(HttpConnection):
             stream = next(iter(self._sending_streams))
             self._sending_streams[stream] = self._sending_streams.pop(stream)  # moves it to the end
             size = self._get_max_frame_payload(stream)
+            # A download without sendable data may have ended or failed, and reporting that needs no window.
             if stream.download is not None and (size or not _count_sendable_bytes(stream.download)):
                 self._send_download_frame(stream, stream.download, size)
             elif size:
@@ -760,6 +772,10 @@ class Http2Connection(HttpConnection):
             self._send_pending_data()
 
     def _check_request_progress(self, stream: _Stream, now: float) -> None:
+        """Reject the request with 408 if its body has paused for too long, or arrives below the minimum rate.
+
+        Both measurements restart whenever the server, rather than the client, is the cause of the delay.
+        """
         progress_bytes = len(stream.body) + self._session.count_partial_data_bytes(stream.id)
         reserved_bytes = 0 if stream.body_reservation is None else stream.max_body_bytes
         if stream.upload is not None:

@@ -2,6 +2,10 @@
 
 A response that fits one flow-control window, and ends within `UNARY_SECONDS` of its headers, is returned whole with its
 trailers. Any other is streamed. A request that the server has not processed (RFC 9113 section 8.7) is sent again.
+
+`Http2Client` picks a `_Connection` with a free stream and creates a `_Stream` on it for each request. That stream reads
+the request body from its `upload` and writes the response body to its `download`. Both are `BodyStream`s, even for a
+buffered body. The receive window reopens only as `download` is read, which applies backpressure to the server.
 """
 
 import asyncio
@@ -35,7 +39,7 @@ from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 Outcome = HttpResponse | RequestFailure
 
 MAX_SENDS = 3
-"""How often a request is offered to the server. One that is shutting down refuses the second connection."""
+"""Maximum number of attempts per request. Against a server that is shutting down, the second fails to connect."""
 HANDSHAKE_TIMEOUT_SECONDS = 10.0
 
 _STATUS_BY_RESET = {
@@ -45,6 +49,7 @@ _STATUS_BY_RESET = {
 }
 """From the section "Errors" of "gRPC over HTTP2". Any other error code means INTERNAL."""
 _UNPROCESSED = RequestFailure(FailureKind.CONNECTION_BROKEN, "the app refused the HTTP/2 stream")
+"""The failure of a request that is safe to send again. It is compared by identity."""
 
 
 class Http2Client:
@@ -91,7 +96,8 @@ class Http2Client:
 
         task = self._tasks.start(run(), "send an HTTP/2 request")
 
-        def cancel() -> None:  # a task that is cancelled before its first step could not report that
+        # The cancellation is deferred, because a task that is cancelled before it starts would never call `on_done`.
+        def cancel() -> None:
             task.get_loop().call_soon(task.cancel)
 
         return cancel
@@ -115,7 +121,8 @@ class Http2Client:
             except BaseException:
                 stream.close()
                 raise
-            if outcome is not _UNPROCESSED or request.stream is not None:
+            can_resend = outcome is _UNPROCESSED and request.stream is None  # a streamed body can be read only once
+            if not can_resend:
                 break
         return outcome
 
@@ -157,9 +164,12 @@ class Http2Client:
             return cast(_Connection, connection)
 
     async def _receive(self, stream: "_Stream", request: HttpRequest, timeout: float) -> Outcome:
+        """Wait for the response's headers, and then return the response whole or with a stream."""
         upload = stream.upload
         download = stream.download
         sent_bytes = stream.upload.read_bytes
+        # A streamed request gets another `timeout` if its body has advanced, or is waiting for its sender ("starved").
+        # `fail` sets `has_started`, which ends the loop.
         while not await wait_for_event(stream.has_started, timeout):
             if request.stream is None or (not upload.is_starved and upload.read_bytes == sent_bytes):
                 stream.fail(RequestFailure(FailureKind.TIMEOUT, f"the app did not respond within {timeout:g} s"))
@@ -223,7 +233,7 @@ class _Stream:
             connection.schedule_sending()
 
     def send(self) -> bool:
-        """Send as much of the request as flow control allows, and return whether that is all that has arrived."""
+        """Send the available part of the request body. Return False if flow control has blocked some of it."""
         upload = self.upload
         session = self._session
         while self._is_open and not upload.has_outcome:
@@ -284,6 +294,7 @@ class _Stream:
         self._end(trailers)
 
     def _open_window(self) -> None:
+        """Let the server send as many bytes as have been read from `download`. Set `has_paused` if it can send none."""
         if self._is_open:
             window = self._session.get_receive_window(self.id)
             increment = STREAM_WINDOW_BYTES - window - self.download.buffered_bytes
@@ -405,6 +416,7 @@ class _Connection(asyncio.Protocol):
         self.schedule_sending()
 
     def schedule_sending(self, stream: _Stream | None = None) -> None:
+        """Write the session's queued frames in the next iteration, and also the request body of `stream`, if given."""
         if stream is not None:
             self._sending_streams[stream] = None
         if not self._is_scheduled:
@@ -418,7 +430,7 @@ class _Connection(asyncio.Protocol):
         streams = self._sending_streams
         self._sending_streams = {}
         blocked_streams = [stream for stream in streams if not stream.send()]
-        self._sending_streams.update(dict.fromkeys(reversed(blocked_streams)))  # so that they take turns
+        self._sending_streams.update(dict.fromkeys(reversed(blocked_streams)))  # so that another stream goes first
         if output := self.session.data_to_send():
             self._transport.write(output)
         if self.session.highest_outbound_stream_id > self.session.HIGHEST_ALLOWED_STREAM_ID // 2:

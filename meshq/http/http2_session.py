@@ -144,7 +144,11 @@ class _Session(H2Connection):
         self._prune_at_count = 0
 
     def _open_streams(self, remainder: int) -> int:
-        """Drop the closed streams from time to time. h2 would visit all streams whenever one is opened."""
+        """Override h2's count of open streams, which visits all streams whenever one is opened.
+
+        That count also drops the closed streams, so it still runs whenever the number of streams has doubled. Returning
+        0 disables h2's own limit on concurrent streams. `remainder` selects odd or even stream IDs.
+        """
         if len(self.streams) >= self._prune_at_count:
             self._prune_at_count = 2 * super()._open_streams(remainder)
         return 0
@@ -273,6 +277,7 @@ class ServerSession(_Session):
         )
 
     def _read_frame(self, frame: bytearray, frame_type: int, flags: int, stream_id: int) -> Iterator[Event]:
+        """Validate one frame, pass it to h2, charge it to the flood budget if it is useless, and yield its events."""
         size = self._partial_header_block_bytes + len(frame)
         if (frame_type == _CONTINUATION) != bool(self._partial_header_block_bytes):
             raise ProtocolError("a CONTINUATION frame is missing or unexpected")
@@ -306,7 +311,9 @@ class ServerSession(_Session):
         try:
             events = self.receive_data(frame)
         except ProtocolError:
-            self.clear_outbound_data_buffer()  # h2's GOAWAY could carry a higher stream ID than an earlier one
+            # Discard the GOAWAY that h2 has just queued, which could carry a higher stream ID than an earlier GOAWAY.
+            # All earlier output was saved above.
+            self.clear_outbound_data_buffer()
             raise
         for event in events:
             if isinstance(event, RequestReceived | TrailersReceived):

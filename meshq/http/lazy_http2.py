@@ -1,4 +1,8 @@
-"""Creates a sidecar's HTTP/2 server connections and clients. It imports h2 on first use, which takes megabytes."""
+"""Creates a sidecar's HTTP/2 server connections and clients.
+
+The imports are inside the functions because the h2 library takes megabytes of memory, which a sidecar whose app uses
+only HTTP/1 can save.
+"""
 
 from typing import TYPE_CHECKING
 
@@ -11,6 +15,7 @@ if TYPE_CHECKING:
 
 
 def accept_http2(server: ConnectionOwner, context: ClientContext) -> UpgradedConnection:
+    """Create the server side of a connection from the sidecar's own app. This is an `Http2Factory`."""
     from meshq.http.http2 import Http2Connection
 
     return Http2Connection(server, context, is_local=True)

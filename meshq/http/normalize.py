@@ -1,8 +1,8 @@
-"""Rewrites harmless deviations from RFC 9112 in a head that the strict parser has rejected.
+"""Rewrites harmless deviations from RFC 9112 in an HTTP/1 head (start line and headers) that failed strict parsing.
 
-The result is parsed strictly again, and the sidecar writes its own framing for the next hop. Two parsers therefore
-never see the deviation, and cannot disagree about it. Conflicting lengths are left in place, so they are still
-rejected.
+Leniency normally invites request smuggling, in which two parsers disagree about where a message ends. It is safe here
+because the result is parsed strictly again, and the sidecar writes its own framing, so the next hop never sees the
+deviation. Conflicting lengths are left in place, so they are still rejected.
 """
 
 import re

@@ -1,4 +1,10 @@
-"""A TCP connection for coroutines. Unlike asyncio's streams, it can be passed to and from the HTTP server."""
+"""A TCP connection for coroutines. Unlike asyncio's streams, it can be passed to and from the HTTP server.
+
+A sidecar that intercepts its app's outgoing connections does not know their protocol in advance. It accepts each as a
+`Pipe` and inspects the first bytes in `buffer` without consuming them. It then passes the connection to the HTTP server
+(`hand_over`), or copies its bytes to a second pipe (`relay`). The server can in turn pass a connection to a new pipe,
+for a request that the mesh cannot carry.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterator
@@ -33,6 +39,7 @@ class Pipe(asyncio.BufferedProtocol):
         self._on_close: Callable[[Any], None] = noop
         self._is_reset = False
         self._is_detached = False
+        """Whether `hand_over` has given the transport to another protocol."""
         self._has_input = asyncio.Event()
         self._is_writable = asyncio.Event()
         self._is_writable.set()
@@ -95,12 +102,12 @@ class Pipe(asyncio.BufferedProtocol):
             protocol.pause_writing()
         if self.buffer:
             protocol.data_received(self.buffer)
-        # The data may have made the protocol pass the connection on.
+        # Replay the EOF to the transport's current protocol: `data_received` may have switched it again, as for HTTP/2.
         if self.has_ended and not cast(asyncio.Protocol, self.transport.get_protocol()).eof_received():
             self.transport.close()
 
     def _restart_reading(self) -> None:
-        """Uvloop checks whether a protocol has its own buffer only when it starts to read."""
+        """Make uvloop notice a new protocol. It checks for a `BufferedProtocol` only when reading starts."""
         self.transport.pause_reading()
         self.transport.resume_reading()
 
@@ -154,7 +161,7 @@ class Pipe(asyncio.BufferedProtocol):
             self.close()
 
     def check_timeouts(self, now: float) -> None:
-        """Do nothing, because only the two apps know what a silence means."""
+        """Do nothing: the protocol is unknown, so only its client and server can choose an idle timeout."""
 
     def reject_over_limit(self, limit: int) -> None:
         self.abort()

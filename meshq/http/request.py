@@ -117,6 +117,10 @@ class Limits:
 
     @property
     def trusts_clients(self) -> bool:
+        """Whether the clients are trusted, like a sidecar's own app.
+
+        Setting `max_slow_request_bytes` marks them as untrusted.
+        """
         return self.max_slow_request_bytes is None
 
     @property
@@ -186,7 +190,7 @@ def parse_head(raw_head: bytes, limits: Limits, *, allows_non_ascii: bool = Fals
     header_count = lowercase_head.count(b"\r\n") - 2  # without the request line and the final empty line
     _check_head_size(raw_head, header_count, line_match.end(), limits)
     host = _validate_host_header(_find_header_values(lowercase_head, b"\r\nhost:"), minor_version)
-    authority = _check_target(method, target, host)
+    authority = _validate_target(method, target, host)
     length = _get_body_length(lowercase_head, minor_version)
     headers = _parse_header_lines(raw_head[line_match.end() :], is_chunked=length == CHUNKED)
     if authority is not None:
@@ -271,7 +275,8 @@ def parse_http2_headers(
     if authority is not None:
         regular_headers = _set_host_header(authority, scheme, regular_headers, host_values)
         host_values = [authority.lower()]
-    _check_target(method, target, _validate_host_header(host_values, minor_version=1))
+    host = _validate_host_header(host_values, minor_version=1)
+    _validate_target(method, target, host)  # `:path` is never in absolute form, so no authority can replace the host
     length = _parse_content_length(framing_headers.get(b"content-length", []))
     if length is None and has_body and method != b"CONNECT":
         length = CHUNKED
@@ -440,6 +445,7 @@ def _check_head_size(raw_head: bytes, header_count: int, line_end: int, limits: 
 
 
 def _validate_host_header(host_values: list[bytes], minor_version: int) -> bytes | None:
+    """Return the only Host value, or None for an HTTP/1.0 request without one. Reject anything else."""
     if len(host_values) != 1:
         if host_values:
             raise MalformedRequestError(400, "the request has more than one Host header")
@@ -453,7 +459,7 @@ def _validate_host_header(host_values: list[bytes], minor_version: int) -> bytes
     return host_values[0]
 
 
-def _check_target(method: bytes, target: bytes, host: bytes | None) -> bytes | None:
+def _validate_target(method: bytes, target: bytes, host: bytes | None) -> bytes | None:
     """Validate the request target.
 
     Returns:
@@ -554,6 +560,7 @@ def _expects_continue(lowercase_head: bytes, minor_version: int) -> bool:
 
 
 def _parse_expect_header(expectations: list[bytes]) -> bool:
+    """Return whether the client expects 100 Continue. Reject any other expectation."""
     if any(expectation != b"100-continue" for expectation in expectations):
         raise MalformedRequestError(
             417, f"the Expect value {_format_value(expectations[0])} is not supported: use 100-continue"

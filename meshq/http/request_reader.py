@@ -151,7 +151,7 @@ class ChunkedBodyDecoder:
             else:
                 on_data(view[position:end])
             terminator = data[end : end + 2]
-            if terminator != b"\r\n":
+            if terminator != b"\r\n":  # the rest of the chunk, or of its CRLF, has not arrived yet
                 if terminator not in (b"", b"\r"):
                     raise MalformedRequestError(400, "a chunk is longer than its declared size")
                 self._remaining_chunk_bytes = max(0, end - len(data))
@@ -209,20 +209,25 @@ class RequestDivertedError(Exception):
 class RequestReader:
     """Buffers the input of one HTTP/1 connection and parses it into requests.
 
+    Call `feed` with the received bytes, and then `next_request` until it returns None. The reader is in one of three
+    states: reading a head, buffering a body (`is_reading_body`), or streaming a body (`stream`). A buffered request is
+    returned when it is complete, and a streamed one as soon as streaming starts.
+
     Attributes:
         stream: The streamed body or WebSocket tunnel that the input currently belongs to. While it is set, call
             `fill_stream` instead of `next_request`.
         is_lenient: Whether to accept unencoded non-ASCII bytes in a target, identical repetitions of a framing header,
-            and padded chunk sizes. It is set for captured connections, whose clients were written for another server.
+            and padded chunk sizes. It is set for connections that the sidecar intercepts, because their clients were
+            written for another server.
     """
 
     __slots__ = (
         "_body",
+        "_buffering_head",
         "_checked_bytes",
         "_chunked_decoder",
         "_data",
         "_has_skipped_blank_line",
-        "_head",
         "_limits",
         "_position",
         "incomplete_head",
@@ -237,7 +242,8 @@ class RequestReader:
         self._position = 0  # start of the unparsed bytes
         self._checked_bytes = 0  # bytes after `_position` already searched for the end of the head
         self._has_skipped_blank_line = False
-        self._head: RequestHead | None = None
+        self._buffering_head: RequestHead | None = None
+        """The head of the request whose body is being buffered. None between requests, and while a body is streamed."""
         self.incomplete_head: RequestHead | None = None
         """The head of the request whose body is being read, whether it is buffered or streamed."""
         self._body = bytearray()
@@ -258,19 +264,19 @@ class RequestReader:
     @property
     def has_pending_input(self) -> bool:
         """Whether any bytes are unparsed, or any body is incomplete."""
-        return self._position < len(self._data) or self._head is not None or self.stream is not None
+        return self._position < len(self._data) or self._buffering_head is not None or self.stream is not None
 
     @property
     def is_reading_body(self) -> bool:
-        """Whether a head has been parsed and its body is still incomplete."""
-        return self._head is not None
+        """Whether a head has been parsed and its body is being buffered."""
+        return self._buffering_head is not None
 
     @property
     def max_body_bytes(self) -> int:
         """The maximum possible size of the body being read, or 0 if there is none."""
-        if self._head is None:
+        if self._buffering_head is None:
             return 0
-        return self._limits.max_body if self._chunked_decoder is not None else self._head.body_length or 0
+        return self._limits.max_body if self._chunked_decoder is not None else self._buffering_head.body_length or 0
 
     @property
     def received_body_bytes(self) -> int:
@@ -280,7 +286,7 @@ class RequestReader:
     @property
     def awaits_continue(self) -> bool:
         """Whether the client is waiting for 100 Continue before it sends the body."""
-        if self._head is None or not self._head.expects_continue:
+        if self._buffering_head is None or not self._buffering_head.expects_continue:
             return False
         has_chunks = self._chunked_decoder is not None and self._chunked_decoder.has_started
         return not (self.buffered_bytes or self._body or has_chunks)
@@ -290,10 +296,10 @@ class RequestReader:
 
         Raises:
             MalformedRequestError: The request is invalid or exceeds a limit. Do not call this method again afterwards.
-            RequestDivertedError: `should_divert` has returned True for the request's head, or for None if it is
-                invalid.
+            RequestDivertedError: `should_divert` has returned True, so another protocol must handle the request. That
+                function receives each head, or None in place of an invalid head.
         """
-        while self._head is None:
+        while self._buffering_head is None:
             if self._position == len(self._data):
                 return None
             if not self._has_skipped_blank_line and self._data.startswith(b"\r\n", self._position):
@@ -311,7 +317,7 @@ class RequestReader:
             self.incomplete_head = head
             if head.body_length > limits.max_body:
                 return head, self.start_stream(BodyStream(head.body_length, expects_continue=head.expects_continue))
-            self._head = head
+            self._buffering_head = head
             if head.body_length == CHUNKED:
                 self._chunked_decoder = ChunkedBodyDecoder(
                     limits.max_request_body,
@@ -320,9 +326,9 @@ class RequestReader:
                     allows_padding=self.is_lenient,
                 )
         if self._chunked_decoder is not None:
-            return self._read_chunked_request(self._head, self._chunked_decoder)
-        body = self._read_fixed_length_body(self._head)
-        return None if body is None else self._finish_request(self._head, body)
+            return self._read_chunked_request(self._buffering_head, self._chunked_decoder)
+        body = self._read_fixed_length_body(self._buffering_head)
+        return None if body is None else self._finish_request(self._buffering_head, body)
 
     def _read_chunked_request(self, head: RequestHead, decoder: ChunkedBodyDecoder) -> ParsedRequest | None:
         self._position = decoder.feed(self._data, self._position)
@@ -353,7 +359,7 @@ class RequestReader:
     def start_stream(self, stream: BodyStream) -> BodyStream:
         """Stop buffering the current request's body, and return `stream` with the part that has arrived."""
         self.stream = stream
-        self._head = None
+        self._buffering_head = None
         self._has_skipped_blank_line = False
         if (decoder := self._chunked_decoder) is not None:
             self._write_to_stream(stream, bytes(decoder.body), is_last=decoder.done)
@@ -394,7 +400,7 @@ class RequestReader:
         self._data = b""
         self._position = 0
         self._body = bytearray()
-        self._head = None
+        self._buffering_head = None
         self._chunked_decoder = None
         self.stream = None
         self.incomplete_head = None
@@ -404,7 +410,7 @@ class RequestReader:
         if self._position == len(self._data):
             self._data = b""  # otherwise the buffer would retain a second copy of the request
             self._position = 0
-        self._head = None
+        self._buffering_head = None
         self._chunked_decoder = None
         self.incomplete_head = None
         self._has_skipped_blank_line = False

@@ -1,4 +1,10 @@
-"""Writes a streamed request body, or the client's side of a WebSocket connection, to the app."""
+"""Writes a streamed request body, or the client's side of a WebSocket connection, to the app.
+
+The HTTP/1 client (client.py) creates a `RequestStreamWriter` and calls `on_head_sent`. The writer then starts the
+`BodyStream`, which means that it asks the stream's producer for data. With `Expect: 100-continue`, and for a WebSocket
+(a "tunnel"), it first waits for the client to call `start` on the app's 100 or 101. `pause` and `resume` follow the
+transport's backpressure, and `stop` is final.
+"""
 
 import asyncio
 import re
@@ -17,7 +23,9 @@ _SIGNED_HEADERS_PATTERN = re.compile(rb"AWS4-.*?SignedHeaders=([^, ]+)")
 def restore_signed_framing(request: HttpRequest, authorization: bytes) -> HttpRequest:
     """Restore `Expect` and chunked encoding if an AWS Signature Version 4 covers them, as with some S3 clients.
 
-    The body then becomes a stream, so that its connection is not reused: the app may respond without reading it.
+    These headers are hop-by-hop, so the mesh has removed them, but the app needs them to verify the signature.
+
+    A buffered body becomes a stream, so that its connection is not reused: the app may respond without reading it.
     """
     match = _SIGNED_HEADERS_PATTERN.match(authorization)
     if match is None:
@@ -80,7 +88,7 @@ class RequestStreamWriter:
             self.start()
 
     def start(self) -> None:
-        """Start the stream, unless that has happened."""
+        """Ask the stream's producer for data. Calling this again, or after `stop`, has no effect."""
         if not (self._stream.is_started or self._is_stopped):
             self._stream.start(self._write)
 
@@ -91,7 +99,8 @@ class RequestStreamWriter:
         self._is_paused = False
         self._on_progress()
         if self._stream.is_started and not self._is_stopped:
-            # A direct `read` could make the writer call `_write` again before the earlier data has been sent.
+            # Let the stream call `_write`, which it never does recursively. In a direct call, `read` could wake the
+            # producer, whose new data would then be sent ahead of the data just read.
             self._stream.start(self._write)
 
     def stop(self) -> None:
@@ -116,7 +125,7 @@ class RequestStreamWriter:
             return
         size = stream.buffered_bytes
         if stream.written_bytes == stream.length and not stream.is_closed:
-            # The last byte tells the app that the body is complete, but the writer can still abort the stream.
+            # The last byte tells the app that the body is complete, so it waits while the producer can still abort.
             size -= 1
         data = stream.read(size)
         is_chunked = stream.length is None and not stream.is_tunnel

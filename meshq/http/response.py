@@ -61,7 +61,7 @@ def encode_head(
     """
     status = response.status
     headers = response.headers
-    if not 200 <= status <= 999 and framing is not WEBSOCKET_FRAMING:
+    if not 200 <= status <= 999 and framing is not WEBSOCKET_FRAMING:  # only a WebSocket handshake may end with 101
         return None
     lines = [_STATUS_LINES.get(status) or b"HTTP/1.1 %d " % status]
     for name, value in headers:

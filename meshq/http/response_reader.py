@@ -108,7 +108,7 @@ class ResponseReader:
         return () if self._chunked_decoder is None else self._chunked_decoder.trailers
 
     def start_stream(self) -> HttpResponse:
-        """Stop buffering the body, unless that has happened, and return the response with its stream."""
+        """Switch from buffering the body to streaming it, and return the response with its stream. Idempotent."""
         if self.stream is None:
             self.stream = BodyStream(self._content_length, is_tunnel=self.status == 101)
             self.stream.write(bytes(self._body))
@@ -119,6 +119,7 @@ class ResponseReader:
         self.has_started = True
         search_start = 0
         if self._unparsed_data:
+            # The empty line that ends the head may span two reads, so the search resumes two bytes early.
             search_start = max(0, len(self._unparsed_data) - 2)
             data = self._unparsed_data + data
             self._unparsed_data = b""
@@ -148,6 +149,7 @@ class ResponseReader:
         elif self._content_length is None:
             self._append(data)
         elif len(data) == self._content_length and not self._received_bytes and self.stream is None:
+            # The whole body has arrived in one read, so it need not be copied to the buffer.
             self._received_bytes = len(data)
             self._complete(data, self._keep_alive)
         else:
@@ -179,6 +181,7 @@ class ResponseReader:
             self._complete(b"", is_reusable=False)
 
     def _read_head(self, head: bytes) -> None:
+        """Parse one final or interim head. If it is malformed, try again after normalising it."""
         is_well_formed = True
         try:
             status, headers = _parse_head(head)
@@ -224,7 +227,7 @@ class ResponseReader:
                 codings += value.lower().replace(b",", b" ").split()
             elif lowercase_name == b"connection":
                 connection_options += [option.strip(b" \t") for option in value.lower().split(b",")]
-            else:
+            else:  # Keep-Alive
                 self.keep_alive_timeout = _parse_keep_alive_timeout(value)
         if connection_options:
             hop_by_hop_names = set(connection_options) - {b"close", b"keep-alive"}
@@ -270,7 +273,7 @@ class ResponseReader:
             if self._accepts_stream:
                 self.start_stream()
             else:
-                self._body.clear()
+                self._body.clear()  # `_complete` will report TOO_LARGE
 
     def _read_chunks(self, chunked_decoder: ChunkedBodyDecoder, data: bytes) -> None:
         try:

@@ -1,5 +1,9 @@
 """The HTTP server of the sidecar and the gateway.
 
+`Server` owns the listeners and the limits that span connections: their number, and the memory for request bodies and
+unread responses. Each connection reports to it through the `on_connection_*` methods. An "upgraded" connection is one
+that another protocol has taken over from HTTP/1, such as HTTP/2 or the SDK's link.
+
 The server is callback-based: ordinary requests have no tasks or timers. Instead, a sweep checks the timeouts of all
 connections once a second.
 
@@ -79,8 +83,10 @@ class Server:
         self._acceptors: list[Acceptor] = []
         self._max_connections = min(self.limits.max_connections, _get_open_file_limit() // 2)
         self._connections: dict[ManagedConnection | UpgradedConnection, None] = {}
+        """This server's own connections, as an ordered set. It checks their timeouts and closes them at shutdown."""
         tracker = tracker or ConnectionTracker()
         self._shared_connections = tracker.connections
+        """The connections of all servers that share the tracker, by client. The limits apply to these."""
         self._pending_handshakes = tracker.handshakes
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._all_closed_event = asyncio.Event()
@@ -218,7 +224,10 @@ class Server:
         self._loop.call_later(delay, callback)
 
     def on_connection_made(self, connection: ManagedConnection, client: str) -> None:
-        is_full = len(self._shared_connections) >= self._max_connections and not self._evict_connections(client)
+        """Admit a new connection. At the limit, evict another one or else reject it. `client` is "" if unidentified."""
+        is_full = len(self._shared_connections) >= self._max_connections
+        if is_full and self._evict_connections(client):
+            is_full = False
         if is_full and len(self._shared_connections) >= self._max_connections + MAX_OVERFLOW_CONNECTIONS:
             connection.abort()
             return
@@ -260,7 +269,8 @@ class Server:
     def on_connection_upgraded(self, connection: ManagedConnection, upgraded_connection: UpgradedConnection) -> None:
         self._connections.pop(connection, None)
         self._connections[upgraded_connection] = None
-        self._shared_connections.add(upgraded_connection, self._shared_connections.remove(connection))
+        client_id = self._shared_connections.remove(connection)
+        self._shared_connections.add(upgraded_connection, client_id)
         upgraded_connection.on_close(self.on_connection_lost)
 
     def on_connection_lost(self, connection: ManagedConnection | UpgradedConnection) -> None:

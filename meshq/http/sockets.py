@@ -3,6 +3,10 @@
 A sidecar runs on the same host as its app and its clients, so the kernel has both ends of their connections. On Linux,
 sock_diag(7) reports the peer socket's inode, which is nonzero from `accept` until `close`. For a remote peer, on
 another operating system or in a sandbox, the peer's state is unknown.
+
+A "redirected" connection is one that the app opened to another address, and that a netfilter rule has sent to the
+sidecar's loopback port instead. The helpers catch `AttributeError` because a transport may have no socket (None), and
+because `socket.AF_NETLINK` exists only on Linux.
 """
 
 import asyncio
@@ -54,10 +58,12 @@ def is_peer_closed(sock: Any, has_received_eof: bool) -> bool:
         if _is_peer_local(sock):
             return _get_peer_inode(sock) == 0
     except FileNotFoundError:
-        if get_original_destination(sock) is None:  # a redirect can change the peer's port, which hides its socket
+        # The peer's socket is gone, unless a redirect has changed its port so that the lookup has missed it.
+        if get_original_destination(sock) is None:
             return True
     except (OSError, AttributeError, struct.error):
         pass
+    # The peer's state is unknown, so any FIN counts: one that was already read, or one that `poll` finds.
     if has_received_eof or sock is None or sock.fileno() < 0:
         return has_received_eof
     poller = select.poll()

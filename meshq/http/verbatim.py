@@ -1,7 +1,12 @@
 """Recognises HTTP/1 on a captured connection, and forwards the requests that the mesh cannot carry.
 
-Such a request is forwarded with its own request line and headers, and its response byte for byte. Both are parsed only
-to find where they end, so that no later request on the connection can keep a forged `Meshq-*` header.
+A captured connection is one that the app opened to some server, and that was redirected to its sidecar. The mesh
+carries individual, well-formed requests. A malformed request, or one that `needs_own_connection`, goes directly to the
+server instead, with its own request line and headers. Its response comes back byte for byte.
+
+Servers trust `Meshq-*` headers, so an app must not be able to send its own. Simply relaying the rest of the connection
+would allow that. Requests and responses are therefore parsed just enough to find where each ends, and these headers are
+removed from every request.
 """
 
 import asyncio
@@ -22,7 +27,10 @@ from meshq.http.response_reader import ResponseReader
 from meshq.runtime.tasks import run_with_timeout
 
 FIRST_LINE_SECONDS = 0.25
-"""How long to wait for more of a first line that is not clearly HTTP. Another protocol may now await a reply."""
+"""How long to wait for more of a first line that is not clearly HTTP.
+
+The wait is limited because the client of another protocol may send nothing more until it has a reply.
+"""
 HTTP2_SETTINGS_FRAME = b"\x04\x00\x00\x00\x00\x00"
 """The type, flags and stream with which a server's first frame continues after its length (RFC 9113 section 3.4)."""
 
@@ -30,16 +38,19 @@ _IGNORED_UPGRADES = (b"h2c", b"tls/")
 """Java's and Apache's clients offer these with ordinary requests, and a server is free to ignore them."""
 _METHODS = tuple(f"{method} ".encode() for method in (*HTTPMethod, "PRI"))
 _SPACES = re.compile(rb"[\s\x1c-\x1f\x85\xa0]+")
-"""What some server accepts between the parts of a request line. Python's splits at any Unicode whitespace."""
+"""Every separator that some server accepts in a request line. Python's `http.server` accepts Unicode whitespace."""
 _POSSIBLE_START = re.compile(rb"(?:%b)?(?: |\Z)" % TOKEN_PATTERN)
+"""Matches a line that starts with a token that could be a method, even an incomplete one."""
 _CERTAIN_START = re.compile(rb"%b (?:/|https?:)" % TOKEN_PATTERN, re.IGNORECASE)
+"""Matches a method that is followed by the start of a path or URL."""
 _NAME_WORD = re.compile(rb"[a-z0-9]+")
 
 
 async def starts_with_http(client: Pipe) -> bool:
     """Return whether a connection's first bytes are HTTP, without consuming them.
 
-    Anything that a lenient server might take for a request counts, because a relayed request keeps its headers.
+    Anything that a lenient server might take for a request counts as HTTP. Other connections are relayed unchanged, so
+    a request that went unrecognised would keep its forged `Meshq-*` headers.
     """
     while True:
         line, line_break, _ = client.buffer.lstrip().partition(b"\n")
@@ -48,7 +59,7 @@ async def starts_with_http(client: Pipe) -> bool:
             return False
         has_path = _CERTAIN_START.match(line) is not None
         has_known_method = any(method.startswith(line[: len(method)]) for method in _METHODS)
-        if line_break or (line and client.has_ended):
+        if line_break or (line and client.has_ended):  # the first line is complete
             return b"HTTP/" in line.upper() or (has_known_method and has_path)
         if has_path or client.has_ended or len(client.buffer) >= READ_BYTES:
             return True
@@ -80,10 +91,11 @@ class _Head(NamedTuple):
     """A number of bytes, or `CHUNKED`."""
 
 
-class _Responses:
+class _ResponseTracker:
     """Follows the responses on a connection, to find where each ends."""
 
     def __init__(self, max_header: int) -> None:
+        # With a limit of 0, the reader discards every body and reports TOO_LARGE at its end, which is no error here.
         self._reader = ResponseReader(max_body=0, max_header=max_header)
         self._method = b""
         self.has_ended = asyncio.Event()
@@ -92,7 +104,7 @@ class _Responses:
 
     def expect(self, head: _Head) -> None:
         self._method = head.method
-        self._reader.take_outcome()
+        self._reader.take_outcome()  # resets the reader
         self._reader.start_response(head.method, is_upgrade=get_header(head.headers, b"upgrade") is not None)
         self.has_ended.clear()
 
@@ -126,28 +138,31 @@ async def forward_requests(client: Pipe, upstream: Pipe, max_header: int, may_co
     Raises:
         ConnectionError: The client has disconnected in the middle of a request.
     """
-    responses = _Responses(max_header)
+    responses = _ResponseTracker(max_header)
     download = asyncio.create_task(copy(upstream, client, responses.feed))
     download.add_done_callback(lambda _: responses.has_ended.set())
-    is_authenticated = False
+    has_connection_auth = False
     try:
         while True:
             head = await _read_head(client, 2 * max_header)
             if uses_connection_auth(head.headers) or uses_connection_auth(head.headers, b"proxy-authorization"):
-                is_authenticated = True
+                has_connection_auth = True
             responses.expect(head)
             await upstream.write(head.encoded)
             await _copy_body(client, upstream, head.body_length, max_header)
+            # Wait for the client's next bytes or its EOF, which leaves the buffer empty. Only the response shows
+            # whether further bytes are another request or the contents of a tunnel.
             await client.wait_readable()
             if client.buffer and not download.done():
                 await responses.has_ended.wait()
-            if responses.is_tunnel or not client.buffer:
+            if responses.is_tunnel or not client.buffer:  # no further request can follow
                 await copy(client, upstream)
                 await download
                 return False
-            if download.done():
+            if download.done():  # the server or the client has closed its connection
                 return False
-            if not (is_authenticated and may_continue()) or responses.is_malformed:
+            # NTLM and Negotiate authenticate the upstream connection, so the next request must use the same one.
+            if not (has_connection_auth and may_continue()) or responses.is_malformed:
                 return True
     except MalformedRequestError as error:
         download.cancel()
