@@ -1,5 +1,9 @@
 """One endpoint of a link, which multiplexes requests in both directions. See frames.py for the wire protocol.
 
+A link is the single connection between an app that uses the SDK and its sidecar. An outbound request is a
+`_PendingRequest`, which is queued until the peer has capacity, and then in flight until its response arrives. An
+inbound request is a `LinkExchange`, on which the handler calls `respond` or `fail`.
+
 Both peers use this module: the sidecar on a connection upgraded by its HTTP server, the SDK on a connection that it
 opened. All work happens in the callbacks of one `asyncio.Protocol`, and the frames of one event-loop iteration are sent
 in one write.
@@ -95,6 +99,10 @@ class LinkExchange(BaseHttpExchange["Link"]):
             link.send_response(self.request_id, frame, reservation)
 
     def _respond_with_stream(self, response: HttpResponse, stream: BodyStream) -> None:
+        """Send a streamed response, or cancel `stream` if it cannot be sent.
+
+        The request's own stream stays open until the response has ended.
+        """
         if (link := self._connection) is not None:
             try:
                 if not self.accepts_stream:
@@ -117,6 +125,7 @@ class LinkExchange(BaseHttpExchange["Link"]):
         self._discard_request_stream = partial(streams.discard, stream_id, body, "the request has ended")
 
     def _reject_stream(self, max_bytes: float) -> None:
+        """Respond with 413 in place of the handler, and stop the handler as if its client had disconnected."""
         on_disconnect = self._disconnect_callback
         self.respond(_stream_too_large_response(max_bytes))
         if on_disconnect is not None:
@@ -133,6 +142,7 @@ class LinkExchange(BaseHttpExchange["Link"]):
             link.send_response(self.request_id, frames.encode_failed_frame(self.request_id, failure))
 
     def _detach(self) -> "Link | None":
+        """End the exchange and its request stream. Return the link to respond on, or None if it had already ended."""
         link = self._connection
         self._connection = None
         self._disconnect_callback = None
@@ -197,7 +207,9 @@ class Link(asyncio.Protocol):
         self.peer_max_body = frames.MAX_BODY_BYTES
         """The size of the largest body that can be sent without a stream, in bytes."""
         self.is_draining = False
+        """Whether this endpoint has sent GOODBYE, and so rejects new requests."""
         self.is_peer_draining = False
+        """Whether the peer accepts no new requests, because it has sent GOODBYE or disconnected."""
         self.closed = asyncio.Event()
         self._on_request = on_request
         self._local_hello = Hello(max_concurrent_requests, serves, has_port, min(max_body, frames.MAX_BODY_BYTES))
@@ -218,6 +230,7 @@ class Link(asyncio.Protocol):
         self._unsent_bytes = 0
         # Outbound requests.
         self._last_frame_id = 0
+        """The last ID given to a request, ping or response stream. A request's stream uses the ID of its request."""
         self._in_flight_requests: dict[int, _PendingRequest] = {}
         self._queued_requests: dict[int, _PendingRequest] = {}
         """Requests waiting until they can be sent to the peer, in FIFO order."""
@@ -340,6 +353,7 @@ class Link(asyncio.Protocol):
         return lambda: self._cancel_request(pending_request)
 
     def _cancel_request(self, pending_request: _PendingRequest) -> None:
+        """Fail a queued request now. One in flight stays pending until the peer responds or confirms the CANCEL."""
         if pending_request.request_id not in self._in_flight_requests:
             self._abandon_request(pending_request, _CANCELLED_FAILURE)
         elif not pending_request.is_cancelled:
@@ -389,7 +403,8 @@ class Link(asyncio.Protocol):
     def _on_timeout(self, pending_request: _PendingRequest, timeout: float) -> None:
         stream = pending_request.sent_stream
         if stream is not None:
-            # The timeout restarts whenever a part of the stream is sent, and does not run while the stream is starved.
+            # The timeout restarts whenever a part of the stream is sent, and does not run while the stream is
+            # starved, which means that it is waiting for its own producer.
             delay = timeout if stream.body.is_starved else stream.last_sent_at + timeout - self._loop.time()
             if stream.body.is_starved or delay > _TIMER_RESOLUTION_SECONDS:
                 pending_request.timeout_timer = self._loop.call_later(delay, self._on_timeout, pending_request, timeout)
@@ -402,6 +417,7 @@ class Link(asyncio.Protocol):
         self._abandon_request(pending_request, failure)
 
     def _abandon_request(self, pending_request: _PendingRequest, failure: RequestFailure) -> None:
+        """Fail a request without waiting for the peer. Does nothing if the request has already ended."""
         if self._in_flight_requests.pop(pending_request.request_id, None) is not None:
             self._write(frames.encode_cancel(pending_request.request_id))
             self._send_queued_requests()
@@ -494,7 +510,7 @@ class Link(asyncio.Protocol):
         self._complete_request(pending_request, outcome)
 
     def _refuse_stream(self, response_frame: list[object]) -> None:
-        if (stream_id := frames.get_stream_id(response_frame)) >= 0:
+        if (stream_id := frames.get_stream_id(response_frame)) != frames.NO_STREAM_ID:
             self._write(frames.encode_stop(stream_id))
 
     def _handle_failed_frame(self, frame: list[object]) -> None:

@@ -107,6 +107,8 @@ MAX_FRAME_OVERHEAD_BYTES = 256 * 1024
 No valid request or response needs more, and decoding many small objects would take a lot of memory.
 """
 
+NO_STREAM_ID = -1
+"""The result of `get_stream_id` for a frame that opens no stream."""
 _MAX_ERROR_BYTES = 1024
 _LENGTH_PREFIX_STRUCT = struct.Struct(">I")
 _LENGTH_PREFIX_BYTES = _LENGTH_PREFIX_STRUCT.size
@@ -363,7 +365,7 @@ def decode_request(frame: list[Any]) -> HttpRequest:
     if body is not None and not isinstance(body, bytes):
         stream = _decode_stream(body)
         body = None
-    headers = _decode_headers(flat_headers)
+    headers = _decode_headers_within_limits(flat_headers)
     header_names = flat_headers[0::2]  # names and values alternate
     if sum(map(_is_host_header, header_names)) > 1:
         raise DecodeError("the REQUEST frame has more than one Host header")
@@ -385,14 +387,15 @@ def decode_response(frame: list[Any]) -> HttpResponse:
         is_valid = _is_valid_status(status)
     if not is_valid:
         raise DecodeError("the RESPONSE frame has no valid status")
-    return HttpResponse(status, _decode_headers(flat_headers), body, stream)
+    return HttpResponse(status, _decode_headers_within_limits(flat_headers), body, stream)
 
 
 def get_stream_id(frame: list[Any]) -> int:
-    """Return the ID of the stream that a REQUEST or RESPONSE opens, even if the frame is invalid; otherwise -1."""
-    body = _get_element(frame, 5 if frame[0] == FrameKind.REQUEST else 4)
+    """Return the ID of the stream that a REQUEST or RESPONSE opens, even an invalid one, or else `NO_STREAM_ID`."""
+    body_index = 5 if frame[0] == FrameKind.REQUEST else 4
+    body = _get_element(frame, body_index)
     stream_id = body.get("id") if isinstance(body, dict) else None
-    return stream_id if _is_uint(stream_id) else -1
+    return stream_id if _is_uint(stream_id) else NO_STREAM_ID
 
 
 def _decode_stream(description: Any) -> BodyStream:
@@ -413,7 +416,7 @@ def decode_data(frame: list[Any]) -> bytes:
 
 
 def decode_trailers(frame: list[Any]) -> Headers:
-    return _decode_headers(_get_element(frame, 2))
+    return _decode_headers_within_limits(_get_element(frame, 2))
 
 
 def decode_abort(frame: list[Any]) -> str:
@@ -450,7 +453,7 @@ def _get_element(frame: list[Any], index: int) -> Any:
     return frame[index] if index < len(frame) else None
 
 
-def _decode_headers(flat_headers: Any) -> Headers:
+def _decode_headers_within_limits(flat_headers: Any) -> Headers:
     headers = decode_headers(flat_headers)
     if not headers:
         return headers

@@ -1,4 +1,13 @@
-"""Carries `BodyStream`s over a link, with credit-based flow control. See frames.py for the wire protocol."""
+"""Carries `BodyStream`s over a link, with credit-based flow control. See frames.py for the wire protocol.
+
+A link is the single connection between an app's SDK and its sidecar, so one slow reader must not block it. Each stream
+therefore has credit: the number of bytes that its sender may still send, like an HTTP/2 window.
+
+- The receiver grants `WINDOW_BYTES` when its reader starts, and more as the reader consumes the data.
+- The sender starts its `BodyStream` (asks it for data) only on the first credit. Until then nothing is consumed, so a
+  request's body can still be sent elsewhere. Streams that have both data and credit send round-robin.
+- The sender ends a stream with END or ABORT, and the receiver with STOP.
+"""
 
 import asyncio
 from collections import deque
@@ -30,6 +39,10 @@ class SentStream:
     is_ready: bool = False
     """Whether the stream is in the queue of streams that may have something to send."""
     last_sent_at: float = float("-inf")
+    """The event loop's time of the stream's latest frame, or -inf before the first.
+
+    It restarts the request's timeout.
+    """
 
 
 @dataclass(slots=True, eq=False)
@@ -38,6 +51,7 @@ class _ReceivedStream:
     max_bytes: float
     on_too_large: Callable[[], object]
     granted_bytes: int = 0
+    """The total credit granted since the stream opened."""
 
 
 class StreamMultiplexer:
@@ -134,6 +148,7 @@ class StreamMultiplexer:
             self._schedule()
 
     def _send_data(self, stream: SentStream) -> int:
+        """Send at most one DATA frame, and END or ABORT if the body has ended. Return the number of body bytes sent."""
         body = stream.body
         data = body.read(min(stream.credit_bytes, MAX_DATA_BYTES))
         if stream.id not in self._sent:  # a callback of the stream has withdrawn it
@@ -183,7 +198,7 @@ class StreamMultiplexer:
         if body.written_bytes + len(data) > stream.max_bytes:
             call_logging_errors(stream.on_too_large)
             call_logging_errors(body.abort, f"the body is over {stream.max_bytes} bytes")
-        call_logging_errors(body.write, data)
+        call_logging_errors(body.write, data)  # an aborted body ignores the data
         if body.is_closed:
             self._stop_receiving(stream_id)
         else:
@@ -210,6 +225,7 @@ class StreamMultiplexer:
         call_logging_errors(body.cancel)
 
     def _grant_credit(self, stream_id: int, stream: _ReceivedStream) -> None:
+        """Let the peer send up to `WINDOW_BYTES` beyond what has been read, once half of that window is free."""
         credit_bytes = stream.body.read_bytes + WINDOW_BYTES - stream.granted_bytes
         if credit_bytes >= WINDOW_BYTES - HIGH_WATER_BYTES:
             stream.granted_bytes += credit_bytes
