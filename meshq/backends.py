@@ -1,6 +1,13 @@
-"""Creates adapters from the URLs in the settings.
+"""Creates the clients of a process's external systems from its settings.
 
-Adapters are imported on demand, so that a sidecar loads no unused code.
+- The broker (RabbitMQ) carries the messages.
+- The registry (Redis) records which instances of which services are running.
+- The store (the same Redis) holds state that a service's instances share, such as idempotency keys and job results.
+- The spool (a local directory) buffers messages until the broker accepts them.
+- The blob store (S3 or a directory) holds bodies that are too large for a message.
+
+Each function returns a protocol from `meshq.interfaces`. The implementations are imported on demand, so that a sidecar
+loads no unused code. A `mesh` argument is the mesh's name, which separates meshes that share a server.
 """
 
 import logging
