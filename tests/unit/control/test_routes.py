@@ -55,7 +55,7 @@ async def test_capture_table_cannot_be_changed_as_a_route_policy(harness: Harnes
     await harness.registry.put_capture_table(f"{TABLE_PREFIX}a_shop", CaptureTable(ports=(), callers=()))
     path = f"/v1/routes/{TABLE_PREFIX}a.shop"
     assert (await harness.control(f"PUT {path}", json={"allow": []})).status == 400
-    assert (await harness.control(f"DELETE {path}")).status == 404
+    assert (await harness.control(f"DELETE {path}")).status == 409
     assert (await harness.registry.snapshot()).capture_tables
 
 
