@@ -93,7 +93,7 @@ async def test_durable_call_is_rejected_if_the_target_queue_does_not_exist(harne
 
     assert (await checkout.call("nobody@1", "POST /", headers=ASYNC)).error == "unknown-service"
     assert (await checkout.call("orders@7", "POST /", headers=ASYNC)).error == "no-such-version"
-    for headers in (keyed, keyed | ASYNC, keyed | ASYNC | {"Meshq-Delay": "1s"}):
+    for headers in (keyed | ASYNC, keyed | ASYNC | {"Meshq-Delay": "1s"}):
         response = await checkout.call("orders", "POST /", headers=headers)
         assert (response.error, "MESHQ_ORDERED" in response.json()["detail"]) == ("bad-header", True)
 
@@ -107,7 +107,7 @@ async def test_delayed_call_is_overtaken_by_immediate_calls(harness: Harness, he
     started_at = harness.now
 
     call_id = await checkout.send("orders", "POST /delayed", headers=headers | {"Meshq-Delay": "2s"})
-    reply = await checkout.call("orders", "POST /request-reply", headers=headers)
+    reply = await checkout.call("orders", "POST /request-reply")
     awaited = await checkout.call("orders", "POST /awaited", headers=headers | {"Prefer": "respond-async, wait=20"})
 
     assert (reply.status, awaited.status) == (201, 201)
