@@ -279,8 +279,10 @@ def _event_regex(pattern: str, wildcards: _Wildcards) -> str:
     return _labels_regex(labels, wildcards)
 
 
-def _labels_regex(labels: Sequence[str], wildcards: _Wildcards) -> str:
+def _labels_regex(labels: list[str], wildcards: _Wildcards) -> str:
     """Build a regular expression for the labels of one dotted pattern."""
+    while labels[:2] == ["#", "#"]:  # equivalent to one `#`, and only one can be the leading label below
+        labels = labels[1:]
     if labels == ["#"]:
         return rf"{wildcards.hash}(\.{wildcards.hash})*"
     regex = ""

@@ -89,6 +89,8 @@ def test_service_permissions_cover_its_whole_topology() -> None:
         ("a.#.b", "a.c.d", False),
         ("#", "anything.at.all", True),
         ("#", "#", True),
+        ("#.#.settled", "a.settled", True),
+        ("#.**", "a.settled", True),
     ],
 )
 def test_subscription_cannot_be_wider_than_allowed_pattern(allowed: str, pattern: str, is_allowed: bool) -> None:
