@@ -110,7 +110,7 @@ class TraceCollector:
             response = responses.get(instance_name)
             if isinstance(response, list) and all(isinstance(step, dict) for step in response):
                 steps += [
-                    {**step, "by": instance_name}
+                    {**_drop_unknown_fields(step), "by": instance_name}
                     for step in response
                     if _is_valid_step(step) and matches_id(step["id"], message_id)
                 ]
@@ -191,7 +191,7 @@ _STEP_FIELDS: dict[str, dict[str, tuple[type, ...]]] = {
     "left": {**_COMMON_FIELDS, "detail": _TEXT_TYPES},
     "result": {**_COMMON_FIELDS, "detail": _TEXT_TYPES},
     "waited-for": _COMMON_FIELDS,
-    "at-app": {**_COMMON_FIELDS, "attempt": _NUMBER_TYPES},
+    "at-app": {**_COMMON_FIELDS, "attempt": _NUMBER_TYPES, "streaming": _BOOL_TYPES},
     "fetched": _COMMON_FIELDS,
 }
 """The required fields of each kind of step. Unknown kinds, from newer versions of meshq, are ignored."""
@@ -200,6 +200,11 @@ _STEP_FIELDS: dict[str, dict[str, tuple[type, ...]]] = {
 def _is_valid_step(step: Step) -> bool:
     fields = _STEP_FIELDS.get(str(step.get("step")), {})
     return bool(fields) and has_fields(step, fields)
+
+
+def _drop_unknown_fields(step: Step) -> Step:
+    """Keep only a valid step's declared fields, because the others have not been validated."""
+    return {name: step[name] for name in ("step", *_STEP_FIELDS[step["step"]])}
 
 
 def _strip_callback_suffix(message_id: str) -> str:

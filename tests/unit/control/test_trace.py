@@ -233,7 +233,11 @@ async def test_trace_lists_unresponsive_sidecars_and_ignores_invalid_journal_ent
         ),
     ]
     responses: dict[int, Any] = {
-        1: [sent_step(), {"id": ID, "step": "of a later version", "at": 1}, {"id": ID, "step": "tried", "at": 1}],
+        1: [
+            sent_step(outcome="aborted"),  # a field of another kind of step
+            {"id": ID, "step": "of a later version", "at": 1},
+            {"id": ID, "step": "tried", "at": 1},
+        ],
         2: {"detail": "this is no sidecar"},
         4: hostile,
         5: b"[" * 100_000,
