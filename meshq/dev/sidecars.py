@@ -94,7 +94,7 @@ def merge_settings(app: App, inherited_settings: Mapping[str, Any], config_dir: 
         values["drain_timeout"] = find_longest_timeout(
             values.get("app_timeout", DEFAULT_APP_TIMEOUT_SECONDS),
             values.get("path_timeouts", {}),
-            values.get("subscribe", ()),
+            app.subscribe,
         )
     return values
 

@@ -648,7 +648,7 @@ def test_banner_call_example_never_uses_a_sidecar_that_may_be_scaled_to_zero() -
     assert both.startswith("call one:  curl http://localhost:3620/v1/call/a/")
 
 
-def test_drain_timeout_of_autoscaled_app_defaults_to_app_timeout() -> None:
+def test_drain_timeout_of_autoscaled_app_defaults_to_its_longest_timeout() -> None:
     def drain(more: str, environment: dict[str, str]) -> float:
         return build_plan(mesh_with_app(more), environment).replicas[0].settings.drain_timeout
 
@@ -656,6 +656,7 @@ def test_drain_timeout_of_autoscaled_app_defaults_to_app_timeout() -> None:
     assert drain("scale: {}", {"MESHQ_APP_TIMEOUT": "5m"}) == 300
     assert drain("scale: {}, sidecar: {appTimeout: 5m}", {}) == 300
     assert drain("scale: {}", {"MESHQ_APP_TIMEOUT": "5m", "MESHQ_DRAIN_TIMEOUT": "1s"}) == 1
+    assert drain("scale: {}, subscribe: [{event: paid, path: /paid, timeout: 5m}]", {}) == 300
     assert drain("replicas: 2", {}) == 25
 
 
