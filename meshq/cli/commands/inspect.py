@@ -41,6 +41,7 @@ from meshq.cli.targets import (
     select_target,
 )
 from meshq.core.diagnostics.findings import abbreviate_list, suggest_name
+from meshq.core.diagnostics.tap import is_success_code
 from meshq.core.errors import Code
 from meshq.core.http import FailureKind, HttpRequest
 from meshq.core.names import format_service, format_topic, split_service_or_event
@@ -183,7 +184,7 @@ def _get_event_name(event: str) -> str:
 def _describe_status(status: str | None) -> str:
     """Return a warning if no message can have this `--status`, and otherwise ""."""
     failure_labels = [kind.label for kind in FailureKind]
-    codes = [*Code, *failure_labels, "client-closed", "withdrawn"]
+    codes = [*Code, *failure_labels, "client-closed", "no-subscriber", "withdrawn"]
     if not status or status in codes or re.fullmatch("[1-5]([0-9]{2}|xx)", status):
         return ""
     return f"--status {status} is not a known status or error code{suggest_name(status, codes)}"
@@ -210,8 +211,6 @@ def _print_messages(messages: list[dict[str, Any]], output: OutputFormat) -> Non
 def format_message_row(message: dict[str, Any]) -> list[Cell]:
     """Return the cells of one line of `meshq tap`."""
     code = str(message["code"] or message["decision"])
-    # A withdrawn call has not failed: the caller's sidecar took it back to send it by another path.
-    is_success = code.startswith(("1", "2", "3")) or code == "withdrawn"
     label = format_topic(message["event"] or "") or message["request"] or UNKNOWN_PLACEHOLDER
     _, _, instance = message["by"].rpartition("/")
     notes = []
@@ -225,7 +224,7 @@ def format_message_row(message: dict[str, Any]) -> list[Cell]:
         notes.append("dead letter")
     return [
         Cell(format_local_time(message["at"])),
-        Cell(sanitize_line(code).rjust(3), "green" if is_success else "red"),
+        Cell(sanitize_line(code).rjust(3), "green" if is_success_code(code) else "red"),
         Cell(format_latency(message["seconds"]).rjust(7)),
         Cell(f"{sanitize_line(message['from'])} → {sanitize_line(format_topic(message['to'] or '(none)'))}"),
         Cell(sanitize_line(label), "bold"),

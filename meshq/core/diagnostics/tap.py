@@ -30,8 +30,11 @@ MAX_MESSAGES_PER_POLL = 50
 IDLE_TIMEOUT_SECONDS = 10.0
 """A tap ends this long after its last poll."""
 
-_SUCCESS_CODES = ("no-subscriber", "withdrawn")
-"""The codes that `meshq tap` treats as success, in addition to HTTP statuses below 400."""
+
+def is_success_code(code: str) -> bool:
+    """Return whether `meshq tap` treats an HTTP status or a mesh code as success."""
+    # A withdrawn call has not failed: the caller's sidecar took it back to send it by another path.
+    return code.startswith(("1", "2", "3")) or code in ("no-subscriber", "withdrawn")
 
 
 class TapFilter(NamedTuple):
@@ -59,8 +62,7 @@ class TapFilter(NamedTuple):
             version: The handling instance's version, or None if the sender reports the message.
         """
         code = str(entry.code)
-        has_succeeded = code < "4" or code in _SUCCESS_CODES  # error codes are words, which sort after digits
-        if self.failed_only and has_succeeded:
+        if self.failed_only and is_success_code(code):
             return False
         is_in_status_class = self.status.endswith("xx") and code.startswith(self.status[0])
         if self.status not in ("", code) and not is_in_status_class:

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from meshq.cli.commands.inspect import format_message_row
+from meshq.cli.tables import Cell
 from tests.support.harness import Harness, Pod
 
 
@@ -355,6 +357,15 @@ async def test_tap_shows_redacted_payloads_only_with_payload_option(harness: Har
         assert ["Authorization", "[redacted]"] in message["payload"]["request"]["headers"]
     else:
         assert message["payload"] is None
+
+
+async def test_tap_shows_an_event_without_subscribers_as_a_success(harness: Harness) -> None:
+    orders = await start_orders(harness)
+    await harness.control("GET /v1/tap?tap=a")
+    await orders.publish("paid")
+
+    (message,) = (await harness.control("GET /v1/tap?tap=a")).json()["messages"]
+    assert Cell("no-subscriber", "green") in format_message_row(message)
 
 
 async def test_tap_prints_matching_messages_up_to_its_limit(harness: Harness) -> None:
