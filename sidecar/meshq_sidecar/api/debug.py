@@ -168,13 +168,15 @@ class TapApi:
         query = dict(parse_qsl(raw_query.decode("latin-1")))
         now = self._clock.monotonic()
         name = query.pop("tap", "")
+        if not is_valid_message_id(name):
+            return Problem(Code.BAD_REQUEST, "tap: choose a name that consists of letters and digits").as_response()
         try:
             tap_options = parse_tap_filter(query)
         except ValueError as error:
             return Problem(Code.BAD_REQUEST, str(error)).as_response()
         self._expire_idle_taps(now)
         if (tap := self._taps.get(name)) is None:
-            if not is_valid_message_id(name) or len(self._taps) == MAX_TAPS:
+            if len(self._taps) == MAX_TAPS:
                 return Problem(Code.OVERLOADED, f"{MAX_TAPS} taps are already open").as_response()
             tap = Tap(tap_options, self._identity.version, now)
             self._taps[name] = tap

@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+from meshq.core.diagnostics.tap import make_tap_authorization
+from meshq.interfaces import BroadcastChannel
 from tests.support.harness import Harness
 
 
@@ -33,3 +35,13 @@ async def test_at_most_eight_trace_or_tap_requests_are_served_concurrently(
     for _ in range(2):
         responses = await asyncio.gather(*(orders.admin(f"GET {target}") for _ in range(9)))
         assert [response.status for response in responses] == [status] * 8 + [503]
+
+
+async def test_tap_rejects_an_invalid_name_and_a_sixth_tap(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    authorization = make_tap_authorization("orders", "secret", until_ms=2**62)
+    await harness.registry.broadcast(BroadcastChannel.TAP_PERMITS, [authorization])
+
+    responses = [await orders.admin(f"GET /tap?tap={name}", headers={"Meshq-Token": "secret"}) for name in "!abcdef"]
+
+    assert [response.error for response in responses] == ["bad-request", None, None, None, None, None, "overloaded"]
