@@ -22,7 +22,7 @@ from meshq.core.http import (
 )
 from meshq.core.subscriptions.model import Subscription
 from meshq.core.subscriptions.parser import parse_subscription, validate_subscription_name
-from meshq.interfaces import HttpExchange, RegistryUnavailableError
+from meshq.interfaces import BrokerUnavailableError, HttpExchange, RegistryUnavailableError
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.subscriptions.manager import SubscriptionConflictError, SubscriptionManager
 from meshq_sidecar.subscriptions.orphans import OrphanCleaner
@@ -143,8 +143,8 @@ class SubscriptionsApi:
                 await self.orphan_cleaner.on_subscription_removed(deleted_record)
                 return HttpResponse(204, headers=[])
             remaining_event_count = await self.orphan_cleaner.remove(name)
-        except RegistryUnavailableError:
-            remaining_event_count = None
+        except (BrokerUnavailableError, RegistryUnavailableError) as error:
+            raise problem_error(Code.UNAVAILABLE, f"the subscription cannot be removed now: {error}") from error
         if remaining_event_count:
             return conflict_response(
                 f"no instance declares subscription {name} any more, "

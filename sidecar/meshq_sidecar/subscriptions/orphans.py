@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
+from meshq.core.errors import Code, problem_error
 from meshq.core.names import format_topic
 from meshq.core.protocol.declarations import Topology
 from meshq.core.subscriptions.declarations import get_queues, is_declared_by_other_version
@@ -121,7 +122,8 @@ class OrphanCleaner:
             elif backlog_count:
                 self._log_orphan(record, backlog_count)
             elif backlog_count == 0 and (replaced or not self._may_resubscribe(record)):
-                await self._delete_orphan(record)
+                with suppress(BrokerUnavailableError):  # a later sweep tries again
+                    await self._delete_orphan(record)
 
     def _may_resubscribe(self, record: SubscriptionRecord) -> bool:
         """Return whether the app may still resubscribe, and would miss events if the subscription were removed."""
@@ -163,17 +165,27 @@ class OrphanCleaner:
             The number of queued events that prevent the removal, or None if there is no such orphan.
 
         Raises:
+            ProblemError: The queues are not known to be empty and unused.
+            BrokerUnavailableError: The queues cannot be deleted.
             RegistryUnavailableError: The subscription records cannot be read or written.
         """
         records = await self._sync_records()
         orphans = [record for record in records if record.is_orphaned and record.subscription.name == name]
         if not orphans:
             return None
-        backlogs = [(record, await self._count_backlog(record)) for record in orphans]
-        for record, backlog_count in backlogs:
+        remaining_count = 0
+        for record in orphans:
+            backlog_count = await self._count_backlog(record)
+            if backlog_count is None:
+                raise problem_error(
+                    Code.UNAVAILABLE,
+                    "the subscription cannot be removed now: its queue still has a consumer, "
+                    "or the broker has not reported whether it is empty",
+                )
             if backlog_count == 0:
                 await self._delete_orphan(record)
-        return sum(backlog_count or 0 for _, backlog_count in backlogs)
+            remaining_count += backlog_count
+        return remaining_count
 
     async def _sync_records(self) -> list[SubscriptionRecord]:
         """Report this instance's subscriptions to the registry, and return all those recorded for its major version."""
@@ -210,6 +222,9 @@ class OrphanCleaner:
 
         The broker deletes a queue and its bindings atomically, so an instance that declares the subscription at the
         same time finds no queue and creates a new one.
+
+        Raises:
+            BrokerUnavailableError: The deletion has failed, and the record has been restored.
         """
         if not await self.registry.remove_subscription(self._service, record):
             return  # another instance is removing it
@@ -224,7 +239,7 @@ class OrphanCleaner:
             await self.broker.undeclare(Topology(bindings=shared_bindings))
         except BrokerUnavailableError:
             await self.registry.sync_subscriptions(self._service, [record])
-            return
+            raise
         logger.warning(
             "removed orphaned subscription %s (%s): no instance of %s declares it, and its queue was empty",
             record.subscription.name,

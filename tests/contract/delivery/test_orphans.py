@@ -22,6 +22,7 @@ from tests.contract.delivery.helpers import (
     wait_for_requests,
 )
 from tests.support.harness import Harness, Pod
+from tests.support.harness.faults import Dependency
 
 URL = "/v1/subscriptions/settled"
 QUEUE = topology.subscription_queue("shop", "settled", f"{EVENT}.v1")
@@ -80,11 +81,12 @@ async def test_subscription_of_another_major_version_is_not_removed_as_an_orphan
 
 
 async def test_orphaned_subscription_with_a_consumer_is_kept(harness: Harness) -> None:
-    await rename_subscription(harness)
+    shop = await rename_subscription(harness)
     (await harness.broker_client()).subscribe(QUEUE, 1, lambda delivery: None)
 
     await asyncio.sleep(ORPHAN_REMOVAL_SECONDS)
 
+    assert (await shop.api(f"DELETE {URL}")).status == 503
     assert await has_queue(harness, QUEUE)
     assert await get_registered_names(harness) == ["paid", "settled"]
 
@@ -120,6 +122,18 @@ async def test_orphaned_subscription_with_queued_events_is_kept_and_logged_once(
     assert "`meshq subscriptions remove shop settled`" in error
     assert (await shop.api(f"DELETE {URL}")).status == 409
     assert await harness.depth(QUEUE) == (1, 0)
+
+
+@pytest.mark.parametrize("dependency", ["registry", "broker"])
+async def test_deleting_an_orphaned_subscription_returns_503_during_an_outage(
+    harness: Harness, dependency: Dependency
+) -> None:
+    shop = await rename_subscription(harness)
+    await pause(shop)  # so that the sidecar does not remove it first
+    await asyncio.sleep(ORPHAN_REMOVAL_SECONDS)
+
+    with harness.faults.outage(dependency, shop):
+        assert (await shop.api(f"DELETE {URL}")).status == 503
 
 
 async def test_application_can_delete_an_empty_orphaned_subscription(harness: Harness) -> None:
