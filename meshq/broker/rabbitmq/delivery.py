@@ -129,6 +129,8 @@ class AmqpDelivery:
 
 _TRUSTED_EXCHANGES = frozenset(["", *(exchange.name for exchange in shared_topology().exchanges)])
 _TRUSTED_EXCHANGES_ENCODED = frozenset(name.encode() for name in _TRUSTED_EXCHANGES)
+_ENCODED_DEATH_KEY = b"\x07x-death"
+"""`x-death` as an AMQP table key. Its length prefix distinguishes it from part of a name, such as `tax-death`."""
 
 
 def is_user_id_trusted(queue: str, exchange: bytes, header: bytes) -> bool:
@@ -153,7 +155,7 @@ def is_user_id_trusted(queue: str, exchange: bytes, header: bytes) -> bool:
     if exchange not in _TRUSTED_EXCHANGES_ENCODED:
         return False
     # The substring test avoids decoding the headers of the many messages that were never dead-lettered.
-    if b"x-death" in header and frames.has_headers(header):
+    if _ENCODED_DEATH_KEY in header and frames.has_headers(header):
         return not _has_foreign_hop(queue, header)
     return True
 

@@ -59,3 +59,9 @@ def test_user_id_is_untrusted_if_message_was_routed_through_a_foreign_exchange_o
     queue: str, exchange: str, headers: dict[str, Any] | None
 ) -> None:
     assert not is_user_id_trusted(queue, exchange.encode(), header(headers))
+
+
+@pytest.mark.parametrize("user_id", ["tax-death", "x-death-notices"])
+def test_user_id_that_contains_the_name_of_the_x_death_header_is_trusted(user_id: str) -> None:
+    properties = BasicProperties(user_id=user_id, headers={"x-delivery-count": 1})
+    assert is_user_id_trusted(WORK, b"meshq.calls", pika.frame.Header(1, 1, properties).marshal()[7:-1])
