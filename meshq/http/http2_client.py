@@ -324,6 +324,8 @@ class _Stream:
         self._connection.schedule_sending()
         self.has_started.set()
         self.has_paused.set()
+        if not self.upload.has_outcome:
+            self.upload.cancel()
 
 
 def _pop_status(headers: Headers) -> int | None:

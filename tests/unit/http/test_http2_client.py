@@ -2,8 +2,9 @@
 
 import pytest
 
+from meshq.core.grpc import CONTENT_TYPE
 from meshq.core.http import Headers, HttpRequest, HttpResponse
-from meshq.core.streams import BodyStream
+from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.http.http2_client import Http2Client
 from meshq.runtime.streams import StreamAbortedError, iterate_stream
 from tests.support.harness import Harness
@@ -33,3 +34,15 @@ async def test_reset_aborts_the_response_instead_of_adding_a_grpc_status(harness
 
     with pytest.raises(StreamAbortedError, match="reset the stream"):
         await anext(iterate_stream(response.stream))
+
+
+async def test_unfinished_request_stream_is_cancelled_when_the_response_ends(harness: Harness) -> None:
+    app = await GrpcApp.start(harness)
+    app.handler = lambda exchange: exchange.respond(HttpResponse(status=200, headers=[]))
+    client = Http2Client("127.0.0.1", app.port, max_response=1000, max_header=1000)
+    upload = BodyStream()
+
+    response = await client.send(HttpRequest(b"POST", b"/", [CONTENT_TYPE], body=None, stream=upload), timeout=10)
+
+    assert isinstance(response, HttpResponse)
+    assert upload.outcome is StreamOutcome.CANCELLED
