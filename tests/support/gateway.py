@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from meshq.broker.embedded.broker import EmbeddedHub
+from meshq.core.protocol.declarations import QueueSpec, Topology
 from meshq.gateway.app import Gateway
 from meshq.gateway.config.loader import load_config
 from meshq.interfaces import HttpHandler
@@ -90,6 +91,13 @@ class RunningGateway:
 
     def _connections(self, service: str) -> Any:
         return self._hub.connect(service), self._registry.connect(), self._store
+
+    async def declare_queue(self, name: str) -> None:
+        """Declare the queue of an external AMQP worker."""
+        broker = self._hub.connect("worker")
+        await broker.open()
+        self._stack.push_async_callback(broker.close)
+        await broker.declare(Topology(queues=(QueueSpec(name, ()),)))
 
     async def start_service(self, name: str, handler: HttpHandler = echo, **overrides: str) -> Sidecar:
         """Start a service, and wait until the gateway sees it as ready."""

@@ -258,6 +258,20 @@ async def test_one_client_cannot_exhaust_pending_request_limit_of_service(tmp_pa
         assert [(await each).status for each in others] == [200, 200]
 
 
+async def test_pending_request_limit_applies_to_external_workers(tmp_path: Path) -> None:
+    workers = json.dumps([{"service": "orders", "to": {"queue": "orders"}}])
+    async with RunningGateway(tmp_path, f"limits: {{waiting: 2}}{ROUTES}", call=workers) as gateway:
+        await gateway.declare_queue("orders")
+
+        # One service may use one of the two slots, and no worker replies.
+        requests = [asyncio.ensure_future(gateway.request("POST /orders")) for _ in range(2)]
+        (rejected,), (waiting,) = await asyncio.wait(requests, return_when=asyncio.FIRST_COMPLETED)
+        waiting.cancel()
+
+        assert rejected.result().status == 503
+        assert b"too many pending requests" in rejected.result().body
+
+
 MIRRORED_ROUTES = """
 listeners: [{port: PORT}]
 routes: [{rules: [{filters: [{requestMirror: {backendRef: orders@2}}], backendRefs: [orders@1]}]}]
