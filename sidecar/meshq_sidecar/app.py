@@ -146,21 +146,21 @@ class Sidecar:
         self.spool = backends.create_spool(settings.spool_dir, settings.spool_limit)
         for resource in (tracer, registry, store, self.spool, broker):
             if resource is not None:
-                self._own(resource)
+                self._close_on_stop(resource)
         self._counters = InboundCounters()
         self._admission = Admission(settings, broker, clock, self.metrics, self._counters)
-        self._cache = _create_snapshot_cache(settings)
+        self._snapshot_cache = _create_snapshot_cache(settings)
         self._membership = Membership(
             settings,
             registry,
             clock,
-            self._cache,
+            self._snapshot_cache,
             set_stop_reason=self._admission.set_stop_reason,
             begin_drain=self.begin_drain,
             get_load=lambda: self._status.get_load(),
             build_load_report=lambda: self._load_reporter.build_report(),
         )
-        self._own(self._membership)
+        self._close_on_stop(self._membership)
         self.watcher = self._membership.watcher
         self.registration = self._membership.registration
         self._response_budget = ResponseBufferBudget(settings.max_memory // 4)
@@ -174,7 +174,7 @@ class Sidecar:
         self._init_api(listeners)
         self._init_admin_api(was_pod_ready)
 
-    def _own(self, component: ClosableT) -> ClosableT:
+    def _close_on_stop(self, component: ClosableT) -> ClosableT:
         """Close `component` when the sidecar stops."""
         self._exit_stack.push_async_callback(component.close)
         return component
@@ -205,7 +205,7 @@ class Sidecar:
             tracer=tracer,
             inbox=self._membership.inbox,
             served_topics=self._served_topics,
-            claim_check=self._own(claim_check),
+            claim_check=self._close_on_stop(claim_check),
             activate=Activator(self._registry, clock, tasks).activate,
             has_app=self.app.serving.is_set,
             has_durable_queues=lambda: self._service_queues.has_durable_queues,
@@ -219,7 +219,7 @@ class Sidecar:
         clock = self._clock
         tasks = self._tasks
         sender = self._sender
-        self.requests_api = self._own(
+        self.requests_api = self._close_on_stop(
             RequestsApi(
                 store=self._store,
                 clock=clock,
@@ -276,6 +276,7 @@ class Sidecar:
         sender = self._sender
         app = self.app
         name = str(self._identity)
+        # RabbitMQ vouches for the publishing user, which identifies the caller if each service has its own.
         verifies_callers = broker.user == settings.service
         app_client = AppClient(
             select_client=app.select_client,
@@ -312,7 +313,7 @@ class Sidecar:
                 self._store,
                 clock,
                 self.metrics,
-                owner=name,
+                served_by=name,
                 lease_seconds=settings.app_timeout_seconds + LEASE_MARGIN_SECONDS,
             ),
             settlement=Settlement(sender, name, self._spool_forwarder),
@@ -332,14 +333,14 @@ class Sidecar:
         context = self._build_inbound_context(rng)
         self._app_client = context.app_client
         # `stop` closes the tasks first. This closes them once more, for those that start during the shutdown.
-        self._own(self._tasks)
+        self._close_on_stop(self._tasks)
         holder = Holder(sender, self._admission.memory.budget, self._tasks)
         client = self.caller.request_reply_client
         client.inbox.endpoint.idle_timeout = settings.stream_idle_timeout
         holder.streams.idle_timeout = settings.stream_idle_timeout
         receiver = Receiver(context, settings, holder, self._served_topics, sender.claim_check)
-        self._receiver = self._own(receiver)
-        self._own(app)
+        self._receiver = self._close_on_stop(receiver)
+        self._close_on_stop(app)
         self._exit_stack.callback(holder.streams.reset_all, "the instance stopped before the call had finished")
         self.watcher.on_change(self._admission.on_snapshot)
         self.watcher.on_change(receiver.on_snapshot)
@@ -372,9 +373,9 @@ class Sidecar:
             snapshot_source=self._membership,
             identity=self._identity,
             rng=rng,
-            offset_cache=self._cache,
+            offset_cache=self._snapshot_cache,
         )
-        self._subscription_manager = self._own(manager)
+        self._subscription_manager = self._close_on_stop(manager)
         self._orphan_cleaner = OrphanCleaner(
             broker, registry, clock, manager, is_ready=lambda: states.status.state is InstanceState.READY
         )
@@ -451,7 +452,7 @@ class Sidecar:
             settings,
             self.caller,
             api_router.handle,
-            self._own(_create_passthrough_proxy(settings)),
+            self._close_on_stop(_create_passthrough_proxy(settings)),
             has_received_key=has_received_key,
             get_in_flight_requests=self._receiver.list_running_requests,
         )

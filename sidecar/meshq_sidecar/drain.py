@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 MAX_WAIT_SECONDS = QUEUE_CONSUMER_TIMEOUT_SECONDS
 """The longest wait for a drain. No message stays in flight for longer."""
 DEFAULT_WAIT_SECONDS = 30.0
-DRAIN_START_SECONDS = 8.0
+PRESTOP_BEGIN_TIMEOUT_SECONDS = 8.0
 """How long the app's preStop hook waits for a drain to begin.
 
 When a pod is deleted, the sidecar's own hook begins the drain at the same time. The margin is for a saturated node.
@@ -74,9 +74,9 @@ class DrainController:
         if self._receiver.is_idle:
             self._drained_event.set()
         else:
-            self._tasks.start(self._finish(), "drain")
+            self._tasks.start(self._mark_drained_when_idle(), "drain")
 
-    async def _finish(self) -> None:
+    async def _mark_drained_when_idle(self) -> None:
         await self._receiver.wait_until_idle()
         self._drained_event.set()
 
@@ -91,11 +91,13 @@ class DrainController:
         return await wait_for_event(self._drained_event, timeout_seconds)
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
+        """Begin the drain, and respond without waiting for it."""
         self.begin()
         exchange.respond(drain_response(202, self.in_flight, drained=self._drained_event.is_set()))
 
     def handle_wait(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
-        self._respond_when_drained(exchange, MAX_WAIT_SECONDS)
+        """Respond once a drain has finished, without beginning one."""
+        self._respond_when_drained(exchange, begin_timeout_seconds=MAX_WAIT_SECONDS)
 
     def handle_prestop_hook(self, exchange: HttpExchange) -> None:
         """Handle `GET /drained` on the admin port, for the app container's preStop hook.
@@ -106,7 +108,7 @@ class DrainController:
         If too many requests are waiting, the oldest is rejected, so that other clients cannot lock out the hook.
         """
         is_app_in_use = self.in_flight or self._is_app_healthy()
-        wait_task = self._respond_when_drained(exchange, DRAIN_START_SECONDS if is_app_in_use else 0.0)
+        wait_task = self._respond_when_drained(exchange, PRESTOP_BEGIN_TIMEOUT_SECONDS if is_app_in_use else 0.0)
         if wait_task is None:
             return
         self._prestop_hook_tasks[exchange] = wait_task
@@ -120,10 +122,10 @@ class DrainController:
             )
             oldest_exchange.respond(Problem(Code.UNAVAILABLE, detail).as_response())
 
-    def _respond_when_drained(self, exchange: HttpExchange, start_seconds: float) -> asyncio.Task[Any] | None:
+    def _respond_when_drained(self, exchange: HttpExchange, begin_timeout_seconds: float) -> asyncio.Task[Any] | None:
         """Respond with 200 once drained, or with 504 after the time in `?timeout=`.
 
-        If no drain has begun after `start_seconds`, the 504 is sent then.
+        If no drain has begun after `begin_timeout_seconds`, the 504 is sent then.
 
         Returns:
             The waiting task, or None if the request was invalid.
@@ -136,21 +138,23 @@ class DrainController:
             exchange.respond(Problem(Code.BAD_REQUEST, f"timeout: {error}").as_response())
             return None
         wait_task = self._tasks.start(
-            self._respond(exchange, min(timeout_seconds, MAX_WAIT_SECONDS), start_seconds), "wait until drained"
+            self._wait_and_respond(exchange, min(timeout_seconds, MAX_WAIT_SECONDS), begin_timeout_seconds),
+            "wait until drained",
         )
         exchange.on_disconnect(wait_task.cancel)
         return wait_task
 
-    async def _respond(self, exchange: HttpExchange, timeout_seconds: float, start_seconds: float) -> None:
-        start_seconds = min(start_seconds, timeout_seconds)
-        await self.wait(start_seconds)
-        if not self.is_draining:
-            timeout_seconds = start_seconds
-        if await self.wait(timeout_seconds - start_seconds):
+    async def _wait_and_respond(
+        self, exchange: HttpExchange, timeout_seconds: float, begin_timeout_seconds: float
+    ) -> None:
+        first_wait_seconds = min(begin_timeout_seconds, timeout_seconds)
+        await self.wait(first_wait_seconds)
+        total_wait_seconds = timeout_seconds if self.is_draining else first_wait_seconds
+        if await self.wait(total_wait_seconds - first_wait_seconds):
             exchange.respond(drain_response(200, in_flight=0, drained=True))
         else:
             reason = "still in flight" if self.is_draining else "in flight and no drain requested (POST /v1/self/drain)"
-            detail = f"{self.in_flight} messages {reason} after {timeout_seconds:g} s"
+            detail = f"{self.in_flight} messages {reason} after {total_wait_seconds:g} s"
             exchange.respond(Problem(Code.DEADLINE, detail, retryable=True).as_response())
 
 

@@ -1,4 +1,8 @@
-"""Builds the load report that is sent with each heartbeat, for the autoscaler and the golden metrics."""
+"""Builds the load report that is sent with each heartbeat, for the autoscaler and the request statistics.
+
+The autoscaler takes RabbitMQ's count of unacknowledged messages as the work in flight. That count is inexact, so the
+report includes two corrections (see `_add_broker_corrections`).
+"""
 
 from collections import Counter
 from collections.abc import Callable
@@ -31,12 +35,11 @@ class LoadReporter:
 
     def build_report(self) -> LoadReport:
         status = self.status
-        load = self.status.get_load()
-        slots = min(load.capacity, status.settings.app_max_open)
-        if long_job_limit := status.receiver.admission.long_job_limit:
-            slots = min(slots, long_job_limit)
+        load = status.get_load()
+        slots = self._count_slots(app_concurrency=load.capacity)
         spooled_counts = {} if status.spool_forwarder is None else status.spool_forwarder.spool_counts.counts_by_topic
-        admission = status.receiver.admission.status
+        admission_status = status.receiver.admission.status
+        is_limited = admission_status.reason and status.is_serving()
         report = LoadReport(
             inbound_stats=self._collect_inbound_stats(),
             outbound_stats=status.request_reply_client.stats.get_by_topic(),
@@ -45,10 +48,10 @@ class LoadReporter:
             retrying_counts=self.inbound_counters.count_pending_retries(self.clock.monotonic()),
             awaited_topics=status.membership.awaited_topics,
             external_queues=tuple(status.subscription_manager.external_queues),
-            not_ready_status=self._get_unready_reason(),
+            not_ready_status=self._get_not_ready_status(),
             request_stats=encode_window(self.stats_recorder.get_window(self.clock.monotonic())),
             max_open=status.settings.app_max_open if slots else 0,
-            admission=admission if admission.reason and status.is_serving() else None,
+            admission=admission_status if is_limited else None,
             ejected=status.request_reply_client.balancer.list_ejected(),
             capture_problem=self.get_capture().problem,
             capture_stats=self.get_capture().stats.encode(),
@@ -56,6 +59,12 @@ class LoadReporter:
             has_direct_traffic=not load.in_flight and self._has_direct_traffic(),
         )
         return truncate_report(report)
+
+    def _count_slots(self, app_concurrency: int) -> int:
+        """Return how many messages the app can work on at once. `max_open` also includes requests that only stream."""
+        slots = min(app_concurrency, self.status.settings.app_max_open)
+        slow_job_limit = self.status.receiver.admission.limit_during_slow_jobs
+        return slots if slow_job_limit is None else min(slots, slow_job_limit)
 
     def _collect_inbound_stats(self) -> dict[str, InboundStats]:
         """Return the statistics of each topic that has any."""
@@ -65,25 +74,43 @@ class LoadReporter:
         stats_by_topic |= self.inbound_counters.get_stats_by_topic(now)
         parked_counts = Counter(slot.message.source.topic for slot in receiver.admission.parked)
         for topic, stats in stats_by_topic.items():
-            # The autoscaler takes the broker's unacknowledged messages as the work in flight. Report the corrections:
-            # the broker misses direct and acknowledged calls (positive), and counts delayed acknowledgements
-            # (negative).
-            difference = receiver.calls.count_uncounted(topic)
-            # It also counts parked jobs, which only wait for their child jobs.
-            overcounted = max(0, -difference) + parked_counts[topic]
-            stats_by_topic[topic] = replace(
+            corrected = _add_broker_corrections(
                 stats,
-                unacked_streams=min(stats.open_streams, overcounted),
-                uncounted_in_flight=max(0, difference),
-                fast_path_rate=self.inbound_counters.measure_fast_path_rate(topic, now),
+                pending_calls=receiver.calls.count_pending_calls(topic),
+                delayed_acks=receiver.calls.count_delayed_acks(topic),
+                parked_jobs=parked_counts[topic],
             )
+            fast_path_rate = self.inbound_counters.measure_fast_path_rate(topic, now)
+            stats_by_topic[topic] = replace(corrected, fast_path_rate=fast_path_rate)
         return {topic: stats for topic, stats in stats_by_topic.items() if stats != InboundStats()}
 
     def _has_direct_traffic(self) -> bool:
+        """Return whether clients reach the app without the mesh."""
         return self._direct_traffic is not None and self._direct_traffic.is_present(self.status.app.list_ports())
 
-    def _get_unready_reason(self) -> NotReadyStatus | None:
+    def _get_not_ready_status(self) -> NotReadyStatus | None:
         checks = self.status.run_readiness_checks()
         reason = "; ".join(checks[name] for name in ("app", "waitFor") if checks.get(name))
         state_changed_at = self.status.membership.registration.state_changed_at
         return NotReadyStatus(reason=reason, seconds=self.clock.monotonic() - state_changed_at) if reason else None
+
+
+def _add_broker_corrections(
+    stats: InboundStats, *, pending_calls: int, delayed_acks: int, parked_jobs: int
+) -> InboundStats:
+    """Add the work that the broker's unacknowledged count misses, and the mere waiting that it includes.
+
+    With 5 pending calls and 2 delayed acknowledgements, the broker misses 3 calls. With 2 and 5, it counts 3 too many.
+
+    Args:
+        stats: One topic's statistics. A "stream" there is any request that stays open without occupying a slot: a
+            streamed response or a parked job.
+        pending_calls: The calls that await the app's response. The broker counts one only if its acknowledgement is
+            delayed.
+        delayed_acks: The calls that stay unacknowledged until the app has room for the next one.
+        parked_jobs: The jobs that only wait for their child jobs. They are all unacknowledged.
+    """
+    missed_calls = max(0, pending_calls - delayed_acks)
+    overcounted_calls = max(0, delayed_acks - pending_calls)
+    unacked_streams = min(stats.open_streams, overcounted_calls + parked_jobs)
+    return replace(stats, uncounted_in_flight=missed_calls, unacked_streams=unacked_streams)

@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+_NO_PORT = 0
+
 
 class _Listener(NamedTuple):
     """Where the app is expected to listen: a port, on the first of the hosts that accepts a connection."""
@@ -61,25 +63,25 @@ class LocalApp:
         """Set once the app can receive messages: it has an HTTP port, or has opened a link with handlers."""
         self._pod_hosts = settings.pod_ips or (LOCALHOST,)
         """Where captured calls go. Apps grant privileges to loopback, which another pod must not get."""
-        self._hosts = (*settings.pod_ips, LOCALHOST) if settings.app_loopback else self._pod_hosts
+        self._default_hosts = (*settings.pod_ips, LOCALHOST) if settings.app_loopback else self._pod_hosts
         """Where explicit calls, jobs, events and probes go."""
-        self._may_be_loopback_only = self._hosts != self._pod_hosts
+        self._may_be_loopback_only = self._default_hosts != self._pod_hosts
         """Whether the app may listen only on loopback. It becomes False once a probe reaches the app at a pod IP."""
         self._is_link_only = settings.app_port is None
         self._exposed_ports: set[int] = set()
         self._http1_clients: dict[_Listener, Client] = {}
         self._http2_clients: dict[_Listener, Http2Client] = {}
-        self._client: Client | None = None
+        self._app_port_client: Client | None = None
         if settings.app_port is not None:
             self.serving.set()
-            self._client = self._get_http1_client(_Listener(self._hosts, settings.app_port))
+            self._app_port_client = self._get_http1_client(_Listener(self._default_hosts, settings.app_port))
         self._grpc_port = settings.app_grpc_port or settings.app_port
         self._probes_grpc = settings.app_health.partition("?")[0] == HEALTH_PATH
         self.links = LinkPool(
-            self._client, settings.max_body, self._on_links_changed, response_budget, settings.max_stream_body
+            self._app_port_client, settings.max_body, self._on_links_changed, response_budget, settings.max_stream_body
         )
         self.health = AppHealthMonitor(settings, self._probe, self._on_health_change, admission.capacity.adjust)
-        membership.watcher.on_change(self._find_exposed_ports)
+        membership.watcher.on_change(self._update_exposed_ports)
 
     @property
     def is_reachable_only_through_mesh(self) -> bool:
@@ -103,7 +105,8 @@ class LocalApp:
         call = request.call
         if call.target_port:
             return self._select_for_captured_call(request)
-        if call.protocol:
+        uses_http2 = call.protocol != ""
+        if uses_http2:
             return self._select_for_http2_call(request)
         return self.links
 
@@ -117,7 +120,8 @@ class LocalApp:
 
     def _select_for_captured_call(self, request: Request) -> HttpClient:
         listener = self._find_listener(request)
-        if request.protocol:
+        uses_http2 = request.protocol != ""
+        if uses_http2:
             return self._get_http2_client(listener)
         is_for_link = self._is_link_only and self.links.is_serving and listener.port == self._settings.app_port
         return self.links if is_for_link else self._get_http1_client(listener)
@@ -130,7 +134,7 @@ class LocalApp:
         hosts, port = self._find_listener(request)
         probed_port = self._grpc_port if self._probes_grpc else self._settings.app_port
         is_probed_port = probed_port is None or probed_port == port
-        is_probed_host = hosts == self._hosts or not self._may_be_loopback_only
+        is_probed_host = hosts == self._default_hosts or not self._may_be_loopback_only
         if is_probed_port and is_probed_host:
             self.health.on_connection_refused()
             return 0.0
@@ -144,26 +148,32 @@ class LocalApp:
             await client.close()
 
     def _resolve_port(self, target_port: str) -> int:
-        """Return the number of a Service's `targetPort`, or 0 if the pod has no port of that name."""
-        return int(target_port) if target_port.isdecimal() else self._settings.pod_ports.get(target_port, 0)
+        """Return the number of a Service's `targetPort`, or `_NO_PORT` if the pod has no port of that name."""
+        return int(target_port) if target_port.isdecimal() else self._settings.pod_ports.get(target_port, _NO_PORT)
 
-    def _find_exposed_ports(self, snapshot: Snapshot) -> None:
+    def _update_exposed_ports(self, snapshot: Snapshot) -> None:
         settings = self._settings
         labels = self._membership.registration.instance.metadata
-        numbers = {
+        target_ports = {
             self._resolve_port(port.target_port)
             for port in snapshot.captured_ports.values()
             if port.service == settings.service and port.may_use_mesh and port.selects(settings.instance, labels)
         }
-        own_ports = {settings.port, settings.admin_port, settings.dns_port, *settings.intercept, *settings.host_ports}
-        # A remote caller must never reach the sidecar's own ports. 0 is a port name that the pod does not have.
-        self._exposed_ports = numbers - own_ports - {0, CAPTURE_PORT}
+        sidecar_ports = {
+            settings.port,
+            settings.admin_port,
+            settings.dns_port,
+            *settings.intercept,
+            *settings.host_ports,
+        }
+        # A remote caller must never reach the sidecar's own ports.
+        self._exposed_ports = target_ports - sidecar_ports - {_NO_PORT, CAPTURE_PORT}
 
     def _find_listener(self, request: Request) -> _Listener:
         if not request.is_durable and request.call.target_port:
             return _Listener(self._pod_hosts, self._resolve_port(request.call.target_port))
         port = self._grpc_port if request.protocol == GRPC else self._settings.app_port
-        return _Listener(self._hosts, port or 0)
+        return _Listener(self._default_hosts, port or _NO_PORT)
 
     def _get_http1_client(self, listener: _Listener) -> Client:
         if listener not in self._http1_clients:
@@ -174,7 +184,7 @@ class LocalApp:
                 max_header=self._settings.max_header,
                 max_connections=self._settings.app_max_open,
                 max_concurrency=self._settings.app_concurrency,
-                sibling=self._client,
+                sibling=self._app_port_client,
                 awaits_cancelled=True,
                 budget=self._admission.memory.budget,
                 connect=listener.create_connector(),
@@ -255,18 +265,18 @@ class LocalApp:
         if self._probes_grpc:
             port = self._grpc_port or port
             _, _, service = settings.app_health.partition("?service=")
-            client = self._get_http2_client(_Listener(self._hosts, port))
+            client = self._get_http2_client(_Listener(self._default_hosts, port))
             result = await probe_grpc(client, unquote(service), timeout, settings.app_token)
         else:
             result = await probe(
                 port,
                 settings.app_health,
                 timeout,
-                host=settings.app_host or format_host_port(self._hosts[0], port),
+                host=settings.app_host or format_host_port(self._default_hosts[0], port),
                 token=settings.app_token,
-                sibling=self._client,
+                sibling=self._app_port_client,
                 extra_headers=settings.app_health_headers,
-                connect=_Listener(self._hosts, port).create_connector(),
+                connect=_Listener(self._default_hosts, port).create_connector(),
             )
         if self._may_be_loopback_only:
             connect = _Listener(self._pod_hosts, port).create_connector()
@@ -275,7 +285,7 @@ class LocalApp:
         if result.status == HTTPStatus.TOO_MANY_REQUESTS:
             return HealthCheckResult(overloaded=True)
         is_unreachable = result.detail and result.status is None
-        if is_unreachable and LOCALHOST not in self._hosts and not self.health.was_ever_healthy:
+        if is_unreachable and LOCALHOST not in self._default_hosts and not self.health.was_ever_healthy:
             return HealthCheckResult(
                 f"{result.detail} (if it listens only on loopback, annotate it with meshq.io/app-port)"
             )

@@ -50,7 +50,7 @@ class Standby:
         self._environment = environment
         self._startup_deadline = clock.monotonic() + STARTUP_WAIT_SECONDS
         self._is_draining = False
-        self._reason = (
+        self._waiting_reason = (
             f"the sidecar of {settings.service} has no credentials yet: it is waiting for brokerUrl and registryUrl in "
             f"{environment.get('MESHQ_CONFIG') or 'the file that MESHQ_CONFIG names'}. "
             "The events in `kubectl describe pod` show why its Secret is missing"
@@ -78,7 +78,7 @@ class Standby:
         metrics.register_gauge("broker_publishing", "Whether messages can be published to the broker", lambda: False)
         metrics.register_gauge("broker_consuming", "Whether messages can be consumed from the broker", lambda: False)
         admin_api = AdminApi(
-            run_readiness_checks=lambda: {"settings": self._reason},
+            run_readiness_checks=lambda: {"settings": self._waiting_reason},
             run_startup_checks=self._run_startup_checks,
             run_pod_checks=self._run_startup_checks,
             render_metrics=metrics.render,
@@ -88,7 +88,7 @@ class Standby:
             tap_handler=self._reject,
         )
         await self._listeners.open(self._settings, self, admin_api)
-        logger.info("%s", self._reason)
+        logger.info("%s", self._waiting_reason)
         while not await wait_for_event(shutdown_event, POLL_INTERVAL_SECONDS):
             settings, is_complete = load_sidecar_settings(self._environment)
             if is_complete and not self._is_draining:
@@ -97,6 +97,8 @@ class Standby:
 
     async def close(self) -> None:
         await self._listeners.close(timeout=0)
+
+    # `SidecarListeners` calls the next four methods, which stand in for those of `OutboundProxy`.
 
     def handle(self, exchange: HttpExchange) -> None:
         if (exchange.request.method, exchange.request.target) == (b"POST", b"/v1/self/drain"):
@@ -115,14 +117,16 @@ class Standby:
         return False
 
     def _reject(self, exchange: HttpExchange) -> None:
-        exchange.respond(Problem(Code.UNAVAILABLE, self._reason).as_response())
+        exchange.respond(Problem(Code.UNAVAILABLE, self._waiting_reason).as_response())
 
     def _run_startup_checks(self) -> dict[str, str]:
-        if self._clock.monotonic() < self._startup_deadline or self._settings.capture == "strict":
-            return {"settings": self._reason}
+        """Return the errors by check name. Let the app start after `STARTUP_WAIT_SECONDS`, unless it needs the mesh."""
+        is_mesh_required = self._settings.capture == "strict"
+        if self._clock.monotonic() < self._startup_deadline or is_mesh_required:
+            return {"settings": self._waiting_reason}
         if not self.has_app_started:
             logger.warning(
-                "letting the app start after %g s, although calls fail: %s", STARTUP_WAIT_SECONDS, self._reason
+                "letting the app start after %g s, although calls fail: %s", STARTUP_WAIT_SECONDS, self._waiting_reason
             )
         self.has_app_started = True
         return {}

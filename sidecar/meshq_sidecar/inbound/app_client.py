@@ -28,7 +28,7 @@ CRASH_WINDOW_SECONDS = 0.1
 
 
 @dataclass
-class AppCrash:
+class ResetBurst:
     """A burst of connection resets from the app, all within `CRASH_WINDOW_SECONDS`."""
 
     started_at: float
@@ -49,7 +49,7 @@ class AppCrash:
 
 @dataclass(slots=True, eq=False)
 class _AppRequest:
-    message: Request
+    request: Request
     on_done: AppOutcomeCallback
     is_done: bool = False
 
@@ -87,13 +87,13 @@ class AppClient:
         self._host_override = settings.app_host.encode()
         self._on_connection_refused = on_connection_refused
         self._on_unversioned_call = on_unversioned_call
-        self.last_crash = AppCrash(started_at=-CRASH_WINDOW_SECONDS, in_flight_count=0)
+        self.last_reset_burst = ResetBurst(started_at=-CRASH_WINDOW_SECONDS, in_flight_count=0)
         self._received_idempotency_keys = RecentKeys(clock)
         self._cancelled_requests: set[_AppRequest] = set()
 
     def is_cancelled(self, message_id: str) -> bool:
         """Return whether the app is still working on a cancelled request with this ID."""
-        return any(request.message.id == message_id for request in self._cancelled_requests)
+        return any(cancelled.request.id == message_id for cancelled in self._cancelled_requests)
 
     def has_received_key(self, key: bytes) -> bool:
         """Return whether a recent request to the app carried this idempotency key.
@@ -125,13 +125,13 @@ class AppClient:
         )
 
     async def has_process_crashed(self, outcome: HttpResponse | RequestFailure) -> bool:
-        """Return whether a request has just failed together with others, after waiting briefly for their resets."""
-        crash = self.last_crash
+        """Return whether a request has just failed together with others, after waiting `CRASH_WINDOW_SECONDS`."""
+        burst = self.last_reset_burst
         was_reset = isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.CONNECTION_BROKEN
-        if not was_reset or crash.in_flight_count <= 1:
+        if not was_reset or burst.in_flight_count <= 1:
             return False
         await asyncio.sleep(CRASH_WINDOW_SECONDS)
-        return crash.is_process_crash
+        return burst.is_process_crash
 
     def send(
         self,
@@ -174,27 +174,35 @@ class AppClient:
             cancel()
 
     def _on_outcome(self, app_request: _AppRequest, outcome: HttpResponse | RequestFailure) -> None:
-        request = app_request.message
+        request = app_request.request
         app_request.is_done = True
         self._cancelled_requests.discard(app_request)
         if isinstance(outcome, HttpResponse):
             if outcome.stream is not None:
                 self._budget.charge(outcome.stream)
             if request.prefix and has_rewritable_headers(outcome.headers):
-                host = get_header(request.headers, b"host") or b""
-                mount = PathMount(request.prefix, host, self._host_override or host, request.target)
-                outcome = outcome._replace(headers=add_mount_prefix(outcome.headers, mount))
+                outcome = self._add_prefix_to_urls(request, outcome)
         elif outcome.kind is FailureKind.CONNECTION_BROKEN:
-            now = self._clock.monotonic()
-            if now - self.last_crash.started_at >= CRASH_WINDOW_SECONDS:
-                self.last_crash = AppCrash(now, self._slots.in_flight)
-            self.last_crash.reset_count += 1
+            self._record_reset()
         elif outcome.kind is FailureKind.CONNECTION_REFUSED:
             delay_seconds = self._on_connection_refused(request)
             if delay_seconds:
                 asyncio.get_running_loop().call_later(delay_seconds, app_request.on_done, outcome)
                 return
         app_request.on_done(outcome)
+
+    def _add_prefix_to_urls(self, request: Request, response: HttpResponse) -> HttpResponse:
+        """Add the path prefix under which the caller reached the app to headers such as `Location`."""
+        caller_host = get_header(request.headers, b"host") or b""
+        app_host = self._host_override or caller_host
+        mount = PathMount(request.prefix, caller_host, app_host, request.target)
+        return response._replace(headers=add_mount_prefix(response.headers, mount))
+
+    def _record_reset(self) -> None:
+        now = self._clock.monotonic()
+        if now - self.last_reset_burst.started_at >= CRASH_WINDOW_SECONDS:
+            self.last_reset_burst = ResetBurst(now, self._slots.in_flight)
+        self.last_reset_burst.reset_count += 1
 
     def _build_headers(self, request: Request, source: QueueSource, sender: SenderIdentity) -> Headers:
         mesh_headers = [

@@ -24,7 +24,7 @@ from meshq.interfaces import Store, StoreUnavailableError
 from meshq.messaging.jobs import CANCELLATION_CHECK_SECONDS
 from meshq.messaging.message import OutboundCall, SendCall
 from meshq.runtime.tasks import BackgroundTasks
-from meshq_sidecar.inbound.layers.jobs import HeldJob
+from meshq_sidecar.inbound.layers.jobs import ChildKey, HeldJob
 from meshq_sidecar.inbound.receiver import Receiver
 
 
@@ -50,18 +50,18 @@ class AdoptChildren:
                 "It may have finished, timed out or been cancelled",
             )
         parent = receiver.jobs.find_running(options.parent)
-        if parent is None:  # a call or an event has no children
+        if parent is None:  # the ID is that of a call or an event, so send an ordinary job
             call = replace(message.call, durable=options._replace(parent=""))
             return inner(replace(message, call=call))
-        request = parent.message.request
+        parent_request = parent.message.request
         with as_problem_error(Code.BAD_HEADER, "Meshq-Label, with the parent's labels"):
-            labels = inherit_labels(request.durable.labels, options.labels)
-        lineage = request.durable.lineage or Lineage(parent="", root=request.id, depth=0)
+            labels = inherit_labels(parent_request.durable.labels, options.labels)
+        parent_lineage = parent_request.durable.lineage or Lineage(parent="", root=parent_request.id, depth=0)
         child = replace(
             message,
             call=replace(message.call, durable=options._replace(labels=labels)),
-            submission=derive_child_submission(request, message.submission) if message.submission else "",
-            lineage=Lineage(parent=request.id, root=lineage.root, depth=lineage.depth + 1),
+            submission=derive_child_submission(parent_request, message.submission) if message.submission else "",
+            lineage=Lineage(parent=parent_request.id, root=parent_lineage.root, depth=parent_lineage.depth + 1),
         )
         if options.wait_seconds and child.submission:
             return self._send_unless_failed(inner, child, parent)
@@ -84,37 +84,38 @@ class AdoptChildren:
 
     def _send(self, inner: SendCall, child: OutboundCall, parent: HeldJob) -> Awaitable[HttpResponse]:
         """Send the child, register it with its parent, and park the parent until its children have finished."""
-        pending = inner(child)
-        service = child.call.address.service
-        self.get_receiver().jobs.add_child(parent, service, child.id, child.submission)
-        if parent.children_task is None or parent.children_task.done():
-            parent.children_task = self.tasks.start(self._wait_for_children(parent), "wait for child jobs")
+        sending = inner(child)
+        key = ChildKey(child.call.address.service, child.id)
+        self.get_receiver().jobs.add_child(parent, key, child.submission)
+        if parent.wait_for_children_task is None or parent.wait_for_children_task.done():
+            parent.wait_for_children_task = self.tasks.start(self._wait_for_children(parent), "wait for child jobs")
 
-        async def forget_unless_pending() -> HttpResponse:
-            response = await pending
-            if response.status != HTTPStatus.ACCEPTED and parent.children:  # it was rejected, or has finished
-                parent.children.pop((service, child.id), None)
+        async def forget_unless_accepted() -> HttpResponse:
+            response = await sending
+            if response.status != HTTPStatus.ACCEPTED and parent.unfinished_children:
+                # It was rejected, or has finished.
+                parent.unfinished_children.pop(key, None)
             return response
 
-        return forget_unless_pending()
+        return forget_unless_accepted()
 
     async def _wait_for_children(self, parent: HeldJob) -> None:
         with self.get_receiver().park(parent.message):
-            while children := parent.children:
+            while children := parent.unfinished_children:
                 await asyncio.sleep(CANCELLATION_CHECK_SECONDS)
                 with suppress(StoreUnavailableError):
                     await self._forget_finished(children)
 
-    async def _forget_finished(self, children: dict[tuple[str, str], str]) -> None:
+    async def _forget_finished(self, children: dict[ChildKey, str]) -> None:
         """Remove the oldest children, up to the first one that has not finished."""
         while children:
-            service, child_id = next(iter(children))
-            if not await self._has_finished(service, child_id, children[service, child_id]):
+            oldest, submission = next(iter(children.items()))
+            if not await self._has_finished(oldest, submission):
                 return
-            children.pop((service, child_id), None)
+            children.pop(oldest, None)
 
-    async def _has_finished(self, service: str, child_id: str, submission: str) -> bool:
-        record = await self.store.get_job(service, self.service, child_id)
+    async def _has_finished(self, child: ChildKey, submission: str) -> bool:
+        record = await self.store.get_job(child.service, self.service, child.job_id)
         if record is not None and record.state == JobState.FAILED:
             return is_same_run(record.submission, submission)  # otherwise it is about to restart
         return record is not None and record.is_finished

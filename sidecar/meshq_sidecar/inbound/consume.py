@@ -1,8 +1,7 @@
 """The life of a job, an event or a callback, from its first attempt until it leaves this instance.
 
 `make_attempt` runs the remaining layers (middleware) and the app, and returns a decision. `Settlement` publishes what
-the decision requires. The message's `Lease` wraps its AMQP delivery, and `reply_to` is set only if the sender expects a
-result.
+the decision requires. The message's `Lease` wraps its AMQP delivery.
 """
 
 import asyncio
@@ -36,6 +35,7 @@ async def consume(
     outcome. A crash in between can therefore repeat the message, but can neither lose it nor leave a job unfinished.
     """
     lease = message.lease
+    expects_result = message.reply_to != ""
     attempt = await make_attempt(message)
     # An ordered message is retried in place. In a delay queue, later messages with its key would overtake it.
     while isinstance(attempt.decision, RetryAfterDelay) and (message.source.ordered or attempt.retries_in_place):
@@ -47,7 +47,7 @@ async def consume(
     lease.activate()  # from here on, a pause or a drain waits for the message instead of requeueing it
     decision = attempt.decision
     if isinstance(decision, Completion):
-        if message.reply_to:
+        if expects_result:
             await settlement.send_result(message, attempt, decision.response)
     elif isinstance(decision, RetryAfterDelay):
         await settlement.republish(message, decision.request, decision.delay_seconds)
@@ -66,7 +66,7 @@ async def consume(
         await settlement.republish(message, message.request)
     else:
         assert isinstance(decision, DropRequest)  # filtered out, or a duplicate
-    if message.reply_to:
+    if expects_result:
         await record_outcome(message)
     lease.ack()
     return attempt

@@ -115,18 +115,16 @@ class QueueConsumer:
 
     def reconcile(self) -> None:
         """Bring the subscription in line with admission, and requeue the messages that should not wait here."""
-        is_wanted = self._serve is not None and self._context.releases.should_consume(self._source)
-        prefetch = self._context.admission.get_prefetch(self._source) if is_wanted else Prefetch(limit=0)
+        should_consume = self._serve is not None and self._context.releases.should_consume(self._source)
+        prefetch = self._context.admission.get_prefetch(self._source) if should_consume else Prefetch(limit=0)
         waiting = self.list_waiting()
         cutoff = self._context.clock.monotonic() - MAX_UNSTARTED_SECONDS
-        surplus = [message for message in waiting if message.received_at < cutoff]
+        overdue = [message for message in waiting if message.received_at < cutoff]
         if self._memory.is_full:
             self._unsubscribe()
-        if not self._source.ordered:
-            if prefetch != self._prefetch:
-                self._unsubscribe()
-                surplus = self._select_surplus(waiting, prefetch)
-        elif surplus or self._is_handing_over or self._memory.is_full or not prefetch.limit:
+        must_stop = self._memory.is_full or not prefetch.limit
+        needs_handover = self._source.ordered and (self._is_handing_over or must_stop or overdue)
+        if needs_handover:
             # Only requeueing all messages keeps their order. The subscription stays until the active ones have
             # finished, or another instance would start later messages with their keys.
             active_count = len(self._held) - len(waiting)
@@ -136,16 +134,21 @@ class QueueConsumer:
                     self._cancel_task(message)
                 return
             self._unsubscribe()
-            surplus = waiting
+            to_requeue = waiting
+        elif prefetch != self._prefetch and not self._source.ordered:
+            self._unsubscribe()
+            to_requeue = self._select_surplus(waiting, prefetch)
+        else:
+            to_requeue = overdue
         self._prefetch = prefetch
-        for message in surplus:
+        for message in to_requeue:
             self._requeue(message)
         if self._subscription is None and prefetch.limit and not self._memory.is_full:
             self._subscribe(min(prefetch.limit, self._memory.max_prefetch))
 
     def _select_surplus(self, waiting: list[Message], new_prefetch: Prefetch) -> list[Message]:
         """Return the waiting messages for which a new prefetch has no room."""
-        if new_prefetch.generation != self._prefetch.generation:
+        if new_prefetch.generation != self._prefetch.generation:  # they might wait behind slow or parked jobs
             return waiting
         active_count = len(self._held) - len(waiting)
         room = max(0, new_prefetch.limit - active_count)
@@ -173,19 +176,19 @@ class QueueConsumer:
         delivery.queue = source.retry_queue or source.forwarded_from_queue or delivery.queue
         copies = RESULT_COPIES_IN_MEMORY if source.holds_results else BODY_COPIES_IN_MEMORY
         # Without a subscription, the message was in transit when the consumer was cancelled.
-        is_wanted = self._subscription is not None and self._memory.try_reserve(delivery, copies)
+        can_accept = self._subscription is not None and self._memory.try_reserve(delivery, copies)
         if source.holds_results and _is_dead_letter_copy(delivery):
-            if is_wanted:
+            if can_accept:
                 self._result_tasks.start(report_dead_letter(self._context, delivery), "report a dead letter")
             else:
                 delivery.requeue()
             return
-        records = decode_or_settle(self._context, source, delivery, is_wanted)
+        records = decode_or_settle(self._context, source, delivery, can_accept)
         shared_delivery = share_delivery(delivery, len(records))
         for record, selector in records:
             if isinstance(record, Request):
-                self._receive(shared_delivery, record, selector, is_wanted)
-            elif is_wanted:
+                self._receive(shared_delivery, record, selector, can_accept)
+            elif can_accept:
                 self._result_tasks.start(self._receive_result(shared_delivery, record), "store a result")
             else:
                 shared_delivery.requeue()
@@ -205,12 +208,12 @@ class QueueConsumer:
         if callback is None:
             lease.ack()
         elif delivery.can_settle:
-            self._receive(delivery, callback, selector=None, is_wanted=True)
+            self._receive(delivery, callback, selector=None, can_accept=True)
 
-    def _receive(self, delivery: Delivery, request: Request, selector: Selector | None, is_wanted: bool) -> None:
+    def _receive(self, delivery: Delivery, request: Request, selector: Selector | None, can_accept: bool) -> None:
         """Start a task for a request, unless it duplicates a known message.
 
-        `is_wanted` is False if the consumer has unsubscribed or is out of memory. A new message is then requeued.
+        `can_accept` is False if the consumer has unsubscribed or is out of memory. A new message is then requeued.
         """
         context = self._context
         if not request.is_durable:  # it is from an external client, which may send identical messages
@@ -248,9 +251,10 @@ class QueueConsumer:
             received_at=context.clock.monotonic(),
             reply_to=reply_to,
         )
-        if is_wanted and self._is_handing_over:  # the subscription remains, so a requeued message would come right back
+        if can_accept and self._is_handing_over:
+            # The subscription remains, so a requeued message would come right back.
             self._held[lease] = message, None
-        elif not is_wanted or self._serve is None:
+        elif not can_accept or self._serve is None:
             self._held[lease] = message, None
             self._requeue(message)
         else:
@@ -332,11 +336,10 @@ class DurableConsumers:
         self._build_stack = build_stack
         self._settled = SettledMessages()
         self._consumers: dict[str, QueueConsumer] = {}
-        self._split_sources: dict[str, QueueSource] = {}
-        """For each added queue that can be split, its split queue."""
+        self._split_sources_by_added_queue: dict[str, QueueSource] = {}
         self._checked_split_queues: set[str] = set()
         """The split queues that have been declared or looked for since the route policy last changed."""
-        self._needs_check = asyncio.Event()
+        self._split_check_event = asyncio.Event()
         context.admission.on_change(self.reconcile)
         context.broker.on_state_change(self._on_broker_state)
 
@@ -357,10 +360,10 @@ class DurableConsumers:
         self._start(source)
         if source.split_queue:
             main_queue = source.forwarded_from_queue or source.queue
-            self._split_sources[source.queue] = source._replace(
+            self._split_sources_by_added_queue[source.queue] = source._replace(
                 queue=source.split_queue, event_splitter=None, forwarded_from_queue=main_queue
             )
-            self._needs_check.set()
+            self._split_check_event.set()
 
     def _start(self, source: QueueSource) -> None:
         if source.queue not in self._consumers:
@@ -370,8 +373,8 @@ class DurableConsumers:
     def remove(self, queue: str) -> None:
         """Stop consuming a queue. Its active messages finish."""
         self._stop(queue)
-        split = self._split_sources.pop(queue, None)
-        if split is not None and split.queue not in self._get_split_sources():
+        split = self._split_sources_by_added_queue.pop(queue, None)
+        if split is not None and split.queue not in self._index_by_split_queue():
             self._stop(split.queue)
             self._context.releases.split_queues.discard(split.queue)
             self._context.broker.forget_topology(subscription_topology(split.queue))
@@ -385,18 +388,18 @@ class DurableConsumers:
 
     def on_policy_change(self) -> None:
         self._checked_split_queues.clear()
-        self._needs_check.set()
+        self._split_check_event.set()
 
     async def consume_split_queues(self) -> None:
         """Declare the split queues when a split begins, and adopt those that an earlier split has left."""
         while True:
-            self._needs_check.clear()
+            self._split_check_event.clear()
             while self._context.broker.state.can_consume:
-                unchecked_queues = self._get_split_sources().keys() - self._checked_split_queues
+                unchecked_queues = self._index_by_split_queue().keys() - self._checked_split_queues
                 if not unchecked_queues:
                     break
                 await self._check_split_queue(min(unchecked_queues))
-            await self._needs_check.wait()
+            await self._split_check_event.wait()
 
     async def _check_split_queue(self, queue: str) -> None:
         """Consume a split queue if there is a split, or if the queue exists."""
@@ -406,19 +409,19 @@ class DurableConsumers:
         if not releases.split and not await broker.stats([queue]):
             return
         await broker.declare(subscription_topology(queue))
-        source = self._get_split_sources().get(queue)
+        source = self._index_by_split_queue().get(queue)
         if source is not None:  # it may have been removed in the meantime
             releases.split_queues.add(queue)
             self._stop(queue)  # the messages that wait here are requeued, and so routed again
             self._start(source)
 
-    def _get_split_sources(self) -> dict[str, QueueSource]:
-        return {source.queue: source for source in self._split_sources.values()}
+    def _index_by_split_queue(self) -> dict[str, QueueSource]:
+        return {source.queue: source for source in self._split_sources_by_added_queue.values()}
 
     def _on_broker_state(self, state: BrokerState) -> None:
         if not state.can_consume:  # a queue may have seemed to be missing
             self._checked_split_queues &= self._context.releases.split_queues
-        self._needs_check.set()
+        self._split_check_event.set()
 
     def list_waiting(self) -> list[Message]:
         return [message for consumer in self._consumers.values() for message in consumer.list_waiting()]

@@ -64,10 +64,14 @@ class InboundContext:
             return sender._replace(accepts_replies=False)
         return sender
 
-    def add_open_streams(self, topic: str, count: int) -> None:
-        """Count requests that stay open without occupying one of the app's slots. A negative `count` removes them."""
-        self.counters.add_open_streams(topic, count, self.clock.monotonic())
-        self.admission.add_open_streams(count)
+    def add_open_stream(self, topic: str) -> None:
+        """Count a request that stays open without counting toward the app's concurrency limit."""
+        self.counters.change_open_streams(topic, change=1, now=self.clock.monotonic())
+        self.admission.change_open_streams(change=1)
+
+    def remove_open_stream(self, topic: str) -> None:
+        self.counters.change_open_streams(topic, change=-1, now=self.clock.monotonic())
+        self.admission.change_open_streams(change=-1)
 
     def get_remaining_ms(self, request: Request, received_at: float) -> int | None:
         """Return the time until the deadline of a request that arrived at `received_at` (monotonic seconds)."""

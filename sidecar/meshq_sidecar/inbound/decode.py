@@ -23,28 +23,31 @@ logger = logging.getLogger(__name__)
 Records = list[tuple[Request | Response | ErrorReply, Selector | None]]
 
 
-def decode_or_settle(context: InboundContext, source: QueueSource, delivery: Delivery, is_wanted: bool) -> Records:
+def decode_or_settle(context: InboundContext, source: QueueSource, delivery: Delivery, can_accept: bool) -> Records:
     """Return the delivery's records, each with its version selector.
 
-    An undecodable delivery is deferred or dead-lettered, and the result is empty. It is requeued instead if `is_wanted`
+    An undecodable delivery is deferred or dead-lettered, and the result is empty. It is requeued instead if `can_accept`
     is False, which means that the consumer has unsubscribed or is out of memory.
     """
-    if source.format is not None and not _may_hold_records(context, source, delivery):
+    has_external_publishers = source.format is not None
+    if has_external_publishers and not _may_hold_records(context, source, delivery):
         delivery.content_type = ""  # the body is then treated as an opaque payload
-    deferred_since_ms = None
-    while True:  # at most twice: for the delivery, and for the deferred message inside it
-        try:
-            return _decode(context, source, delivery)
-        except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
-            if not is_wanted:
-                delivery.requeue()
-                return []
-            if deferred_since_ms is None and _may_be_envelope(context, delivery):
-                deferred_since_ms = unwrap_delivery(delivery)
-                if deferred_since_ms is not None:
-                    continue
-            _settle_undecodable(context, source, delivery, error, deferred_since_ms)
+    try:
+        return _decode(context, source, delivery)
+    except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
+        if not can_accept:
+            delivery.requeue()
             return []
+        deferred_since_ms = unwrap_delivery(delivery) if _may_be_envelope(context, delivery) else None
+        if deferred_since_ms is None:  # not an envelope
+            _settle_undecodable(context, source, delivery, error, deferred_since_ms=None)
+            return []
+    # `delivery` now holds the message that was inside the envelope.
+    try:
+        return _decode(context, source, delivery)
+    except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
+        _settle_undecodable(context, source, delivery, error, deferred_since_ms)
+        return []
 
 
 def _may_hold_records(context: InboundContext, source: QueueSource, delivery: Delivery) -> bool:
@@ -52,7 +55,7 @@ def _may_hold_records(context: InboundContext, source: QueueSource, delivery: De
 
     External clients can send any bytes, and a forged record could invoke any method and path of the app.
     """
-    return not source.retry_queue and delivery.user_id != "" and _is_own(context, delivery)
+    return not source.external_queue and delivery.user_id != "" and _is_own(context, delivery)
 
 
 def _may_be_envelope(context: InboundContext, delivery: Delivery) -> bool:

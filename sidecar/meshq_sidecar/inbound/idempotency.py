@@ -4,7 +4,7 @@ Each key is processed once within its retention window, across all instances, an
 the same response (guarantee 2 in docs/concepts/delivery-guarantees.md). `meshq.core.delivery.idempotency` defines the
 scope of a key, which responses complete it, and who may read them.
 
-The first message claims the key in the store and is processed. Its claim is renewed until `complete` or `release` is
+The first message claims the key in the store (Redis) and runs. Its claim is renewed until `complete` or `release` is
 called. Later messages poll the store until a response is stored, the key is released, or the claim is no longer
 renewed. In the last two cases they claim the key themselves.
 
@@ -83,8 +83,8 @@ class ClaimToken(NamedTuple):
 
     key: IdempotencyKey
     credentials_hash: str
-    """Hash of the request's credentials."""
     owner: str
+    """The name under which this one delivery claims the key."""
     message_id: str
     attempt: int
     is_durable: bool
@@ -134,32 +134,32 @@ class IdempotencyGuard:
         store: Holds the claims and responses.
         clock: Clock used for leases and timeouts.
         metrics: Records deduplication metrics.
-        owner: This instance, as `<service>/<version>/<instance>`.
+        served_by: This instance, as `<service>/<version>/<instance>`.
         lease_seconds: Duration of a claim in seconds: the app's timeout plus `LEASE_MARGIN_SECONDS`.
     """
 
-    def __init__(self, store: Store, clock: Clock, metrics: Metrics, owner: str, lease_seconds: float) -> None:
+    def __init__(self, store: Store, clock: Clock, metrics: Metrics, served_by: str, lease_seconds: float) -> None:
         self._store = store
         self._clock = clock
         self._metrics = metrics
-        self._owner = owner
+        self._served_by = served_by
         self._lease_seconds = lease_seconds
         # Each message gets its own owner name, because two messages in this process can have the same key.
-        self._claim_owner_name_generator = (f"{owner}/{uuid4().hex[:8]}-{n}" for n in count(1))
+        self._claim_owner_name_generator = (f"{served_by}/{uuid4().hex[:8]}-{n}" for n in count(1))
         self._active_claims: set[ClaimToken] = set()
         self._is_renewing_claims = False
         self._unconfirmed_claims: dict[ClaimToken, float] = {}
         """The claims that await a precautionary release, each with its lease expiry in monotonic seconds."""
         self._watched_claims: dict[IdempotencyKey, _WatchedClaim] = {}
         """Kept across deliveries, because a busy instance requeues a waiting message before the claim becomes stale."""
-        self._writes = BackgroundTasks()
-        self._tasks = BackgroundTasks()
+        self._write_tasks = BackgroundTasks()
+        self._renewal_tasks = BackgroundTasks()
 
     async def close(self) -> None:
-        """Wait briefly for pending responses to be stored, then cancel all tasks."""
-        await run_with_timeout(self._writes.join(), CLOSE_TIMEOUT_SECONDS)
-        await self._writes.close()
-        await self._tasks.close()
+        """Wait up to `CLOSE_TIMEOUT_SECONDS` for pending responses to be stored, then cancel all tasks."""
+        await run_with_timeout(self._write_tasks.join(), CLOSE_TIMEOUT_SECONDS)
+        await self._write_tasks.close()
+        await self._renewal_tasks.close()
 
     async def claim(
         self, request: Request, topic: str, caller: str, subscriber: str = "", is_long_job: bool = False
@@ -236,7 +236,7 @@ class IdempotencyGuard:
         encoded_response = b""
         if isinstance(outcome, HttpResponse) and outcome.stream is None:
             encoded_response = encode_stored_response(
-                token.credentials_hash, token.message_id, outcome, self._owner, token.attempt
+                token.credentials_hash, token.message_id, outcome, self._served_by, token.attempt
             )
         write_to_store = partial(
             self._store.complete_key, token.key, token.owner, encoded_response, status, KEY_TTL_SECONDS
@@ -354,7 +354,7 @@ class IdempotencyGuard:
         self._active_claims.add(token)
         if not self._is_renewing_claims:
             self._is_renewing_claims = True
-            self._tasks.start(self._renew_loop(), "renew idempotency claims")
+            self._renewal_tasks.start(self._renew_loop(), "renew idempotency claims")
 
     async def _renew_loop(self) -> None:
         try:
@@ -380,7 +380,7 @@ class IdempotencyGuard:
         Such a claim is *unconfirmed*: the store may have granted it, and it would then hold up the message's retry.
         """
         if not self._unconfirmed_claims:
-            self._writes.start(self._release_unconfirmed_claims(), "release unconfirmed claims")
+            self._write_tasks.start(self._release_unconfirmed_claims(), "release unconfirmed claims")
         elif len(self._unconfirmed_claims) >= MAX_UNCONFIRMED_CLAIMS:
             return
         self._unconfirmed_claims[token] = self._clock.monotonic() + self._lease_seconds
@@ -398,14 +398,14 @@ class IdempotencyGuard:
         self, token: ClaimToken, write: Callable[[], Awaitable[None]], delivery: Delivery | None
     ) -> asyncio.Future[None]:
         self._active_claims.discard(token)
-        attempted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._writes.start(
-            self._write_with_retries(write, attempted, delivery), f"store the outcome of {token.message_id}"
+        first_write_future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._write_tasks.start(
+            self._write_with_retries(write, first_write_future, delivery), f"store the outcome of {token.message_id}"
         )
-        return attempted
+        return first_write_future
 
     async def _write_with_retries(
-        self, write: Callable[[], Awaitable[None]], attempted: asyncio.Future[None], delivery: Delivery | None
+        self, write: Callable[[], Awaitable[None]], first_write_future: asyncio.Future[None], delivery: Delivery | None
     ) -> None:
         """Retry a write for one lease period. `delivery` is only kept alive, together with its memory reservation."""
         deadline = self._clock.monotonic() + self._lease_seconds
@@ -413,7 +413,7 @@ class IdempotencyGuard:
         written = await self._try_write(write)
         if not written:
             self._metrics.count("store_unavailable")
-        resolve_future(attempted, result=None)
+        resolve_future(first_write_future, result=None)
         while not written and self._clock.monotonic() < deadline:
             await asyncio.sleep(backoff_seconds)
             written = await self._try_write(write)

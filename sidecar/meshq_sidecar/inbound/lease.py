@@ -23,7 +23,7 @@ class SettledMessages:
     """The fingerprints of the messages that this instance has settled most recently.
 
     A message that is not unique may arrive again as new work, so its fingerprint is not added. If its acknowledgement
-    was lost, the complement (`~fingerprint`) is added instead, and stands for exactly one redelivery.
+    was lost, `add_lost_ack` records that exactly one redelivery is to be expected.
     """
 
     def __init__(self) -> None:
@@ -39,9 +39,21 @@ class SettledMessages:
             self._recent = set()
         self._recent.add(fingerprint)
 
-    def discard(self, fingerprint: int) -> None:
-        self._recent.discard(fingerprint)
-        self._older.discard(fingerprint)
+    def add_lost_ack(self, fingerprint: int) -> None:
+        self.add(_get_lost_ack_entry(fingerprint))
+
+    def take_lost_ack(self, fingerprint: int) -> bool:
+        """Return whether this message's acknowledgement was lost, and forget the loss."""
+        entry = _get_lost_ack_entry(fingerprint)
+        was_lost = entry in self
+        self._recent.discard(entry)
+        self._older.discard(entry)
+        return was_lost
+
+
+def _get_lost_ack_entry(fingerprint: int) -> int:
+    """Return a number that differs from the fingerprint, so that both kinds of entry can share one bounded set."""
+    return ~fingerprint
 
 
 _NO_MESSAGES = SettledMessages()
@@ -121,18 +133,16 @@ class Lease:
         if self.is_unique:
             self._settled.add(self.fingerprint)
         elif not self.delivery.can_settle:
-            self._settled.add(~self.fingerprint)  # stands for one lost acknowledgement
+            self._settled.add_lost_ack(self.fingerprint)
         self.delivery.ack()
 
     def ack_if_settled(self) -> bool:
         """Acknowledge a message that an earlier lease has settled. Return whether this is one."""
-        was_ack_lost = self.delivery.redelivered and ~self.fingerprint in self._settled
-        if was_ack_lost:
-            self._settled.discard(~self.fingerprint)
-        elif self.fingerprint not in self._settled:
-            return False
-        self.ack()
-        return True
+        was_ack_lost = self.delivery.redelivered and self._settled.take_lost_ack(self.fingerprint)
+        is_settled = was_ack_lost or self.fingerprint in self._settled
+        if is_settled:
+            self.ack()
+        return is_settled
 
     def adopt(self, other: "Lease") -> bool:
         """Take over the delivery of `other` if it is this message's redelivery or copy. Return whether it is."""

@@ -57,8 +57,8 @@ class LinkPool:
         self._links: list[Link] = []
         self._serving_links: list[Link] = []
         self._serving_since = 0.0
-        self._port_seen_open = False
-        """Whether the app's HTTP port has been seen open since the app opened its first link with handlers."""
+        self._port_has_server = False
+        """Whether the app's HTTP port is known to have a server: one is expected, or has passed a health check."""
         self._unhealthy_links: set[Link] = set()
         """Links that failed the last health check. They receive messages only if no link is healthy."""
 
@@ -106,14 +106,16 @@ class LinkPool:
         self._links.append(link)
 
     def _on_hello(self, link: Link) -> None:
+        """Start to use a link if its first frame announces that the app has handlers."""
         if link.peer is not None and link.peer.serves:
             self._serving_links.append(link)
             if len(self._serving_links) == 1:
                 self._serving_since = asyncio.get_running_loop().time()
-                self._port_seen_open = False
+                self._port_has_server = False
                 self._on_serving_change(True)
 
     def _on_goodbye(self, link: Link) -> None:
+        """Send no further requests over a link that is closing."""
         if link in self._serving_links:
             self._serving_links.remove(link)
             self._unhealthy_links.discard(link)
@@ -131,7 +133,7 @@ class LinkPool:
             if len(self._serving_links) > 1:
                 link = min(self._serving_links, key=self._load_balancing_key)
             if self._http_client is not None and self.has_http_fallback:
-                return _FallbackRequest(self._http_client, self._port_seen_open, request, timeout, on_done).send(link)
+                return _FallbackRequest(self._http_client, self._port_has_server, request, timeout, on_done).send(link)
             return link.request(request, timeout, on_done)
         if self._http_client is not None:
             return self._http_client.request(request, timeout, on_done)
@@ -192,9 +194,9 @@ class LinkPool:
             port_expected: Whether a server is known to exist on the port, regardless of `port_result`.
         """
         if port_expected or not port_result.error:
-            self._port_seen_open = True
+            self._port_has_server = True
         elapsed_seconds = asyncio.get_running_loop().time() - self._serving_since
-        if self._port_seen_open or elapsed_seconds < PORT_STARTUP_GRACE_SECONDS:
+        if self._port_has_server or elapsed_seconds < PORT_STARTUP_GRACE_SECONDS:
             return port_result
         return HealthCheckResult()
 
@@ -211,13 +213,13 @@ class _FallbackRequest:
     def __init__(
         self,
         http_client: HttpClient,
-        port_seen_open: bool,
+        port_has_server: bool,
         request: HttpRequest,
         timeout: float,
         on_done: ResponseCallback,
     ) -> None:
         self._http_client = http_client
-        self._port_seen_open = port_seen_open
+        self._port_has_server = port_has_server
         self._request = request
         self._deadline = asyncio.get_running_loop().time() + timeout
         self._on_done = on_done
@@ -252,9 +254,10 @@ class _FallbackRequest:
         the port returns 404.
         """
         if isinstance(outcome, RequestFailure):
-            use_link_response = outcome.kind is FailureKind.CONNECTION_REFUSED and not self._port_seen_open
+            use_link_response = outcome.kind is FailureKind.CONNECTION_REFUSED and not self._port_has_server
         else:
-            use_link_response = outcome.status == NOT_FOUND and link_response.status < NOT_FOUND
+            has_built_in_document = link_response.status < NOT_FOUND
+            use_link_response = outcome.status == NOT_FOUND and has_built_in_document
         if not use_link_response:
             self._on_done(outcome)
             return

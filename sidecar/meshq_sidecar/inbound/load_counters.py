@@ -2,6 +2,7 @@
 
 from collections import Counter, defaultdict
 from dataclasses import asdict, dataclass
+from typing import NamedTuple
 
 from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.protocol.cause import describe_failure
@@ -14,6 +15,7 @@ class _TopicCounters:
 
     busy_seconds: float = 0.0
     busy_squares: float = 0.0
+    """The sum of the squared processing times, for their variance."""
     handled: int = 0
     failed: int = 0
     requeued: int = 0
@@ -21,9 +23,13 @@ class _TopicCounters:
     handled_at_last_failure: int = 0
     stream_seconds: float = 0.0
     open_streams: int = 0
-    unacked_streams: int = 0
     fast_path_calls: int = 0
     throttled: int = 0
+
+
+class _FastPathReading(NamedTuple):
+    taken_at: float
+    total_calls: int
 
 
 class InboundCounters:
@@ -34,8 +40,7 @@ class InboundCounters:
         self._pending_retries: defaultdict[str, Counter[int]] = defaultdict(Counter)
         """Maps each topic to the number of its scheduled retries per second in which they are due."""
         self._streams_counted_at = 0.0
-        self._fast_path_readings: dict[str, tuple[float, int]] = {}
-        """Maps each topic to the time of its previous measurement, and its number of direct calls at that time."""
+        self._fast_path_readings: dict[str, _FastPathReading] = {}
 
     def record_duration(self, topic: str, seconds: float) -> None:
         counters = self._counters_by_topic[topic]
@@ -43,10 +48,10 @@ class InboundCounters:
         counters.busy_squares += seconds * seconds
         counters.handled += 1
 
-    def add_open_streams(self, topic: str, count: int, now: float) -> None:
-        """Change the number of streamed responses at `now` (monotonic seconds)."""
+    def change_open_streams(self, topic: str, change: int, now: float) -> None:
+        """Raise or lower the number of requests that stay open without occupying the app, at `now` (monotonic seconds)."""
         self._update_stream_seconds(now)
-        self._counters_by_topic[topic].open_streams += count
+        self._counters_by_topic[topic].open_streams += change
 
     def _update_stream_seconds(self, now: float) -> None:
         elapsed_seconds = now - self._streams_counted_at
@@ -61,22 +66,22 @@ class InboundCounters:
             counters.last_failure = describe_failure(outcome)
 
     def record_requeue(self, topic: str) -> None:
-        """Count a request-reply call that was returned to its queue."""
+        """Count a call or a job that was taken from a queue, and goes to a queue again."""
         self._counters_by_topic[topic].requeued += 1
 
     def record_throttled(self, topic: str) -> None:
         self._counters_by_topic[topic].throttled += 1
 
     def record_fast_path_call(self, topic: str) -> None:
-        """Count a direct call: one that its caller sent to this instance without the topic's queue."""
+        """Count a call that its caller sent to this instance without the topic's queue."""
         self._counters_by_topic[topic].fast_path_calls += 1
 
     def measure_fast_path_rate(self, topic: str, now: float) -> float:
-        """Return the direct calls per second since the previous measurement, and start the next measurement."""
-        count = self._counters_by_topic[topic].fast_path_calls if topic in self._counters_by_topic else 0
-        since, previous_count = self._fast_path_readings.get(topic, (now, 0))
-        self._fast_path_readings[topic] = now, count
-        return (count - previous_count) / max(1.0, now - since)
+        """Return the fast-path calls per second since the previous measurement, and start the next measurement."""
+        total_calls = self._counters_by_topic[topic].fast_path_calls if topic in self._counters_by_topic else 0
+        previous = self._fast_path_readings.get(topic, _FastPathReading(now, total_calls=0))
+        self._fast_path_readings[topic] = _FastPathReading(now, total_calls)
+        return (total_calls - previous.total_calls) / max(1.0, now - previous.taken_at)
 
     def record_retry(self, topic: str, due_at: float) -> None:
         """Count a retry that waits in the broker's delay queues until `due_at` (monotonic seconds)."""

@@ -21,8 +21,9 @@ def decode_delivery(delivery: Delivery, source: QueueSource) -> list[Record]:
     if delivery.content_type == CONTENT_TYPE:
         return decode(delivery.body)
     request = to_request(delivery, source.external_queue)
-    if source.format is None and request.native is not None and request.native.error:
-        raise DecodeError(request.native.error)
+    conversion_error = "" if request.native is None else request.native.error
+    if conversion_error and source.format is None:  # a queue with a `Format` leaves the error to that format
+        raise DecodeError(conversion_error)
     return [request]
 
 
@@ -34,10 +35,10 @@ def parse_request(message: Record, source: QueueSource) -> tuple[Request, Select
     """
     if not isinstance(message, Request):
         raise DecodeError(f"unexpected {type(message).__name__} in a request queue")
-    if source.path is None:
-        if message.event:  # permission to call this service does not include sending it events
-            raise DecodeError(f"unexpected event {message.event} in a call queue")
-    elif message.method != "POST":
+    is_event_queue = source.path is not None
+    if message.event and not is_event_queue:  # permission to call this service does not include sending it events
+        raise DecodeError(f"unexpected event {message.event} in a call queue")
+    if is_event_queue and message.method != "POST":
         raise DecodeError(f"an event must use POST, not {message.method}")
     try:
         selector = parse_selector(message.selector) if message.selector else None

@@ -94,12 +94,12 @@ class Receiver:
         This is for a job that waits for its child jobs. Such a job only keeps a request open, so admission and the
         autoscaler treat it like a streamed response.
         """
-        self._context.add_open_streams(job.source.topic, count=1)
+        self._context.add_open_stream(job.source.topic)
         try:
             with self.admission.park(job.lease), self._limiter.suspend(job.lease):
                 yield
         finally:
-            self._context.add_open_streams(job.source.topic, count=-1)
+            self._context.remove_open_stream(job.source.topic)
 
     def list_messages(self) -> Iterator[HeldMessage]:
         for call, message in self.calls.list_calls():

@@ -9,7 +9,11 @@ MAX_RECENT_KEYS = 10_000
 
 
 class RecentKeys:
-    """The last `MAX_RECENT_KEYS` keys, for `RETENTION_SECONDS`. Only hashes are stored, because keys can be long."""
+    """A set of keys, each of which expires `RETENTION_SECONDS` after it was last added.
+
+    Beyond `MAX_RECENT_KEYS`, the key that was first added is evicted, even if it has been added again since. Only hashes
+    are stored, because keys can be long.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock

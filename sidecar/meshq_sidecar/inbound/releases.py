@@ -30,6 +30,9 @@ from meshq_sidecar.inbound.load_counters import InboundCounters
 from meshq_sidecar.inbound.message import Attempt, Message, Serve, end_early
 from meshq_sidecar.inbound.queue_source import QueueSource
 
+_MAIN_QUEUE = ""
+"""As `Forward.queue`, the queue that is split."""
+
 
 class _Peers(NamedTuple):
     """The instances that can consume a queue."""
@@ -49,22 +52,21 @@ class ReleaseRouter:
         metrics: Metrics,
         counters: InboundCounters,
     ) -> None:
-        self._snapshots = snapshots
+        self._snapshot_source = snapshots
         self._get_instance = get_instance
         self._service = get_instance().service
         self._draws = generate_draws(get_instance().id.encode())
         self._clock = clock
         self._metrics = metrics
         self._counters = counters
-        self._snapshot = EMPTY_SNAPSHOT
-        self._peers: dict[str, _Peers] = {}
-        """By queue. Cached for `_snapshot`."""
+        self._cached_snapshot = EMPTY_SNAPSHOT
+        self._cached_peers_by_queue: dict[str, _Peers] = {}
         self.split_queues: set[str] = set()
         """The split queues that are known to exist."""
 
     @property
     def split(self) -> tuple[Subset, ...]:
-        policy = self._snapshots.snapshot.policies.get(self._service)
+        policy = self._snapshot_source.snapshot.policies.get(self._service)
         return () if policy is None else policy.split
 
     def has_share(self, source: QueueSource) -> bool:
@@ -80,7 +82,8 @@ class ReleaseRouter:
             return True
         instance = self._get_instance()
         eligibility = self._get_peers(source).eligibility
-        if source.queue == source.split_queue:  # a subset with weight 0 still takes the jobs that select it
+        is_split_queue = source.queue == source.split_queue
+        if is_split_queue:  # a subset with weight 0 still takes the jobs that select it
             return get_side(eligibility.split, instance) == LIGHTER or not eligibility.is_active(LIGHTER)
         return eligibility.may_take(instance, selector=None, side=HEAVIER)
 
@@ -92,17 +95,21 @@ class ReleaseRouter:
         if selector is None and not is_split:
             return inner(message)
         peers = self._get_peers(source)
-        sticky_header = self._snapshots.snapshot.get_policy(self._service).sticky
-        sticky_value = get_header(message.request.headers, sticky_header.encode()) if sticky_header else None
-        if sticky_value:
-            side = pick_side(peers.eligibility.split, hash_key(sticky_value))
-        elif source.queue == source.split_queue:
-            side = LIGHTER
-        else:  # a retry draws again, so a broken canary rarely gets all attempts of a message
-            side = pick_side(peers.eligibility.split, next(self._draws))
+        side = self._assign_side(message, peers)
         if peers.eligibility.may_take(self._get_instance(), selector, side):
             return inner(message)
         return end_early(self._pass_on(message, peers, side))
+
+    def _assign_side(self, message: Message, peers: _Peers) -> int:
+        sticky_header = self._snapshot_source.snapshot.get_policy(self._service).sticky
+        sticky_value = get_header(message.request.headers, sticky_header.encode()) if sticky_header else None
+        if sticky_value:
+            return pick_side(peers.eligibility.split, hash_key(sticky_value))
+        was_forwarded = message.source.queue == message.source.split_queue
+        if was_forwarded:
+            return LIGHTER
+        # A retry draws again, so a broken canary rarely gets all attempts of a message.
+        return pick_side(peers.eligibility.split, next(self._draws))
 
     def _pass_on(self, message: Message, peers: _Peers, side: int) -> Attempt:
         """Decide where a message goes that this instance may not take. Dead-letter it if no instance ever matches."""
@@ -110,14 +117,15 @@ class ReleaseRouter:
         source = message.source
         selector = message.selector
         takers = [peer for peer in peers.instances if peers.eligibility.may_take(peer, selector, side)]
-        has_searched_enough = request.selector_misses >= MAX_SELECTOR_MISSES and not self._snapshot.stale
+        has_searched_enough = request.selector_misses >= MAX_SELECTOR_MISSES and not self._cached_snapshot.stale
         if selector is not None and not takers and has_searched_enough:
             detail = f"no instance satisfies {selector.text!r} any longer"
             decision = SendToDeadLetters(dead_letters.NO_SUCH_VERSION, detail)
             return Attempt(request, decision, started_at=self._clock.monotonic())
         self._metrics.count("message_forwarded")
-        # Each instance gets a chance before the message is slowed down.
-        delay_seconds = min(request.selector_misses // max(2, len(peers.instances)), DEFERRAL_SECONDS)
+        # Each instance gets a chance before the message is slowed down, by one second per round.
+        completed_rounds = request.selector_misses // max(2, len(peers.instances))
+        delay_seconds = min(completed_rounds, DEFERRAL_SECONDS)
         request = replace(request, selector_misses=request.selector_misses + 1)
         if source.ordered:
             return Attempt(request, RetryAfterDelay(request, delay_seconds))
@@ -125,19 +133,19 @@ class ReleaseRouter:
             self._counters.record_requeue(source.topic)
         sides = {get_side(peers.eligibility.split, peer) for peer in takers if peer.state is InstanceState.READY}
         is_for_lighter = LIGHTER in sides and source.split_queue in self.split_queues
-        queue = source.split_queue if is_for_lighter else ""  # "" stands for the main queue
+        queue = source.split_queue if is_for_lighter else _MAIN_QUEUE
         return Attempt(request, Forward(queue, delay_seconds))
 
     def _get_peers(self, source: QueueSource) -> _Peers:
-        if self._snapshots.snapshot is not self._snapshot:
-            self._snapshot = self._snapshots.snapshot
-            self._peers = {}
-        if source.queue not in self._peers:
-            self._peers[source.queue] = self._find_peers(source)
-        return self._peers[source.queue]
+        if self._snapshot_source.snapshot is not self._cached_snapshot:
+            self._cached_snapshot = self._snapshot_source.snapshot
+            self._cached_peers_by_queue = {}
+        if source.queue not in self._cached_peers_by_queue:
+            self._cached_peers_by_queue[source.queue] = self._find_peers(source)
+        return self._cached_peers_by_queue[source.queue]
 
     def _find_peers(self, source: QueueSource) -> _Peers:
-        service = self._snapshot.services.get(self._service)
+        service = self._cached_snapshot.services.get(self._service)
         _, major = parse_topic(source.topic)
         candidates = () if service is None else service.get_instances(major)
         instances = [instance for instance in candidates if instance.state not in TERMINATING_STATES]

@@ -1,5 +1,7 @@
 """Stores the results of this service's jobs, and builds the callback requests for the app.
 
+The *store* is Redis. Bodies that do not fit into it go to the *object store*, which `ClaimCheck` manages.
+
 While the store is unavailable or full, a result stays unacknowledged and the write is retried every second. Requeueing
 it would count toward the broker's delivery limit. The consumer's prefetch bounds the number of pending results.
 
@@ -31,7 +33,7 @@ from meshq_sidecar.inbound.context import InboundContext
 logger = logging.getLogger(__name__)
 
 MAX_CONCURRENT_WRITES = 64
-"""Maximum number of call results written to the store concurrently. The Redis adapter batches the commands."""
+"""Maximum number of job results written to the store concurrently. The Redis adapter batches the commands."""
 RETRY_INTERVAL_SECONDS = 1.0
 REFERENCE_QUOTA_FACTOR = 1.25
 """How far results without a body may exceed the store's quota.
@@ -49,13 +51,13 @@ class ResultWriter:
         self._service = context.identity.service
         self._claim_check = claim_check
         self._result_ttl = result_ttl
-        self._writes = asyncio.Semaphore(MAX_CONCURRENT_WRITES)
-        self._store_unavailable = False
+        self._write_semaphore = asyncio.Semaphore(MAX_CONCURRENT_WRITES)
+        self._has_logged_outage = False
 
     async def store(self, result: Response | ErrorReply, user_id: str, topic: str) -> Request | None:
         """Store a result that the broker user `user_id` published, and return its callback request, if it has one."""
-        async with self._writes:
-            callback = await self._store_result(result, user_id)
+        async with self._write_semaphore:
+            callback = await self._store_and_build_callback(result, user_id)
         status = str(result.status) if isinstance(result, Response) else result.code
         if result.failure_reason == CANCELLED_REASON:
             status = CANCELLED_REASON
@@ -65,36 +67,36 @@ class ResultWriter:
             self._context.tracer.record_event(headers, "result", topic, result.id)
         return callback
 
-    async def _store_result(self, message: Response | ErrorReply, user_id: str) -> Request | None:
+    async def _store_and_build_callback(self, result: Response | ErrorReply, user_id: str) -> Request | None:
         # The operator replays a dead-lettered result only after checking that it is from the service that it names.
         # This service itself reports the jobs that its spool could not forward.
         is_relayed = user_id in (OPERATOR_NAME, self._service)
         is_from_callee = self._context.verifies_callers and not is_relayed
-        callee = user_id if is_from_callee else get_serving_service(message)
-        is_authentic = verify_call_id(self._context.broker.secret, message.id, callee, message.callback)
-        stored = await self._write_with_retries(message, callee, is_authentic)
+        callee = user_id if is_from_callee else get_serving_service(result)
+        is_authentic = verify_call_id(self._context.broker.secret, result.id, callee, result.callback)
+        stored = await self._write_with_retries(result, callee, is_authentic)
         if stored is None:
             logger.warning(
                 "ignoring the result of call %s: no such call was sent to %r (broker user %r)",
-                message.id,
+                result.id,
                 callee,
                 user_id,
             )
             self._context.metrics.count("forged_reply")
             return None
         blob = get_result_blob(stored)
-        was_body_moved = stored is not message  # the callback then uses the original body, not the stored object
-        is_needed_by_callback = not was_body_moved and message.callback and is_authentic
+        was_body_moved = stored is not result  # the callback then uses the original body, not the stored object
+        is_needed_by_callback = not was_body_moved and result.callback and is_authentic
         if blob is not None and not is_needed_by_callback:
-            self._claim_check.expire_result(blob, callee, message.id)
-        if not message.callback:
+            self._claim_check.expire_result(blob, callee, result.id)
+        if not result.callback:
             return None
         if not is_authentic:
             logger.warning(
-                "stored the result of call %s, but skipped its callback, whose signature is not valid", message.id
+                "stored the result of call %s, but skipped its callback, whose signature is not valid", result.id
             )
             return None
-        callback_request = as_callback_request(message, callee, self._context.clock.mesh_ms())
+        callback_request = as_callback_request(result, callee, self._context.clock.mesh_ms())
         return replace(callback_request, verified_caller=callee) if is_relayed else callback_request
 
     async def _write_with_retries(
@@ -103,28 +105,28 @@ class ResultWriter:
         """Return the result as it was stored, possibly with its body in the object store, or None if it is forged."""
         while True:
             try:
-                if not is_authentic and not await self._is_known_call(result.id, callee):
+                if not is_authentic and not await self._is_known_job(result.id, callee):
                     return None
                 if await self._try_put(result, callee):
-                    self._store_unavailable = False
+                    self._has_logged_outage = False
                     return result
                 assert isinstance(result, Response)
                 blob = await self._claim_check.put_result(result.body, result.id)
                 result = replace(result, body=b"", blob=blob)
             except (StoreUnavailableError, BlobError) as error:
-                if not self._store_unavailable:
+                if not self._has_logged_outage:
                     logger.warning("cannot store results: %s; they stay in their queue until the store recovers", error)
-                self._store_unavailable = True
+                self._has_logged_outage = True
                 await asyncio.sleep(RETRY_INTERVAL_SECONDS)
 
     async def _try_put(self, result: Response | ErrorReply, callee: str) -> bool:
         """Write a result to the store. Return False if its body must move to the object store first."""
         status = result.status if isinstance(result, Response) else as_result_response(result, "GET").status
         has_object_store = self._claim_check.is_enabled
-        can_move = has_object_store and isinstance(result, Response) and bool(result.body)
+        can_move_body = has_object_store and isinstance(result, Response) and bool(result.body)
         quota_factor = None
         if has_object_store:
-            quota_factor = 1.0 if can_move else REFERENCE_QUOTA_FACTOR
+            quota_factor = 1.0 if can_move_body else REFERENCE_QUOTA_FACTOR
         try:
             await self._store.put_result(
                 caller=self._service,
@@ -136,15 +138,15 @@ class ResultWriter:
                 quota_factor=quota_factor,
             )
         except StoreFullError:
-            if can_move:
+            if can_move_body:
                 return False
             raise
         return True
 
-    async def _is_known_call(self, call_id: str, callee: str) -> bool:
-        """Return whether the store has a record of this call.
+    async def _is_known_job(self, job_id: str, callee: str) -> bool:
+        """Return whether the store has a record of this job.
 
-        This covers calls whose signature is invalid because the broker password has been rotated since.
+        This covers jobs whose signature is invalid because the broker password has been rotated since.
         """
-        record = await self._store.get_request(self._service, call_id)
+        record = await self._store.get_request(self._service, job_id)
         return record is not None and record.callee == callee

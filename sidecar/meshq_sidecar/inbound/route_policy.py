@@ -67,13 +67,15 @@ class InboundPolicy:
             if problem is not None:
                 return problem
         if source.event_namespace and self._verifies_callers and not _belongs_to(sender, source.event_namespace):
-            # Topic permissions do not apply to a message that its sender's own queue dead-letters to the exchange.
+            # RabbitMQ's topic permissions do not suffice: a sender can bypass them by letting its own queue
+            # dead-letter a message to the event exchange.
             return Problem(
                 Code.DENIED,
                 f"the broker did not authenticate the event's publisher as a service of {source.event_namespace}",
             )
         if request.streamed_body is not None:
-            if not request.call.needs_grant:
+            has_calling_sidecar = request.call.needs_grant
+            if not has_calling_sidecar:
                 return Problem(Code.BAD_REQUEST, "the call has a streamed body, but no caller that could send it")
             declared_length = request.streamed_body.length or 0
             return self.stream_too_large if declared_length > self.max_stream_bytes else None

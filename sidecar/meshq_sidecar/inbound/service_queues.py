@@ -90,13 +90,11 @@ class ServiceQueues:
         queues = await self._find_existing_queues()
         if not queues:
             return
-        # Partition 0 stands for all partitions.
-        patterns = [queue.removesuffix("0") + "*" if topology.is_partition_queue(queue) else queue for queue in queues]
         logger.warning(
             "MESHQ_%s=0 has no effect yet, because queues from an earlier run exist: "
             "stop the service, delete %s if they are empty, and start it again",
             "ORDERED" if self.has_durable_queues else "DURABLE",
-            ", ".join(patterns),
+            ", ".join(map(_describe_queue, queues)),
         )
         self.has_durable_queues = True
         self.has_ordered_queues = any(map(topology.is_partition_queue, queues))
@@ -138,19 +136,26 @@ class ServiceQueues:
     async def _report_depths_once(self, registry: Registry, store: Store, instance: str) -> None:
         for topic in self.served_topics:
             with suppress(RegistryUnavailableError, StoreUnavailableError):  # callers log a missing report
+                # One instance reports for all. Its lease expires early enough for another to renew the report.
                 is_reporter = await store.acquire_lease(f"depths:meshq.{topic}", instance, REPORT_TTL_SECONDS / 2)
                 if is_reporter:
                     await registry.put_queue_depths(topic, await self._read_depths(topic), REPORT_TTL_SECONDS)
 
     async def _read_depths(self, topic: str) -> dict[str, int | None]:
+        """Return each queue's number of ready messages: None if it is unknown, `NO_QUEUE` if it is not declared."""
         split_queue = topology.split_queue(topology.work_queue(topic))
-        is_declared = {
+        declared_by_queue = {
             topology.call_queue(topic): True,
             topology.work_queue(topic): self.has_durable_queues,
             split_queue: split_queue in self.consumers,
         }
         for partition in range(topology.PARTITION_COUNT):
-            is_declared[topology.key_queue(topic, partition)] = self.has_ordered_queues
-        all_stats = await self.broker.stats([queue for queue in is_declared if is_declared[queue]])
+            declared_by_queue[topology.key_queue(topic, partition)] = self.has_ordered_queues
+        all_stats = await self.broker.stats([queue for queue, declared in declared_by_queue.items() if declared])
         depths = {stats.queue: stats.ready for stats in all_stats}
-        return {queue: depths.get(queue) if is_declared[queue] else NO_QUEUE for queue in is_declared}
+        return {queue: depths.get(queue) if declared else NO_QUEUE for queue, declared in declared_by_queue.items()}
+
+
+def _describe_queue(queue: str) -> str:
+    """Return the queue's name or, for partition 0 of the ordered queues, a pattern for all partitions."""
+    return queue.removesuffix("0") + "*" if topology.is_partition_queue(queue) else queue

@@ -70,17 +70,19 @@ the threshold for such a queue is one delivery.
 class Settlement:
     """Publishes results, retries and dead letters on behalf of the instance `identity`."""
 
-    def __init__(self, sender: Sender, identity: str, spool: StoreAndForward | None) -> None:
+    def __init__(self, outbound: Sender, identity: str, spool: StoreAndForward | None) -> None:
         self._spool = spool
-        self._sender = sender
-        self._broker = sender.broker
-        self._publisher = sender.publisher
-        self._metrics = sender.metrics
+        self._outbound = outbound
+        self._broker = outbound.broker
+        self._publisher = outbound.publisher
+        self._metrics = outbound.metrics
         self._identity = identity
         self.tasks = BackgroundTasks()
         """Publishes the batches of results, and settles the deliveries that have no task of their own."""
-        self._results = BatchedOperation(self._publish_results, MAX_BATCH_REPLIES, self.tasks, RESULT_LINGER_SECONDS)
-        self._ordered_results = BatchedOperation(self._publish_results, MAX_BATCH_REPLIES, self.tasks)
+        self._result_batches = BatchedOperation(
+            self._publish_results, MAX_BATCH_REPLIES, self.tasks, RESULT_LINGER_SECONDS
+        )
+        self._ordered_result_batches = BatchedOperation(self._publish_results, MAX_BATCH_REPLIES, self.tasks)
         """These do not linger, because the next job with the same key waits for the result's confirm."""
 
     # --- results ------------------------------------------------------------------------------------------------------
@@ -97,14 +99,14 @@ class Settlement:
     async def send_failure(self, message: Message, request: Request, decision: SendToDeadLetters) -> None:
         """Notify the sender that its message was dead-lettered, if it expects a result."""
         if message.reply_to:
-            await self._send(message, results.encode_failed_result(request, decision, self._identity))
+            await self._send_encoded_result(message, results.encode_failed_result(request, decision, self._identity))
         elif message.source.format is not None:
             problem = Problem(Code.BAD_GATEWAY, decision.detail)
             for reply in message.source.format.encode_failure(request, message.lease.delivery.reply_to, problem):
                 await self.publish_reply(reply)
 
     async def _send_or_dead_letter(self, message: Message, result: bytes) -> None:
-        if await self._send(message, result) is PublishOutcome.DENIED:
+        if await self._send_encoded_result(message, result) is PublishOutcome.DENIED:
             denial = self._describe_denial(topology.REPLIES_EXCHANGE, message.reply_to)
             detail = f"the message was processed, but publishing its result is not permitted: {denial}"
             decision = SendToDeadLetters(dead_letters.UNSENDABLE, detail)
@@ -114,11 +116,11 @@ class Settlement:
             record = replace(record, queue=message.reply_to)
             await self._publish_dead_letter(delivery, message.source, record, is_reported=True)
 
-    def _send(self, message: Message, result: bytes) -> Awaitable[PublishOutcome]:
+    def _send_encoded_result(self, message: Message, result: bytes) -> Awaitable[PublishOutcome]:
         request = message.request
         if request.durable.reply_copy_to:
             self._send_copy_to_waiting_caller(message, result)
-        batches = self._ordered_results if message.source.ordered else self._results
+        batches = self._ordered_result_batches if message.source.ordered else self._result_batches
         return batches.submit(message.reply_to, (request.id, result), len(result))
 
     def _send_copy_to_waiting_caller(self, message: Message, result: bytes) -> None:
@@ -192,7 +194,7 @@ class Settlement:
         source = message.source
         if not delivery.can_settle:  # the channel is closed, so the broker requeues the message itself
             return True
-        threshold = 1 if source.retry_queue else REPUBLISH_AFTER_DELIVERIES
+        threshold = 1 if source.external_queue else REPUBLISH_AFTER_DELIVERIES
         is_near_limit = delivery.redelivered and (delivery.delivery_count or 0) >= threshold
         if not source.ordered and (is_near_limit or not is_unbatched(delivery)):
             return False
@@ -218,6 +220,7 @@ class Settlement:
         )
         if await self._publish(retry, PublishOutcome.TOO_LARGE) is PublishOutcome.CONFIRMED:
             return
+        # The retry is too large. An external client's message may fit with only its original body.
         smaller_request = request.with_native_body()
         if smaller_request is not request:
             await self.republish(message, smaller_request, delay_seconds, queue)
@@ -235,7 +238,7 @@ class Settlement:
     def defer_unsupported_version(self, delivery: Delivery, source: QueueSource, reason: str, since_ms: int) -> None:
         """Settle a delivery by sending it through the delay queues, so that an upgraded sidecar can decode it."""
         self._metrics.count("unsupported_wire_version")
-        now_ms = self._sender.clock.mesh_ms()
+        now_ms = self._outbound.clock.mesh_ms()
         deferral = build_deferral_publication(
             delivery=delivery,
             message_id=_get_message_id(delivery),
@@ -335,7 +338,7 @@ class Settlement:
             reason=decision.reason,
             detail=decision.detail,
             queue=delivery.queue,
-            at_ms=self._sender.clock.mesh_ms(),
+            at_ms=self._outbound.clock.mesh_ms(),
             instance=self._identity,
             body=body,
             status=decision.status,
@@ -348,8 +351,8 @@ class Settlement:
     async def _publish_dead_letter(
         self, delivery: Delivery, source: QueueSource, record: DeadLetter, is_reported: bool = False
     ) -> None:
-        """Publish to this service's dead-letter queue. `is_reported` is whether the sender needs no further result."""
-        if not self._sender.has_durable_queues():  # the service has only calls, and the log entry must do
+        """Publish to this service's dead-letter queue. Unless `is_reported`, a job's caller is notified later."""
+        if not self._outbound.has_durable_queues():  # the service has only calls, and the log entry must do
             return
         is_job = delivery.reply_to and topology.parse_job_service(delivery.queue)
         if is_job and not is_reported:
@@ -368,8 +371,8 @@ class Settlement:
 
     async def _dead_letter_externally(self, publication: Publication, source: QueueSource) -> bool:
         destination = describe_destination(publication.exchange, publication.routing_key)
-        now = self._sender.clock.monotonic()
-        self._sender.journal.record_event(publication.message_id, now, "left", source.topic, destination)
+        now = self._outbound.clock.monotonic()
+        self._outbound.journal.record_event(publication.message_id, now, "left", source.topic, destination)
         for attempts_left in reversed(range(MAX_EXTERNAL_DEAD_LETTER_ATTEMPTS)):
             outcomes = await self._publisher.publish(publication, UNTIL_SENT)
             outcome = outcomes[-1]

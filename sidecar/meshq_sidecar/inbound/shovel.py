@@ -9,9 +9,10 @@ change, and then with backoff.
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from enum import Enum
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -56,13 +57,18 @@ class _Outcome(Enum):
     FAILED = "failed"
 
 
+class _SweepPlan(NamedTuple):
+    current_topic: str
+    stopped_topics: tuple[str, ...]
+
+
 def _is_safe_to_copy(request: Request) -> bool:
     """Return whether a request may be published again, although an instance may have started it."""
     return request.is_durable or request.call.needs_grant or is_safe_to_retry(request)
 
 
 class StoppedVersionShovel:
-    """Moves calls that specify no version from the queues of stopped major versions to the current major version.
+    """Moves requests that specify no version from the queues of stopped major versions to the current major version.
 
     Pass every new registry snapshot to `on_snapshot`. `run` moves messages until it is cancelled.
     """
@@ -77,7 +83,7 @@ class StoppedVersionShovel:
         self._current_topic = ""
         """The topic of the current major version, to which messages are moved."""
         self._stopped_topics_changed = asyncio.Event()
-        self._interval = MIN_SWEEP_INTERVAL_SECONDS
+        self._sweep_interval_seconds = MIN_SWEEP_INTERVAL_SECONDS
         self._unmovable_counts_by_queue: dict[str, int] = {}
         """Maps each queue to the number of its messages that explicitly address the stopped version, and so stay there.
 
@@ -85,38 +91,47 @@ class StoppedVersionShovel:
         """
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
-        stopped_topics = tuple(self._find_stopped_topics(snapshot))
+        plan = self._plan_sweep(snapshot)
+        stopped_topics: tuple[str, ...] = ()
+        if plan is not None:
+            self._current_topic = plan.current_topic
+            stopped_topics = plan.stopped_topics
         if stopped_topics != self._stopped_topics:
             self._stopped_topics = stopped_topics
             self._unmovable_counts_by_queue.clear()
             self._stopped_topics_changed.set()
 
-    def _find_stopped_topics(self, snapshot: Snapshot) -> Iterator[str]:
-        """Update `_current_topic`, and yield the stopped versions' topics if this is the instance that sweeps them."""
+    def _plan_sweep(self, snapshot: Snapshot) -> _SweepPlan | None:
+        """Return between which topics this instance moves messages, or None if no single version is known as current."""
         service_name = self._identity.service
         service = snapshot.services.get(service_name)
         policy = snapshot.get_policy(service_name)
         if service is None or not service.majors or snapshot.stale or policy.weights:
-            return
+            return None
         target_major = current_major(service, policy.current)
         traffic_shares = get_default_weights(service, policy.current)
         if target_major not in traffic_shares:
-            target_major = max(traffic_shares)
-        self._current_topic = topic_name(service_name, target_major)
-        if service.first_ready_instance_id(target_major) != self._identity.instance:
-            return
+            target_major = max(traffic_shares)  # the newest version that receives traffic
+        current_topic = topic_name(service_name, target_major)
+        is_sweeper = service.first_ready_instance_id(target_major) == self._identity.instance
+        if not is_sweeper:
+            return _SweepPlan(current_topic, stopped_topics=())
+        stopped_topics = []
         for major in service.majors:
             is_unavailable = all(instance.state in UNAVAILABLE_STATES for instance in service.get_instances(major))
             if is_unavailable and major not in traffic_shares:
-                yield topic_name(service_name, major)
+                stopped_topics.append(topic_name(service_name, major))
+        return _SweepPlan(current_topic, tuple(stopped_topics))
 
     async def run(self) -> None:
         while True:
-            timeout = self._interval if self._stopped_topics else None
+            timeout = self._sweep_interval_seconds if self._stopped_topics else None
             if await wait_for_event(self._stopped_topics_changed, timeout):
-                self._interval = MIN_SWEEP_INTERVAL_SECONDS
+                self._sweep_interval_seconds = MIN_SWEEP_INTERVAL_SECONDS
             else:
-                self._interval = min(SWEEP_BACKOFF_FACTOR * self._interval, MAX_SWEEP_INTERVAL_SECONDS)
+                self._sweep_interval_seconds = min(
+                    SWEEP_BACKOFF_FACTOR * self._sweep_interval_seconds, MAX_SWEEP_INTERVAL_SECONDS
+                )
             self._stopped_topics_changed.clear()
             try:
                 for stopped_topic in self._stopped_topics:
@@ -146,12 +161,12 @@ class StoppedVersionShovel:
             BrokerUnavailableError: The queue could not be read.
         """
         counts = Counter[_Outcome]()
-        async with AsyncExitStack() as releases:
+        async with AsyncExitStack() as exit_stack:
             while counts.total() < depth and not counts[_Outcome.FAILED]:
                 if stopped_topic not in self._stopped_topics or not self._broker.state.can_publish:
                     break
                 batch = await self._broker.browse(queue, min(SMALL_BROWSE_SIZE, depth - counts.total()))
-                releases.push_async_callback(batch.release)
+                exit_stack.push_async_callback(batch.release)
                 if not batch.deliveries:
                     break
                 counts.update(await self._move_batch(batch.deliveries, stopped_topic))
@@ -165,7 +180,7 @@ class StoppedVersionShovel:
             )
         if counts[_Outcome.FAILED]:
             # Each try counts toward the messages' delivery limit.
-            self._interval = min(2 * self._interval, MAX_SWEEP_INTERVAL_SECONDS)
+            self._sweep_interval_seconds = min(2 * self._sweep_interval_seconds, MAX_SWEEP_INTERVAL_SECONDS)
             logger.warning(
                 "cannot move messages from queue %s: the matching queue of %s is full, unavailable or missing "
                 "(check MESHQ_ORDERED and MESHQ_DURABLE); will retry",

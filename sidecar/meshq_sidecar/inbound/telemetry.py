@@ -57,6 +57,7 @@ class AttemptRecord(Struct, frozen=True, kw_only=True):
     outcome: HttpResponse | RequestFailure | None
     decision: CallDecision | DurableDecision | None
     served_by: str = ""
+    """Set only for a duplicate: the instance whose stored response it has received."""
     upload: BodyStream | None = None
     """The streamed body of a request-reply call. If it breaks off, the app is not to blame."""
 
@@ -108,15 +109,15 @@ class Telemetry:
         # The decision about an answered call is the app's response itself.
         is_answered = decision is outcome or isinstance(decision, Completion)
         if not is_answered:
-            self._record_failure(record, now)
+            self._record_retry_or_dead_letter(record, now)
+            self._record_app_failure(record, now)
 
     def _count_grpc_stream(self, topic: str, seconds: float, body: BodyStream) -> None:
         self._metrics.record_handled(topic, str(body.grpc_status.http_status), seconds)
 
-    def _record_failure(self, record: AttemptRecord, now: float) -> None:
+    def _record_retry_or_dead_letter(self, record: AttemptRecord, now: float) -> None:
         request = record.request
         topic = record.source.topic
-        outcome = record.outcome
         decision = record.decision
         if isinstance(decision, RetryAfterDelay) and decision.is_throttled:
             self._metrics.count("throttled")
@@ -128,6 +129,13 @@ class Telemetry:
             self._journal.record_event(request.id, now, "dead", topic, description)
             if self._tracer is not None:
                 self._tracer.record_event(request.headers, "dead", topic, request.id, description)
+
+    def _record_app_failure(self, record: AttemptRecord, now: float) -> None:
+        """Update the load report and the log, if the app has caused the failure or the retry."""
+        request = record.request
+        topic = record.source.topic
+        outcome = record.outcome
+        decision = record.decision
         if outcome is None or isinstance(decision, HttpResponse) or _is_excused(record):
             return
         if isinstance(decision, RetryAfterDelay):
@@ -183,7 +191,7 @@ class Telemetry:
         elif _is_excused(record) or (isinstance(decision, RetryAfterDelay) and decision.is_deferral):
             return
         else:
-            failure = _describe_failure(outcome, result)
+            failure = _describe_outcome_or_decision(outcome, result)
         # The fields of a `SeriesKey`, whose last one is `is_outbound`. A plain tuple is faster to build.
         series = record.source.topic, record.sender.name, request.event, False
         stats = self._stats.get_series(series, now)
@@ -249,7 +257,7 @@ def _is_excused(record: AttemptRecord) -> bool:
     return isinstance(decision, Requeue | DropRequest)
 
 
-def _describe_failure(outcome: HttpResponse | RequestFailure | None, decision: object) -> str:
+def _describe_outcome_or_decision(outcome: HttpResponse | RequestFailure | None, decision: object) -> str:
     if outcome is not None:
         return describe_failure(outcome)
     if isinstance(decision, Problem):

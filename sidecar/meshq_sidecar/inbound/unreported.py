@@ -35,10 +35,10 @@ async def report_dead_letter(context: InboundContext, delivery: Delivery) -> Non
     is_own = bool(letter.served_by) and delivery.user_id == context.broker.user
     callee = topology.parse_job_service(letter.queue) if is_own else context.identity.service
     try:
-        for record in letter.records:
-            if callee and isinstance(record, Request) and record.is_job:
-                request = replace(record, verified_caller=letter.sender) if is_own else record
-                await _report_job(context, delivery, letter, request, callee)
+        for message in letter.records:
+            if callee and isinstance(message, Request) and message.is_job:
+                request = replace(message, verified_caller=letter.sender) if is_own else message
+                await _finish_job(context, delivery, letter, request, callee)
     except asyncio.CancelledError:
         delivery.requeue()
         raise
@@ -47,18 +47,18 @@ async def report_dead_letter(context: InboundContext, delivery: Delivery) -> Non
     delivery.ack()
 
 
-async def _report_job(
+async def _finish_job(
     context: InboundContext, delivery: Delivery, letter: DeadLetterEntry, request: Request, callee: str
 ) -> None:
     sender = context.identify_sender(delivery, request.caller, request.verified_caller)
     is_trusted = sender.verified or not context.verifies_callers
     if not is_trusted or not sender.authorize_reply_to(letter.reply_to):
         return
-    while not await _try_report(context, letter, request, callee, sender.name):  # noqa: ASYNC110
+    while not await _try_finish_job(context, letter, request, callee, sender.name):  # noqa: ASYNC110
         await asyncio.sleep(RETRY_INTERVAL_SECONDS)
 
 
-async def _try_report(
+async def _try_finish_job(
     context: InboundContext, letter: DeadLetterEntry, request: Request, callee: str, caller: str
 ) -> bool:
     """Send the job's result and mark its record as finished, unless another message has finished or continues the job.
@@ -69,7 +69,7 @@ async def _try_report(
     """
     now_ms = context.clock.mesh_ms()
     identity = context.identity
-    report = Report(
+    update = Report(
         state=JobState.FAILED,
         created_ms=request.durable.accepted_ms,
         path=get_job_path(request.target),
@@ -82,15 +82,17 @@ async def _try_report(
     )
     with suppress(StoreUnavailableError):
         record = await context.store.get_job(callee, caller, request.id)
-        decision = decide_start(record, report, request.attempt, now_ms)
-        if decision is StartDecision.ELSEWHERE and record and record.lease_until_ms:
+        # The dead letter may end the job only if its message would have been allowed to run it.
+        decision = decide_start(record, update, request.attempt, now_ms)
+        is_leased = record is not None and record.lease_until_ms
+        if decision is StartDecision.ELSEWHERE and is_leased:
             return False
-        is_replayed = record is not None and record.replays > report.replays
+        is_replayed = record is not None and record.replays > update.replays
         if is_replayed or decision in (StartDecision.FINISHED, StartDecision.ELSEWHERE):
             return True  # the job has finished, or continues as a retry or a replay
         served_by = str(identity) if callee == identity.service else callee
         if record and decision is StartDecision.CANCELLED:
-            report = replace(report, state=JobState.CANCELLED, reason="")
+            update = replace(update, state=JobState.CANCELLED, reason="")
             if record.cancelled_by != CANCELLED_BY_OPERATOR:  # the caller needs no callback for its own cancellation
                 request = request.with_delivery(callback=b"")
             result = results.encode_result(request, results.CANCELLED_PROBLEM, served_by, results.CANCELLED_REASON)
@@ -105,6 +107,6 @@ async def _try_report(
                 kind="result",
             )
         )
-        await context.store.update_jobs(callee, caller, {request.id: report})
+        await context.store.update_jobs(callee, caller, {request.id: update})
         return True
     return False

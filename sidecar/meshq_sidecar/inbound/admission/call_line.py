@@ -5,7 +5,7 @@ lookahead), and *room* is the number of further calls that fit into the slots an
 which is in one of four states:
 
 - Outside the line: it is new, or has left. It can join again.
-- Upcoming: `reserve` is waiting for room, on behalf of a call that has not arrived yet.
+- Reserving: `reserve` is waiting for room, on behalf of a call that has not arrived yet.
 - Waiting: it is in the line.
 - Holding a slot.
 """
@@ -34,12 +34,12 @@ MAX_CALL_PREFETCH = 16
 class Place:
     """A call's place in the line, and then its slot at the app, for one `with` block."""
 
-    __slots__ = ("_line", "changed", "has_slot")
+    __slots__ = ("_line", "has_slot", "waiter")
 
     def __init__(self, line: "CallLine") -> None:
         self._line = line
         self.has_slot = False
-        self.changed: asyncio.Future[None] | None = None
+        self.waiter: asyncio.Future[None] | None = None
         """Resolved when the place gets the slot or the room for which it is waiting."""
 
     def __enter__(self) -> Self:
@@ -56,12 +56,12 @@ class Place:
         """Wait for a slot, rejoining the line if necessary. Return False after `timeout` seconds."""
         self._line.add(self)
         if not self.has_slot:
-            self.changed = asyncio.get_running_loop().create_future()
-            await asyncio.wait([self.changed], timeout=timeout)
+            self.waiter = asyncio.get_running_loop().create_future()
+            await asyncio.wait([self.waiter], timeout=timeout)
         return self.has_slot
 
     async def keep_during(self, work: Awaitable[T]) -> T:
-        """Await `work`, and leave the line if that takes long: a silent peer or a duplicate must not occupy the app."""
+        """Await `work`, and leave the line after `MAX_UNUSED_SECONDS`, so that the wait does not occupy the app."""
         timer = asyncio.get_running_loop().call_later(MAX_UNUSED_SECONDS, self.leave)
         try:
             return await work
@@ -78,9 +78,9 @@ class CallLine:
         """How many calls may wait for a slot."""
         self.is_open = False
         self._waiting: OrderedDict[Place, None] = OrderedDict()
-        self._upcoming: OrderedDict[Place, None] = OrderedDict()
+        self._reserving: OrderedDict[Place, None] = OrderedDict()
         """The places that queues have requested for their next calls. They get room before any new call does."""
-        slots.add_source(self._grant_next, self._waiting, self._upcoming)
+        slots.add_source(self._grant_next, self._waiting, self._reserving)
 
     def configure(self, is_open: bool, service_time_seconds: float | None) -> None:
         """Set whether calls are admitted, and size the lookahead from the app's time per message (None if unknown)."""
@@ -89,17 +89,19 @@ class CallLine:
             per_slot = LOOKAHEAD_SECONDS / max(service_time_seconds, MIN_SERVICE_TIME_SECONDS)
         self.is_open = is_open
         self._lookahead = min(MAX_LOOKAHEAD_CALLS, int(self._slots.limit * per_slot))
-        self._admit_upcoming()
+        self._admit_reserving()
 
     @property
     def room(self) -> int:
-        """How many more calls fit. It is negative if more than that have been admitted."""
-        return self._slots.limit + self._lookahead - self._slots.in_flight - len(self._waiting)
+        """How many more calls fit."""
+        max_count = self._slots.limit + self._lookahead
+        admitted_count = self._slots.in_flight + len(self._waiting)
+        return max_count - admitted_count if admitted_count < max_count else 0
 
     @property
     def has_room(self) -> bool:
-        """Whether there is room that queued calls leave unfilled."""
-        return self.is_open and not self._upcoming and self.room > 0
+        """Whether a new call may enter: there is room, and no reserving place is waiting for it."""
+        return self.is_open and not self._reserving and self.room > 0
 
     @property
     def prefetch(self) -> int:
@@ -116,18 +118,20 @@ class CallLine:
 
     def try_enter_from_queue(self) -> Place | None:
         """Admit a call that the broker has already delivered, up to twice the lookahead. Otherwise return None."""
-        return self.enter() if self.is_open and self.room + self._lookahead > 0 else None
+        max_count = self._slots.limit + 2 * self._lookahead
+        admitted_count = self._slots.in_flight + len(self._waiting)
+        return self.enter() if self.is_open and admitted_count < max_count else None
 
     async def reserve(self, place: Place, timeout: float | None) -> bool:
         """Wait until a call can be admitted to `place`, or the line closes. Return False after `timeout` seconds."""
-        changed = asyncio.get_running_loop().create_future()
-        place.changed = changed
-        self._upcoming[place] = None
+        waiter = asyncio.get_running_loop().create_future()
+        place.waiter = waiter
+        self._reserving[place] = None
         self._slots.dispatch()
-        self._admit_upcoming()
-        if not changed.done():
-            await asyncio.wait([changed], timeout=timeout)
-        return changed.done()
+        self._admit_reserving()
+        if not waiter.done():
+            await asyncio.wait([waiter], timeout=timeout)
+        return waiter.done()
 
     def add(self, place: Place) -> None:
         if place.has_slot or place in self._waiting:
@@ -143,27 +147,27 @@ class CallLine:
             place.has_slot = False
             self._slots.release()
             self._slots.dispatch()
-        elif self._waiting or self._upcoming:
+        elif self._waiting or self._reserving:
             self._waiting.pop(place, None)
-            self._upcoming.pop(place, None)
-        if self._upcoming:
-            self._admit_upcoming()
+            self._reserving.pop(place, None)
+        if self._reserving:
+            self._admit_reserving()
 
     def _grant_next(self) -> bool:
-        """Give a free slot to the oldest waiting place, or else to the oldest upcoming one. This always succeeds."""
-        places = self._waiting or self._upcoming
+        """Give a free slot to the oldest waiting place, or else to the oldest reserving one. This always succeeds."""
+        places = self._waiting or self._reserving
         place, _ = places.popitem(last=False)
         self._slots.acquire()
         place.has_slot = True
-        if place.changed is not None:
-            resolve_future(place.changed, result=None)
+        if place.waiter is not None:
+            resolve_future(place.waiter, result=None)
         return True
 
-    def _admit_upcoming(self) -> None:
-        """Move upcoming places into the line while it has room. If it is closed, wake them without admitting them."""
-        while self._upcoming and (self.room > 0 or not self.is_open):
-            place, _ = self._upcoming.popitem(last=False)
+    def _admit_reserving(self) -> None:
+        """Move reserving places into the line while it has room. If it is closed, wake them without admitting them."""
+        while self._reserving and (self.room > 0 or not self.is_open):
+            place, _ = self._reserving.popitem(last=False)
             if self.is_open:
                 self.add(place)
-            if place.changed is not None:
-                resolve_future(place.changed, result=None)
+            if place.waiter is not None:
+                resolve_future(place.waiter, result=None)

@@ -28,26 +28,27 @@ class ConsumerTimeoutCheck:
     app_timeouts: AppTimeouts
     broker_timeout: float
 
-    _errors: dict[str, str] = field(default_factory=dict)
+    _errors_by_queue: dict[str, str] = field(default_factory=dict)
 
     @property
     def error(self) -> str:
         """Why a queue is not consumed, or "" if no such queue is known."""
-        return next(iter(self._errors.values()), "")
+        return next(iter(self._errors_by_queue.values()), "")
 
-    def is_too_short(self, source: QueueSource) -> bool:
+    def report_if_too_short(self, source: QueueSource) -> bool:
         """Return whether the queue must not be consumed, and report that in `error` and the log."""
         error = self._find_error(source)
+        has_connected = self.broker.has_queue_consumer_timeouts is not None
         if not error:
             self.forget(source.queue)
-        elif self.broker.has_queue_consumer_timeouts is not None:  # it is unknown before the first connection
-            if error not in self._errors.values():
+        elif has_connected:
+            if error not in self._errors_by_queue.values():
                 logger.error("jobs and events stay in their queue: %s", error)
-            self._errors[source.queue] = error
+            self._errors_by_queue[source.queue] = error
         return bool(error)
 
     def forget(self, queue: str) -> None:
-        self._errors.pop(queue, None)
+        self._errors_by_queue.pop(queue, None)
 
     def _get_longest_timeout(self, source: QueueSource) -> float:
         if source.timeout:

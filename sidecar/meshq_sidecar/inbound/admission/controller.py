@@ -9,13 +9,16 @@ runs, and releases the slot, whereupon its outcome adjusts the limits. Request-r
 - A *long job* has a timeout above the default. After `SLOW_JOB_SECONDS` it is a *slow job*, and reduces the prefetch.
 - A *parked* job is waiting for child jobs that it has sent. It frees its slot, because the children may need it.
 
+Three numbers bound the slots. `max_concurrency` is configured. The *capacity* is the part of it that the app accepts
+now. `max_open` limits all open requests, including the streams and parked jobs that need no slot.
+
 RabbitMQ counts a message toward the prefetch of the consumer that fetched it. So a new subscription starts with an
 unused prefetch, although slow or parked jobs are still unacknowledged. Raising `Prefetch.generation` requests that.
 """
 
 import asyncio
 import logging
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple, Self
@@ -28,7 +31,6 @@ from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
 from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
-from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES
 from meshq.interfaces import Broker, BrokerState, Clock, Metrics
 from meshq.runtime.tasks import TimerGroup, resolve_future
 from meshq.settings import Settings
@@ -41,7 +43,8 @@ from meshq_sidecar.inbound.admission.limits import (
     compute_prefetch,
     should_resubscribe,
 )
-from meshq_sidecar.inbound.admission.memory import BODY_COPIES_IN_MEMORY, IntakeBudget
+from meshq_sidecar.inbound.admission.memory import IntakeBudget
+from meshq_sidecar.inbound.admission.parking import ParkingBudget
 from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
 from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.load_counters import InboundCounters
@@ -49,20 +52,6 @@ from meshq_sidecar.inbound.message import Message
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 logger = logging.getLogger(__name__)
-
-_SHARE_BITS = 32
-_WHOLE_SHARE = 1 << _SHARE_BITS
-"""100 % of the open requests and memory, in fixed point. With floats, released shares would not sum to exactly 0."""
-
-
-class _Level(NamedTuple):
-    """A group of parked jobs that share a budget: those with the same number of ancestors and the same size class.
-
-    Jobs with large bodies have a separate budget, so that they cannot hold up small jobs.
-    """
-
-    depth: int
-    is_large: bool
 
 
 class Prefetch(NamedTuple):
@@ -80,20 +69,20 @@ class Slot:
     __slots__ = (
         "_admission",
         "concurrency",
-        "decided",
         "is_granted",
         "message",
         "outcome",
         "parked_seconds",
         "started_at",
         "timeout",
+        "waiter",
     )
 
     def __init__(self, admission: "Admission", message: Message, timeout: float) -> None:
         self._admission = admission
         self.message = message
         self.timeout = timeout
-        self.decided: asyncio.Future[None] | None = None
+        self.waiter: asyncio.Future[None] | None = None
         """If the message has to wait: resolved when the slot is granted or refused."""
         self.is_granted = False
         self.started_at = 0.0
@@ -128,7 +117,7 @@ class Admission:
         concurrency = settings.max_concurrency
         self._max_concurrency = concurrency
         self._connection_limit = settings.app_max_open
-        self._is_limit_set = settings.app_concurrency is not None
+        self._is_concurrency_configured = settings.app_concurrency is not None
         self._has_scaling_policy = False
         self.timeouts = AppTimeouts(settings.app_timeout, settings.path_timeouts)
         self.consumer_timeouts = ConsumerTimeoutCheck(broker, self.timeouts, settings.broker_consumer_timeout)
@@ -141,34 +130,34 @@ class Admission:
         # The SDK declares its concurrency, so an app without a port starts at the maximum limit. So does an app with
         # long jobs whose concurrency is configured, because its first measurement could take hours.
         has_long_jobs = self.timeouts.longest > DEFAULT_APP_TIMEOUT_SECONDS
-        starts_at_maximum = settings.app_port is None or (has_long_jobs and self._is_limit_set)
+        starts_at_maximum = settings.app_port is None or (has_long_jobs and self._is_concurrency_configured)
         initial_limit = concurrency if starts_at_maximum else INITIAL_LIMIT
         self.adaptive_limit = AdaptiveConcurrencyLimit(concurrency, settings.app_timeout_seconds, initial_limit)
         self._service_time = ServiceTime(counters, self.slots, clock, concurrency)
         self.stop_reason = AdmissionReason.NOT_READY
         self.call_line = CallLine(self.slots)
         self._durable_prefetch = compute_prefetch(concurrency, service_time_seconds=None)
-        self._waiting: OrderedDict[Slot, None] = OrderedDict()
-        self._quarantined: OrderedDict[Slot, None] = OrderedDict()
+        self._waiting_line: OrderedDict[Slot, None] = OrderedDict()
+        self._suspect_line: OrderedDict[Slot, None] = OrderedDict()
         """Messages that were in flight when the app crashed. They run one at a time, which isolates the cause."""
         self._running: dict[Slot, None] = {}
         self._running_suspect: Slot | None = None
         self._trial: Slot | None = None
         """The one message that the half-open circuit has admitted."""
         self._slow_jobs: set[Slot] = set()
-        self._generation = 0
+        self._prefetch_generation = 0
         self.parked: dict[Slot, float] = {}
         """The running jobs that wait for their children, and since when (monotonic seconds). They occupy no slot."""
-        self._parked_shares = Counter[_Level]()
+        self._parking_budget = ParkingBudget(self.slots.max_open, self.memory.max_bytes)
         self._parked_in_prefetch: set[Slot] = set()
         """The parked jobs that count toward the prefetch of the current consumers."""
-        self.long_job_limit: int | None = None
+        self.limit_during_slow_jobs: int | None = None
         """The number of durable messages that may run concurrently; None unless slow jobs limit the prefetch."""
         self._listeners: list[Callable[[], None]] = []
         self._timers = TimerGroup()
         self._can_consume = False
         broker.on_state_change(self._on_broker_state)
-        self.slots.add_source(self._grant_next, self._waiting, self._quarantined)
+        self.slots.add_source(self._grant_next, self._waiting_line, self._suspect_line)
 
     # --- inputs -------------------------------------------------------------------------------------------------------
 
@@ -182,8 +171,8 @@ class Admission:
         self._connection_limit = self.slots.max_open if max_connections is None else max_connections
         self._apply_concurrency_limit()
 
-    def add_open_streams(self, count: int) -> None:
-        self.slots.open_streams += count
+    def change_open_streams(self, change: int) -> None:
+        self.slots.open_streams += change
         self._apply_concurrency_limit()
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
@@ -205,7 +194,7 @@ class Admission:
                 await self._service_time.wait_for_sample()
                 self._service_time.sample(has_long_jobs=bool(self._get_long_jobs()))
                 self.memory.tick()
-                self._find_slow_jobs(self._service_time.seconds or 0.0)
+                self._update_slow_jobs(is_app_slow=(self._service_time.seconds or 0.0) >= SLOW_JOB_SECONDS)
                 self._update()
         finally:
             self._timers.close()
@@ -219,7 +208,7 @@ class Admission:
     @property
     def is_default_call_limit(self) -> bool:
         """Whether calls are limited only because of a scaling policy, and not because the app needs it."""
-        return self._has_scaling_policy and not (self._is_limit_set or self.capacity.is_limited_by_app)
+        return self._has_scaling_policy and not (self._is_concurrency_configured or self.capacity.is_limited_by_app)
 
     @property
     def status(self) -> AdmissionStatus:
@@ -234,7 +223,7 @@ class Admission:
             return AdmissionStatus(
                 reason=AdmissionReason.MEMORY, limit=1 if self.memory.is_over_budget else lowest.limit
             )
-        if self.long_job_limit is not None and len(self._slow_jobs) >= self.long_job_limit:
+        if self.limit_during_slow_jobs is not None and len(self._slow_jobs) >= self.limit_during_slow_jobs:
             return AdmissionStatus(reason=AdmissionReason.LONG_JOBS, limit=lowest.limit)
         return lowest
 
@@ -262,18 +251,19 @@ class Admission:
         fixed_limit = compute_prefetch(self._max_concurrency, service_time_seconds=0.0)
         if source.holds_results:  # results do not depend on the app
             return Prefetch(0 if self.stop_reason is AdmissionReason.DRAINING else fixed_limit)
-        if self.consumer_timeouts.is_too_short(source) or not self._is_taking_messages():
+        if self.consumer_timeouts.report_if_too_short(source) or not self._is_taking_messages():
             return Prefetch(limit=0)
         if source.is_shared:
-            return Prefetch(self._get_shared_prefetch(), self._generation)
+            return Prefetch(self._get_shared_prefetch(), self._prefetch_generation)
         if self.circuit_breaker.state is CircuitState.HALF_OPEN and not source.ordered:
             return Prefetch(limit=1)
         return Prefetch(fixed_limit)
 
     def _get_shared_prefetch(self) -> int:
         limit = 1 if self.circuit_breaker.state is CircuitState.HALF_OPEN else self._durable_prefetch
-        if self.long_job_limit is not None:  # no message should wait behind a slow job while another instance is idle
-            limit = min(limit, max(0, self.long_job_limit - len(self._slow_jobs)))
+        if self.limit_during_slow_jobs is not None:
+            # No message should wait behind a slow job while another instance is idle.
+            limit = min(limit, max(0, self.limit_during_slow_jobs - len(self._slow_jobs)))
         return limit
 
     def request_slot(self, message: Message) -> Slot:
@@ -282,12 +272,12 @@ class Admission:
         if not self._is_taking_messages():
             return slot
         is_suspect = message.request.crash_count > 0
-        line = self._quarantined if is_suspect else self._waiting
+        line = self._suspect_line if is_suspect else self._waiting_line
         is_behind_others = line or (is_suspect and self._running_suspect is not None)
         if not is_behind_others and self.slots.has_capacity and self._may_grant():
             self._grant(slot)
         else:
-            slot.decided = asyncio.get_running_loop().create_future()
+            slot.waiter = asyncio.get_running_loop().create_future()
             line[slot] = None
         return slot
 
@@ -306,13 +296,13 @@ class Admission:
 
     def _grant_next(self) -> bool:
         """Grant a slot to the next waiting message, or skip a cancelled one. Return False if none may start."""
-        line = self._quarantined if self._quarantined and self._running_suspect is None else self._waiting
+        line = self._suspect_line if self._suspect_line and self._running_suspect is None else self._waiting_line
         if not (line and self._may_grant()):
             return False
         slot, _ = line.popitem(last=False)
-        if slot.decided is not None and not slot.decided.done():
+        if slot.waiter is not None and not slot.waiter.done():
             self._grant(slot)
-            slot.decided.set_result(None)
+            slot.waiter.set_result(None)
         return True
 
     def _grant(self, slot: Slot) -> None:
@@ -337,13 +327,13 @@ class Admission:
             yield
             return
         self.parked[slot] = self._clock.monotonic()
-        self._parked_shares[_get_level(slot.message.request)] += self._get_share(slot)
+        self._parking_budget.add(slot.message.request)
         self._parked_in_prefetch.add(slot)
         self._end_isolation(slot)
         self.adaptive_limit.on_cancel()
         self.slots.release()
         if slot in self._slow_jobs:
-            self._find_slow_jobs(SLOW_JOB_SECONDS)
+            self._update_slow_jobs(is_app_slow=True)
         self._update()
         try:
             yield
@@ -353,38 +343,23 @@ class Admission:
     def _unpark(self, slot: Slot) -> None:
         if (since := self.parked.pop(slot, None)) is not None:
             slot.parked_seconds += self._clock.monotonic() - since
-            self._parked_shares -= Counter({_get_level(slot.message.request): self._get_share(slot)})
+            self._parking_budget.remove(slot.message.request)
             self._parked_in_prefetch.discard(slot)
             self.adaptive_limit.on_start()
             self.slots.acquire()
 
-    def has_too_many_parents(self, request: Request) -> bool:
-        """Return whether a job must wait, because it might be parked too, and leave no room for any children.
-
-        Parked top-level jobs may use half of the open requests and the memory, their children a quarter, and so on.
-        """
+    def is_parking_full(self, request: Request) -> bool:
+        """Return whether a job must wait, because it might be parked too, and leave no room for any children."""
         if not self.parked:
             return False
-        level = _get_level(request)
-        halvings = min(level.depth + 1, _SHARE_BITS)
-        return self._parked_shares[level] > _WHOLE_SHARE >> halvings
-
-    def _get_share(self, slot: Slot) -> int:
-        """Return the part of `_WHOLE_SHARE` that a parked job uses: one open request, plus the memory for its body."""
-        request_share = _WHOLE_SHARE // self.slots.max_open + 1
-        body_bytes = len(slot.message.request.body or b"")
-        if body_bytes < SMALL_BODY_BYTES:
-            return request_share
-        # The body counts twice, because a full memory budget stops the consumers until half of it is free.
-        memory_bytes = 2 * BODY_COPIES_IN_MEMORY * body_bytes
-        return request_share + _WHOLE_SHARE * memory_bytes // self.memory.max_bytes
+        return self._parking_budget.is_exceeded_for(request)
 
     # --- feedback -----------------------------------------------------------------------------------------------------
 
     def release(self, slot: Slot) -> None:
         """Free a slot or a place in the waiting line, and adjust the limits to the attempt's outcome."""
         if not slot.is_granted:
-            line = self._quarantined if slot.message.request.crash_count else self._waiting
+            line = self._suspect_line if slot.message.request.crash_count else self._waiting_line
             line.pop(slot, None)
             return
         del self._running[slot]
@@ -416,9 +391,9 @@ class Admission:
 
     def _on_slow_job_end(self) -> None:
         # Resubscribing is expensive, so it waits for the next sample unless there is no consumer, or no next sample.
-        has_consumer = len(self._slow_jobs) < (self.long_job_limit or 0)
+        has_consumer = len(self._slow_jobs) < (self.limit_during_slow_jobs or 0)
         if not has_consumer or not self._get_long_jobs():
-            self._find_slow_jobs(SLOW_JOB_SECONDS)
+            self._update_slow_jobs(is_app_slow=True)
             self._update()
 
     def _end_isolation(self, slot: Slot) -> None:
@@ -456,19 +431,19 @@ class Admission:
             slot for slot in self._running if slot.timeout > DEFAULT_APP_TIMEOUT_SECONDS and slot not in self.parked
         ]
 
-    def _find_slow_jobs(self, service_time_seconds: float) -> None:
-        """Update `long_job_limit` and the slow jobs: the long jobs that have run for `SLOW_JOB_SECONDS`."""
+    def _update_slow_jobs(self, *, is_app_slow: bool) -> None:
+        """Update `limit_during_slow_jobs` and the slow jobs: the long jobs that have run for `SLOW_JOB_SECONDS`."""
         cutoff = self._clock.monotonic() - SLOW_JOB_SECONDS
         slow_jobs = {slot for slot in self._get_long_jobs() if slot.started_at <= cutoff}
         limit = None
         # The limit also holds between two slow jobs, so that the same messages are not fetched and requeued each time.
-        if slow_jobs or (self.long_job_limit is not None and service_time_seconds >= SLOW_JOB_SECONDS):
+        if slow_jobs or (self.limit_during_slow_jobs is not None and is_app_slow):
             is_trial = self.circuit_breaker.state is CircuitState.HALF_OPEN
             limit = 1 if is_trial else max(1, min(self.adaptive_limit.limit, self.slots.limit))
-        if (slow_jobs, limit) != (self._slow_jobs, self.long_job_limit):
+        if (slow_jobs, limit) != (self._slow_jobs, self.limit_during_slow_jobs):
             self._slow_jobs = slow_jobs
-            self.long_job_limit = limit
-            self._generation += 1
+            self.limit_during_slow_jobs = limit
+            self._prefetch_generation += 1
 
     def _update(self) -> None:
         """Recompute the limits and the prefetch after any input has changed, and notify the consumers."""
@@ -480,14 +455,14 @@ class Admission:
             listener()
 
     def _refuse_waiting_slots(self) -> None:
-        for line in (self._waiting, self._quarantined):
+        for line in (self._waiting_line, self._suspect_line):
             while line:
                 slot, _ = line.popitem(last=False)
-                if slot.decided is not None:
-                    resolve_future(slot.decided, result=None)
+                if slot.waiter is not None:
+                    resolve_future(slot.waiter, result=None)
 
     def _apply_concurrency_limit(self) -> None:
-        limits_calls = self._is_limit_set or self._has_scaling_policy or self.capacity.is_limited_by_app
+        limits_calls = self._is_concurrency_configured or self._has_scaling_policy or self.capacity.is_limited_by_app
         capacity = self.capacity.current_capacity if limits_calls else self.slots.max_open
         self.slots.set_limit(min(capacity, 1 if self.memory.is_over_budget else self._connection_limit))
         is_open = not (self.stop_reason or self.memory.is_full) and capacity > 0
@@ -504,10 +479,4 @@ class Admission:
         prefetch = min(self._get_shared_prefetch(), self.memory.max_prefetch)
         if self._parked_in_prefetch and 2 * len(self._parked_in_prefetch) >= prefetch:
             self._parked_in_prefetch.clear()
-            self._generation += 1
-
-
-def _get_level(request: Request) -> _Level:
-    lineage = request.durable.lineage
-    depth = 0 if lineage is None else lineage.depth
-    return _Level(depth, is_large=len(request.body or b"") >= SMALL_BODY_BYTES)
+            self._prefetch_generation += 1

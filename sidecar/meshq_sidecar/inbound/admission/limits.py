@@ -3,8 +3,8 @@
 The sidecar prefetches only about a second of work and leaves the rest to other instances. A small prefetch also avoids
 the broker's consumer timeout, which requeues messages that are not settled in time.
 
-The concurrency limit is lowered when the app requests it (`PATCH /v1/self`), and temporarily after a health check
-returns 429.
+The *capacity* is the number of messages that the app may handle concurrently, each in one *slot*. It is lowered when
+the app requests that (`PATCH /v1/self`), and temporarily after a health check returns 429.
 """
 
 import asyncio
@@ -16,11 +16,11 @@ from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
 from meshq_sidecar.inbound.load_counters import InboundCounters
 
 CAPACITY_RECOVERY_STEPS = 16
-"""Number of successful health checks over which a throttled app's concurrency limit is fully restored."""
+"""Number of successful health checks over which a throttled app's capacity is fully restored."""
 
 
 class CapacityThrottle:
-    """Derives the app's concurrency limit from the limit that it requested and from 429 health check responses.
+    """Derives the app's capacity from the limit that it requested and from 429 health check responses.
 
     Args:
         max_concurrency: Upper bound of the capacity (MESHQ_APP_CONCURRENCY).
@@ -31,12 +31,12 @@ class CapacityThrottle:
         self._max_concurrency = max_concurrency
         self._on_change = on_change
         self._requested_capacity = max_concurrency
-        self._is_requested = False
+        self._has_app_set_capacity = False
         self.current_capacity = max_concurrency
-        """The effective concurrency limit: the one that the app requested, reduced while the app reports overload."""
+        """The effective capacity: the one that the app requested, reduced while the app reports overload."""
 
     def set_limit(self, capacity: int | None) -> None:
-        """Set the concurrency limit that the app requested.
+        """Set the capacity that the app requested.
 
         Args:
             capacity: Maximum number of concurrent messages, or None to use MESHQ_APP_CONCURRENCY.
@@ -50,12 +50,12 @@ class CapacityThrottle:
             )
         self._requested_capacity = self._max_concurrency if capacity is None else capacity
         self.current_capacity = self._requested_capacity
-        self._is_requested = capacity is not None
+        self._has_app_set_capacity = capacity is not None
         self._on_change()
 
     @property
     def is_limited_by_app(self) -> bool:
-        return self._is_requested or self.current_capacity < self._max_concurrency
+        return self._has_app_set_capacity or self.current_capacity < self._max_concurrency
 
     def adjust(self, overloaded: bool) -> bool:
         """Adjust the capacity after a successful health check: halve it if `overloaded`, else raise it one step.
@@ -87,7 +87,7 @@ a fast app would be idle during that time.
 MAX_PREFETCH_SECONDS = 1.0
 """Maximum amount of work to prefetch, in seconds of the app's processing time."""
 SLOW_MESSAGE_SECONDS = 10.0
-"""Processing time per message at or above which the prefetch is reduced to about the app's concurrency limit."""
+"""Processing time per message at or above which the prefetch is reduced to about the app's capacity."""
 MIN_SERVICE_TIME_SECONDS = 0.001
 """A shorter processing time is treated as this one, which avoids a division by zero."""
 SAMPLE_INTERVAL_SECONDS = 1.0
@@ -105,7 +105,7 @@ def compute_prefetch(capacity: int, service_time_seconds: float | None) -> int:
     """Return a prefetch that fills the app's slots, plus up to `MAX_PREFETCH_SECONDS` of extra work.
 
     Args:
-        capacity: The app's concurrency limit.
+        capacity: The number of slots.
         service_time_seconds: The app's processing time per message. If None (unknown), no extra work is prefetched.
     """
     extra_messages_per_slot = 0.0
@@ -130,13 +130,13 @@ class ServiceTime:
         self._slots = slots
         self._clock = clock
         self._max_concurrency = max_concurrency
-        self._busy_seconds = counters.total_busy_seconds
-        self._handled_count = counters.total_handled_count
+        self._previous_busy_seconds = counters.total_busy_seconds
+        self._previous_handled_count = counters.total_handled_count
         self._last_progress_at = clock.monotonic()
         """Monotonic time at which the app last completed a message or was idle."""
 
     async def wait_for_sample(self) -> None:
-        """Wait until the next sample is due. None is due while the app is idle."""
+        """Wait until the next sample is due. No sample is due while the app is idle."""
         if not self._slots.in_flight:
             self._slots.became_busy_event.clear()
             await self._slots.became_busy_event.wait()
@@ -145,27 +145,29 @@ class ServiceTime:
         check_count = FIRST_SAMPLE_CHECK_COUNT if self.seconds is None else 1
         for _ in range(check_count):
             await asyncio.sleep(SAMPLE_INTERVAL_SECONDS / check_count)
-            if self._counters.total_handled_count - self._handled_count >= 2 * self._max_concurrency:
+            completed_count = self._counters.total_handled_count - self._previous_handled_count
+            has_two_per_slot = completed_count >= 2 * self._max_concurrency
+            if has_two_per_slot:
                 return
 
     def sample(self, has_long_jobs: bool) -> None:
         now = self._clock.monotonic()
         busy_seconds = self._counters.total_busy_seconds
         handled_count = self._counters.total_handled_count
-        completed_count = handled_count - self._handled_count
+        completed_count = handled_count - self._previous_handled_count
         if completed_count:
-            mean_seconds = (busy_seconds - self._busy_seconds) / completed_count
+            mean_seconds = (busy_seconds - self._previous_busy_seconds) / completed_count
             self.seconds = max(mean_seconds, SERVICE_TIME_DECAY * (self.seconds or 0.0))
         elif self.seconds is None and has_long_jobs:
-            # The lower bound below would raise the prefetch, only for those messages to be requeued a second later.
+            # Assume a slow app. A lower first estimate would prefetch messages, only to requeue them a second later.
             self.seconds = 2 * MAX_PREFETCH_SECONDS
         elif self._slots.in_flight:
             # A lower bound. The estimate falls only when the app finishes a message.
             self.seconds = max(self.seconds or 0.0, now - self._last_progress_at)
         if completed_count or not self._slots.in_flight:
             self._last_progress_at = now
-        self._busy_seconds = busy_seconds
-        self._handled_count = handled_count
+        self._previous_busy_seconds = busy_seconds
+        self._previous_handled_count = handled_count
 
 
 def should_resubscribe(prefetch: int, desired_prefetch: int, max_prefetch: int, service_time_seconds: float) -> bool:

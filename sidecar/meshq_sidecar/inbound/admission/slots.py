@@ -6,14 +6,14 @@ from collections import deque
 from collections.abc import Callable, Sized
 
 StartNextRequestCallback = Callable[[], bool]
-"""Callback that starts one queued request. It returns False if none can start now."""
+"""Callback that starts one waiting request. It returns False if none can start now."""
 
 
 class ConcurrencyLimiter:
-    """Limits the number of concurrent requests to the app, across all queues.
+    """Limits the number of concurrent requests to the app. Each such request occupies one *slot*.
 
-    Each waiting line registers once with `add_source`. Free slots are offered to the lines round-robin, so that neither
-    request-reply calls nor durable messages can starve the other.
+    Request-reply calls and durable messages are the two *sources* of requests. Each has its own waiting lines, and
+    registers once with `add_source`. Free slots are offered to the sources round-robin, so that neither can starve.
 
     Args:
         limit: Maximum number of requests that await their response.
@@ -24,12 +24,12 @@ class ConcurrencyLimiter:
         self._limit = min(limit, max_open)
         self.max_open = max_open
         self.open_streams = 0
-        """The number of streamed responses, which count only toward `max_open`. `set_limit` applies it."""
+        """The number of streamed responses, which count only toward `max_open`. Call `set_limit` after a change."""
         self.in_flight = 0
         self.became_busy_event = asyncio.Event()
         """Set when `in_flight` rises from zero. The task that waits for the event clears it."""
         self._request_sources: deque[tuple[StartNextRequestCallback, tuple[Sized, ...]]] = deque()
-        self._queues: list[Sized] = []
+        self._all_lines: list[Sized] = []
         self._dispatching = False
 
     def set_limit(self, limit: int) -> None:
@@ -45,33 +45,35 @@ class ConcurrencyLimiter:
     def has_capacity(self) -> bool:
         return self.in_flight < self._limit
 
-    def add_source(self, start_next_request: StartNextRequestCallback, *queues: Sized) -> None:
-        """Register a source of requests. `start_next_request` is called only while one of its `queues` is not empty."""
-        self._request_sources.append((start_next_request, queues))
-        self._queues += queues
+    def add_source(self, start_next_request: StartNextRequestCallback, *lines: Sized) -> None:
+        """Register a source of requests. `start_next_request` is called only while one of its `lines` is not empty."""
+        self._request_sources.append((start_next_request, lines))
+        self._all_lines += lines
 
     def acquire(self) -> None:
+        """Occupy a slot, even beyond the limit. This never waits."""
         if not self.in_flight:
             self.became_busy_event.set()
         self.in_flight += 1
 
     def release(self) -> None:
+        """Free a slot. Call `dispatch` to pass it on."""
         self.in_flight -= 1
 
     def dispatch(self) -> None:
-        """Start queued requests until the limit is reached.
+        """Start waiting requests until the limit is reached.
 
         A request can complete synchronously and call this method again. Such a nested call does nothing.
         """
-        if self._dispatching or not any(self._queues):
+        if self._dispatching or not any(self._all_lines):
             return
         self._dispatching = True
         try:
             idle_source_count = 0
             while self.in_flight < self._limit and idle_source_count < len(self._request_sources):
-                start_next_request, queues = self._request_sources[0]
+                start_next_request, lines = self._request_sources[0]
                 self._request_sources.rotate(-1)
-                if any(queues) and start_next_request():
+                if any(lines) and start_next_request():
                     idle_source_count = 0
                 else:
                     idle_source_count += 1

@@ -17,7 +17,7 @@ class InboundCall:
     """The call's slot at the app, or its position in the line for a slot."""
     lease: Lease
     """Holds the AMQP delivery, and can abort the request to the app."""
-    may_finish: bool = False
+    outlives_caller: bool = False
     """Whether the running call outlasts its caller, so that a retry with its idempotency key gets the response."""
     started_at: float | None = None
     """When the app received the call, in monotonic seconds."""
@@ -28,7 +28,7 @@ class InboundCall:
     idle_since: float | None = None
     """When a gRPC stream gave up its slot before its response had begun, in monotonic seconds."""
     is_streaming: bool = False
-    app_body: BodyStream | None = None
+    response_stream: BodyStream | None = None
     """The app's streamed response, which may outlast the call's stream while it is recorded."""
 
     @property
@@ -40,7 +40,7 @@ class InboundCall:
         self.interrupt(CancelRequest())
         # `interrupt` ignores a call that has started or is already interrupted, but a cancellation always applies.
         self.interruption = CancelRequest()
-        if not self.may_finish:
+        if not self.outlives_caller:
             self.lease.abort()
 
     def interrupt(self, decision: CancelRequest | Release) -> None:

@@ -41,7 +41,7 @@ class DeduplicateCalls:
     def __call__(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         if message.call is None or not message.request.has_idempotency_key:
             return inner(message)
-        message.call.may_finish = True
+        message.call.outlives_caller = True
         if should_deduplicate(message.request):
             return self._run_once(inner, message)
         return self._run_without_storing(inner, message)
@@ -50,7 +50,7 @@ class DeduplicateCalls:
         """Run a call whose key is not deduplicated. The app may still finish its response after the caller has left."""
         attempt = await inner(message)
         # Nothing is stored. The recorder only keeps reading the app's stream if the caller disconnects.
-        self._try_record(message, attempt, max_bytes=0, store=noop)
+        self._try_record_stream(message, attempt, max_bytes=0, store=noop)
         return attempt
 
     async def _run_once(self, inner: Serve, message: Message) -> Attempt:
@@ -59,15 +59,15 @@ class DeduplicateCalls:
         upload = message.body_stream
         assert message.call is not None
         claiming = guard.claim(request, message.source.topic, message.sender.idempotency_scope)
-        claim = await message.call.place.keep_during(claiming)
-        if isinstance(claim, Problem):
-            raise ProblemError(claim)
-        if isinstance(claim, StoredResponse):
+        result = await message.call.place.keep_during(claiming)  # a long wait frees the call's slot at the app
+        if isinstance(result, Problem):
+            raise ProblemError(result)
+        if isinstance(result, StoredResponse):
             message.call.place.leave()  # a duplicate needs no slot at the app
-            return await self._repeat_response(message, claim)
-        if claim.retry_state:
-            message = replace(message, request=replace(request, retry_state=claim.retry_state))
-        token = claim.token
+            return await self._repeat_response(message, result)
+        if result.retry_state:
+            message = replace(message, request=replace(request, retry_state=result.retry_state))
+        token = result.token
         delivery = message.lease.delivery
         try:
             attempt = await inner(message)
@@ -78,13 +78,13 @@ class DeduplicateCalls:
         def store(outcome: Outcome) -> Awaitable[None]:
             return guard.complete(token, _add_digest(outcome, upload), delivery)
 
-        if attempt.outcome is None or attempt.outcome.status is None:
+        if attempt.outcome is None or attempt.outcome.status is None:  # the app was not called, or has not responded
             guard.release(token)
-        elif not self._try_record(message, attempt, self._context.policy.max_body_bytes, store):
+        elif not self._try_record_stream(message, attempt, self._context.policy.max_body_bytes, store):
             await store(attempt.outcome)  # before the reply, so that a retry finds it
         return attempt
 
-    def _try_record(
+    def _try_record_stream(
         self, message: Message, attempt: Attempt, max_bytes: int, store: Callable[[Outcome], object]
     ) -> bool:
         """Record a successful streamed response while it is forwarded. Return False for any other outcome."""

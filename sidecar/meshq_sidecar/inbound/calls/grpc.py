@@ -30,17 +30,17 @@ async def run_grpc_call(context: InboundContext, inner: Serve, message: Message,
     timeout_ms = parse_timeout_ms(request.headers)
     if remaining_ms is not None and timeout_ms and timeout_ms <= MAX_TIMEOUT_MS:
         headers = [(name, value) for name, value in request.headers if name != b"grpc-timeout"]
-        headers.append((b"grpc-timeout", b"%dm" % remaining_ms))
+        headers.append((b"grpc-timeout", b"%dm" % remaining_ms))  # "m" is gRPC's unit for milliseconds
         message = replace(message, request=replace(request, headers=headers))
     # A wrong guess exceeds the concurrency limit, so guess only if the app has not asked for that limit.
     may_be_watch = context.admission.is_default_call_limit and timeout_ms is None
     if call is None or (upload is None and not may_be_watch):
         return await inner(message)
-    watcher = context.tasks.start(_free_slot_when_idle(context, call, upload, message.source.topic), "watch a stream")
+    idle_task = context.tasks.start(_free_slot_when_idle(context, call, upload, message.source.topic), "watch a stream")
     try:
         attempt = await inner(message)
     finally:
-        watcher.cancel()
+        idle_task.cancel()
     if call.idle_since is not None and attempt.started_at is not None:
         attempt.duration_seconds = call.idle_since - attempt.started_at
     return attempt
@@ -58,12 +58,12 @@ async def _free_slot_when_idle(
     elif not await _wait_until_idle(upload):
         return
     call.idle_since = context.clock.monotonic()
-    context.add_open_streams(topic, count=1)
+    context.add_open_stream(topic)
     call.place.leave()
     try:
         await asyncio.Event().wait()
     finally:
-        context.add_open_streams(topic, count=-1)
+        context.remove_open_stream(topic)
 
 
 async def _wait_until_idle(upload: BodyStream) -> bool:

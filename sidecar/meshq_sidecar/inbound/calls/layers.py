@@ -115,14 +115,14 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
         if isinstance(response, HttpResponse):
             context.admission.memory.reserve_response(message.lease.delivery, response)
             if response.stream is not None:
-                call.app_body = response.stream
+                call.response_stream = response.stream
                 _count_as_open_stream(context, message.source.topic, response.stream)
         return attempt
 
 
 def _count_as_open_stream(context: InboundContext, topic: str, body: BodyStream) -> None:
-    context.add_open_streams(topic, count=1)
-    body.add_done_callback(lambda _: context.add_open_streams(topic, count=-1))
+    context.add_open_stream(topic)
+    body.add_done_callback(lambda _: context.remove_open_stream(topic))
 
 
 class IsolatePoisonRequests:
@@ -156,7 +156,7 @@ class IsolatePoisonRequests:
         if isinstance(outcome, HttpResponse):
             self._detector.record_response(message.request)
         elif isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.CONNECTION_BROKEN:
-            in_flight = self._context.app_client.last_crash.in_flight_count
+            in_flight = self._context.app_client.last_reset_burst.in_flight_count
             self._context.tasks.start(self._record_if_crash(message.request, in_flight), "check the app")
         return attempt
 

@@ -25,7 +25,7 @@ class _Offer:
     """How many waiting calls the caller has reported since the last offer."""
     places: list[Place] = field(default_factory=list)
     """The places that are being held for the caller."""
-    is_answered: asyncio.Event = field(default_factory=asyncio.Event)
+    answer_event: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class RoomOffers:
@@ -41,30 +41,30 @@ class RoomOffers:
     def on_waiting(self, reply_to: str, waiting_count: int) -> None:
         if (offer := self._offers.get(reply_to)) is not None:
             offer.waiting_count = waiting_count
-            offer.is_answered.set()
+            offer.answer_event.set()
         elif waiting_count and len(self._offers) < MAX_WAITING_CALLERS:
             offer = _Offer(waiting_count)
             self._offers[reply_to] = offer
-            self.tasks.start(self._serve(reply_to, offer), "offer room to a caller")
+            self.tasks.start(self._make_offers(reply_to, offer), "offer room to a caller")
 
     def take_place(self, reply_to: str) -> Place | None:
         """Return a place that is being held for this caller."""
         offer = self._offers.get(reply_to)
         return offer.places.pop(0) if offer is not None and offer.places else None
 
-    async def _serve(self, reply_to: str, offer: _Offer) -> None:
+    async def _make_offers(self, reply_to: str, offer: _Offer) -> None:
         """Wait for room, offer it, and free the places that the caller has not used, while it reports waiting calls."""
         while offer.waiting_count:
             first_place = Place(self._line)
             await self._line.reserve(first_place, timeout=None)
-            count = min(offer.waiting_count, MAX_CALL_PREFETCH, 1 + max(0, self._line.room))
+            offered_count = min(offer.waiting_count, MAX_CALL_PREFETCH, 1 + self._line.room)  # 1 for `first_place`
             offer.waiting_count = 0
             offer.places = [first_place]
-            if count > 0 and self._line.is_open:
-                offer.places += [self._line.enter() for _ in range(count - 1)]
-                offer.is_answered.clear()
-                self._holder.send_room(reply_to, count)
-                await wait_for_event(offer.is_answered, MAX_UNUSED_SECONDS)
+            if offered_count > 0 and self._line.is_open:
+                offer.places += [self._line.enter() for _ in range(offered_count - 1)]
+                offer.answer_event.clear()
+                self._holder.send_room(reply_to, offered_count)
+                await wait_for_event(offer.answer_event, MAX_UNUSED_SECONDS)
             while offer.places:
                 offer.places.pop().leave()
         del self._offers[reply_to]

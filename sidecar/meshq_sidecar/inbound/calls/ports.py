@@ -14,12 +14,13 @@ from meshq.core.http import FailureKind, RequestFailure
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
-TABLE_DELAY_SECONDS = 1.0
-"""How much later than the caller this sidecar may receive the capture table that lists a new port."""
+PORT_PROPAGATION_SECONDS = 1.0
+"""How much later than the caller this sidecar may learn that a Service exposes a new port."""
 
 
 def check_port(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
-    return _deliver(context, inner, message) if message.request.call.target_port else inner(message)
+    is_captured = message.request.call.target_port != ""
+    return _deliver(context, inner, message) if is_captured else inner(message)
 
 
 async def _deliver(context: InboundContext, inner: Serve, message: Message) -> Attempt:
@@ -30,7 +31,7 @@ async def _deliver(context: InboundContext, inner: Serve, message: Message) -> A
     port = message.request.call.target_port
     assert message.call is not None
     if not context.is_port_exposed(port):
-        await asyncio.sleep(TABLE_DELAY_SECONDS)
+        await asyncio.sleep(PORT_PROPAGATION_SECONDS)
         if not context.is_port_exposed(port):
             raise problem_error(Code.MISDIRECTED, f"no captured Service leads to port {port} of this pod")
         if message.call.is_interrupted:

@@ -24,7 +24,7 @@ class CallQueue:
         broker: The broker to consume from.
         queue: The name of the queue.
         line: Decides whether there is room.
-        has_share: Returns False if a split gives this instance no calls.
+        has_share: Returns False if a traffic split gives this instance no calls.
         receive: Called with each delivery and its place, or None if it must be requeued.
     """
 
@@ -43,11 +43,11 @@ class CallQueue:
         self._receive = receive
         self._subscription: ConsumerHandle | None = None
         self._prefetch = 0
-        self._is_full = False
+        self._is_stopped_for_room = False
         """Whether a call has found no room, so that the queue is not consumed until there is some."""
         self._reserved_places: deque[Place] = deque()
-        """The places of the calls that a backlog is expected to deliver. Direct calls and jobs would take their room."""
-        self.unacked_count = 0
+        """The places of the calls that a backlog is expected to deliver. Other calls and jobs would take their room."""
+        self.delayed_ack_count = 0
         """The number of obsolete copies that the broker still counts as in flight."""
         self._tasks = BackgroundTasks()
 
@@ -61,7 +61,7 @@ class CallQueue:
 
     def reconcile(self) -> None:
         """Subscribe, resubscribe or unsubscribe, so that the prefetch follows the room in the line."""
-        prefetch = 0 if self._is_full or not self._has_share() else self._line.prefetch
+        prefetch = 0 if self._is_stopped_for_room or not self._has_share() else self._line.prefetch
         if not prefetch or prefetch >= 2 * self._prefetch:  # a smaller change is not worth a new subscription
             self._unsubscribe()
         if prefetch and self._subscription is None:
@@ -73,41 +73,40 @@ class CallQueue:
         if self._subscription is None or (self._line.has_room and not has_backlog):
             delivery.ack()
         else:
-            self.unacked_count += 1
-            self._tasks.start(self._ask_for_next_call(delivery, has_backlog), "ask for the next call")
+            self.delayed_ack_count += 1
+            self._tasks.start(self._acknowledge_when_room(delivery, has_backlog), "ask for the next call")
 
     def _on_delivery(self, delivery: Delivery) -> None:
         place = None
         if self._subscription is not None:  # otherwise the call was in transit when the consumer was cancelled
             place = self._reserved_places.popleft() if self._reserved_places else self._line.try_enter_from_queue()
-            if place is None:  # direct calls or jobs occupy the app, which the broker does not know
+            if place is None:  # jobs, or calls that bypass the queue, occupy the app, which the broker does not know
                 self._stop_until_there_is_room()
         self._receive(delivery, place)
 
     def _stop_until_there_is_room(self) -> None:
         self._unsubscribe()
-        if not self._is_full:
-            self._is_full = True
-            self._tasks.start(self._ask_for_next_call(delivery=None, has_backlog=True), "resume consuming calls")
+        if not self._is_stopped_for_room:
+            self._is_stopped_for_room = True
+            self._tasks.start(self._resume_when_room(), "resume consuming calls")
 
-    async def _ask_for_next_call(self, delivery: Delivery | None, has_backlog: bool) -> None:
-        """Wait for room, and then let the broker deliver another call.
-
-        Args:
-            delivery: The copy whose acknowledgement was put off. None if the consumer was cancelled for lack of room,
-                and must subscribe again.
-            has_backlog: Whether to keep the free place briefly for the call that is expected next.
-        """
+    async def _acknowledge_when_room(self, delivery: Delivery, has_backlog: bool) -> None:
+        """Acknowledge a copy once there is room, or else in time to avoid the broker's consumer timeout."""
         place = Place(self._line)
         has_room = await self._line.reserve(place, MAX_UNSTARTED_SECONDS)
-        if delivery is None:
-            self._is_full = False
-        else:
-            self.unacked_count -= 1
-            delivery.ack()
-            delivery = None  # frees its share of the memory budget
-        # After a long wait, the copy was acknowledged only to avoid the broker's consumer timeout. Unsubscribe, because
-        # the next call would still find no room.
+        self.delayed_ack_count -= 1
+        delivery.ack()
+        del delivery  # frees its share of the memory budget
+        await self._prepare_for_next_call(place, has_room, has_backlog)
+
+    async def _resume_when_room(self) -> None:
+        place = Place(self._line)
+        has_room = await self._line.reserve(place, MAX_UNSTARTED_SECONDS)
+        self._is_stopped_for_room = False
+        await self._prepare_for_next_call(place, has_room, has_backlog=True)
+
+    async def _prepare_for_next_call(self, place: Place, has_room: bool, has_backlog: bool) -> None:
+        """Consume the queue only if the wait for room has succeeded, and keep `place` if a call is expected."""
         if not has_room:
             self._stop_until_there_is_room()
         elif self._subscription is None:

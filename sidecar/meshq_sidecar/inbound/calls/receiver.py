@@ -84,8 +84,8 @@ class CallReceiver:
         self._served_by = str(context.identity)
         self.holder = holder
         self._offers = RoomOffers(self._line, holder)
-        self._serve = serve
-        self._calls: dict[InboundCall, Message] = {}
+        self._run_layers = serve
+        self._messages: dict[InboundCall, Message] = {}
         """Long-running coroutines look a message up here instead of keeping it, so that `_stream` can free its body."""
         self._tasks = BackgroundTasks()
         sources = [QueueSource(topology.call_queue(topic), topic, holds_calls=True) for topic in topics]
@@ -116,7 +116,7 @@ class CallReceiver:
             queue.acknowledge(call.lease.delivery, has_backlog)
             decision = await self._serve_held(call, hold)
             if isinstance(decision, Release):
-                self._context.counters.record_requeue(self._calls[call].source.topic)
+                self._context.counters.record_requeue(self._messages[call].source.topic)
         except ClaimFailedError:
             call.lease.delivery.requeue()
         finally:
@@ -124,7 +124,7 @@ class CallReceiver:
 
     async def _settle_unclaimed(self, call: InboundCall, queue: CallQueue, has_backlog: bool) -> None:
         """Serve a queued call that has no caller to ask, and drop any other copy that has got no grant."""
-        message = self._calls[call]
+        message = self._messages[call]
         if message.request.mirrored:  # it may be lost, and must not hold up the real calls behind it
             queue.acknowledge(message.lease.delivery, has_backlog)
             await self._serve_without_caller(message)
@@ -141,12 +141,12 @@ class CallReceiver:
             self._forget(call)
 
     def _forget(self, call: InboundCall) -> None:
-        del self._calls[call]
+        del self._messages[call]
         call.place.leave()
 
     async def _claim(self, call: InboundCall) -> Hold | None:
         """Return the appointment for a queued copy, or None if there is none or the call has no caller to ask."""
-        message = self._calls[call]
+        message = self._messages[call]
         request = message.request
         delivery = message.lease.delivery
         if not request.call.needs_grant:
@@ -175,12 +175,12 @@ class CallReceiver:
 
     async def _serve_held(self, call: InboundCall, hold: Hold) -> CallDecision:
         """Pass the call to the app, and reply to its caller."""
-        hold.is_open_ended = self._calls[call].request.is_open_ended
-        upload = self._open_upload(self._calls[call].request, hold)
+        hold.is_open_ended = self._messages[call].request.is_open_ended
+        upload = self._open_upload(self._messages[call].request, hold)
         try:
             if upload is not None:
-                self._calls[call] = replace(self._calls[call], body_stream=upload)
-            decision, served_by = self._count_decision(await self._serve(self._calls[call]))
+                self._messages[call] = replace(self._messages[call], body_stream=upload)
+            decision, served_by = self._count_decision(await self._run_layers(self._messages[call]))
             call.place.leave()
             needs_stream = isinstance(decision, HttpResponse) and self._needs_stream(call, decision)
             if needs_stream or hold.stream is not None:
@@ -188,7 +188,7 @@ class CallReceiver:
             elif isinstance(decision, Release):
                 self.holder.release(hold, decision.reason, decision.crash_count)
             elif isinstance(decision, (HttpResponse, Problem)):
-                message = self._calls[call]
+                message = self._messages[call]
                 self.holder.reply(hold, self._encode_reply(message.request, decision, served_by), message.lease)
             elif not isinstance(decision, CancelRequest):  # it has expired, which its caller may not know yet
                 self.holder.release(hold, ReleaseReason.LOST)
@@ -200,13 +200,13 @@ class CallReceiver:
 
     async def _stream(self, call: InboundCall, hold: Hold, decision: CallDecision, served_by: str) -> None:
         """Send the response or the error over the call's stream, and wait until the stream has ended."""
-        request = replace(self._calls[call].request, body=None)
-        topic = self._calls[call].source.topic
+        request = replace(self._messages[call].request, body=None)
+        topic = self._messages[call].source.topic
         call.is_streaming = True
         if isinstance(decision, HttpResponse) and decision.stream is not None:
             # A stream can last for hours, so free the request's body and its share of the memory budget.
             call.lease = Lease(_NO_DELIVERY)
-            self._calls[call] = replace(self._calls[call], request=request, lease=call.lease)
+            self._messages[call] = replace(self._messages[call], request=request, lease=call.lease)
         head: Response | ErrorReply
         if isinstance(decision, HttpResponse):
             head = self._build_response(request, decision._replace(body=b"", trailers=()), served_by)
@@ -216,8 +216,8 @@ class CallReceiver:
             head = ErrorReply.from_problem(request.id, problem, self._served_by)
             body = BodyStream.from_bytes(body=b"")
         await self.holder.stream(hold, head, body)
-        if call.app_body is not None:
-            await wait_until_done(call.app_body)
+        if call.response_stream is not None:
+            await wait_until_done(call.response_stream)
         summary = self.holder.open_stream(hold).summary
         self._context.journal.record_stream(request.id, topic, summary)
         if self._context.tracer is not None:
@@ -228,7 +228,7 @@ class CallReceiver:
         decision: CallDecision = _MAY_HAVE_STARTED
         served_by = ""
         if not message.lease.delivery.redelivered or is_safe_to_retry(message.request):
-            decision, served_by = self._count_decision(await self._serve(message))
+            decision, served_by = self._count_decision(await self._run_layers(message))
         if isinstance(decision, Release):
             if self._try_republish(message, decision):
                 return
@@ -278,13 +278,13 @@ class CallReceiver:
                     self.holder.on_frame(frame, origin)
                 case frames.Ping():
                     self.holder.on_ping(origin.reply_to)
-                case frames.Waiting() if origin.reply_to and not self._context.policy.check_caller(sender):
+                case frames.Waiting() if origin.reply_to and self._context.policy.check_caller(sender) is None:
                     self._offers.on_waiting(origin.reply_to, frame.count)
 
     def _on_direct_calls(
         self, source: QueueSource, requests: list[tuple[Request, Selector | None]], delivery: Delivery
     ) -> None:
-        has_memory = self._line.is_open and self._context.admission.memory.try_reserve(delivery)
+        can_accept = self._line.is_open and self._context.admission.memory.try_reserve(delivery)
         for request, selector in requests:
             call = InboundCall(Place(self._line), Lease(delivery))
             message = self._build_message(source, request, selector, delivery, call)
@@ -292,14 +292,14 @@ class CallReceiver:
             hold = self.holder.accept(origin, request, call.cancel)
             if hold is None:
                 continue
-            offered_place = self._offers.take_place(message.reply_to) if has_memory else None
+            offered_place = self._offers.take_place(message.reply_to) if can_accept else None
             if offered_place is not None:
                 call.place = offered_place
-            elif not (has_memory and self._line.has_room):
+            elif not (can_accept and self._line.has_room):
                 self.holder.release(hold, ReleaseReason.NOT_READY)
                 continue
             self._line.add(call.place)
-            self._calls[call] = message
+            self._messages[call] = message
             self._context.counters.record_fast_path_call(source.topic)
             self._tasks.start(self._serve_direct(call, hold), "serve a call")
 
@@ -322,7 +322,7 @@ class CallReceiver:
             self._requeue(message)
             return
         sent_ms = request.call.sent_ms or get_sent_ms(request)
-        self._calls[call] = message
+        self._messages[call] = message
         has_backlog = sent_ms is not None and self._clock.mesh_ms() - sent_ms >= LOOKAHEAD_SECONDS * 1000
         self._tasks.start(self._serve_queued(call, self._queues[source.topic], has_backlog), "serve a call")
 
@@ -427,7 +427,7 @@ class CallReceiver:
     def _needs_stream(self, call: InboundCall, response: HttpResponse) -> bool:
         if response.stream is not None:
             return True
-        message = self._calls[call]
+        message = self._messages[call]
         if not message.accepts_stream:
             return False
         has_http1_trailers = bool(response.trailers) and not message.request.protocol
@@ -458,7 +458,7 @@ class CallReceiver:
         for queue in self._queues.values():
             queue.reconcile()
         if self._context.admission.stop_reason:
-            for call in self._calls:
+            for call in self._messages:
                 call.interrupt(NOT_READY)
 
     @property
@@ -466,22 +466,21 @@ class CallReceiver:
         return sum(queue.is_subscribed for queue in self._queues.values())
 
     def list_calls(self) -> Iterator[tuple[InboundCall, Message]]:
-        return iter(self._calls.items())
+        return iter(self._messages.items())
 
-    def count_uncounted(self, topic: str) -> int:
-        """Return how many more of the topic's calls await their response than the broker counts as in flight.
-
-        The result is negative if the broker counts more, because acknowledgements are being put off.
-        """
-        held = [
+    def count_pending_calls(self, topic: str) -> int:
+        """Count the calls that await the app's response. The broker itself counts those from external clients."""
+        calls = [
             call
-            for call, message in self._calls.items()
+            for call, message in self._messages.items()
             if message.source.topic == topic and not _is_external(message.request)
         ]
+        return sum(call.response_stream is None and call.idle_since is None for call in calls)
+
+    def count_delayed_acks(self, topic: str) -> int:
+        """Count the queued copies that stay unacknowledged until the app has room for another call."""
         queue = self._queues.get(topic)
-        awaiting_count = sum(call.app_body is None and call.idle_since is None for call in held)
-        unacked_count = 0 if queue is None else queue.unacked_count
-        return awaiting_count - unacked_count
+        return 0 if queue is None else queue.delayed_ack_count
 
     @property
     def is_idle(self) -> bool:

@@ -29,26 +29,26 @@ class ResponseRecorder:
     ) -> None:
         assert response.stream is not None
         self._response = response
-        self._source = response.stream
+        self._app_body = response.stream
         self._max_bytes = max_bytes
         self._budget = budget
         self._grace_seconds = grace_seconds
         self._on_done = on_done
-        self._recording = bytearray() if (self._source.length or 0) <= max_bytes else None
+        self._recording = bytearray() if (self._app_body.length or 0) <= max_bytes else None
         """The body so far; None if only the status is recorded."""
         self._grace_timer: asyncio.TimerHandle | None = None
-        self.forwarded_body = BodyStream(self._source.length)
+        self.forwarded_body = BodyStream(self._app_body.length)
         self.forwarded_body.on_writable = self._forward
         self.forwarded_body.on_cancel = self._on_caller_gone
-        self._source.start(self._forward)
+        self._app_body.start(self._forward)
 
     def _forward(self) -> None:
         """Move the available data at the caller's pace or, once the caller has left, only into the recording."""
-        source = self._source
+        app_body = self._app_body
         forwarded_body = self.forwarded_body
-        while source.outcome is None and (forwarded_body.is_writable or forwarded_body.is_closed):
-            data = source.read()
-            is_last = source.outcome is not None
+        while app_body.outcome is None and (forwarded_body.is_writable or forwarded_body.is_closed):
+            data = app_body.read()
+            is_last = app_body.outcome is not None
             self._record(data)
             forwarded_body.write(data)
             if is_last:
@@ -62,7 +62,7 @@ class ResponseRecorder:
         if len(self._recording) + len(data) > self._max_bytes or not self._budget.has_capacity(len(data)):
             self._take_recording()  # discards the body so far: only the status will be stored
         else:
-            self._budget.reserve(len(data), "")
+            self._budget.reserve(len(data), client="")
             self._recording += data
 
     def _take_recording(self) -> bytearray | None:
@@ -70,7 +70,7 @@ class ResponseRecorder:
         recording = self._recording
         self._recording = None
         if recording:
-            self._budget.release(len(recording), "")
+            self._budget.release(len(recording), client="")
         return recording
 
     def _on_caller_gone(self) -> None:
@@ -78,7 +78,7 @@ class ResponseRecorder:
         self._forward()
 
     def _on_grace_expired(self) -> None:
-        self._source.cancel()
+        self._app_body.cancel()
         self._finish()
 
     def _finish(self) -> None:
@@ -86,14 +86,16 @@ class ResponseRecorder:
             self._grace_timer.cancel()
         recording = self._take_recording()
         response = self._response
-        if self._source.outcome is not StreamOutcome.COMPLETED:
+        if self._app_body.outcome is not StreamOutcome.COMPLETED:
             self._on_done(RequestFailure(FailureKind.CONNECTION_BROKEN, "the response is incomplete"))
-            self.forwarded_body.abort(self._source.error)
+            self.forwarded_body.abort(self._app_body.error)
             return
-        whole = HttpResponse(response.status, response.headers, bytes(recording or b""), trailers=self._source.trailers)
+        buffered_response = HttpResponse(
+            response.status, response.headers, bytes(recording or b""), trailers=self._app_body.trailers
+        )
         if recording is None:
             detail = "the response is too large to store"
-            self._on_done(RequestFailure(FailureKind.TOO_LARGE, detail, whole.effective_status))
+            self._on_done(RequestFailure(FailureKind.TOO_LARGE, detail, buffered_response.effective_status))
         else:
-            self._on_done(whole)
-        self.forwarded_body.end(self._source.trailers)
+            self._on_done(buffered_response)
+        self.forwarded_body.end(self._app_body.trailers)

@@ -16,13 +16,14 @@ from meshq_sidecar.inbound.message import Attempt, Message, Serve, end_early
 async def admit(context: InboundContext, inner: Serve, message: Message) -> Attempt:
     """Wait for a slot at the app, and hold it during the attempt."""
     with context.admission.request_slot(message) as slot:
-        if slot.decided is not None:
-            await slot.decided
-        if not message.lease.delivery.can_settle:  # the broker may have given the message to another instance
+        if slot.waiter is not None:  # the message is in the waiting line
+            await slot.waiter
+        is_disconnected = not message.lease.delivery.can_settle
+        if is_disconnected:  # the broker may have given the message to another instance
             return Attempt(message.request, Requeue())
-        # Only a callback gets here, because the results queue is consumed even while the app takes no messages. The
-        # consumers of other queues cancel and requeue their waiting messages.
         if not slot.is_granted:
+            # Only a callback with a job's result gets here, because its queue is consumed even while the app takes no
+            # messages. The consumers of other queues cancel and requeue their waiting messages.
             raise problem_error(Code.UNAVAILABLE, "the app is not taking messages")
         attempt = await inner(message)
         slot.outcome = attempt.outcome

@@ -1,7 +1,7 @@
 """The receiver's side of the claim check (docs/internals/claim-check.md).
 
 A body that is too large for the broker is in an object store, and the message carries only a `BlobRef`. The sender
-chooses that reference, so `_authorize` checks it: a forged one could read or delete another message's body.
+chooses that reference, so it is checked: a forged one could read or delete another message's body.
 
 Before a finished job's body is deleted, a *mark* is written to Redis. If a body is missing later, the mark tells a
 duplicate, which is dropped, from a lost body, whose message is dead-lettered.
@@ -41,7 +41,7 @@ from meshq_sidecar.inbound.message import Attempt, Message, Serve
 logger = logging.getLogger(__name__)
 
 FINISHED_TTL_SECONDS = RetentionLimits().unfinished_job_ttl
-"""How long a call whose body was deleted stays marked as finished. It exceeds the longest delay plus all retries."""
+"""How long a job whose body was deleted stays marked as finished. It exceeds the longest delay plus all retries."""
 _BODY_FAILURE = RequestFailure(FailureKind.CANCELLED, "the stored body could not be read")
 
 
@@ -61,7 +61,7 @@ class StoredBodies:
         self._max_body = context.policy.max_body_bytes
         self._max_stream_body = max_stream_body
         self._claim_check = claim_check
-        self._store = context.store
+        self._mark_store = context.store
         self._is_object_store_unavailable = False
 
     async def delete_when_finished(self, inner: Serve, message: Message) -> Attempt:
@@ -71,16 +71,16 @@ class StoredBodies:
         if request.blob is None or request.mirrored:
             return attempt
         if isinstance(attempt.decision, Completion | CancelRequest):
-            key = self._authorize(message, request.blob)
+            key = self._get_authorized_key(message, request.blob)
             if key is not None and key.kind != BlobKind.EVENT:
                 self._claim_check.start_cleanup(self._mark_and_delete(key))
         return attempt
 
     async def _mark_and_delete(self, key: BlobKey) -> None:
-        """Mark the message as finished, and delete its body. The mark is stored as an offset, whose value is unused."""
+        """Mark the message as finished, and delete its body. `put_offset` stores any integer; this one is unused."""
         # If the mark cannot be written, the body must stay for a possible duplicate. `BlobSweeper` deletes it later.
         with suppress(StoreUnavailableError):
-            await self._store.put_offset(self._get_mark_name(key), offset=1, ttl_seconds=FINISHED_TTL_SECONDS)
+            await self._mark_store.put_offset(self._get_mark_name(key), offset=1, ttl_seconds=FINISHED_TTL_SECONDS)
             # The job's status URL or a mirrored copy may still need these bodies.
             if key.kind == BlobKind.RESULT or key.token.endswith(MIRRORED_SUFFIX):
                 self._claim_check.delete_later(str(key))
@@ -90,17 +90,17 @@ class StoredBodies:
     def _get_mark_name(self, key: BlobKey) -> str:
         return f"attempts:meshq.{self._service}.finished:{key}"  # a prefix that the service's Redis user may write
 
-    def _authorize(self, message: Message, ref: BlobRef) -> BlobKey | None:
+    def _get_authorized_key(self, message: Message, ref: BlobRef) -> BlobKey | None:
         """Return the key in `ref` if it belongs to the message, otherwise None."""
         request = message.request
         key = BlobKey.parse(ref.key)
         sender = message.sender.verified_name if self._verifies_callers else message.sender.name
-        if message.source.holds_results:  # the id of a callback extends that of its call
-            call_id, _, _ = request.id.rpartition("-")
-            is_own = key.belongs_to(sender, BlobKind.RESULT, self._service, call_id)
+        if message.source.holds_results:  # a callback's ID is "<job ID>-<suffix>"
+            job_id, _, _ = request.id.rpartition("-")
+            is_own = key.belongs_to(sender, BlobKind.RESULT, self._service, job_id)
         elif message.source.holds_jobs:  # a mirrored copy has an id of its own
-            call_id = key.message_id if request.mirrored else request.id
-            is_own = key.belongs_to(sender, BlobKind.CALL, self._service, call_id)
+            job_id = key.message_id if request.mirrored else request.id
+            is_own = key.belongs_to(sender, BlobKind.CALL, self._service, job_id)
         else:
             is_own = key.belongs_to(sender, BlobKind.EVENT, request.event, request.id)
         return key if is_own else None
@@ -114,7 +114,7 @@ class StoredBodies:
 
     async def _stream_body(self, inner: Serve, message: Message, ref: BlobRef) -> Attempt:
         failure = Attempt(message.request, outcome=_BODY_FAILURE, started_at=self._clock.monotonic())
-        if self._authorize(message, ref) is None:
+        if self._get_authorized_key(message, ref) is None:
             failure.decision = SendToDeadLetters(dead_letters.BODY_DENIED, str(BlobDeniedError()))
             return failure
         if ref.size > self._max_stream_body:
@@ -148,7 +148,7 @@ class StoredBodies:
             self._is_object_store_unavailable = True
             return deferral
         try:
-            finished_mark = await self._store.get_offset(self._get_mark_name(BlobKey.parse(ref.key)))
+            finished_mark = await self._mark_store.get_offset(self._get_mark_name(BlobKey.parse(ref.key)))
         except StoreUnavailableError:
             return deferral
         if finished_mark is None:
@@ -163,9 +163,9 @@ class StoredBodies:
         response = attempt.outcome
         if isinstance(response, HttpResponse) and response.stream is not None:
             message.lease.abort = response.stream.cancel
-            head_at = self._clock.monotonic()
+            headers_received_at = self._clock.monotonic()
             attempt.outcome = await self._read_response(message, attempt, response, response.stream)
-            attempt.duration_seconds += self._clock.monotonic() - head_at
+            attempt.duration_seconds += self._clock.monotonic() - headers_received_at
         return attempt
 
     async def _read_response(

@@ -1,5 +1,7 @@
 """Processes each `Idempotency-Key` once (see `meshq_sidecar.inbound.idempotency`).
 
+The first message claims the key in Redis, runs, and stores its response. A duplicate completes with that response.
+
 This is the layer for jobs and events. A layer is middleware: it passes a `Message` toward the app by calling `inner`,
 and returns the resulting `Attempt`.
 """
@@ -25,28 +27,35 @@ async def _run_once(context: InboundContext, inner: Serve, message: Message) -> 
     guard = context.idempotency_guard
     request = message.request
     source = message.source
-    # Wait until the app has a free slot, because a key that is claimed long before its message can start would block
-    # other instances. Then free the slot at once, so that the wait for the key does not occupy the app. The layer
-    # `admit` takes a slot again.
-    with context.admission.request_slot(message) as slot:
-        if slot.decided is not None:
-            await slot.decided
-    is_long_job = slot.timeout > DEFAULT_APP_TIMEOUT_SECONDS
-    claim = await guard.claim(request, source.topic, message.sender.idempotency_scope, source.subscriber, is_long_job)
-    if isinstance(claim, Problem):
-        raise ProblemError(claim)
-    if isinstance(claim, StoredResponse):
-        context.admission.memory.reserve_response(message.lease.delivery, claim.response)
-        return Attempt(request, Completion(claim.response), served_by=claim.served_by)
-    if claim.retry_state:
-        message = replace(message, request=replace(request, retry_state=claim.retry_state))
+    await _wait_until_app_has_capacity(context, message)
+    # A long job's duplicate is retried later, instead of waiting here for the original to finish.
+    is_long_job = source.get_timeout(request, context.admission.timeouts) > DEFAULT_APP_TIMEOUT_SECONDS
+    result = await guard.claim(request, source.topic, message.sender.idempotency_scope, source.subscriber, is_long_job)
+    if isinstance(result, Problem):
+        raise ProblemError(result)
+    if isinstance(result, StoredResponse):
+        context.admission.memory.reserve_response(message.lease.delivery, result.response)
+        return Attempt(request, Completion(result.response), served_by=result.served_by)
+    if result.retry_state:  # the checkpoint that the app returned from a failed attempt with this key
+        message = replace(message, request=replace(request, retry_state=result.retry_state))
     try:
         attempt = await inner(message)
     except BaseException:
-        guard.release(claim.token)
+        guard.release(result.token)
         raise
-    if attempt.outcome is None or attempt.outcome.status is None:
-        guard.release(claim.token)
-    else:  # stored before the result is sent, so that a resubmission finds it
-        await guard.complete(claim.token, attempt.outcome, message.lease.delivery)
+    if attempt.outcome is None or attempt.outcome.status is None:  # the app was not called, or has not responded
+        guard.release(result.token)
+    else:  # store the response before the sender gets it, so that a resubmission finds it
+        await guard.complete(result.token, attempt.outcome, message.lease.delivery)
     return attempt
+
+
+async def _wait_until_app_has_capacity(context: InboundContext, message: Message) -> None:
+    """Wait in line for one of the app's concurrent requests (a slot), and free it at once.
+
+    A key that is claimed long before its message can start would block other instances. But the slot is not kept,
+    because the wait for the key must not occupy the app. The layer `admit` takes a slot again.
+    """
+    with context.admission.request_slot(message) as slot:
+        if slot.waiter is not None:  # the message is in the waiting line
+            await slot.waiter

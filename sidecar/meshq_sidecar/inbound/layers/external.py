@@ -40,12 +40,12 @@ async def translate(context: InboundContext, message_format: Format, inner: Serv
         return attempt
     # Such a client receives error responses too. But some publishers set `reply_to` without consuming replies, so the
     # retry policy's decision stands unless the reply is delivered.
-    if await _reply(context, message_format, message, request, response):
+    if await _try_reply(context, message_format, message, request, response):
         attempt.decision = Completion(response)
     return attempt
 
 
-async def _reply(
+async def _try_reply(
     context: InboundContext,
     message_format: Format,
     message: Message,
@@ -56,9 +56,9 @@ async def _reply(
     reply = message_format.encode_reply(request, message.lease.delivery.reply_to, response)
     if reply is None:
         return False
-    message.lease.activate()
+    message.lease.activate()  # a pause or a drain must not requeue the message while its reply is published
     outcome = await context.settlement.publish_reply(reply)
     if outcome is PublishOutcome.TOO_LARGE and isinstance(response, HttpResponse):
         problem = response_too_large(len(response.body), context.broker.max_message_bytes or 0)
-        return await _reply(context, message_format, message, request, problem)
+        return await _try_reply(context, message_format, message, request, problem)
     return outcome is PublishOutcome.CONFIRMED

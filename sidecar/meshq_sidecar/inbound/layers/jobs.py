@@ -1,6 +1,6 @@
 """Lets a job's record decide whether it runs (`meshq.core.job_updates.decide_start`), and keeps it up to date.
 
-The broker can deliver several messages for one job, but the job has one *record* in the store. Before an attempt, this
+The broker can deliver several messages for one job, but the job has one *record* in Redis. Before an attempt, this
 process *claims* the record. That makes it the job's *holder* for `LEASE_MS`, and turns the other messages away. A
 *report* is a later write, which renews that lease, gives it up or records the outcome. The record's lease is unrelated
 to `Message.lease`, which wraps the AMQP delivery, and identifies the message here.
@@ -16,6 +16,7 @@ import asyncio
 import logging
 from dataclasses import dataclass
 from secrets import token_hex
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -61,7 +62,16 @@ MAX_CAUSE_BYTES = 100
 MAX_REMEMBERED_WAITS = 1000
 _NO_LEASE = 0
 """The `lease_until_ms` with which a report gives up the record's lease."""
+_NO_STATUS = 0
+"""The `status` of an attempt that has produced no HTTP response."""
 _READ = Read()
+
+
+class ChildKey(NamedTuple):
+    """Identifies a child job."""
+
+    service: str
+    job_id: str
 
 
 @dataclass(slots=True, eq=False)
@@ -71,19 +81,17 @@ class HeldJob:
     message: Message
     task: asyncio.Task[object] | None = None
     """The message's task, while `watch` can handle its interruption."""
-    report: Report | None = None
-    """The latest report, while this message has the record's lease."""
+    lease_report: Report | None = None
+    """The latest report while this message has the record's lease, and otherwise None."""
     final_report: Report | None = None
     """The report that `record_outcome` writes once the result has been confirmed."""
     cancelled_by: str = ""
     is_interrupted: bool = False
     """Whether `task` was cancelled because the job was."""
-    children: dict[tuple[str, str], str] | None = None
-    """The `DurableOptions.submission` of each child that is not known to have finished, by service and ID."""
-    children_task: asyncio.Task[None] | None = None
-    """Waits for the children, until the attempt ends."""
-    cancellation_task: asyncio.Task[None] | None = None
-    """Cancels the children."""
+    unfinished_children: dict[ChildKey, str] | None = None
+    """The `DurableOptions.submission` of each child that is not known to have finished."""
+    wait_for_children_task: asyncio.Task[None] | None = None
+    cancel_children_task: asyncio.Task[None] | None = None
 
 
 class JobTracker:
@@ -97,7 +105,7 @@ class JobTracker:
         self._service = identity.service
         self._version = str(identity.version)
         self._instance = identity.instance
-        self._holder = token_hex(4)
+        self._holder_id = token_hex(4)
         """Identifies this process in the records of the jobs that it has claimed."""
         self._jobs: dict[Lease, HeldJob] = {}
         self._claimed: dict[tuple[str, str], HeldJob] = {}
@@ -106,8 +114,8 @@ class JobTracker:
         """When each redelivered job that was turned away first arrived (monotonic seconds), by its fingerprint."""
         self._tasks = BackgroundTasks()
         self._poller: asyncio.Task[None] | None = None
-        self._updates = BatchedOperation(self._write, MAX_UPDATES_PER_WRITE, self._tasks)
-        self._reads = BatchedOperation(self._write, MAX_UPDATES_PER_WRITE, self._tasks)
+        self._updates = BatchedOperation(self._execute_batch, MAX_UPDATES_PER_WRITE, self._tasks)
+        self._reads = BatchedOperation(self._execute_batch, MAX_UPDATES_PER_WRITE, self._tasks)
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -125,19 +133,20 @@ class JobTracker:
             return await inner(message)
         finally:
             del self._jobs[message.lease]
-            if job.report is not None:
-                self._release(job, replace(job.report, state=JobState.QUEUED, lease_until_ms=_NO_LEASE))
+            if job.lease_report is not None:
+                self._release(job, replace(job.lease_report, state=JobState.QUEUED, lease_until_ms=_NO_LEASE))
 
     async def record_outcome(self, message: Message) -> None:
         """Record a job as finished. Its result must have been confirmed, because its other messages are then dropped."""
         if (job := self._jobs.get(message.lease)) is None:
             return
         unwritten = job.final_report
-        job.report = None
+        job.lease_report = None
         try:
             if unwritten is not None:
                 records = await self._updates.submit(message.sender.name, (message.request.id, unwritten))
-                if records is not None:
+                is_written = records is not None
+                if is_written:
                     unwritten = None
         finally:
             self._release(job, unwritten)  # after an outage or at shutdown, it is written in the background
@@ -162,12 +171,12 @@ class JobTracker:
                 raise
             attempt = Attempt(message.request)
         finally:
-            if job.children_task is not None:
-                job.children_task.cancel()
+            if job.wait_for_children_task is not None:
+                job.wait_for_children_task.cancel()
         job.task = None
-        job.children_task = None
-        if job.cancellation_task is not None:  # after a crash, the redelivered message starts it again
-            await job.cancellation_task
+        job.wait_for_children_task = None
+        if job.cancel_children_task is not None:  # after a crash, the redelivered message starts it again
+            await job.cancel_children_task
         if job.cancelled_by and not isinstance(attempt.decision, Completion):
             self._mark_cancelled(job, attempt)
         self._report_attempt(job, attempt)
@@ -181,10 +190,10 @@ class JobTracker:
             record = await self._context.store.get_job(self._service, message.sender.name, message.request.id)
         except StoreUnavailableError:
             return
-        has_failed_too = job.report is not None and record is not None and record.state == JobState.FAILED
+        has_failed_too = job.lease_report is not None and record is not None and record.state == JobState.FAILED
         if has_failed_too:
             return
-        refusal = self._refuse(job, attempt.request, record)
+        refusal = self._react_to_record(job, attempt.request, record)
         if refusal is not None:
             attempt.decision = refusal
 
@@ -218,13 +227,13 @@ class JobTracker:
             return await inner(message)
         record = records.get(request.id)
         if record is None:  # the claim was granted as requested
-            job.report = running
+            job.lease_report = running
             return await inner(message)
-        is_granted = record.holder == self._holder and record.lease_until_ms and not record.cancelled_by
+        is_granted = record.holder == self._holder_id and record.lease_until_ms and not record.cancelled_by
         if is_granted:
             return await self._continue_from_record(inner, message, job, running, record)
         self._release(job, report=None)
-        refusal = self._refuse(job, request, record)
+        refusal = self._react_to_record(job, request, record)
         if refusal is None:  # the other lease has expired since
             refusal = RetryAfterDelay(request, delay_seconds=1)
         return self._turn_away(message, request, refusal)
@@ -237,20 +246,20 @@ class JobTracker:
         request = request.with_delivery(deferrals=max(request.durable.deferrals, record.deferrals))
         decision = self._decide_after_crash(request) if record.crashes else None
         if decision is not None:
-            job.report = replace(running, attempt=max(1, record.attempt - 1))  # this attempt has not started
+            job.lease_report = replace(running, attempt=max(1, record.attempt - 1))  # this attempt has not started
             return self._turn_away(message, request, decision)
-        job.report = replace(running, attempt=record.attempt)
+        job.lease_report = replace(running, attempt=record.attempt)
         return await inner(replace(message, request=request))
 
-    async def check(self, message: Message) -> Attempt | None:
-        """Turn a message away as `claim` would, without claiming it. Raises `StoreUnavailableError`."""
+    async def try_turn_away(self, message: Message) -> Attempt | None:
+        """Turn a message away as `claim` would, without claiming it, or return None. Raises `StoreUnavailableError`."""
         if (job := self._jobs.get(message.lease)) is None:
             return None
         request = message.request
         caller = message.sender.name
         await self._writer.write_earlier(self._service, caller, [request.id])
         record = await self._context.store.get_job(self._service, caller, request.id)
-        refusal = self._refuse(job, request, record)
+        refusal = self._react_to_record(job, request, record)
         return None if refusal is None else self._turn_away(message, request, refusal)
 
     async def record_limit(self, message: Message, limit: str, due_ms: int) -> None:
@@ -260,24 +269,28 @@ class JobTracker:
             await self._updates.submit(message.sender.name, (message.request.id, update))
 
     def find_running(self, job_id: str) -> HeldJob | None:
-        return next((job for job in self._claimed.values() if job.message.request.id == job_id and job.report), None)
+        return next(
+            (job for job in self._claimed.values() if job.message.request.id == job_id and job.lease_report), None
+        )
 
     def on_progress(self, message_id: str, progress: Progress) -> None:
         """Record the progress of the running job with this ID, if there is one."""
         job = self.find_running(message_id)
-        if job is not None and job.report is not None:
-            self._report(job, replace(job.report, progress_percent=progress.percent, progress_message=progress.message))
+        if job is not None and job.lease_report is not None:
+            self._report(
+                job, replace(job.lease_report, progress_percent=progress.percent, progress_message=progress.message)
+            )
 
-    def add_child(self, job: HeldJob, service: str, child_id: str, submission: str) -> None:
-        if job.children is None:
-            job.children = {}
-        job.children[service, child_id] = submission
-        if job.report and not job.report.has_children:
-            self._report(job, replace(job.report, has_children=True))
+    def add_child(self, job: HeldJob, child: ChildKey, submission: str) -> None:
+        if job.unfinished_children is None:
+            job.unfinished_children = {}
+        job.unfinished_children[child] = submission
+        if job.lease_report and not job.lease_report.has_children:
+            self._report(job, replace(job.lease_report, has_children=True))
 
     async def _cancel_children(self, job: HeldJob) -> None:
         job_id = job.message.request.id
-        children = list(job.children or ())
+        children: list[tuple[str, str]] = list(job.unfinished_children or ())
         try:
             await cancel_children(self._context.store, self._service, job_id, children, self._clock.mesh_ms())
         except StoreUnavailableError as error:
@@ -299,7 +312,7 @@ class JobTracker:
         is_brief = decision.delay_seconds <= LEASE_MS // 1000 + 1
         return Attempt(request, decision, retries_in_place=is_immediate or (has_time and is_brief))
 
-    def _refuse(self, job: HeldJob, request: Request, record: JobRecord | None) -> DurableDecision | None:
+    def _react_to_record(self, job: HeldJob, request: Request, record: JobRecord | None) -> DurableDecision | None:
         """Return what to do with a message that the record does not allow to run, or None if it does.
 
         If the record shows a cancellation, this also sets `job.cancelled_by` and starts to cancel the job's children.
@@ -313,19 +326,14 @@ class JobTracker:
             return None
         if decision is StartDecision.CANCELLED:
             job.cancelled_by = record.cancelled_by or CANCELLED_BY_CALLER
-            if (record.has_children or job.children) and job.cancellation_task is None:
-                job.cancellation_task = self._tasks.start(self._cancel_children(job), "cancel child jobs")
+            if (record.has_children or job.unfinished_children) and job.cancel_children_task is None:
+                job.cancel_children_task = self._tasks.start(self._cancel_children(job), "cancel child jobs")
             return CancelRequest()
         if decision is StartDecision.FINISHED:
             self._context.metrics.count("copy_dropped")
             return DropRequest()
-        # Another message of this job is running or awaits its retry. Keep this one, in case the other is lost. Check
-        # again when the lease expires, or sooner if the job has only just started, because it may be short.
-        if record.lease_until_ms:
-            wait_ms = min(record.lease_until_ms - now_ms, now_ms - record.started_ms)
-        else:
-            wait_ms = record.due_ms + SUCCESSOR_GRACE_MS - now_ms
-        return RetryAfterDelay(request, max(0, wait_ms) // 1000 + 1)
+        # Another message of this job is running or awaits its retry. Keep this one, in case the other is lost.
+        return RetryAfterDelay(request, _get_recheck_seconds(record, now_ms))
 
     def _decide_after_crash(self, request: Request) -> DurableDecision | None:
         """Dead-letter a job whose holder died in its last attempt, or retry it as a crash suspect.
@@ -358,7 +366,7 @@ class JobTracker:
             replays=request.replays,
             instance=self._instance,
             version=self._version,
-            holder=self._holder,
+            holder=self._holder_id,
             claimed_ms=now_ms,
             lease_until_ms=now_ms + LEASE_MS,
             attempt=request.attempt,
@@ -368,24 +376,24 @@ class JobTracker:
     def _report_attempt(self, job: HeldJob, attempt: Attempt) -> None:
         """Give up the lease of a job that continues, or prepare the report that `record_outcome` writes."""
         now_ms = self._clock.mesh_ms()
-        report = job.report
+        report = job.lease_report
         if report is None:  # the job was not claimed, so the record keeps its attempt number
             report = replace(self._build_claim(attempt.request).to_report(), attempt=None)
         status = None
         if attempt.outcome is not None:
-            status = attempt.outcome.status or 0  # 0 stands for no response
+            status = attempt.outcome.status or _NO_STATUS
         released = replace(report, lease_until_ms=_NO_LEASE, status=status)
         finished = replace(released, overrides_lease=True, finished_ms=now_ms)
         match attempt.decision:
             case Completion(response):
-                status = response.status if isinstance(response, HttpResponse) else 0
+                status = response.status if isinstance(response, HttpResponse) else _NO_STATUS
                 job.final_report = replace(finished, state=JobState.SUCCEEDED, status=status, cause="")
             case SendToDeadLetters(reason):
                 cause = _describe_cause(attempt.outcome)
                 job.final_report = replace(finished, state=JobState.FAILED, reason=reason, cause=cause)
             case CancelRequest():  # the record keeps the time at which the cancellation took effect
                 job.final_report = replace(finished, state=JobState.CANCELLED, finished_ms=None)
-            case _ if job.report is None:
+            case _ if job.lease_report is None:
                 return  # this message has no lease to give up
             case DropRequest():  # its stored body was deleted when an earlier copy succeeded
                 job.final_report = replace(finished, state=JobState.SUCCEEDED)
@@ -399,19 +407,19 @@ class JobTracker:
                 self._release(job, replace(released, state=JobState.QUEUED, cause=_describe_cause(attempt.outcome)))
 
     def _report(self, job: HeldJob, report: Report) -> None:
-        job.report = report
+        job.lease_report = report
         self._writer.put(self._service, job.message.sender.name, job.message.request.id, report)
 
     def _release(self, job: HeldJob, report: Report | None) -> None:
         """Forget this message's claim, and write `report`, if there is one, in the background."""
         if report is not None:
             self._report(job, report)
-        job.report = None
+        job.lease_report = None
         key = (job.message.sender.name, job.message.request.id)
         if self._claimed.get(key) is job:
             del self._claimed[key]
 
-    async def _write(self, caller: str, batch: list[tuple[str, JobUpdate]]) -> dict[str, JobRecord] | None:
+    async def _execute_batch(self, caller: str, batch: list[tuple[str, JobUpdate]]) -> dict[str, JobRecord] | None:
         """Apply updates to job records. Return None if the store is unavailable.
 
         Otherwise return, by job ID, only the records that need a reaction: the job is cancelled, or its claim was
@@ -439,7 +447,7 @@ class JobTracker:
     def _renew_leases(self) -> None:
         now_ms = self._clock.mesh_ms()
         for job in self._claimed.values():
-            report = job.report
+            report = job.lease_report
             if report is None:
                 continue
             is_alone = job.final_report is None and self._is_alone(job.message.request)
@@ -458,7 +466,7 @@ class JobTracker:
             record = None if records is None else records.get(request.id)
             if record is None or job.message.lease not in self._jobs:
                 continue
-            if isinstance(self._refuse(job, request, record), CancelRequest):
+            if isinstance(self._react_to_record(job, request, record), CancelRequest):
                 self._interrupt(job, request)
 
     def _interrupt(self, job: HeldJob, request: Request) -> None:
@@ -466,13 +474,24 @@ class JobTracker:
         lease = job.message.lease
         if lease.is_active:
             lease.abort()
-            if job.report is not None and self._context.app_client.is_cancelled(request.id):
+            if job.lease_report is not None and self._context.app_client.is_cancelled(request.id):
                 # The job keeps its slot until the app stops, but its outcome is already certain.
                 self._report_attempt(job, Attempt(request, CancelRequest()))
                 self._release(job, job.final_report)
         elif job.task is not None and not job.task.cancelling():
             lease.activate()
             job.is_interrupted = job.task.cancel()
+
+
+def _get_recheck_seconds(record: JobRecord, now_ms: int) -> int:
+    """Return the delay after which the job's other message may have finished or been lost."""
+    if record.lease_until_ms:
+        remaining_lease_ms = record.lease_until_ms - now_ms
+        running_ms = now_ms - record.started_ms  # a job that has only just started may be short
+        wait_ms = min(remaining_lease_ms, running_ms)
+    else:
+        wait_ms = record.due_ms + SUCCESSOR_GRACE_MS - now_ms
+    return max(0, wait_ms) // 1000 + 1
 
 
 def _split_at_repeated_jobs(batch: list[tuple[str, JobUpdate]]) -> list[dict[str, JobUpdate]]:

@@ -1,6 +1,6 @@
 """Defers the jobs that exceed the route policy's `limits` (see `meshq.core.job_limits`).
 
-All instances share these rate and concurrency limits through the store:
+All instances share these rate and concurrency limits through the store (Redis):
 
 - An *allowance* is one limit's budget for one label value, such as a tenant. A job takes all that apply, or none.
 - A *permit* is a running job's share of its concurrency allowances. It expires unless this instance renews it.
@@ -48,7 +48,7 @@ class JobLimiter:
         self._context = context
         self._jobs = jobs
         self._permits: dict[Lease, _Permit] = {}
-        self._suspended: set[str] = set()
+        self._suspended_permit_ids: set[str] = set()
         """The IDs of the permits that are given up while their jobs wait for child jobs."""
         self._renewer: asyncio.Task[None] | None = None
 
@@ -56,10 +56,11 @@ class JobLimiter:
         """Wait for the fraction of a second that the delay queues could not provide. The job has no slot yet."""
         if (turn := message.request.durable.turn) is None:
             return inner(message)
-        return self._start_after(turn.at_ms - self._context.clock.mesh_ms(), inner, message)
+        return self._wait_if_almost_due(turn.at_ms - self._context.clock.mesh_ms(), inner, message)
 
-    async def _start_after(self, wait_ms: int, inner: Serve, message: Message) -> Attempt:
-        if 0 < wait_ms <= EARLY_MS:
+    async def _wait_if_almost_due(self, wait_ms: int, inner: Serve, message: Message) -> Attempt:
+        is_almost_due = 0 < wait_ms <= EARLY_MS
+        if is_almost_due:
             await asyncio.sleep(wait_ms / 1000)
         return await inner(message)
 
@@ -67,45 +68,45 @@ class JobLimiter:
         """Start a job if its limits allow it, and otherwise defer it until its turn."""
         request = message.request
         limits = self._context.policy.limits
-        if self._context.admission.has_too_many_parents(request):
-            return self._defer(message, limit="the number of jobs that wait for children (MESHQ_APP_MAX_OPEN)")
+        if self._context.admission.is_parking_full(request):
+            return self._defer(message, reason="the number of jobs that wait for children (MESHQ_APP_MAX_OPEN)")
         if limits and request.is_job:
             allowances = find_allowances(limits, request.target, request.durable.labels)
             if allowances:
-                return self._take(inner, message, _Permit(token_hex(6), allowances))
+                return self._run_or_defer(inner, message, _Permit(token_hex(6), allowances))
         return inner(message)
 
-    async def _take(self, inner: Serve, message: Message, permit: _Permit) -> Attempt:
+    async def _run_or_defer(self, inner: Serve, message: Message, permit: _Permit) -> Attempt:
         """Take the job's allowances and run it, or defer it if the store refuses them or is unavailable."""
         store = self._context.store
         request = message.request
         lease = message.lease
         try:
-            refusal = await self._jobs.check(message)
+            refusal = await self._jobs.try_turn_away(message)
             if refusal is not None:  # a cancelled or duplicate job must not use up an allowance
                 return refusal
-            turn = await store.use_allowances(
+            later_turn = await store.use_allowances(
                 self._context.identity.service, AllowanceAction.TAKE, permit.allowances, permit.id, request.durable.turn
             )
         except StoreUnavailableError:
             return await self._defer(message)
-        if turn is not None:  # refused
-            description = next(item.description for item in permit.allowances if item.name == turn.allowance)
-            return await self._defer(message, limit=description, turn=turn)
+        if later_turn is not None:
+            description = next(item.description for item in permit.allowances if item.name == later_turn.allowance)
+            return await self._defer(message, reason=description, turn=later_turn)
         message = replace(message, request=request.with_delivery(turn=None))  # a retry needs a new turn
-        allowances = [item for item in permit.allowances if item.concurrency]
-        if not allowances:  # a rate limit has nothing to renew or release
+        concurrency_allowances = [item for item in permit.allowances if item.concurrency]
+        if not concurrency_allowances:  # a rate limit has nothing to renew or release
             return await inner(message)
-        self._permits[lease] = permit._replace(allowances=allowances)
+        self._permits[lease] = permit._replace(allowances=concurrency_allowances)
         if self._renewer is None or self._renewer.done():
             self._renewer = self._context.tasks.start(self._renew_permits(), "renew permits")
         try:
             return await inner(message)
         finally:
-            self._update(AllowanceAction.RELEASE, self._permits.pop(lease))
+            self._write_in_background(AllowanceAction.RELEASE, self._permits.pop(lease))
 
-    async def _defer(self, message: Message, *, limit: str = "", turn: Turn | None = None) -> Attempt:
-        """Retry a job at its turn or, without one, after a random backoff. Its record shows `limit` as the reason."""
+    async def _defer(self, message: Message, *, reason: str = "", turn: Turn | None = None) -> Attempt:
+        """Retry a job at its turn or, without one, after a random backoff. Its record shows `reason`, if there is one."""
         request = message.request
         now_ms = self._context.clock.mesh_ms()
         if turn is None:
@@ -119,9 +120,10 @@ class JobLimiter:
             delay_seconds = max(0, due_ms - now_ms) // 1000
             if delay_seconds > MAX_DELAY_SECONDS:
                 # The remainder comes first, so that the jobs of a long backlog do not all return at the same time.
+                # For example, a delay of 1450 s is split into 250, 600 and 600 s.
                 delay_seconds = delay_seconds % MAX_DELAY_SECONDS or MAX_DELAY_SECONDS
-        if limit:
-            await self._jobs.record_limit(message, limit, due_ms)
+        if reason:
+            await self._jobs.record_limit(message, reason, due_ms)
         return Attempt(request, RetryAfterDelay(request, delay_seconds, is_throttled=True))
 
     @contextmanager
@@ -130,23 +132,23 @@ class JobLimiter:
         if (permit := self._permits.get(lease)) is None:
             yield
             return
-        self._update(AllowanceAction.RELEASE, permit)
-        self._suspended.add(permit.id)
+        self._write_in_background(AllowanceAction.RELEASE, permit)
+        self._suspended_permit_ids.add(permit.id)
         try:
             yield
         finally:
-            self._suspended.remove(permit.id)
+            self._suspended_permit_ids.remove(permit.id)
             if self._permits.get(lease) is permit:
-                self._update(AllowanceAction.HOLD, permit)
+                self._write_in_background(AllowanceAction.HOLD, permit)
 
     async def _renew_permits(self) -> None:
         while self._permits:
             await asyncio.sleep(RENEW_INTERVAL_SECONDS)
             for permit in self._permits.values():
-                if permit.id not in self._suspended:
-                    self._update(AllowanceAction.HOLD, permit)
+                if permit.id not in self._suspended_permit_ids:
+                    self._write_in_background(AllowanceAction.HOLD, permit)
 
-    def _update(self, action: AllowanceAction, permit: _Permit) -> None:
+    def _write_in_background(self, action: AllowanceAction, permit: _Permit) -> None:
         self._context.tasks.start(self._write(action, permit), "update a permit")
 
     async def _write(self, action: AllowanceAction, permit: _Permit) -> None:

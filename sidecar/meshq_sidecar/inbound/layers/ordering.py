@@ -1,4 +1,4 @@
-"""Keeps the attempt count and deferrals of an ordered message in the store, for an instance that takes over its queue.
+"""Keeps the attempt count and deferrals of an ordered message in Redis, for an instance that takes over its queue.
 
 An ordered message is retried in place, so no republished copy carries the count. The broker's delivery count cannot be
 used, because it includes requeues of messages that never started.
@@ -40,55 +40,62 @@ async def resume_attempts(context: InboundContext, inner: Serve, message: Messag
     """Wait for the backoff, then continue from the attempts that any instance has made."""
     if message.backoff_seconds:
         await asyncio.sleep(message.backoff_seconds)
-    count = 0
+    prior_attempts = 0
     if message.lease.may_have_run_elsewhere:
         with suppress(StoreUnavailableError):
-            message, count = await _take_over(context, message)
-    if count >= max(DELIVERY_LIMIT, context.policy.retry_policy.attempts):
-        detail = f"{count} attempts ended without an outcome: the instance crashed or disconnected each time"
+            message, prior_attempts = await _take_over(context, message)
+    if prior_attempts >= max(DELIVERY_LIMIT, context.policy.retry_policy.attempts):
+        detail = f"{prior_attempts} attempts ended without an outcome: the instance crashed or disconnected each time"
         attempt = Attempt(message.request, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail))
     else:
         attempt = await inner(message)
+    _handle_decision(context, message, attempt)
+    return attempt
+
+
+def _handle_decision(context: InboundContext, message: Message, attempt: Attempt) -> None:
+    """Update the stored numbers after an attempt, and turn a refused connection into a retry in place."""
     decision = attempt.decision
+    is_from_external_client = message.source.format is not None
     if isinstance(decision, Requeue):
-        # The app refused the connection. A requeue could change the order, so undo the count and retry in place, until
-        # a health check stops the consumer.
-        if attempt.outcome is not None:
-            _store_count(context, message, message.request, count=message.request.attempt - 1)
+        was_connection_refused = attempt.outcome is not None
+        if was_connection_refused:
+            # A requeue could change the order. Undo the count, and retry until a health check stops the consumer.
+            _store_numbers(context, message, message.request, attempts=message.request.attempt - 1)
             attempt.decision = RetryAfterDelay(attempt.request, delay_seconds=1)
     elif isinstance(decision, RetryAfterDelay):
         if decision.is_deferral:
             due_ms = context.clock.mesh_ms() + decision.delay_seconds * 1000
-            _store_count(context, message, decision.request, count=message.request.attempt, due_ms=due_ms)
-    elif message.source.format is not None:
+            _store_numbers(context, message, decision.request, attempts=message.request.attempt, due_ms=due_ms)
+    elif is_from_external_client:
         # Reset the numbers: an external client's next message may be identical, and would inherit them.
-        _store_count(context, message, message.request.with_delivery(deferrals=0, first_deferred_ms=0), count=0)
-    return attempt
+        _store_numbers(context, message, message.request.with_delivery(deferrals=0, first_deferred_ms=0), attempts=0)
 
 
 async def _take_over(context: InboundContext, message: Message) -> tuple[Message, int]:
     """Wait until a deferral is due. Return the updated message, and how many earlier attempts were not deferred."""
+    # The store's "offsets" are plain integers with an expiry.
     stored = await asyncio.gather(*[context.store.get_offset(key) for key in _get_keys(message)])
-    count, deferrals, first_deferred_ms, due_ms = [value or 0 for value in stored]
-    if count >= message.request.attempt:
-        request = replace(message.request, attempt=count + 1)
+    attempts, deferrals, first_deferred_ms, due_ms = [value or 0 for value in stored]
+    if attempts >= message.request.attempt:
+        request = replace(message.request, attempt=attempts + 1)
         request = request.with_delivery(deferrals=deferrals, first_deferred_ms=first_deferred_ms)
         message = replace(message, request=request)
         await asyncio.sleep(max(0, due_ms - context.clock.mesh_ms()) / 1000)
-    return message, count - deferrals
+    return message, attempts - deferrals
 
 
 def count_attempt(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
-    _store_count(context, message, message.request, count=message.request.attempt)
+    _store_numbers(context, message, message.request, attempts=message.request.attempt)
     return inner(message)
 
 
-def _store_count(context: InboundContext, message: Message, request: Request, count: int, due_ms: int = 0) -> None:
+def _store_numbers(context: InboundContext, message: Message, request: Request, attempts: int, due_ms: int = 0) -> None:
     """Store the message's attempt count, and the deferrals of `request`, in the background."""
     if request.attempt == 1 and not message.lease.delivery.redelivered:
         return  # most messages succeed at once, and should not cost a write
     keys = _get_keys(message)
-    values = {keys.attempts: count}
+    values = {keys.attempts: attempts}
     if request.durable.deferrals or message.request.durable.deferrals:
         values[keys.deferrals] = request.durable.deferrals
         values[keys.first_deferred_ms] = request.durable.first_deferred_ms

@@ -17,9 +17,10 @@ from meshq_sidecar.inbound.message import Attempt, Message, Serve, end_early
 
 async def split(context: InboundContext, splitter: EventSplitter, inner: Serve, message: Message) -> Attempt:
     """Forward an event that the route policy assigns to another major version, which applies its own filter."""
-    if queue := splitter.pick(message.request.headers):
+    other_version_queue = splitter.pick(message.request.headers)
+    if other_version_queue:
         context.metrics.count("event_forwarded")
-        return Attempt(message.request, Forward(queue))
+        return Attempt(message.request, Forward(other_version_queue))
     return await inner(message)
 
 

@@ -1,0 +1,63 @@
+"""Limits the *parked* jobs: those that wait for child jobs that they have sent.
+
+A parked job keeps its request to the app open and its body in memory. If parents used up either, their children could
+never start. So parked top-level jobs may use half of these resources, their parked children a quarter, and so on.
+"""
+
+from collections import Counter
+from typing import NamedTuple
+
+from meshq.core.protocol.message import Request
+from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES
+from meshq_sidecar.inbound.admission.memory import BODY_COPIES_IN_MEMORY
+
+_SHARE_BITS = 32
+_WHOLE_SHARE = 1 << _SHARE_BITS
+"""100 % of the open requests and memory, in fixed point. With floats, released shares would not sum to exactly 0."""
+
+
+class _Level(NamedTuple):
+    """A group of parked jobs that share a budget: those with the same number of ancestors and the same size class.
+
+    Jobs with large bodies have a separate budget, so that they cannot hold up small jobs.
+    """
+
+    depth: int
+    is_large: bool
+
+
+class ParkingBudget:
+    """Tracks the share of the open requests and the memory that the parked jobs of each level use."""
+
+    def __init__(self, max_open_requests: int, max_memory_bytes: int) -> None:
+        self._max_open_requests = max_open_requests
+        self._max_memory_bytes = max_memory_bytes
+        self._used_shares = Counter[_Level]()
+
+    def add(self, request: Request) -> None:
+        self._used_shares[_get_level(request)] += self._get_share(request)
+
+    def remove(self, request: Request) -> None:
+        self._used_shares -= Counter({_get_level(request): self._get_share(request)})  # also drops an empty level
+
+    def is_exceeded_for(self, request: Request) -> bool:
+        level = _get_level(request)
+        halvings = min(level.depth + 1, _SHARE_BITS)
+        allowed_share = _WHOLE_SHARE >> halvings
+        return self._used_shares[level] > allowed_share
+
+    def _get_share(self, request: Request) -> int:
+        """Return the part of `_WHOLE_SHARE` that a parked job uses: one open request, plus the memory for its body."""
+        request_share = _WHOLE_SHARE // self._max_open_requests + 1  # so that an exactly full level counts as exceeded
+        body_bytes = len(request.body or b"")
+        if body_bytes < SMALL_BODY_BYTES:
+            return request_share
+        # The body counts twice, because a full memory budget stops the consumers until half of it is free.
+        memory_bytes = 2 * BODY_COPIES_IN_MEMORY * body_bytes
+        return request_share + _WHOLE_SHARE * memory_bytes // self._max_memory_bytes
+
+
+def _get_level(request: Request) -> _Level:
+    lineage = request.durable.lineage
+    depth = 0 if lineage is None else lineage.depth
+    return _Level(depth, is_large=len(request.body or b"") >= SMALL_BODY_BYTES)
