@@ -1,7 +1,7 @@
 """The startup banner of `meshq dev`, which shows each app's ports and how to call it.
 
 An app is one entry of mesh.yaml. An intercept is a localhost port on which the app's sidecar accepts calls for another
-service. A `spec` is the plan of one replica of an app.
+service.
 """
 
 import re
@@ -37,11 +37,11 @@ def format_banner(plan: Plan, file: Path, control_url: str, format_bold: Callabl
     yield from format_table(plan)
     yield ""
     control_option = "" if control_url == DEFAULT_URL else f" --control {control_url}"
-    server_replica = next((spec for spec in plan.replicas if spec.port is not None), None)
-    sidecar_port = next((spec.sidecar_port for spec in plan.replicas if spec.is_initial), None)
+    server_replica = next((replica for replica in plan.replicas if replica.app_port is not None), None)
+    sidecar_port = next((replica.sidecar_port for replica in plan.replicas if replica.is_initial), None)
     if server_replica is not None:
         yield f"call one:  {_format_call_example(server_replica.app.service, sidecar_port, control_option)}"
-    variables = {f"${name}" for spec in plan.replicas for name in spec.service_urls}
+    variables = {f"${name}" for replica in plan.replicas for name in replica.service_urls}
     if variables:
         yield f"from apps: {', '.join(sorted(variables))}"
     yield from format_gateway(plan)
@@ -58,7 +58,7 @@ def format_gateway(plan: Plan) -> Iterable[str]:
 def format_summary(plan: Plan) -> str:
     app_count = len(plan.replicas_by_app)
     max_replicas = len(plan.replicas)
-    initial_replica_count = sum(spec.is_initial for spec in plan.replicas)
+    initial_replica_count = sum(replica.is_initial for replica in plan.replicas)
     text = "1 app" if app_count == 1 else f"{app_count} apps"
     if initial_replica_count < max_replicas:
         return f"{text} in {initial_replica_count} to {max_replicas} replicas"
@@ -67,11 +67,11 @@ def format_summary(plan: Plan) -> str:
 
 def format_table(plan: Plan) -> Iterable[str]:
     rows = [HEADINGS]
-    for specs in plan.replicas_by_app:
-        if specs[0].app.scale is None:
-            rows += [_format_row(spec) for spec in specs]
+    for replicas in plan.replicas_by_app:
+        if replicas[0].app.scale is None:
+            rows += [_format_row(replica) for replica in replicas]
         else:
-            rows.append(_format_scaled_row(specs))
+            rows.append(_format_scaled_row(replicas))
     widths = [max(len(row[column]) for row in rows) for column in range(len(HEADINGS))]
     for row in rows:
         yield "  " + "  ".join(f"{cell:{width}}" for cell, width in zip(row, widths, strict=True)).rstrip()
@@ -87,29 +87,29 @@ def _format_call_example(service: str, sidecar_port: int | None, control_option:
     )
 
 
-def _format_row(spec: PlannedReplica) -> Row:
+def _format_row(replica: PlannedReplica) -> Row:
     return Row(
-        app=spec.label,
-        version=str(spec.app.version),
-        sidecar=str(spec.sidecar_port),
-        port="client only" if spec.port is None else str(spec.port),
-        intercepts=_format_intercepts(spec),
+        app=replica.label,
+        version=str(replica.app.version),
+        sidecar=str(replica.sidecar_port),
+        port="client only" if replica.app_port is None else str(replica.app_port),
+        intercepts=_format_intercepts(replica),
     )
 
 
-def _format_scaled_row(specs: Sequence[PlannedReplica]) -> Row:
-    first_replica = specs[0]
+def _format_scaled_row(replicas: Sequence[PlannedReplica]) -> Row:
+    first_replica = replicas[0]
     return Row(
-        app=f"{first_replica.name}, {first_replica.app.initial_replicas}..{len(specs)} replicas",
+        app=f"{first_replica.app_name}, {first_replica.app.initial_replicas}..{len(replicas)} replicas",
         version=str(first_replica.app.version),
-        sidecar=_format_port_range([spec.sidecar_port for spec in specs]),
-        port=_format_port_range([spec.port for spec in specs if spec.port is not None]),
+        sidecar=_format_port_range([replica.sidecar_port for replica in replicas]),
+        port=_format_port_range([replica.app_port for replica in replicas if replica.app_port is not None]),
         intercepts=_format_intercepts(first_replica),
     )
 
 
-def _format_intercepts(spec: PlannedReplica) -> str:
-    return ", ".join(f"{port} for {address}" for port, address in spec.shared_intercept_ports.items())
+def _format_intercepts(replica: PlannedReplica) -> str:
+    return ", ".join(f"{port} for {address}" for port, address in replica.shared_intercept_ports.items())
 
 
 def _format_port_range(ports: Sequence[int]) -> str:

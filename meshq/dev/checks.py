@@ -28,8 +28,7 @@ MAX_LISTED_PORTS = 6
 class _RequiredPort(NamedTuple):
     host: str
     number: int
-    owner: str
-    """The component that needs the port."""
+    needed_by: str
     setting: str
     """The setting with which the user can choose another port."""
 
@@ -46,33 +45,33 @@ def find_free_port(preferred_port: int, taken_ports: frozenset[int]) -> int:
 
 def check_directories_and_commands(plan: Plan) -> list[SettingError]:
     errors: list[SettingError] = []
-    for index, (spec, *_) in enumerate(plan.replicas_by_app):
-        executable = parse_executable(spec.app.command)
-        if not spec.directory.is_dir():
-            message = f"{spec.directory} is not a directory"
-            errors.append(SettingError(format_location(spec.app, index, "directory"), message))
-        elif executable and not _is_on_path(executable, spec):
+    for index, (replica, *_) in enumerate(plan.replicas_by_app):
+        executable = parse_executable(replica.app.command)
+        if not replica.directory.is_dir():
+            message = f"{replica.directory} is not a directory"
+            errors.append(SettingError(format_location(replica.app, index, "directory"), message))
+        elif executable and not _is_on_path(executable, replica):
             message = f"{executable!r} was not found: install it, or add its directory to PATH"
-            errors.append(SettingError(format_location(spec.app, index, "command"), message))
+            errors.append(SettingError(format_location(replica.app, index, "command"), message))
     return errors
 
 
 def check_ports(
-    specs: Iterable[PlannedReplica], control_port: int = 0, gateway: PlannedGateway | None = None
+    replicas: Iterable[PlannedReplica], control_port: int = 0, gateway: PlannedGateway | None = None
 ) -> list[str]:
     """Return one error message per process that occupies a port needed by these components.
 
     A `control_port` of 0 is not checked, because it stands for any free port.
     """
     ports_by_process: dict[str, list[_RequiredPort]] = {}
-    for port in _iter_required_ports(specs, control_port, gateway):
+    for port in _iter_required_ports(replicas, control_port, gateway):
         if not _can_listen(port.host, port.number):
-            ports_by_process.setdefault(_describe_port_owner(port.number), []).append(port)
+            ports_by_process.setdefault(_describe_listening_process(port.number), []).append(port)
     return [_format_port_conflict(process, ports) for process, ports in ports_by_process.items()]
 
 
 def _format_port_conflict(process_description: str, ports: list[_RequiredPort]) -> str:
-    port_list = abbreviate_list((f"{port.number} ({port.owner})" for port in ports), MAX_LISTED_PORTS)
+    port_list = abbreviate_list((f"{port.number} ({port.needed_by})" for port in ports), MAX_LISTED_PORTS)
     summary = f"ports {port_list} are in use" if len(ports) > 1 else f"port {port_list} is in use"
     settings = ", ".join(dict.fromkeys(port.setting for port in ports))
     return f"{summary} by {process_description or 'another process'}: stop that process, or change {settings}"
@@ -104,11 +103,11 @@ def parse_executable(command: str) -> str:
     return ""
 
 
-def _is_on_path(executable: str, spec: PlannedReplica) -> bool:
+def _is_on_path(executable: str, replica: PlannedReplica) -> bool:
     result = subprocess.run(
         [SHELL, "-c", 'command -v -- "$1"', SHELL, executable],
-        cwd=spec.directory,
-        env=dict(spec.environment),
+        cwd=replica.directory,
+        env=dict(replica.environment),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
@@ -118,7 +117,7 @@ def _is_on_path(executable: str, spec: PlannedReplica) -> bool:
 
 
 def _iter_required_ports(
-    specs: Iterable[PlannedReplica], control_port: int, gateway: PlannedGateway | None
+    replicas: Iterable[PlannedReplica], control_port: int, gateway: PlannedGateway | None
 ) -> Iterator[_RequiredPort]:
     if gateway is not None:
         for port in gateway.urls_by_port:
@@ -128,17 +127,23 @@ def _iter_required_ports(
         )
     if control_port:
         yield _RequiredPort("127.0.0.1", control_port, "the control API", "--control-port")
-    for spec in specs:
-        service = spec.app.service
-        yield _RequiredPort("127.0.0.1", spec.sidecar_port, f"the sidecar of {spec.label}", f"sidecarPort of {service}")
-        yield _RequiredPort("0.0.0.0", spec.admin_port, f"the admin port of {spec.label}", f"sidecarPort of {service}")
-        yield _RequiredPort("127.0.0.1", spec.dns_port, f"the mesh DNS of {spec.label}", f"sidecarPort of {service}")
-        for port in spec.intercept:
-            yield _RequiredPort("127.0.0.1", port, f"intercepted for {spec.label}", f"intercept of {service}")
-        for port in spec.settings.host_ports:
-            yield _RequiredPort("127.0.0.1", port, f"a host port of {spec.label}", f"sidecar.hostPorts of {service}")
-        if spec.port is not None:
-            yield _RequiredPort("127.0.0.1", spec.port, f"the app {spec.label}", f"port of {service}")
+    for replica in replicas:
+        service = replica.app.service
+        yield _RequiredPort(
+            "127.0.0.1", replica.sidecar_port, f"the sidecar of {replica.label}", f"sidecarPort of {service}"
+        )
+        yield _RequiredPort(
+            "0.0.0.0", replica.admin_port, f"the admin port of {replica.label}", f"sidecarPort of {service}"
+        )
+        yield _RequiredPort(
+            "127.0.0.1", replica.dns_port, f"the mesh DNS of {replica.label}", f"sidecarPort of {service}"
+        )
+        for port in replica.intercept:
+            yield _RequiredPort("127.0.0.1", port, f"intercepted for {replica.label}", f"intercept of {service}")
+        for port in replica.settings.host_ports:
+            yield _RequiredPort("127.0.0.1", port, f"a host port of {replica.label}", f"sidecar.hostPorts of {service}")
+        if replica.app_port is not None:
+            yield _RequiredPort("127.0.0.1", replica.app_port, f"the app {replica.label}", f"port of {service}")
 
 
 def _can_listen(host: str, port: int) -> bool:
@@ -149,7 +154,7 @@ def _can_listen(host: str, port: int) -> bool:
     return True
 
 
-def _describe_port_owner(port: int) -> str:
+def _describe_listening_process(port: int) -> str:
     """Describe the process that listens on `port`, as in `python3 (process 4711)`; return "" if it is unknown."""
     sockets = {socket for socket, listening_port in _read_listening_sockets().items() if listening_port == port}
     if not sockets:

@@ -2,8 +2,8 @@
 
 This module does no I/O of its own; checks.py probes the machine.
 
-An app is one entry of mesh.yaml, and a replica is one process of that app with its own sidecar. Variables named `spec`
-hold a `PlannedReplica`. An autoscaled app is planned up to its maximum number of replicas.
+An app is one entry of mesh.yaml, and a replica is one process of that app with its own sidecar. An autoscaled app
+is planned up to its maximum number of replicas.
 
 All replicas share one localhost, so by default each gets a block of ten ports, starting at 3600:
 
@@ -64,15 +64,15 @@ class PlannedReplica:
 
     label: str
     """The unique prefix of the replica's lines on the terminal."""
-    name: str
-    """The name of the replica's app, which is `label` without the replica number."""
+    app_name: str
+    """`label` without the replica number."""
     app: App
     app_index: int
     ordinal: int
     """The zero-based index of the replica within its app."""
     directory: Path
-    port: int | None
-    """The app's port, or None for a client-only app."""
+    app_port: int | None
+    """None for a client-only app."""
     sidecar_port: int
     intercept: Mapping[int, Address]
     """Local port to target service, for the `intercept` ports in mesh.yaml and the ports in `service_urls`."""
@@ -85,6 +85,11 @@ class PlannedReplica:
     def shared_intercept_ports(self) -> Mapping[int, Address]:
         """The `intercept` ports in mesh.yaml if this is the app's first replica, which listens on them for all."""
         return self.app.intercept if self.ordinal == 0 else {}
+
+    @property
+    def is_client_only(self) -> bool:
+        """Whether the app only makes calls, and so has no port."""
+        return self.app_port is None
 
     @property
     def admin_port(self) -> int:
@@ -158,9 +163,9 @@ class Plan:
             LookupError: No app matches. The message suggests the closest name.
         """
         indexes_by_name: dict[str, set[int]] = defaultdict(set)
-        for spec in self.replicas:
-            service = spec.app.service
-            version = spec.app.version
+        for replica in self.replicas:
+            service = replica.app.service
+            version = replica.app.version
             aliases = (
                 service,
                 names.topic_name(service, version.major),
@@ -169,10 +174,10 @@ class Plan:
                 f"{service}@{version._replace(build='')}",
             )
             for alias in aliases:
-                indexes_by_name[alias].add(spec.app_index)
+                indexes_by_name[alias].add(replica.app_index)
         if name in indexes_by_name:
             return indexes_by_name[name]
-        app_names = list(dict.fromkeys(spec.name for spec in self.replicas))
+        app_names = list(dict.fromkeys(replica.app_name for replica in self.replicas))
         closest = get_close_matches(name, indexes_by_name, n=1)
         hint = f"did you mean {closest[0]}?" if closest else f"choose from {', '.join(app_names)}"
         raise LookupError(f"the dev mesh has no app {name[:80]!r}; {hint}")
@@ -180,16 +185,16 @@ class Plan:
     @property
     def replicas_by_app(self) -> list[tuple[PlannedReplica, ...]]:
         """The replicas of each app, in file order."""
-        return [tuple(specs) for _, specs in groupby(self.replicas, key=lambda spec: spec.app_index)]
+        return [tuple(replicas) for _, replicas in groupby(self.replicas, key=lambda replica: replica.app_index)]
 
     @property
     def autoscaled_apps(self) -> tuple[AutoscaledApp, ...]:
         apps = []
-        for specs in self.replicas_by_app:
-            app = specs[0].app
+        for replicas in self.replicas_by_app:
+            app = replicas[0].app
             if app.scale is not None:
                 topic = names.topic_name(app.service, app.version.major)
-                apps.append(AutoscaledApp(specs[0].name, topic, app.scale, specs))
+                apps.append(AutoscaledApp(replicas[0].app_name, topic, app.scale, replicas))
         return tuple(apps)
 
     @property
@@ -200,9 +205,9 @@ class Plan:
         """
         records = {}
         # In this order, the last replica of each service is the one that decides.
-        for spec in sorted(self.replicas, key=lambda spec: (spec.app.version.major, spec.is_initial)):
-            records[spec.app.service] = CurrentVersionRecord(
-                revision=1, major=spec.app.version.major, scaled_to_zero=not spec.is_initial
+        for replica in sorted(self.replicas, key=lambda replica: (replica.app.version.major, replica.is_initial)):
+            records[replica.app.service] = CurrentVersionRecord(
+                revision=1, major=replica.app.version.major, scaled_to_zero=not replica.is_initial
             )
         return records
 
@@ -259,16 +264,18 @@ def make_plan(
         find_free_port=find_free_port,
         taken_ports={port for _, port in port_claims},
     )
-    specs = planner.plan_all(sidecar_ports)
+    replicas = planner.plan_all(sidecar_ports)
 
     warnings = [str(warning) for warning in sidecars.collect_environment_warnings(environment)]
     warnings += _collect_warnings(mesh_file)
     if gateway_config is not None:
         warnings += _collect_gateway_warnings(mesh_file, gateway_config)
-    for spec in specs:
-        if spec.ordinal == 0:
-            errors += sidecars.check_settings(spec.app, spec.app_index, spec.settings)
-            warnings += map(str, sidecars.collect_app_warnings(mesh_file, spec.app, spec.app_index, spec.settings))
+    for replica in replicas:
+        if replica.ordinal == 0:
+            errors += sidecars.check_settings(replica.app, replica.app_index, replica.settings)
+            warnings += map(
+                str, sidecars.collect_app_warnings(mesh_file, replica.app, replica.app_index, replica.settings)
+            )
     if errors:
         raise InvalidSettingsError(list(dict.fromkeys(errors)))  # deduplicate: inherited settings fail once per app
 
@@ -278,7 +285,7 @@ def make_plan(
         broker=mesh_file.broker,
         registry=mesh_file.registry,
         control_port=control_port,
-        replicas=tuple(specs),
+        replicas=tuple(replicas),
         warnings=tuple(dict.fromkeys(warnings)),
         max_drain_seconds=max(values.get("drain_timeout", 0) for values in configured_settings),
         gateway=gateway,
@@ -300,16 +307,16 @@ class _ReplicaPlanner:
 
     def plan_all(self, sidecar_ports: list[list[int]]) -> list[PlannedReplica]:
         labels = iter(_assign_labels(self.mesh_file.apps))
-        specs = []
+        replicas = []
         for app_index, ports in enumerate(sidecar_ports):
             for ordinal, sidecar_port in enumerate(ports):
-                specs.append(self._plan(next(labels), app_index, ordinal, sidecar_port))
-        return specs
+                replicas.append(self._plan(next(labels), app_index, ordinal, sidecar_port))
+        return replicas
 
     def _plan(self, label: str, app_index: int, ordinal: int, sidecar_port: int) -> PlannedReplica:
         apps = self.mesh_file.apps
         app = apps[app_index]
-        port = self._choose_app_port(app, ordinal, sidecar_port)
+        app_port = self._choose_app_port(app, ordinal, sidecar_port)
         urls, intercept = assign_service_urls(apps, app, sidecar_port, self.find_free_port, self.taken_ports)
         if ordinal == 0:  # all replicas share one localhost, so the first one's sidecar serves these ports for all
             intercept = app.intercept | intercept
@@ -318,17 +325,17 @@ class _ReplicaPlanner:
         listener_ports = _get_listener_ports(app, ordinal, sidecar_port)
         return PlannedReplica(
             label=label,
-            name=_get_app_name(app, apps),
+            app_name=_get_app_name(app, apps),
             app=app,
             app_index=app_index,
             ordinal=ordinal,
             directory=(self.config_dir / app.directory).resolve(),
-            port=port,
+            app_port=app_port,
             sidecar_port=sidecar_port,
             intercept=intercept,
             service_urls=urls,
-            environment=_build_app_environment(app, self.environment, port, sidecar_port, urls),
-            settings=_build_settings(self.mesh_file, app, configured_settings, listener_ports, port),
+            environment=_build_app_environment(app, self.environment, app_port, sidecar_port, urls),
+            settings=_build_settings(self.mesh_file, app, configured_settings, listener_ports, app_port),
         )
 
     def _choose_app_port(self, app: App, ordinal: int, sidecar_port: int) -> int | None:
@@ -564,7 +571,7 @@ def _collect_warnings(mesh_file: MeshFile) -> Iterable[str]:
 
 
 def _build_app_environment(
-    app: App, environment: Mapping[str, str], port: int | None, sidecar_port: int, urls: dict[str, str]
+    app: App, environment: Mapping[str, str], app_port: int | None, sidecar_port: int, urls: dict[str, str]
 ) -> dict[str, str]:
     variables = {name: value for name, value in environment.items() if not name.startswith("MESHQ_") and name != "PORT"}
     variables |= {name: environment[name] for name in INHERITED_VARIABLES if name in environment}
@@ -574,8 +581,8 @@ def _build_app_environment(
             variables[variable] = app.sidecar.values[name]
     url = f"http://127.0.0.1:{sidecar_port}"
     variables |= {"PYTHONUNBUFFERED": "1", "MESHQ_URL": url}
-    if port is not None:
-        variables["PORT"] = str(port)
+    if app_port is not None:
+        variables["PORT"] = str(app_port)
     no_proxy = NO_PROXY
     inherited_no_proxy = environment.get("no_proxy") or environment.get("NO_PROXY")
     if app.proxy:
@@ -588,7 +595,11 @@ def _build_app_environment(
 
 
 def _build_settings(
-    mesh_file: MeshFile, app: App, configured_settings: dict[str, Any], listener_ports: dict[str, int], port: int | None
+    mesh_file: MeshFile,
+    app: App,
+    configured_settings: dict[str, Any],
+    listener_ports: dict[str, int],
+    app_port: int | None,
 ) -> Settings:
     # Every sidecar declares the event logs, because a log contains only events published after its creation.
     logged_events = [*_iter_logged_events(mesh_file), *configured_settings.get("log_events", ())]
@@ -598,7 +609,7 @@ def _build_settings(
         "mesh": mesh_file.mesh,
         "broker_url": mesh_file.broker,
         "registry_url": mesh_file.registry,
-        "app_port": port,
+        "app_port": app_port,
         "app_health": app.health,
         "subscribe": app.subscribe,
         "log_events": tuple(dict.fromkeys(logged_events)),

@@ -26,21 +26,20 @@ class Reloader:
     def __init__(
         self, plan: Plan, mesh_file: Path, replicas: ReplicaPool, output: TerminalOutput, clock: Clock
     ) -> None:
-        self._apps = [specs[0] for specs in plan.replicas_by_app]
+        self._first_replicas = [specs[0] for specs in plan.replicas_by_app]
         self._mesh_file = mesh_file
         self._replicas = replicas
         self._output = output
         self._clock = clock
-        self._generated_files: set[Path] = set()
-        """The files suspected of being generated: they changed during a startup, before the user had edited anything.
-        """
+        self._suspected_generated_files: set[Path] = set()
+        """The files that changed during a startup, before the user had edited anything."""
         self._has_seen_edit = False
         """Whether a file has changed while no app was starting, which shows that the user is editing."""
 
     async def run(self, stop_event: asyncio.Event) -> None:
         logging.getLogger("watchfiles").setLevel(logging.ERROR)
         roots = {self._mesh_file.parent}
-        for spec in self._apps:
+        for spec in self._first_replicas:
             roots |= sources.get_watch_roots(spec)
         self._output.write_mesh_line(RUNNER_LABEL, "watching for changes to the apps' files")
         try:
@@ -60,14 +59,18 @@ class Reloader:
         if self._mesh_file in files:
             message = f"{self._mesh_file.name} changed: to apply it, press Ctrl-C and run `meshq dev` again"
             self._output.write_mesh_line(RUNNER_LABEL, message, is_error=True)
-        indexes_by_file = await asyncio.to_thread(sources.find_affected_apps, self._apps, files - {self._mesh_file})
-        edited_files = [file for file in sorted(indexes_by_file) if not self._detect_generated_file(file)]
+        indexes_by_file = await asyncio.to_thread(
+            sources.find_affected_apps, self._first_replicas, files - {self._mesh_file}
+        )
+        edited_files = [file for file in sorted(indexes_by_file) if not self._record_and_check_if_generated(file)]
         for replica in self._replicas.all:
-            names = [self._format(file) for file in edited_files if replica.spec.app_index in indexes_by_file[file]]
+            names = [
+                self._format_path(file) for file in edited_files if replica.spec.app_index in indexes_by_file[file]
+            ]
             if names and replica.can_restart:
                 replica.restart(f"{abbreviate_list(names)} changed")
 
-    def _detect_generated_file(self, file: Path) -> bool:
+    def _record_and_check_if_generated(self, file: Path) -> bool:
         """Record a change of `file`, and return whether to ignore it because an app appears to generate the file.
 
         An app that writes a source file at startup would otherwise restart forever. The first change during a startup
@@ -82,13 +85,15 @@ class Reloader:
         if not any(replica.was_starting_at(modified_at) for replica in self._replicas.all):
             self._has_seen_edit = True
             return False
-        if file in self._generated_files:
-            message = f"ignoring {self._format(file)}: it changes whenever an app starts, so it appears to be generated"
+        if file in self._suspected_generated_files:
+            message = (
+                f"ignoring {self._format_path(file)}: it changes whenever an app starts, so it appears to be generated"
+            )
             self._output.write_mesh_line(RUNNER_LABEL, message)
             return True
         if not self._has_seen_edit:
-            self._generated_files.add(file)
+            self._suspected_generated_files.add(file)
         return False
 
-    def _format(self, file: Path) -> str:
+    def _format_path(self, file: Path) -> str:
         return os.path.relpath(file, self._mesh_file.parent)

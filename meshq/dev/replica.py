@@ -5,7 +5,7 @@ process, whereas the sidecar runs on this process's event loop, and normally out
 
 A replica is ready when all of its sidecar's health checks pass, which include the app's. Readiness is polled, and is
 expressed as the reason why the replica is not ready: an empty reason means ready. A client-only app, which only makes
-calls, has no port (`spec.port` is None).
+calls, has no port.
 """
 
 import asyncio
@@ -73,7 +73,7 @@ class Replica:
         spec = self.spec
         self.label = spec.label
         self.sidecar = self.make_sidecar(spec)
-        self.app = SupervisedProcess(
+        self.process = SupervisedProcess(
             arguments=[checks.SHELL, "-c", checks.build_command_line(spec.app.command, spec.environment.get("PATH"))],
             directory=spec.directory,
             environment=spec.environment,
@@ -83,8 +83,7 @@ class Replica:
             clock=self.clock,
             restart_policy=spec.app.restart if spec.app.scale is None else RestartPolicy.ALWAYS,
         )
-        self.ready = False
-        """Whether the replica has been ready at least once."""
+        self.has_been_ready = False
         self._ready_at = 0.0
         """Monotonic time at which it last became ready."""
         self.not_ready_reason = "it was not started"
@@ -92,15 +91,15 @@ class Replica:
         """Whether the replica is unready because of its app, and not because of the broker or the registry."""
         self._port_hint = ""
         """A hint for the user if the app does not listen on its port."""
-        self.terminating = False
-        """Whether the replica is being removed. It stops once its app has finished its in-flight messages."""
+        self.is_scaling_down = False
+        """Whether the autoscaler is removing the replica. It stops once its app has finished its in-flight messages."""
         self._tasks = BackgroundTasks()
         self._lifecycle_lock = asyncio.Lock()
         """Prevents the sidecar from being started, drained and closed concurrently."""
         self._is_consuming = False
         """Whether the sidecar is running and has not been drained."""
         self._is_stopping = False
-        """Whether `drain`, `terminate` or `kill` has been called. The autoscaler sets `terminating` before that."""
+        """Whether `drain`, `terminate` or `kill` has been called. The autoscaler sets `is_scaling_down` first."""
         self._restart_task: asyncio.Task[None] | None = None
         self._closed = False
 
@@ -120,7 +119,7 @@ class Replica:
         await self.sidecar.start()
 
     def start_app(self) -> None:
-        self.app.start()
+        self.process.start()
         self._tasks.start(self._watch_readiness(), f"watch {self.label}")
 
     async def wait_until_subscribed(self) -> None:
@@ -128,7 +127,7 @@ class Replica:
 
         An app does not announce its last subscription, so this waits for a quiet period without changes.
         """
-        while not (self.ready or self.terminating):  # noqa: ASYNC110 - readiness is itself polled
+        while not (self.has_been_ready or self.is_scaling_down):  # noqa: ASYNC110 - readiness is itself polled
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
         quiet_seconds = SUBSCRIPTION_QUIET_SECONDS if self.spec.is_initial else SUBSCRIPTION_QUIET_SECONDS_BEFORE_STOP
         now = self.clock.monotonic()
@@ -140,13 +139,13 @@ class Replica:
                 return
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
             now = self.clock.monotonic()
-            if not self.spec.is_initial and self._diagnose_readiness():
+            if not self.spec.is_initial and self._find_not_ready_reason():
                 ready_since = now
 
     @property
     def can_restart(self) -> bool:
         """Whether the app has been started, and is not being stopped permanently."""
-        return self.app.start_count > 0 and not (self.terminating or self._is_stopping)
+        return self.process.start_count > 0 and not (self.is_scaling_down or self._is_stopping)
 
     def restart(self, reason: str) -> asyncio.Task[None]:
         """Replace the app's process in the background, regardless of its restart policy and backoff.
@@ -169,7 +168,7 @@ class Replica:
                 self.output.write_mesh_line(self.label, f"waiting for in-flight messages: {self.sidecar.in_flight}")
             while self.sidecar.in_flight and self.clock.monotonic() < deadline:  # noqa: ASYNC110 - there is no event
                 await asyncio.sleep(POLL_INTERVAL_SECONDS)
-            await self.stop_within_grace_period(self.app.terminate())
+            await self.stop_within_grace_period(self.process.terminate())
         # A sidecar that the app or an operator has drained never consumes again, so replace the sidecar too.
         if self.sidecar.is_draining and self.can_restart:
             async with self._lifecycle_lock:
@@ -178,16 +177,16 @@ class Replica:
                 self.sidecar = self.make_sidecar(self.spec)
                 await self._start_sidecar()
         if self.can_restart:
-            self.app.start()
+            self.process.start()
 
     async def wait_for_restart(self, restart_task: asyncio.Task[None]) -> str:
         """Wait for the outcome of `restart`. Return why the new process is not ready, or "" once it is ready."""
         await asyncio.wait([restart_task])
         deadline = self.clock.monotonic() + self.ready_timeout
         while self.can_restart:
-            if self.app.exit_code:
-                return f"it exited with code {self.app.exit_code}"
-            reason = self._diagnose_readiness()
+            if self.process.exit_code:
+                return f"it exited with code {self.process.exit_code}"
+            reason = self._find_not_ready_reason()
             if not reason or self.clock.monotonic() >= deadline:
                 return reason
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
@@ -195,9 +194,9 @@ class Replica:
 
     def was_starting_at(self, moment: float) -> bool:
         """Return whether the app's latest process was running, but not ready yet, at this monotonic time."""
-        started_at = self.app.started_at
-        max_seconds = MIN_READY_UPTIME_SECONDS if self.spec.port is None else MAX_STARTUP_PERIOD_SECONDS
-        possible_ends = (self._ready_at, self.app.exited_at, started_at + max_seconds)
+        started_at = self.process.started_at
+        max_seconds = MIN_READY_UPTIME_SECONDS if self.spec.is_client_only else MAX_STARTUP_PERIOD_SECONDS
+        possible_ends = (self._ready_at, self.process.exited_at, started_at + max_seconds)
         ended_at = min(end for end in possible_ends if end > started_at)  # earlier times belong to a previous process
         return started_at - MAX_FILE_TIME_LAG_SECONDS <= moment <= ended_at
 
@@ -207,7 +206,7 @@ class Replica:
             self.output.write_mesh_line(
                 self.label, f"still running {TERMINATION_GRACE_SECONDS:g} s after SIGTERM; killing it", is_error=True
             )
-            await self.app.kill()
+            await self.process.kill()
 
     async def drain(self) -> None:
         """Stop consuming new messages, and wait until the app has finished those in flight. Idempotent."""
@@ -220,21 +219,21 @@ class Replica:
     async def terminate(self) -> None:
         """Stop the app, then drain its sidecar, which the app may use while exiting. The caller applies a timeout."""
         self._is_stopping = True
-        await self.app.terminate()
+        await self.process.terminate()
         async with self._lifecycle_lock:
             if not self._closed:
                 await run_with_timeout(self.sidecar.drain(), SIDECAR_DRAIN_TIMEOUT_SECONDS)
 
     async def kill(self) -> None:
         self._is_stopping = True
-        await self.app.kill()
+        await self.process.kill()
 
     async def close(self) -> None:
         async with self._lifecycle_lock:
             if self._closed:
                 return
             await self._tasks.close()
-            await self.app.close()
+            await self.process.close()
             await self.sidecar.stop()
             self._closed = True
 
@@ -243,27 +242,27 @@ class Replica:
             "name": self.label,
             "service": self.spec.app.service,
             "version": str(self.spec.app.version),
-            "pid": self.app.pid,
-            "ready": self.ready,
-            "terminating": self.terminating,
-            "restarts": max(0, self.app.start_count - 1),
-            "port": self.spec.port,
+            "pid": self.process.pid,
+            "ready": self.has_been_ready,
+            "terminating": self.is_scaling_down,
+            "restarts": max(0, self.process.start_count - 1),
+            "port": self.spec.app_port,
             "sidecarPort": self.spec.sidecar_port,
         }
 
     async def _watch_readiness(self) -> None:
         """Report the first readiness, and then the recovery after each restart of the app."""
         await self._wait_until_ready()
-        port = self.spec.port
+        port = self.spec.app_port
         health_path = self.spec.app.health
         if port is None:
             return
         while True:
-            self.app.started_event.clear()
-            await self.app.started_event.wait()
+            self.process.started_event.clear()
+            await self.process.started_event.wait()
             await self._wait_until_healthy(port, health_path)
             self._ready_at = self.clock.monotonic()
-            self.output.write_mesh_line(self.label, f"ready again after {self.app.uptime:.1f} s")
+            self.output.write_mesh_line(self.label, f"ready again after {self.process.uptime:.1f} s")
 
     async def _wait_until_ready(self) -> None:
         """Poll until the replica is ready. A failed startup is reported once, and polling then continues."""
@@ -277,27 +276,27 @@ class Replica:
                 break
             if elapsed >= next_port_check:
                 next_port_check += PORT_CHECK_INTERVAL_SECONDS
-                await self._check_port(elapsed)
-            is_last_attempt_over = self.app.start_count >= MAX_START_ATTEMPTS and self.app.pid is None
-            is_failing = self.app.has_finished or is_last_attempt_over or elapsed >= self.ready_timeout
+                await self._update_port_hint(elapsed)
+            is_last_attempt_over = self.process.start_count >= MAX_START_ATTEMPTS and self.process.pid is None
+            is_failing = self.process.has_finished or is_last_attempt_over or elapsed >= self.ready_timeout
             if is_failing and not has_failed:
                 has_failed = True
                 self.on_startup_failed(self)
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
-        self.ready = True
+        self.has_been_ready = True
         self._ready_at = self.clock.monotonic()
         self.output.write_mesh_line(self.label, f"ready after {elapsed:.1f} s")
 
     def refresh_readiness(self) -> None:
-        self.not_ready_reason = self._diagnose_readiness()
+        self.not_ready_reason = self._find_not_ready_reason()
 
-    def _diagnose_readiness(self) -> str:
+    def _find_not_ready_reason(self) -> str:
         """Return why the replica is not ready, or "" if it is ready. May update `is_blocked_by_app`."""
-        if self.app.exit_code == 0 and (self.app.has_finished or self.spec.port is None):
+        if self.process.exit_code == 0 and (self.process.has_finished or self.spec.is_client_only):
             return ""  # it ran to completion
-        if self.app.pid is None and self.app.exit_code is not None:
-            return f"it exited with code {self.app.exit_code} (started {self.app.start_count} times)"
-        if self.spec.port is None and self.app.uptime < MIN_READY_UPTIME_SECONDS:
+        if self.process.pid is None and self.process.exit_code is not None:
+            return f"it exited with code {self.process.exit_code} (started {self.process.start_count} times)"
+        if self.spec.is_client_only and self.process.uptime < MIN_READY_UPTIME_SECONDS:
             return "it has only just started"
         return self._diagnose_sidecar()
 
@@ -316,10 +315,10 @@ class Replica:
             return self._port_hint
         return app_error
 
-    async def _check_port(self, elapsed: float) -> None:
-        """Update `_port_hint`. Warn only about a wrong port, because an app that uses the SDK needs none."""
-        port = self.spec.port
-        pid = self.app.pid
+    async def _update_port_hint(self, elapsed: float) -> None:
+        """Inspect the app's ports. Warn only about a wrong port, because an app that uses the SDK needs none."""
+        port = self.spec.app_port
+        pid = self.process.pid
         if port is None or pid is None or not self.is_blocked_by_app:
             self._port_hint = ""
             return

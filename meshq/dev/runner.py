@@ -218,11 +218,11 @@ class Runner:
             replica.start_app()
 
     async def _start_gateway(self, backends: Backends, stack: AsyncExitStack) -> None:
-        spec = self._plan.gateway
-        if spec is None:
+        planned_gateway = self._plan.gateway
+        if planned_gateway is None:
             return
-        current_label.set(spec.settings.service)
-        self._gateway = backends.make_gateway(spec)
+        current_label.set(planned_gateway.settings.service)
+        self._gateway = backends.make_gateway(planned_gateway)
         stack.push_async_callback(self._gateway.stop)
         await self._gateway.start()
 
@@ -316,7 +316,7 @@ class Runner:
         The failure is only printed under --reload, where an edit can fix it, if another replica of the app has been
         ready, or if the autoscaler added the replica later.
         """
-        has_ready_replica = any(other.ready for other in self._replicas.for_app(replica.spec.app_index))
+        has_ready_replica = any(other.has_been_ready for other in self._replicas.for_app(replica.spec.app_index))
         if self._reload or has_ready_replica or replica not in self._starting_replicas:
             self._output.write_mesh_line(replica.label, f"is not ready: {replica.not_ready_reason}", is_error=True)
         else:
@@ -334,9 +334,9 @@ class Runner:
         if self._scaler is not None:
             await self._scaler.close()
         for replica in self._replicas.all:
-            if not replica.ready:
+            if not replica.has_been_ready:
                 replica.refresh_readiness()
-        self._collect_failures()
+        self._record_unready_and_crashed_apps()
         self._output.write_mesh_line(
             RUNNER_LABEL, "stopping, callers first; press Ctrl-C again to kill all apps immediately"
         )
@@ -347,22 +347,22 @@ class Runner:
             self._shutdown_timeout = None  # a finished timeout cannot be rescheduled
         except TimeoutError:
             if not self._is_kill_requested:
-                running_labels = [replica.label for replica in self._replicas.all if replica.app.pid is not None]
+                running_labels = [replica.label for replica in self._replicas.all if replica.process.pid is not None]
                 self._output.write_mesh_line(
                     RUNNER_LABEL,
                     f"apps still running after {timeout:g} s: {', '.join(running_labels)}; killing them",
                     is_error=True,
                 )
         await asyncio.gather(*(replica.kill() for replica in self._replicas.all))
-        self._collect_exit_failures()
+        self._record_failed_client_apps()
 
     async def _stop_gracefully(self) -> None:
         """Stop callers before the apps that they call, as far as that is known.
 
         The gateway and the client-only apps stop first. The others follow in the order of mesh.yaml.
         """
-        client_only_replicas = [replica for replica in self._replicas.all if replica.spec.port is None]
-        server_replicas = [replica for replica in self._replicas.all if replica.spec.port is not None]
+        client_only_replicas = [replica for replica in self._replicas.all if replica.spec.is_client_only]
+        server_replicas = [replica for replica in self._replicas.all if not replica.spec.is_client_only]
         caller_stops = [] if self._gateway is None else [self._gateway.drain()]
         caller_stops += [replica.terminate() for replica in client_only_replicas]
         await asyncio.gather(*caller_stops)
@@ -382,32 +382,36 @@ class Runner:
             idle_polls = 0 if is_busy else idle_polls + 1
             await asyncio.sleep(POLL_INTERVAL_SECONDS / 2)
 
-    def _collect_failures(self) -> None:
+    def _record_unready_and_crashed_apps(self) -> None:
         """Record the apps that never became ready or have crashed. Call this before stopping the apps.
 
         A crash fails only a run with a time limit (--for).
         """
         for replica in self._replicas.all:
-            if replica.terminating:
+            if replica.is_scaling_down:
                 continue
-            if replica in self._starting_replicas and not replica.ready and replica.not_ready_reason:
+            if replica in self._starting_replicas and not replica.has_been_ready and replica.not_ready_reason:
                 subject = replica.label if replica.is_blocked_by_app else f"the sidecar of {replica.label}"
                 self._failure_messages.append(f"{subject} never became ready: {replica.not_ready_reason}")
                 last_lines = self._output.tail(replica.label) if replica.is_blocked_by_app else []
                 # An app that cannot start prints the same output on every attempt, so show each line once.
                 self._failure_messages += [f"  {replica.label} output: {line}" for line in dict.fromkeys(last_lines)]
-            elif self._run_seconds is not None and replica.app.pid is None and replica.app.exit_code:
+            elif self._run_seconds is not None and replica.process.pid is None and replica.process.exit_code:
                 self._failure_messages.append(
-                    f"{replica.label} is not running: it exited with code {replica.app.exit_code}"
+                    f"{replica.label} is not running: it exited with code {replica.process.exit_code}"
                 )
 
-    def _collect_exit_failures(self) -> None:
+    def _record_failed_client_apps(self) -> None:
         """Record unclean exits of client-only apps, which report failed calls through their exit code."""
         if self._run_seconds is None:
             return
         for replica in self._replicas.all:
-            if replica.spec.port is None and replica.ready and replica.app.exit_code not in CLEAN_EXIT_CODES:
-                self._failure_messages.append(f"{replica.label} exited with code {replica.app.exit_code}")
+            if (
+                replica.spec.is_client_only
+                and replica.has_been_ready
+                and replica.process.exit_code not in CLEAN_EXIT_CODES
+            ):
+                self._failure_messages.append(f"{replica.label} exited with code {replica.process.exit_code}")
 
 
 async def _stop_replica(replica: Replica) -> None:

@@ -73,7 +73,7 @@ class ReplicaScaler:
             return
         signal = self._signal_source.get_signal(app.topic)
         is_needed = signal is not None and bool(signal.decision.desired)
-        if self._closed or replica.terminating or is_needed:
+        if self._closed or replica.is_scaling_down or is_needed:
             return
         stop_task = self._begin_removal(app, replica, "stopped: scaled to zero until a message arrives")
         await asyncio.wait([stop_task], timeout=STOP_WAIT_SECONDS)
@@ -89,8 +89,8 @@ class ReplicaScaler:
             "topic": app.topic,
             "min": app.policy.min,
             "max": app.policy.max,
-            "replicas": sum(not replica.terminating for replica in replicas),
-            "terminating": sum(replica.terminating for replica in replicas),
+            "replicas": sum(not replica.is_scaling_down for replica in replicas),
+            "terminating": sum(replica.is_scaling_down for replica in replicas),
             "desired": None if signal is None else signal.decision.desired,
             "reason": "no statistics have been collected yet" if signal is None else signal.decision.reason,
         }
@@ -105,7 +105,7 @@ class ReplicaScaler:
             return
         app_index = app.replicas[0].app_index
         replicas = self._replicas.for_app(app_index)
-        active_replicas = [replica for replica in replicas if not replica.terminating]
+        active_replicas = [replica for replica in replicas if not replica.is_scaling_down]
         min_count = 1 if app_index in self._subscribing_app_indexes else app.policy.min
         desired_count = min(max(signal.decision.desired, min_count), app.policy.max)
 
@@ -146,7 +146,7 @@ class ReplicaScaler:
             await self._replicas.remove(replica)
             return
         self._start_errors.pop(replica.label, None)
-        if not replica.terminating:
+        if not replica.is_scaling_down:
             replica.start_app()
 
     def _report_start_error(self, spec: PlannedReplica, reason: str) -> None:
@@ -155,7 +155,7 @@ class ReplicaScaler:
         self._start_errors[spec.label] = reason
 
     def _begin_removal(self, app: AutoscaledApp, replica: Replica, message: str) -> asyncio.Task[None]:
-        replica.terminating = True
+        replica.is_scaling_down = True
         return self._tasks.start(self._remove_replica(app, replica, message), f"stop {replica.label}")
 
     async def _remove_replica(self, app: AutoscaledApp, replica: Replica, message: str) -> None:

@@ -66,7 +66,7 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         ValueError: A URL is invalid.
         OSError: A file cannot be accessed.
     """
-    default_tls_files = _choose_own_tls_files(plan)
+    own_tls_files = _choose_own_tls_files(plan)
     embedded_hub = None
     embedded_registry = None
     embedded_store = None
@@ -78,13 +78,13 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         embedded_store = EmbeddedStore(clock, state_dir / "store.db")
         stack.push_async_callback(embedded_store.shutdown)
 
-    def make_registry(files: ClientTlsFiles = default_tls_files) -> Registry:
+    def make_registry(files: ClientTlsFiles = own_tls_files) -> Registry:
         return embedded_registry or backends.create_registry(plan.registry, plan.mesh, clock, files)
 
-    def make_store(files: ClientTlsFiles = default_tls_files) -> Store:
+    def make_store(files: ClientTlsFiles = own_tls_files) -> Store:
         return embedded_store or backends.create_store(plan.registry, plan.mesh, clock, files)
 
-    def make_instance(constructor: Callable[..., T], settings: Settings, label: str) -> T:
+    def make_sidecar_or_gateway(constructor: Callable[..., T], settings: Settings, label: str) -> T:
         """Create a sidecar or a gateway, which take the same arguments. `label` prefixes its log lines."""
         settings = with_instance_defaults(settings)
         files = _get_tls_files(settings)
@@ -103,22 +103,22 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         )
 
     def make_sidecar(spec: PlannedReplica) -> Sidecar:
-        return make_instance(Sidecar, spec.settings, spec.label)
+        return make_sidecar_or_gateway(Sidecar, spec.settings, spec.label)
 
-    def make_gateway(spec: PlannedGateway) -> "Gateway":
+    def make_gateway(planned_gateway: PlannedGateway) -> "Gateway":
         from meshq.gateway.app import Gateway  # imported lazily: it needs optional packages
 
-        constructor = partial(Gateway, spec.loaded_config, (GATEWAY_HOST,))
-        return make_instance(constructor, spec.settings, label=spec.settings.service)
+        constructor = partial(Gateway, planned_gateway.loaded_config, (GATEWAY_HOST,))
+        return make_sidecar_or_gateway(constructor, planned_gateway.settings, label=planned_gateway.settings.service)
 
     if embedded_hub is not None:
         control_broker: Broker = embedded_hub.connect(SERVICE)
         list_queues = _make_queue_lister(embedded_hub)
         stats_interval = EMBEDDED_STATS_INTERVAL_SECONDS
     else:
-        control_broker = backends.create_broker(plan.broker, "meshq control", SERVICE, clock, default_tls_files)
+        control_broker = backends.create_broker(plan.broker, "meshq control", SERVICE, clock, own_tls_files)
         management_url = os.environ.get("MESHQ_MANAGEMENT_URL", "")
-        list_queues = build_queue_lister(plan.broker, management_url, clock, default_tls_files)
+        list_queues = build_queue_lister(plan.broker, management_url, clock, own_tls_files)
         stats_interval = SAMPLE_INTERVAL_SECONDS
     blob_store = backends.create_blob_store(plan.blob_url, plan.mesh)
     mesh = build_mesh(

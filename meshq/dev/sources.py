@@ -54,9 +54,9 @@ _TEST_FILE = re.compile(r"test_.*|conftest\.py|.*[._](test|spec)\.\w+")
 _RELATIVE_JAVASCRIPT_IMPORT = re.compile(r"""\b(?:from|import|require)[\s(]*["'](\.\.?/[^"'\n]*)["']""")
 
 
-def get_watch_roots(spec: PlannedReplica) -> set[Path]:
+def get_watch_roots(replica: PlannedReplica) -> set[Path]:
     """Return the existing directories that contain the files to watch for an app."""
-    paths = [spec.directory] if spec.app.watch is None else [root for root, _ in _iter_watch_patterns(spec)]
+    paths = [replica.directory] if replica.app.watch is None else [root for root, _ in _iter_watch_patterns(replica)]
     return {_find_closest_directory(path) for path in paths}
 
 
@@ -66,77 +66,83 @@ def _find_closest_directory(path: Path) -> Path:
     return path
 
 
-def find_affected_apps(apps: Sequence[PlannedReplica], files: Iterable[Path]) -> dict[Path, set[int]]:
-    """Return the `app_index` of each app that a file affects, by file. `apps` has one replica of each app."""
-    default_apps = [spec for spec in apps if spec.app.watch is None]
+def find_affected_apps(replicas: Sequence[PlannedReplica], files: Iterable[Path]) -> dict[Path, set[int]]:
+    """Return the `app_index` of each app that a file affects, by file. `replicas` has one replica of each app."""
+    without_watch_list = [replica for replica in replicas if replica.app.watch is None]
     imports_by_app: dict[int, set[Path]] | None = None
     indexes_by_file = {}
     for file in files:
-        indexes = {spec.app_index for spec in apps if _matches_watch_list(spec, file)}
+        indexes = {replica.app_index for replica in replicas if _matches_watch_list(replica, file)}
         indexes |= {
-            spec.app_index for spec in default_apps if file == spec.directory / parse_executable(spec.app.command)
+            replica.app_index
+            for replica in without_watch_list
+            if file == replica.directory / parse_executable(replica.app.command)
         }
-        if _is_source_file(apps, file):
+        if _is_source_file(replicas, file):
             if imports_by_app is None:  # read them only when needed, and again for each change
-                imports_by_app = {spec.app_index: _find_imported_files(spec) for spec in apps}
-            indexes |= {spec.app_index for spec in default_apps if file in imports_by_app[spec.app_index]}
-            indexes |= _find_possible_users(apps, file, imports_by_app)
+                imports_by_app = {replica.app_index: _find_imported_files(replica) for replica in replicas}
+            indexes |= {
+                replica.app_index for replica in without_watch_list if file in imports_by_app[replica.app_index]
+            }
+            indexes |= _find_possible_users(replicas, file, imports_by_app)
         if indexes and not file.is_dir():
             indexes_by_file[file] = indexes
     return indexes_by_file
 
 
-def _is_source_file(apps: Sequence[PlannedReplica], file: Path) -> bool:
+def _is_source_file(replicas: Sequence[PlannedReplica], file: Path) -> bool:
     if file.suffix not in SOURCE_SUFFIXES or file.name.startswith("."):
         return False
-    return any(_is_watched_under(spec.directory, file) for spec in apps)
+    return any(_is_watched_under(replica.directory, file) for replica in replicas)
 
 
-def _find_possible_users(apps: Sequence[PlannedReplica], file: Path, imports_by_app: dict[int, set[Path]]) -> set[int]:
+def _find_possible_users(
+    replicas: Sequence[PlannedReplica], file: Path, imports_by_app: dict[int, set[Path]]
+) -> set[int]:
     """Return the apps that may use a source file without a known import. This is rule 2 of the module docstring."""
-    directories = [spec.directory for spec in apps if _is_watched_under(spec.directory, file)]
+    directories = [replica.directory for replica in replicas if _is_watched_under(replica.directory, file)]
     closest = max(directories, key=lambda directory: len(directory.parts))
     if _TEST_FILE.fullmatch(file.name) or NON_SOURCE_DIRECTORIES.intersection(file.relative_to(closest).parts):
         return set()
-    candidates = [spec for spec in apps if spec.app.watch is None and spec.directory == closest]
+    candidates = [replica for replica in replicas if replica.app.watch is None and replica.directory == closest]
     has_known_importer = any(file in imported_files for imported_files in imports_by_app.values())
     if has_known_importer:
         # Rule 1 covers the apps whose imports are known, so keep only the others.
-        candidates = [spec for spec in candidates if not imports_by_app[spec.app_index]]
-    return {spec.app_index for spec in candidates if file.is_relative_to(_find_code_directory(spec))}
+        candidates = [replica for replica in candidates if not imports_by_app[replica.app_index]]
+    return {replica.app_index for replica in candidates if file.is_relative_to(_find_code_directory(replica))}
 
 
-def imports_sdk(spec: PlannedReplica) -> bool:
+def imports_sdk(replica: PlannedReplica) -> bool:
     """Return whether the app is known to import meshq.
 
     `_find_imported_files` lists every candidate path of an import, so `import meshq` adds `meshq.py` although no such
     file exists.
     """
-    return spec.directory / "meshq.py" in _find_imported_files(spec)
+    return replica.directory / "meshq.py" in _find_imported_files(replica)
 
 
-def _find_code_directory(spec: PlannedReplica) -> Path:
+def _find_code_directory(replica: PlannedReplica) -> Path:
     """Return the subdirectory that contains the app's script, or else the app's directory."""
-    match list(_iter_entry_files(spec)):
-        case [script] if os.path.isfile(script) and script.resolve().is_relative_to(spec.directory):
+    match list(_iter_entry_files(replica)):
+        case [script] if os.path.isfile(script) and script.resolve().is_relative_to(replica.directory):
             return script.resolve().parent
-    return spec.directory
+    return replica.directory
 
 
-def _iter_watch_patterns(spec: PlannedReplica) -> Iterator[tuple[Path, str]]:
+def _iter_watch_patterns(replica: PlannedReplica) -> Iterator[tuple[Path, str]]:
     """Yield each `watch:` entry as an absolute path without wildcards, and the pattern below it ("" if it has none)."""
-    for entry in spec.app.watch or ():
+    for entry in replica.app.watch or ():
         parts = Path(entry).parts
         fixed_parts = list(takewhile(lambda part: not re.search(r"[*?\[]", part), parts))
-        root = spec.directory.joinpath(*fixed_parts).resolve()
+        root = replica.directory.joinpath(*fixed_parts).resolve()
         pattern = "/".join(parts[len(fixed_parts) :])
         yield root, pattern.replace("**/", "*")  # in fnmatch, `*` also matches `/`
 
 
-def _matches_watch_list(spec: PlannedReplica, file: Path) -> bool:
+def _matches_watch_list(replica: PlannedReplica, file: Path) -> bool:
     return any(
         _is_watched_under(root, file) and fnmatch(str(file.relative_to(root)), pattern or "*")
-        for root, pattern in _iter_watch_patterns(spec)
+        for root, pattern in _iter_watch_patterns(replica)
     )
 
 
@@ -152,13 +158,13 @@ def _is_watched_under(root: Path, file: Path) -> bool:
     return True
 
 
-def _find_imported_files(spec: PlannedReplica) -> set[Path]:
+def _find_imported_files(replica: PlannedReplica) -> set[Path]:
     """Return the files that the app's command names, and the local files that they import. Empty if it names none.
 
     The result includes the paths at which an import was not found, since creating a file there changes the app.
     """
-    pending = [file for file in _iter_entry_files(spec) if os.path.isfile(file)]
-    search_path = {spec.directory, spec.directory / "src"} | {file.parent for file in pending}
+    pending = [file for file in _iter_entry_files(replica) if os.path.isfile(file)]
+    search_path = {replica.directory, replica.directory / "src"} | {file.parent for file in pending}
     files: set[Path] = set()
     while pending:
         file = Path(os.path.normpath(pending.pop()))
@@ -173,16 +179,16 @@ def _find_imported_files(spec: PlannedReplica) -> set[Path]:
     return files
 
 
-def _iter_entry_files(spec: PlannedReplica) -> Iterator[Path]:
+def _iter_entry_files(replica: PlannedReplica) -> Iterator[Path]:
     """Yield the possible paths of the code in commands like `node app.js`, `python -m shop` and `uvicorn shop:app`."""
     with suppress(ValueError):
-        for previous_word, word in pairwise(["", *shlex.split(spec.app.command)]):
+        for previous_word, word in pairwise(["", *shlex.split(replica.app.command)]):
             if word.endswith((".py", *JAVASCRIPT_SUFFIXES)):
-                yield spec.directory / word
+                yield replica.directory / word
             elif previous_word == "-m":
-                yield from _iter_module_files(spec.directory, f"{word}.__main__")
+                yield from _iter_module_files(replica.directory, f"{word}.__main__")
             elif re.match(r"[\w.]+:[A-Za-z_]", word):
-                yield from _iter_module_files(spec.directory, word.partition(":")[0])
+                yield from _iter_module_files(replica.directory, word.partition(":")[0])
 
 
 def _iter_module_files(directory: Path, module: str) -> Iterator[Path]:

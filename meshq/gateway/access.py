@@ -143,19 +143,19 @@ class AccessGuard:
             return None
         return Problem(Code.DENIED, f"access.networks of {self._display_name} does not allow {address}").as_response()
 
-    def check_failed_attempts(self, client_id: str, *, record_attempt: bool = False) -> HttpResponse | None:
-        """Rate-limit a client's failed attempts to authenticate at the status URL of an async request.
+    def check_failed_attempts(self, address_id: str) -> HttpResponse | None:
+        """Return a 429 response if an address's failed attempts at status URLs exceed `access.addressRate`.
 
-        Args:
-            client_id: The client's address, as returned by `get_client_id`.
-            record_attempt: Whether to count one more failed attempt.
-
-        Returns:
-            A 429 response if the address has exceeded `access.addressRate`, otherwise None.
+        `address_id` is the result of `get_client_id`.
         """
         if self._status_url_limiter is None:
             return None
-        return self._status_url_limiter.check(client_id, self._clock(), consume=record_attempt)
+        return self._status_url_limiter.check(address_id, self._clock(), consume=False)
+
+    def record_failed_attempt(self, address_id: str) -> None:
+        """Count a failed attempt to authenticate at the status URL of an async request."""
+        if self._status_url_limiter is not None:
+            self._status_url_limiter.check(address_id, self._clock(), consume=True)
 
     def admit(self, headers: Headers, address: str) -> Headers | HttpResponse:
         """Check a request against the allow list, address rate limit, authentication and client rate limit.
@@ -171,17 +171,17 @@ class AccessGuard:
         if (rejection := self.check_address(address)) is not None:
             return rejection
         headers = self._strip_identity_headers(headers)
-        client_id = get_client_id(address)
+        rate_limit_key = get_client_id(address)
         if self._address_limiter is not None:
-            rejection = self._address_limiter.check(client_id, self._clock())
+            rejection = self._address_limiter.check(rate_limit_key, self._clock())
             if rejection is not None:
                 return rejection
         if self._requires_credentials:
-            identity = self._authenticate(headers, self._rate_limit_claim)
-            if isinstance(identity, HttpResponse):
-                return identity
-            client_id, headers = identity
-        rejection = None if self._client_limiter is None else self._client_limiter.check(client_id, self._clock())
+            outcome = self._authenticate(headers, self._rate_limit_claim)
+            if isinstance(outcome, HttpResponse):
+                return outcome
+            rate_limit_key, headers = outcome
+        rejection = None if self._client_limiter is None else self._client_limiter.check(rate_limit_key, self._clock())
         return headers if rejection is None else rejection
 
     def _authenticate(self, headers: Headers, rate_limit_claim: str = "") -> tuple[str, Headers] | HttpResponse:
@@ -202,7 +202,8 @@ class AccessGuard:
             return self._build_challenge(outcome) if outcome.code is Code.DENIED else outcome.as_response()
         # Drop any other Authorization header: the app could read one that was not checked.
         headers = [pair for pair in headers if pair[0].lower() != b"authorization" or pair[1] == authorization]
-        return _identify_token(outcome, rate_limit_claim), headers + self._build_claim_headers(outcome)
+        identity = _get_rate_limit_key(outcome, rate_limit_claim) if rate_limit_claim else _identify_user(outcome)
+        return identity, headers + self._build_claim_headers(outcome)
 
     def _build_challenge(self, token_error: Problem | None) -> HttpResponse:
         """Build the 401 response, which lists each way to authenticate."""
@@ -254,11 +255,12 @@ def _describe_realm(access: AccessRules) -> str:
     return f"{namespace} {sources}" if any(sources) else ""
 
 
-def _identify_token(claims: Mapping[str, Any], rate_limit_claim: str) -> str:
-    """Return the identity of a token's user or, with `rate_limit_claim`, the key of its rate limit."""
-    if rate_limit_claim:
-        name = "sub" if _get_claim(claims, rate_limit_claim) is None else rate_limit_claim
-        return f"token {name} {_get_claim(claims, name)}"
+def _get_rate_limit_key(claims: Mapping[str, Any], rate_limit_claim: str) -> str:
+    name = "sub" if _get_claim(claims, rate_limit_claim) is None else rate_limit_claim
+    return f"token {name} {_get_claim(claims, name)}"
+
+
+def _identify_user(claims: Mapping[str, Any]) -> str:
     # `sub` is optional (RFC 7519, section 4.1.2). Without it, any other claim may be the one that names the user.
     names = {"sub"} if claims.get("sub") else claims.keys() - _PER_TOKEN_CLAIMS
     return f"token {json.dumps({name: claims[name] for name in names}, sort_keys=True)}"
@@ -279,13 +281,17 @@ def _get_claim(claims: Mapping[str, Any], name: str) -> Any:
 def _encode_claim(value: object) -> bytes:
     """Encode a claim for a header: a safe string as it is, simple strings joined by commas, and the rest as JSON."""
     if isinstance(value, list) and all(isinstance(item, str) for item in value):
-        if all(_SIMPLE_LIST_ITEM.fullmatch(item) and not _UNSAFE_IN_HEADER.search(item) for item in value):
-            value = ",".join(value)
-        else:  # escaped, so that an app that splits at commas cannot find the role `admin` in `a,admin,b`
-            value = "[" + ",".join(json.dumps(item).replace(",", r"\u002c") for item in value) + "]"
+        return _join_strings(value).encode()
     if isinstance(value, str) and not _UNSAFE_IN_HEADER.search(value):
         return value.encode()
     return json.dumps(value, separators=(",", ":")).encode()
+
+
+def _join_strings(items: list[str]) -> str:
+    if all(_SIMPLE_LIST_ITEM.fullmatch(item) and not _UNSAFE_IN_HEADER.search(item) for item in items):
+        return ",".join(items)
+    # A JSON array with escaped commas, so that an app that splits at commas cannot find `admin` in `a,admin,b`.
+    return "[" + ",".join(json.dumps(item).replace(",", r"\u002c") for item in items) + "]"
 
 
 class AccessGuardFactory:

@@ -194,7 +194,7 @@ class Gateway:
         )
         self._client_pool = ClientPool(create_client, MAX_BACKEND_CLIENTS)
         self._backend_client = BackendClient(self.sidecar.caller, self._client_pool)
-        self._max_body_bytes = limits.max_request_body
+        self._max_body_ceiling = limits.max_request_body
         self._proxy = GatewayProxy(
             compile_config(loaded_config, self._guard_factory),
             self._backend_client,
@@ -211,9 +211,9 @@ class Gateway:
             calls.set_limits(max_pending_requests, self._max_pending_bytes)
             calls.enable_load_shedding()
         self._proxy.set_max_pending(max_pending_requests)
-        self._proxy.live_uploads.limit = loaded_config.config.limits.live_uploads
+        self._proxy.live_uploads.configured_limit = loaded_config.config.limits.live_uploads
         max_body_bytes = loaded_config.config.limits.max_body
-        self._proxy.max_body_bytes = self._settings.max_body if max_body_bytes is None else max_body_bytes
+        self._proxy.default_max_body_bytes = self._settings.max_body if max_body_bytes is None else max_body_bytes
 
     async def start(self) -> None:
         """Load the routes from Kubernetes if configured, start serving, and watch the configuration file.
@@ -233,7 +233,7 @@ class Gateway:
                 apply_config=self._apply_config,
                 is_valid_key_pair=is_valid_key_pair,
                 set_endpoints=self._set_endpoints,
-                max_body_bytes=self._max_body_bytes,
+                max_body_bytes=self._max_body_ceiling,
                 has_namespaces=bool(self._settings.namespace),
             )
             try:
@@ -241,7 +241,7 @@ class Gateway:
             except KubernetesApiError:
                 await self._kubernetes_client.close()
                 raise
-        await asyncio.gather(*self._refresh_keys(self._proxy.rules.key_sets))
+        await asyncio.gather(*self._start_jwks_downloads(self._proxy.config.key_sets))
         await self.sidecar.start()
         if self._controller is not None:
             self._controller.start(self._get_replica_state)
@@ -265,10 +265,10 @@ class Gateway:
     async def _apply_config(self, loaded_config: LoadedConfig) -> None:
         """Apply a new configuration, running the slow steps in a thread. Raises InvalidSettingsError."""
         tls_contexts = await asyncio.to_thread(load_tls_contexts, loaded_config)
-        rules = await asyncio.to_thread(compile_config, loaded_config, self._guard_factory)
-        if downloads := self._refresh_keys(rules.key_sets - self._proxy.rules.key_sets):
+        compiled_config = await asyncio.to_thread(compile_config, loaded_config, self._guard_factory)
+        if downloads := self._start_jwks_downloads(compiled_config.key_sets - self._proxy.config.key_sets):
             await asyncio.wait(downloads, timeout=NEW_KEYS_WAIT_SECONDS)
-        self._proxy.rules = rules
+        self._proxy.config = compiled_config
         self._certificate_validities = await asyncio.to_thread(read_certificate_validities, loaded_config)
         self._apply_limits(loaded_config)
         await self._listeners.reconfigure(loaded_config, tls_contexts)
@@ -276,7 +276,7 @@ class Gateway:
     def _set_endpoints(self, endpoints: EndpointTable) -> None:
         self._backend_client.endpoints = endpoints
 
-    def _refresh_keys(self, key_sets: "frozenset[JwksKeySet]") -> "list[asyncio.Task[None]]":
+    def _start_jwks_downloads(self, key_sets: "frozenset[JwksKeySet]") -> "list[asyncio.Task[None]]":
         """Start the downloads that are due. They run concurrently, so that a slow issuer delays nothing else."""
         return [self._tasks.start(keys.refresh(), "download a JWKS") for keys in key_sets if keys.is_stale]
 
@@ -309,8 +309,8 @@ class Gateway:
             errors.append(f"failed to reload {self._loaded_config.file}: {self._reload_error}")
         errors += [expiry_warning, *self._listeners.port_errors.values()]
         watcher = self.sidecar.watcher
-        errors += sorted(keys.error for keys in self._proxy.rules.key_sets)
-        services = {qualify(service, self._settings.namespace) for service in self._proxy.rules.backend_services}
+        errors += sorted(keys.error for keys in self._proxy.config.key_sets)
+        services = {qualify(service, self._settings.namespace) for service in self._proxy.config.backend_services}
         unknown_services = services - watcher.snapshot.services.keys()
         if watcher.has_snapshot and unknown_services:
             names = abbreviate_list(sorted(map(format_service, unknown_services)))
@@ -324,16 +324,16 @@ class Gateway:
 
     async def _run_maintenance(self) -> None:
         """Refresh stale JWKS key sets, retry failed ports, check certificate expiry and reload the configuration."""
-        port_errors: Mapping[int, str] = {}
+        logged_port_errors: Mapping[int, str] = {}
         expiry_warning = ""
         while True:
             await asyncio.sleep(CONFIG_POLL_INTERVAL_SECONDS)
-            self._refresh_keys(self._proxy.rules.key_sets)
+            self._start_jwks_downloads(self._proxy.config.key_sets)
             await self._listeners.retry_failed_ports()
             for port, reason in self._listeners.port_errors.items():
-                if port_errors.get(port) != reason:
+                if logged_port_errors.get(port) != reason:
                     logger.error("%s; retrying", reason)
-            port_errors = self._listeners.port_errors
+            logged_port_errors = self._listeners.port_errors
             previous_warning = expiry_warning
             expiry_warning = self._format_expiry_warning()
             if expiry_warning and expiry_warning != previous_warning:

@@ -52,7 +52,7 @@ logger = logging.getLogger(__name__)
 
 SIGNATURE_BYTES = 16
 _SIGNATURE_CHARS = 2 * SIGNATURE_BYTES  # in hexadecimal
-PRINCIPAL_HASH_BYTES = 8
+IDENTITY_HASH_BYTES = 8
 UNKNOWN_REQUEST_MESSAGE = "the job is unknown or its result has expired"
 MAX_EVENT_STREAMS_PER_CLIENT = 50
 """Keeps one client address from taking all the status streams that the gateway's sidecar allows."""
@@ -203,7 +203,7 @@ class AsyncResults:
         return HttpResponse(202, [(b"Content-Type", b"application/json"), *headers], json.dumps(body).encode() + b"\n")
 
     def _hash_identity(self, identity: str) -> str:
-        return self._sign(identity, PRINCIPAL_HASH_BYTES) if identity else _NO_IDENTITY
+        return self._sign(identity, IDENTITY_HASH_BYTES) if identity else _NO_IDENTITY
 
     def _sign(self, text: str, size: int = SIGNATURE_BYTES) -> str:
         """Return a keyed hash of `text`, in hex.
@@ -247,7 +247,7 @@ class AsyncResults:
             header_changes = [backend.response_header_change, rule.response_header_change]
         respond = partial(_respond, exchange, header_changes, None if rule is None else rule.cors)
         address = forwarding.client_address
-        client_id = get_client_id(address)
+        address_id = get_client_id(address)
         try:
             reservation = reserve()
         except ProblemError as error:
@@ -260,7 +260,7 @@ class AsyncResults:
             respond(early_response)
             return
 
-        def finish(decision: Approval | HttpResponse | None = None) -> None:
+        def serve_if_owner(decision: Approval | HttpResponse | None = None) -> None:
             """Check the external identity and serve the result. `decision` is None without an authorization server."""
             if isinstance(decision, HttpResponse):
                 respond(decision)
@@ -275,22 +275,22 @@ class AsyncResults:
                     respond=partial(respond, cookies=decision.cookies if decision else []),
                     message_id=token.message_id,
                     url=path.decode("latin-1"),
-                    client_id=client_id,
+                    address_id=address_id,
                     reservation=reservation,
                 ),
                 "serve the result of an async request",
             )
 
         if token.client_hash == _NO_IDENTITY:
-            finish()
+            serve_if_owner()
             return
-        guard_or_rejection = self._authenticate(token.client_hash, request.headers, config, rule, client_id)
+        guard_or_rejection = self._authenticate(token.client_hash, request.headers, config, rule, address_id)
         if isinstance(guard_or_rejection, HttpResponse):
             respond(guard_or_rejection)
         elif guard_or_rejection.authorizer is None:
-            finish()
+            serve_if_owner()
         else:
-            authorize(guard_or_rejection, finish)
+            authorize(guard_or_rejection, serve_if_owner)
 
     def _check_request(self, request: HttpRequest, token_text: str, signature: bytes) -> HttpResponse | None:
         """Return the response to any request that is not a GET or HEAD of a correctly signed URL."""
@@ -303,25 +303,25 @@ class AsyncResults:
         return None
 
     def _authenticate(
-        self, principal_hash: str, headers: Headers, config: CompiledConfig, rule: CompiledRule | None, client_id: str
+        self, client_hash: str, headers: Headers, config: CompiledConfig, rule: CompiledRule | None, address_id: str
     ) -> AccessGuard | HttpResponse:
         """Return the guard with which the request authenticates as the principal in the URL, or a rejection."""
-        own_guard = None if rule is None else rule.access_guard
-        limit_response = None if own_guard is None else own_guard.check_failed_attempts(client_id)
+        rule_guard = None if rule is None else rule.access_guard
+        limit_response = None if rule_guard is None else rule_guard.check_failed_attempts(address_id)
         if limit_response is not None:
             return limit_response
         rejection = not_found_response(UNKNOWN_REQUEST_MESSAGE)
         # Try every guard, so that the URL survives changes to its rule as long as some rule has the same key file or
         # token issuer. While the rule has a guard, only a rejection from that guard's realm is returned.
         for guard in config.auth_guards:
-            principal = guard.get_principal(headers)
-            if not isinstance(principal, HttpResponse):
-                if compare_digest(principal_hash, self._hash_identity(principal)):
-                    return guard
-            elif own_guard is None or own_guard.auth_realm == guard.auth_realm:
-                rejection = principal
-        if own_guard is not None:
-            own_guard.check_failed_attempts(client_id, record_attempt=True)
+            outcome = guard.get_principal(headers)
+            if isinstance(outcome, HttpResponse):
+                if rule_guard is None or rule_guard.auth_realm == guard.auth_realm:
+                    rejection = outcome
+            elif compare_digest(client_hash, self._hash_identity(outcome)):
+                return guard
+        if rule_guard is not None:
+            rule_guard.record_failed_attempt(address_id)
         return rejection
 
     async def _respond_with_result(
@@ -330,7 +330,7 @@ class AsyncResults:
         respond: Callable[[HttpResponse], None],
         message_id: str,
         url: str,
-        client_id: str,
+        address_id: str,
         reservation: object,
     ) -> None:
         accept = (get_header(request.headers, b"accept") or b"") if request.method == b"GET" else b""
@@ -342,15 +342,15 @@ class AsyncResults:
             error_code = ""
         else:
             error_code = get_error_code(response)
-        call_status = get_header(response.headers, b"meshq-request-status")
-        if response.stream is not None and call_status is None:  # a stored result always has a status
-            response = self._relay_events(response, response.stream, client_id)
+        job_status = get_header(response.headers, b"meshq-request-status")
+        if response.stream is not None and job_status is None:  # a stored result always has a status
+            response = self._relay_events(response, response.stream, address_id)
         if response.stream is not None:
             response.stream.add_done_callback(lambda _: reservation)  # holds the reservation until the stream ends
         response.headers.append((b"Meshq-Message-Id", message_id.encode()))
         if error_code:
             response = redact_error(response, Code(error_code), is_final=True)
-        if call_status != b"pending":
+        if job_status != b"pending":
             response = response._replace(
                 headers=[pair for pair in response.headers if pair[0].lower() != b"set-cookie"]
             )
@@ -360,16 +360,16 @@ class AsyncResults:
             response = response._replace(body=redact_status(response.body) + b"\n")
         respond(response._replace(headers=strip_internal_headers(response.headers) + _PRIVACY_HEADERS))
 
-    def _relay_events(self, response: HttpResponse, source: BodyStream, client_id: str) -> HttpResponse:
+    def _relay_events(self, response: HttpResponse, source: BodyStream, address_id: str) -> HttpResponse:
         """Return a response with the redacted events of `source`, or an error if the client has too many streams."""
-        if self._stream_counts[client_id] >= MAX_EVENT_STREAMS_PER_CLIENT:
+        if self._stream_counts[address_id] >= MAX_EVENT_STREAMS_PER_CLIENT:
             source.cancel()
             return Problem(Code.OVERLOADED, "too many status streams from this client: poll instead").as_response()
 
         def release(_: BodyStream) -> None:
-            self._stream_counts -= Counter([client_id])  # also removes a count of 0
+            self._stream_counts -= Counter([address_id])  # also removes a count of 0
 
-        self._stream_counts[client_id] += 1
+        self._stream_counts[address_id] += 1
         events = BodyStream()
         events.add_done_callback(release)
         self._tasks.start(redact_status_events(source, events), "relay the status of an async request")

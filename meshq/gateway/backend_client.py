@@ -45,7 +45,7 @@ class BackendClient:
         self._caller = caller
         self._namespace = get_namespace(caller.sender.service)
         self._pool = pool
-        self._mirror_count = 0
+        self._direct_mirrors_in_flight = 0
 
     def resolve(self, backend: Address | ServicePort) -> Address | ServicePort | None:
         """Return the current destination, or None if it is invalid. A bare name is in the gateway's namespace.
@@ -89,14 +89,14 @@ class BackendClient:
         destination = self.resolve(backend)
         if isinstance(destination, Address):
             self._caller.mirror(replace(call, address=destination))
-        elif destination is None or call.stream is not None or self._mirror_count >= MAX_DIRECT_MIRRORS:
+        elif destination is None or call.stream is not None or self._direct_mirrors_in_flight >= MAX_DIRECT_MIRRORS:
             self.sender.metrics.count("mirror_dropped")
         else:
-            self._mirror_count += 1
+            self._direct_mirrors_in_flight += 1
             self.call(destination, replace(call, accepts_stream=True), self._on_mirror_response)
 
     def _on_mirror_response(self, response: HttpResponse) -> None:
-        self._mirror_count -= 1
+        self._direct_mirrors_in_flight -= 1
         if response.stream is not None:
             response.stream.cancel()
 

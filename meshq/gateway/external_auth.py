@@ -66,8 +66,10 @@ def get_external_identity(headers: Headers, approval: Approval | None) -> str:
     """
     evidence = select_headers(headers, {b"client-cert"})
     if approval is not None:
-        names_user = any(_USER_HEADER.fullmatch(name) for name, _ in approval.identity_headers)
-        user_headers = approval.identity_headers if names_user else approval.identity_headers + approval.credentials
+        has_user_header = any(_USER_HEADER.fullmatch(name) for name, _ in approval.identity_headers)
+        user_headers = (
+            approval.identity_headers if has_user_header else approval.identity_headers + approval.credentials
+        )
         for name, value in user_headers:
             token = _JWT.fullmatch(value)
             subject = get_jwt_subject(token[1]) if token else None  # a refreshed token is the same user
@@ -88,9 +90,11 @@ class ExternalAuthorizer:
         self.backend = config.backend_ref.name
         self._config = config
         self._is_failing = False
-        self._sent_headers = _ALWAYS_SENT_HEADERS.union(name.lower().encode() for name in config.http.allowed_headers)
-        self._credential_headers = (self._sent_headers - _ALWAYS_SENT_HEADERS) | {b"authorization", b"cookie"}
-        self._copied_headers = frozenset(name.lower().encode() for name in config.http.allowed_response_headers)
+        self._sent_header_names = _ALWAYS_SENT_HEADERS.union(
+            name.lower().encode() for name in config.http.allowed_headers
+        )
+        self._credential_header_names = (self._sent_header_names - _ALWAYS_SENT_HEADERS) | {b"authorization", b"cookie"}
+        self._copied_header_names = frozenset(name.lower().encode() for name in config.http.allowed_response_headers)
 
     def build_call(self, method: bytes, target: bytes, headers: Headers, proto: bytes) -> Call:
         """Build the authorization request for a client's request, whose body is not sent.
@@ -112,7 +116,7 @@ class ExternalAuthorizer:
             b"x-original-method": method,
             b"x-original-url": b"%b://%b%b" % (b"https" if proto == b"https" else b"http", host, target),
         }
-        names = self._sent_headers - generated.keys()
+        names = self._sent_header_names - generated.keys()
         headers = list(generated.items()) + [pair for pair in headers if pair[0].lower() in names]
         target = http.path_override.encode() if http.path_override else http.path.rstrip("/").encode() + target
         address = Address(self.backend.service)
@@ -140,11 +144,11 @@ class ExternalAuthorizer:
             return UNAVAILABLE_PROBLEM.as_response()
         if response.status >= 300:
             return response._replace(headers=strip_internal_headers(response.headers))
-        headers = [pair for pair in request_headers if pair[0].lower() not in self._copied_headers]
-        headers += [pair for pair in response.headers if pair[0].lower() in self._copied_headers]
+        headers = [pair for pair in request_headers if pair[0].lower() not in self._copied_header_names]
+        headers += [pair for pair in response.headers if pair[0].lower() in self._copied_header_names]
         return Approval(
             request_headers=headers,
             cookies=[pair for pair in response.headers if pair[0].lower() == b"set-cookie"],
-            credentials=select_headers(request_headers, self._credential_headers),
-            identity_headers=select_headers(response.headers, self._copied_headers),
+            credentials=select_headers(request_headers, self._credential_header_names),
+            identity_headers=select_headers(response.headers, self._copied_header_names),
         )

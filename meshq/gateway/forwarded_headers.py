@@ -21,6 +21,7 @@ _SAFE_HEADER_NAME_CHARS = b"abcdefghijklmnopqrstuvwxyz0123456789-"
 _GENERATED_HEADERS = frozenset(
     {b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-port", b"x-forwarded-proto", b"forwarded"}
 )
+_DROP_HEADER = b""
 _CLIENT_CERT_HEADERS = frozenset({b"client-cert", b"client-cert-chain"})
 
 MAX_CACHED_HOST_BYTES = 260
@@ -85,15 +86,15 @@ def set_forwarded_headers(
         is_trusted_proxy: Tests whether an IP address belongs to a trusted proxy.
     """
     new_headers: Headers = []
-    received_headers: dict[bytes, bytes] = {}
+    forwarding_values: dict[bytes, bytes] = {}
     for pair in headers:
         forwarding_name = _classify_header(pair[0])
         if forwarding_name is None:
             new_headers.append(pair)
-        elif forwarding_name:  # b"" marks a header to drop
-            previous_value = received_headers.get(forwarding_name)
-            received_headers[forwarding_name] = pair[1] if previous_value is None else previous_value + b", " + pair[1]
-    if not received_headers or peer.is_client_unknown or not is_trusted_proxy(peer.address):
+        elif forwarding_name != _DROP_HEADER:
+            previous_value = forwarding_values.get(forwarding_name)
+            forwarding_values[forwarding_name] = pair[1] if previous_value is None else previous_value + b", " + pair[1]
+    if not forwarding_values or peer.is_client_unknown or not is_trusted_proxy(peer.address):
         if len(host) <= MAX_CACHED_HOST_BYTES:
             new_headers += _get_cached_first_hop_headers(peer, host)
         else:
@@ -102,17 +103,17 @@ def set_forwarded_headers(
 
     # The peer is a trusted proxy, so its headers describe the client, and the peer is one more hop.
     address = peer.address.encode()
-    proto = received_headers.get(b"x-forwarded-proto") or (b"https" if peer.is_tls else b"http")
-    client_host = received_headers.get(b"x-forwarded-host") or host
-    port = received_headers.get(b"x-forwarded-port") or _get_port(client_host, proto)
-    hops = [hop.strip() for hop in received_headers.get(b"x-forwarded-for", b"").split(b",") if hop.strip()]
+    proto = forwarding_values.get(b"x-forwarded-proto") or (b"https" if peer.is_tls else b"http")
+    client_host = forwarding_values.get(b"x-forwarded-host") or host
+    port = forwarding_values.get(b"x-forwarded-port") or _get_port(client_host, proto)
+    hops = [hop.strip() for hop in forwarding_values.get(b"x-forwarded-for", b"").split(b",") if hop.strip()]
     hops.append(address)
-    if b"forwarded" in received_headers:
-        forwarded_header = received_headers[b"forwarded"] + b", for=" + _format_forwarded_node(address)
+    if b"forwarded" in forwarding_values:
+        forwarded_header = forwarding_values[b"forwarded"] + b", for=" + _format_forwarded_node(address)
     else:
         first_hop, *later_hops = [b"for=" + _format_forwarded_node(hop) for hop in hops]
         forwarded_header = b", ".join([b'%b;host="%b";proto=%b' % (first_hop, client_host, proto), *later_hops])
-    new_headers += [(name, value) for name, value in received_headers.items() if name not in _GENERATED_HEADERS]
+    new_headers += [(name, value) for name, value in forwarding_values.items() if name not in _GENERATED_HEADERS]
     new_headers += _build_forwarded_headers(b", ".join(hops), client_host, port, proto, forwarded_header)
     return ForwardingInfo(new_headers, _find_client_address(hops, is_trusted_proxy), proto)
 
@@ -159,11 +160,11 @@ def _find_client_address(hops: list[bytes], is_trusted_proxy: Callable[[str], bo
 
 @lru_cache(maxsize=1024)
 def _classify_header(name: bytes) -> bytes | None:
-    """Return the lower-case name for a forwarding header, b"" for a header to drop, and None otherwise."""
+    """Return the lower-case name for a forwarding header, `_DROP_HEADER` for a forbidden one, and else None."""
     lower_name = name.lower()
     unsafe_characters = lower_name.translate(None, delete=_SAFE_HEADER_NAME_CHARS)
     if unsafe_characters or lower_name in (b"x-real-ip", PRINCIPAL_HEADER):
-        return b""
+        return _DROP_HEADER
     is_forwarding = (
         lower_name.startswith(b"x-forwarded-") or lower_name == b"forwarded" or lower_name in _CLIENT_CERT_HEADERS
     )

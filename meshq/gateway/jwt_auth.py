@@ -159,7 +159,9 @@ def _parse_key(entry: Any) -> _SigningKey | None:
     """Return the key of a JWKS entry, or None if it is malformed or not meant for verifying signatures."""
     try:
         # A symmetric key would let anyone who can read the set forge tokens. PyJWT cannot verify with a private one.
-        if entry["kty"] == "oct" or "d" in entry:
+        is_symmetric = entry["kty"] == "oct"
+        is_private = "d" in entry
+        if is_symmetric or is_private:
             return None
         if entry.get("use", "sig") != "sig" or "verify" not in entry.get("key_ops", ["verify"]):
             return None

@@ -82,7 +82,7 @@ class GatewayListeners:
         self._is_trusted_proxy = build_network_matcher(loaded_config.config.trusted_proxies)
         self._has_logged_untrusted_proxy = False
         self._tls_contexts = load_tls_contexts(loaded_config)
-        self._limits = limits
+        self._base_limits = limits
         self._configured_limits = _configure_limits(limits, loaded_config.config.limits)
         self._idle_timeout_ms = loaded_config.config.limits.idle_timeout
         # Request bodies get three quarters of the memory: half for pending requests (see proxy.py), and a quarter for
@@ -93,7 +93,7 @@ class GatewayListeners:
         self._handler_factory = handler_factory
         self._is_kubernetes_managed = loaded_config.config.kubernetes is not None
         self._lock = asyncio.Lock()
-        self._started = False
+        self._may_open_ports = False
         self._servers: dict[PortSpec, Server] = {}
         self.port_errors: Mapping[int, str] = {}
         """Port number to error message, for each configured port that could not be opened."""
@@ -110,7 +110,7 @@ class GatewayListeners:
         try:
             # Open the admin port first, so that no listener can take it.
             await listen_for_admin(self._admin_server, settings.admin_port, admin_api)
-            self._started = True
+            self._may_open_ports = True
             await self._open_ports()
             if self.port_errors and not self._is_kubernetes_managed:
                 raise PortUnavailableError("; ".join(self.port_errors.values()))
@@ -124,12 +124,12 @@ class GatewayListeners:
             self._desired_ports = _get_port_specs(loaded_config)
             self._is_trusted_proxy = build_network_matcher(loaded_config.config.trusted_proxies)
             self._idle_timeout_ms = loaded_config.config.limits.idle_timeout
-            self._configured_limits = _configure_limits(self._limits, loaded_config.config.limits)
+            self._configured_limits = _configure_limits(self._base_limits, loaded_config.config.limits)
             for server in self._servers.values():
                 server.limits = self._configured_limits  # for new connections
             self._has_logged_untrusted_proxy = False
             self._tls_contexts |= tls_contexts  # merge: a draining port still needs its certificate
-            if not self._started:
+            if not self._may_open_ports:
                 return
             for port_spec in self._servers.keys() - self._desired_ports:
                 server = self._servers.pop(port_spec)
@@ -142,7 +142,7 @@ class GatewayListeners:
     async def retry_failed_ports(self) -> None:
         """Retry opening the ports listed in `port_errors`."""
         async with self._lock:
-            if self._started and self.port_errors:
+            if self._may_open_ports and self.port_errors:
                 await self._open_ports()
 
     async def _open_ports(self) -> None:
@@ -187,8 +187,8 @@ class GatewayListeners:
 
         `proxied_address` is the client address from the PROXY protocol header, if it has one.
         """
-        peer = transport.get_extra_info("peername")  # None if the client has already reset the connection
-        address = "" if peer is None else str(peer[0]).partition("%")[0]
+        peername = transport.get_extra_info("peername")  # None if the client has already reset the connection
+        address = "" if peername is None else str(peername[0]).partition("%")[0]  # without an IPv6 zone
         is_trusted_proxy = self._is_trusted_proxy(address)
         if port_spec.proxy_protocol and not is_trusted_proxy:
             # Reject instead of falling back to the peer's address. The peer is often a cluster node, whose address
@@ -199,14 +199,14 @@ class GatewayListeners:
         client_id = "" if proxied_address is None and is_trusted_proxy else get_client_id(address)
         ssl_object = transport.get_extra_info("ssl_object")
         if ssl_object is None:
-            client = Peer(address, port_spec.is_tls)
+            peer = Peer(address, port_spec.is_tls)
         else:
-            client = Peer(address, port_spec.is_tls, format_client_certificate(ssl_object), ssl_object.sni_hostname)
+            peer = Peer(address, port_spec.is_tls, format_client_certificate(ssl_object), ssl_object.sni_hostname)
         if port_spec.proxy_protocol and proxied_address is None:
-            client = client._replace(is_client_unknown=True)
-        handler, rejection_filter, stream_filter = self._handler_factory(port_spec.port, client)
-        default_timeout = TRUSTED_PROXY_IDLE_TIMEOUT_SECONDS if is_trusted_proxy else None
-        idle_timeout = default_timeout if self._idle_timeout_ms is None else self._idle_timeout_ms / 1000
+            peer = peer._replace(is_client_unknown=True)
+        handler, rejection_filter, stream_filter = self._handler_factory(port_spec.port, peer)
+        default_idle_timeout = TRUSTED_PROXY_IDLE_TIMEOUT_SECONDS if is_trusted_proxy else None
+        idle_timeout = default_idle_timeout if self._idle_timeout_ms is None else self._idle_timeout_ms / 1000
         return ClientContext(handler, client_id, idle_timeout, rejection_filter, stream_filter)
 
     def _reject_untrusted_proxy(self, address: str, exchange: HttpExchange) -> None:
@@ -222,7 +222,7 @@ class GatewayListeners:
     async def close_app_ports(self, timeout: float) -> None:
         """Close the listeners' ports but not the admin port, giving in-flight requests `timeout` seconds."""
         async with self._lock:
-            self._started = False  # prevents further ports from being opened
+            self._may_open_ports = False
         await asyncio.gather(*(server.close(timeout, IDLE_CLOSE_GRACE_SECONDS) for server in self._servers.values()))
 
     async def close(self, timeout: float) -> None:

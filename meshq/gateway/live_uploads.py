@@ -9,7 +9,7 @@ from weakref import WeakValueDictionary
 
 from meshq.core.registry.instances import LIVE_STATES
 from meshq.core.streams import BodyStream
-from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
+from meshq.gateway.slots import SlotReservation, Slots
 from meshq.messaging.sender import Sender
 
 DEFAULT_MAX_LIVE_UPLOADS = 8
@@ -19,30 +19,30 @@ class LiveUploads:
     """Counts the live uploads per service and client."""
 
     def __init__(self, sender: Sender) -> None:
-        self.limit: int | None = None
+        self.configured_limit: int | None = None
         """The configured `limits.liveUploads`. If None, the limit follows from each service's concurrency."""
         self._sender = sender
-        self._slots_by_service = WeakValueDictionary[str, MemoryBudget]()
-        """Budgets in which one upload counts as one byte. Only its reservations keep a budget alive."""
+        self._slots_by_service = WeakValueDictionary[str, Slots]()
+        """A service's entry disappears with its last reservation."""
 
     def admit(self, upload: BodyStream, services: Collection[str], client_id: str) -> bool:
         """Reserve a slot at each of `services` until `upload` ends, and return whether that succeeded."""
         reservations = []
         for service in services:
-            slots = self._slots_by_service.setdefault(service, MemoryBudget(max_bytes=0))
-            slots.max_bytes = self._get_limit(service)
-            if not (slots.max_bytes and slots.has_capacity(1, client_id)):
+            slots = self._slots_by_service.setdefault(service, Slots(limit=0))
+            slots.limit = self._get_limit(service)
+            if slots.limit == 0 or not slots.has_free_slot(client_id):
                 self._sender.metrics.count("live_upload_buffered")
                 return False
-            reservations.append(MemoryReservation(slots, size=1, client=client_id))
+            reservations.append(SlotReservation(slots, client_id))
         # A reservation is released when it is garbage-collected, as on the early return above. This callback holds a
         # reference to the reservations until the upload ends.
         upload.add_done_callback(lambda _: reservations)
         return True
 
     def _get_limit(self, service: str) -> int:
-        if self.limit is not None:
-            return self.limit
+        if self.configured_limit is not None:
+            return self.configured_limit
         record = self._sender.snapshots.snapshot.services.get(service)
         instances = () if record is None else record.instances
         concurrency = sum(instance.load.capacity for instance in instances if instance.state in LIVE_STATES)

@@ -43,7 +43,7 @@ from meshq.core.http import (
 )
 from meshq.core.ip import get_client_id
 from meshq.core.names import bare_host
-from meshq.core.protocol.call import JobOptions, parse_call
+from meshq.core.protocol.call import Call, JobOptions, parse_call
 from meshq.core.selectors import Address
 from meshq.core.streams import HIGH_WATER_BYTES, BodyStream
 from meshq.core.traffic.memory_budget import MemoryBudget
@@ -70,6 +70,7 @@ from meshq.gateway.rules import (
     rewrite_path,
 )
 from meshq.gateway.sanitize import redact_error, strip_internal_headers
+from meshq.gateway.slots import Slots
 from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter, StreamFilter
 from meshq.messaging.calls.table import MAX_SHARE_PER_SERVICE
 from meshq.runtime.tasks import BackgroundTasks
@@ -93,8 +94,7 @@ class _RoutedRequest(msgspec.Struct, frozen=True, kw_only=True):
     exchange: HttpExchange
     rule: CompiledRule
     path: bytes
-    prefix: bytes
-    """The path prefix that the rule matched."""
+    matched_prefix: bytes
     query: bytes
     """The query string including its `?`, or empty."""
     client_id: str
@@ -106,25 +106,25 @@ class GatewayProxy:
     """Routes external requests to their backends.
 
     Args:
-        rules: The initial configuration.
+        config: The initial configuration.
         backend_client: Sends the calls.
         async_results: Issues and serves the status URLs of `mode: async`.
         max_pending_bytes: Memory budget for requests that are waiting for a response or streaming one.
     """
 
     def __init__(
-        self, rules: CompiledConfig, backend_client: BackendClient, async_results: AsyncResults, max_pending_bytes: int
+        self, config: CompiledConfig, backend_client: BackendClient, async_results: AsyncResults, max_pending_bytes: int
     ) -> None:
-        self.rules = rules
+        self.config = config
         """The current configuration. It may be replaced at any time."""
-        self.max_body_bytes = 0
+        self.default_max_body_bytes = 0
         """The request body limit of rules that do not set their own."""
         self._backend_client = backend_client
         self.async_results = async_results
         self.live_uploads = LiveUploads(backend_client.sender)
         self._memory_budget = MemoryBudget(max_pending_bytes)
-        self._request_slots = MemoryBudget(max_bytes=0)  # counts requests instead of bytes
-        self._slots_by_service: dict[str, MemoryBudget] = {}
+        self._gateway_slots = Slots(limit=0)  # see `set_max_pending`
+        self._slots_by_service: dict[str, Slots] = {}
         """Limits pending requests per service, so that one service or client cannot use the gateway's whole limit."""
         self.get_handlers = lru_cache(maxsize=1024)(self._create_handlers)
         """Returns the handlers for a port and peer. Cached, so a load balancer's connections share them."""
@@ -135,10 +135,10 @@ class GatewayProxy:
 
     def set_max_pending(self, max_pending_requests: int) -> None:
         """Set the maximum number of requests that may be waiting for a response or streaming one."""
-        self._request_slots.max_bytes = max_pending_requests
-        self._slots_by_service = {name: slots for name, slots in self._slots_by_service.items() if slots.reserved_bytes}
+        self._gateway_slots.limit = max_pending_requests
+        self._slots_by_service = {name: slots for name, slots in self._slots_by_service.items() if slots.used}
         for slots in self._slots_by_service.values():
-            slots.max_bytes = ceil(max_pending_requests * MAX_SHARE_PER_SERVICE)
+            slots.limit = ceil(max_pending_requests * MAX_SHARE_PER_SERVICE)
 
     def _create_handlers(self, port: int, peer: Peer) -> tuple[HttpHandler, RejectionFilter, StreamFilter]:
         return (
@@ -166,7 +166,7 @@ class GatewayProxy:
         path, _, query = to_origin_form(request.target).partition(b"?")
         hostname = bare_host((get_header(request.headers, b"host") or b"localhost").decode("latin-1")) or ""
         attributes = RequestAttributes(request.method, normalize_path(path) or path, query, request.headers)
-        match = self.rules.rule_table.find(port, hostname, attributes)
+        match = self.config.rule_table.find(port, hostname, attributes)
         return None if match is None else match.rule
 
     def _should_stream(self, port: int, peer: Peer, request: HttpRequest) -> bool:
@@ -177,9 +177,9 @@ class GatewayProxy:
         """
         headers, _, inspected_headers = split_headers(request.headers)
         host = inspected_headers.get(b"host") or b"localhost"
-        headers, client_address, _ = set_forwarded_headers(headers, peer, host, self.rules.is_trusted_proxy)
+        headers, client_address, _ = set_forwarded_headers(headers, peer, host, self.config.is_trusted_proxy)
         rule = self._find_rule(port, request._replace(headers=headers))
-        if rule is None or rule.is_durable or rule.mirrors or request.stream is None:
+        if rule is None or rule.is_async or rule.mirrors or request.stream is None:
             return False
         call = parse_call(
             request,
@@ -204,7 +204,7 @@ class GatewayProxy:
     def _route_request(self, port: int, peer: Peer, exchange: HttpExchange) -> None:
         """Find the request's rule, check its access, and forward or reject it. Raises ProblemError."""
         request = exchange.request
-        config = self.rules
+        config = self.config
         if request.method == b"CONNECT":
             raise problem_error(
                 Code.MISDIRECTED, "CONNECT is not supported: this is an ingress gateway, not a forward proxy"
@@ -216,19 +216,10 @@ class GatewayProxy:
         parsed_headers = split_headers(request.headers)
         host = parsed_headers.inspected_headers.get(b"host") or b"localhost"
         forwarding = set_forwarded_headers(parsed_headers.headers, peer, host, config.is_trusted_proxy)
-        client_id = get_client_id(forwarding.client_address)
         hostname = bare_host(host.decode("latin-1")) or ""
 
         if normalized_path.startswith(config.status_path):
-            self.async_results.handle_status_request(
-                exchange=exchange,
-                config=config,
-                path=normalized_path,
-                forwarding=forwarding,
-                is_rule_on_host=partial(config.rule_table.has_rule, port, hostname),
-                authorize=partial(self._authorize_status_request, exchange, forwarding),
-                reserve=partial(self._reserve, _measure_headers(request.headers), client_id, _NO_BACKEND),
-            )
+            self._serve_status_url(exchange, port, hostname, normalized_path, forwarding)
             return
         is_misdirected = peer.sni_hostname != "" and config.rule_table.is_misdirected(port, peer.sni_hostname, hostname)
         if is_misdirected and not config.is_trusted_proxy(peer.address):
@@ -253,24 +244,19 @@ class GatewayProxy:
         if rule.access_guard is not None:
             headers_or_rejection = rule.access_guard.admit(headers, forwarding.client_address)
             if isinstance(headers_or_rejection, HttpResponse):
-                keys = rule.access_guard.key_set
-                # The guard returns 503 for a token whose signing key it does not know yet.
-                if headers_or_rejection.status == 503 and keys is not None and keys.may_have_new_key:
-                    size = len(request.body or b"") + _measure_headers(headers)
-                    reservation = self._reserve(size, client_id, _NO_BACKEND)
-                    self._handle_after_refresh(keys, exchange, reservation, partial(self._handle, port, peer))
-                else:
-                    self._reject(exchange, rule, headers_or_rejection)
+                retry = partial(self._handle, port, peer)
+                self._on_access_rejection(exchange, rule, forwarding, headers_or_rejection, retry)
                 return
             headers = headers_or_rejection
 
-        max_body_bytes = self.max_body_bytes if rule.max_body_bytes is None else rule.max_body_bytes
+        max_body_bytes = self.default_max_body_bytes if rule.max_body_bytes is None else rule.max_body_bytes
         size = _admit_body(request, rule, max_body_bytes) + _measure_headers(headers)
+        client_id = get_client_id(forwarding.client_address)
         routed = _RoutedRequest(
             exchange=exchange,
             rule=rule,
             path=path,
-            prefix=prefix,
+            matched_prefix=prefix,
             query=separator + query,
             client_id=client_id,
             size=size,
@@ -285,13 +271,46 @@ class GatewayProxy:
             on_decision = partial(self._on_authorization, routed, reservation)
             self._authorize(exchange, forwarding._replace(headers=headers), authorizer, on_decision)
 
+    def _serve_status_url(
+        self, exchange: HttpExchange, port: int, hostname: str, path: bytes, forwarding: ForwardingInfo
+    ) -> None:
+        client_id = get_client_id(forwarding.client_address)
+        self.async_results.handle_status_request(
+            exchange=exchange,
+            config=self.config,
+            path=path,
+            forwarding=forwarding,
+            is_rule_on_host=partial(self.config.rule_table.has_rule, port, hostname),
+            authorize=partial(self._authorize_status_request, exchange, forwarding),
+            reserve=partial(self._reserve, _measure_headers(exchange.request.headers), client_id, _NO_BACKEND),
+        )
+
+    def _on_access_rejection(
+        self,
+        exchange: HttpExchange,
+        rule: CompiledRule,
+        forwarding: ForwardingInfo,
+        rejection: HttpResponse,
+        retry: HttpHandler,
+    ) -> None:
+        """Send the guard's rejection, unless downloading the token issuer's keys may change it. Raises ProblemError."""
+        assert rule.access_guard is not None
+        keys = rule.access_guard.key_set
+        is_signing_key_unknown = rejection.status == 503
+        if is_signing_key_unknown and keys is not None and keys.may_have_new_key:
+            size = len(exchange.request.body or b"") + _measure_headers(forwarding.headers)
+            reservation = self._reserve(size, get_client_id(forwarding.client_address), _NO_BACKEND)
+            self._retry_after_jwks_refresh(keys, exchange, reservation, retry)
+        else:
+            self._reject(exchange, rule, rejection)
+
     def _build_preflight_response(self, port: int, hostname: str, request: RequestAttributes) -> HttpResponse | None:
         """Return the response to a CORS preflight, or None unless the announced request's rule has a CORS policy."""
         method = request.header_map.get(b"access-control-request-method")
         if not method:
             return None
         announced_request = RequestAttributes(method, request.path, request.query, request.headers)
-        match = self.rules.rule_table.find(port, hostname, announced_request)
+        match = self.config.rule_table.find(port, hostname, announced_request)
         if match is None or match.rule.cors is None:
             return None
         response = match.rule.cors.build_preflight_response(request.headers)
@@ -301,11 +320,11 @@ class GatewayProxy:
         self, port: int, hostname: str, request: RequestAttributes, raw_path: bytes
     ) -> MatchedRule[CompiledRule]:
         """Return the request's rule. Raise ProblemError if there is none, or if the path may bypass another rule."""
-        match = self.rules.rule_table.find(port, hostname, request)
+        match = self.config.rule_table.find(port, hostname, request)
         if match is None:
             raise problem_error(Code.UNKNOWN_SERVICE, "no route matches this host, path and method")
         # Match again as an app that normalises paths aggressively would. See `_is_access_bypass`.
-        lenient_table = self.rules.lenient_rule_table
+        lenient_table = self.config.lenient_rule_table
         if lenient_table is None:
             return match
         lenient_path = normalize_path_leniently(raw_path)
@@ -327,7 +346,7 @@ class GatewayProxy:
         self._count_rejection(str(response.status))
         exchange.respond(rule.apply_response_policy(response, exchange.request.headers))
 
-    def _handle_after_refresh(
+    def _retry_after_jwks_refresh(
         self, keys: "JwksKeySet", exchange: HttpExchange, reservation: object, handle: HttpHandler
     ) -> None:
         """Download the issuer's keys, and then handle the request again, holding `reservation` until then.
@@ -387,7 +406,7 @@ class GatewayProxy:
         if isinstance(decision, HttpResponse):
             self._reject(routed.exchange, routed.rule, decision)
             return
-        reservation.release_request()  # `_forward` makes its own reservation
+        reservation.release_request_memory()  # `_forward` makes its own reservation
         try:
             self._forward(routed, split_headers(decision.request_headers), decision)
         except ProblemError as error:
@@ -412,8 +431,8 @@ class GatewayProxy:
         upstream_path = routed.path
         stripped_prefix = b""
         if rule.rewrite is not None:
-            upstream_path = rewrite_path(rule.rewrite.path, routed.path, routed.prefix)
-            stripped_prefix = get_forwarded_prefix(rule.rewrite.path, routed.prefix)
+            upstream_path = rewrite_path(rule.rewrite.path, routed.path, routed.matched_prefix)
+            stripped_prefix = get_forwarded_prefix(rule.rewrite.path, routed.matched_prefix)
             parsed_headers = _with_host(parsed_headers, rule.rewrite.hostname.encode())
         headers = backend.request_header_change.apply(rule.request_header_change.apply(parsed_headers.headers))
         if headers is not parsed_headers.headers:
@@ -421,18 +440,15 @@ class GatewayProxy:
 
         # Idempotency keys and status URLs belong to the client that created them.
         principal = ANONYMOUS
-        has_key = b"idempotency-key" in parsed_headers.inspected_headers
-        if has_key or rule.is_durable:
-            client = "" if rule.access_guard is None else rule.access_guard.get_principal(request.headers)
-            if isinstance(client, HttpResponse):  # the token expired after the request was admitted
-                self._reject(exchange, rule, client)
+        has_idempotency_key = b"idempotency-key" in parsed_headers.inspected_headers
+        if has_idempotency_key or rule.is_async:
+            principal_or_rejection = _identify_principal(routed, admitted_headers, approval)
+            if isinstance(principal_or_rejection, HttpResponse):
+                self._reject(exchange, rule, principal_or_rejection)
                 return
-            principal = Principal(client, get_external_identity(admitted_headers, approval))
-        if has_key and principal != ANONYMOUS:
-            # Tell the receiving sidecar whose idempotency key this is. That sidecar does not know which headers
-            # identify the client, and a filter may have removed them.
-            credentials = approval.credentials if approval else select_headers(admitted_headers, {b"authorization"})
-            parsed_headers.headers.append(build_principal_header("\n".join(principal), credentials))
+            principal = principal_or_rejection
+        if has_idempotency_key and principal != ANONYMOUS:
+            parsed_headers.headers.append(_build_key_owner_header(principal, admitted_headers, approval))
 
         call = parse_call(
             request=request,
@@ -442,21 +458,18 @@ class GatewayProxy:
             presplit_headers=parsed_headers,
             route=rule.name,
             transparent=True,
-            accepts_stream=not rule.is_durable,
+            accepts_stream=not rule.is_async,
             client=routed.client_id,
         )
-        clock = self._backend_client.sender.clock
-        timeout_ms = rule.timeout_ms
-        if rule.is_durable:
-            deadline_ms = None if timeout_ms is None else clock.mesh_ms() + timeout_ms
-            call = replace(call, durable=JobOptions(), deadline_ms=deadline_ms)
-        elif timeout_ms is not None:
-            call = replace(call, timeout_ms=timeout_ms)
+        if rule.is_async:
+            call = self._as_job(call, rule.timeout_ms)
+        elif rule.timeout_ms is not None:
+            call = replace(call, timeout_ms=rule.timeout_ms)
         for mirror in rule.mirrors:
             if random.random() < mirror.ratio:
                 self._backend_client.mirror(mirror.backend_ref.name, call)
 
-        retained_headers = request.headers if rule.is_durable or rule.cors is not None else []
+        retained_headers = request.headers if rule.is_async or rule.cors is not None else []
         cookies = None if approval is None else approval.cookies
         pending_request = _PendingRequest(
             proxy=self,
@@ -465,12 +478,17 @@ class GatewayProxy:
             backend=backend,
             reservation=reservation,
             principal=principal,
-            headers=retained_headers,
+            request_headers=retained_headers,
             upload=request.stream,
-            cookies=cookies,
+            auth_cookies=cookies,
         )
         exchange.release_request()
         exchange.on_disconnect(self._backend_client.call(destination, call, pending_request.on_response))
+
+    def _as_job(self, call: Call, timeout_ms: int | None) -> Call:
+        clock = self._backend_client.sender.clock
+        deadline_ms = None if timeout_ms is None else clock.mesh_ms() + timeout_ms
+        return replace(call, durable=JobOptions(), deadline_ms=deadline_ms)
 
     def _reserve(self, size: int, client_id: str, service: str) -> "_RequestReservation":
         """Reserve a slot and `size` bytes for a request that waits for `service`.
@@ -479,16 +497,16 @@ class GatewayProxy:
             ProblemError: A limit is reached, either in total or for this client.
         """
         size += REQUEST_OVERHEAD_BYTES
-        slots = self._request_slots
+        gateway_slots = self._gateway_slots
         service_slots = self._slots_by_service.get(service)
         if service_slots is None:
-            service_slots = MemoryBudget(ceil(slots.max_bytes * MAX_SHARE_PER_SERVICE))
+            service_slots = Slots(ceil(gateway_slots.limit * MAX_SHARE_PER_SERVICE))
             self._slots_by_service[service] = service_slots
-        has_slot = slots.has_capacity(1, client_id) and service_slots.has_capacity(1, client_id)
+        has_slot = gateway_slots.has_free_slot(client_id) and service_slots.has_free_slot(client_id)
         if has_slot and self._memory_budget.has_capacity(size, client_id):
-            return _RequestReservation(slots, service_slots, self._memory_budget, size, client_id)
+            return _RequestReservation(gateway_slots, service_slots, self._memory_budget, size, client_id)
         # The request is rejected. Check again without the client's share, to find out which limit was reached.
-        has_slot_for_others = slots.has_capacity(1) and service_slots.has_capacity(1)
+        has_slot_for_others = gateway_slots.has_free_slot() and service_slots.has_free_slot()
         if not has_slot_for_others or not self._memory_budget.has_capacity(size):
             raise problem_error(Code.UNAVAILABLE, "too many pending requests: retry later")
         code = Code.UNAVAILABLE if has_slot else Code.OVERLOADED
@@ -501,30 +519,30 @@ class _RequestReservation:
     __slots__ = ("_client_id", "_gateway_slots", "_memory_budget", "_service_slots", "_size_bytes")
 
     def __init__(
-        self, slots: MemoryBudget, service_slots: MemoryBudget, memory: MemoryBudget, size: int, client: str
+        self, gateway_slots: Slots, service_slots: Slots, memory: MemoryBudget, size: int, client: str
     ) -> None:
-        self._gateway_slots = slots
+        self._gateway_slots = gateway_slots
         self._service_slots = service_slots
         self._memory_budget = memory
         self._size_bytes = size
         self._client_id = client
-        slots.reserve(1, client)
-        service_slots.reserve(1, client)
+        gateway_slots.take(client)
+        service_slots.take(client)
         memory.reserve(size, client)
 
-    def release_request(self) -> None:
+    def release_request_memory(self) -> None:
         """Release the memory of the request's headers and body."""
         self._memory_budget.release(self._size_bytes - REQUEST_OVERHEAD_BYTES, self._client_id)
         self._size_bytes = REQUEST_OVERHEAD_BYTES
 
     def hold_for(self, stream: BodyStream) -> None:
         """Release the memory of the request's headers and body, and keep the rest until `stream` has ended."""
-        self.release_request()
+        self.release_request_memory()
         stream.add_done_callback(lambda _: self)  # the reference delays `__del__`
 
     def __del__(self) -> None:
-        self._gateway_slots.release(1, self._client_id)
-        self._service_slots.release(1, self._client_id)
+        self._gateway_slots.release(self._client_id)
+        self._service_slots.release(self._client_id)
         self._memory_budget.release(self._size_bytes, self._client_id)
 
 
@@ -539,10 +557,10 @@ class _PendingRequest:
     reservation: _RequestReservation
     principal: Principal
     """The principal that may fetch the result of a `mode: async` request."""
-    headers: Headers
+    request_headers: Headers
     """The request headers, retained only if the response depends on them (CORS, `mode: async`)."""
     upload: BodyStream | None
-    cookies: Headers | None
+    auth_cookies: Headers | None
     """The `Set-Cookie` headers of the authorization server."""
 
     def on_response(self, response: HttpResponse) -> None:
@@ -553,22 +571,46 @@ class _PendingRequest:
             response = _too_large_problem(self.upload.max_bytes).as_response()
         elif error_code:
             response = redact_error(response, Code(error_code))
-        elif rule.is_durable:
+        elif rule.is_async:
             response = proxy.async_results.build_accepted_response(
                 response,
-                proxy.rules.status_path,
+                proxy.config.status_path,
                 self.principal,
                 self.backend.id,
-                self.headers,
+                self.request_headers,
                 restricts_addresses=rule.access_guard is not None and rule.access_guard.restricts_addresses,
             )
         status, headers, body, stream, _ = response
         if stream is not None:
             self.reservation.hold_for(stream)
         headers = self.backend.response_header_change.apply(strip_internal_headers(headers))
-        if self.cookies:
-            headers = self.cookies + headers
-        self.exchange.respond(rule.apply_response_policy(HttpResponse(status, headers, body, stream), self.headers))
+        if self.auth_cookies:
+            headers = self.auth_cookies + headers
+        self.exchange.respond(
+            rule.apply_response_policy(HttpResponse(status, headers, body, stream), self.request_headers)
+        )
+
+
+def _identify_principal(
+    routed: _RoutedRequest, admitted_headers: Headers, approval: Approval | None
+) -> Principal | HttpResponse:
+    """Return the client's identities, or a rejection if its token has expired since the request was admitted."""
+    guard = routed.rule.access_guard
+    client = "" if guard is None else guard.get_principal(routed.exchange.request.headers)
+    if isinstance(client, HttpResponse):
+        return client
+    return Principal(client, get_external_identity(admitted_headers, approval))
+
+
+def _build_key_owner_header(
+    principal: Principal, admitted_headers: Headers, approval: Approval | None
+) -> tuple[bytes, bytes]:
+    """Build the header that tells the receiving sidecar whose idempotency key this is.
+
+    That sidecar does not know which headers identify the client, and a filter may have removed them.
+    """
+    credentials = approval.credentials if approval else select_headers(admitted_headers, {b"authorization"})
+    return build_principal_header("\n".join(principal), credentials)
 
 
 def _admit_body(request: HttpRequest, rule: CompiledRule, max_body_bytes: int) -> int:
@@ -584,7 +626,7 @@ def _admit_body(request: HttpRequest, rule: CompiledRule, max_body_bytes: int) -
             raise ProblemError(_too_large_problem(max_body_bytes))
         return size
     if upload.is_tunnel:
-        if rule.is_durable:
+        if rule.is_async:
             raise problem_error(Code.BAD_REQUEST, "this route has `mode: async`, so it cannot serve WebSockets")
         return 0
     if (upload.length or upload.written_bytes) > max_body_bytes:

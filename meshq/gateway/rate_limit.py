@@ -53,7 +53,7 @@ class RateLimiter:
         self._description = f"{name} allows {pluralize(limit.requests, 'request')} in {format_duration_ms(limit.per)}"
         self._key_prefix = f"{location} {limit}"
         self._shared_limits = shared_limits
-        self._refill_times_by_client: dict[str, float] = {}
+        self._full_at_by_client: dict[str, float] = {}
         """The time at which each client's token bucket is full again. The least recently seen client comes first."""
 
     def check(self, client: str, now: float, consume: bool = True) -> HttpResponse | None:
@@ -76,41 +76,41 @@ class RateLimiter:
 
     def _get_wait_seconds(self, client: str, now: float) -> float:
         """Return the time until the client's next request is allowed; 0 if it is allowed now."""
-        refilled_at = max(self._refill_times_by_client.get(client, now), now) + self._seconds_per_request
+        full_at = max(self._full_at_by_client.get(client, now), now) + self._seconds_per_request
         # An empty bucket takes one period to refill. Any longer means that this request would overdraw it.
-        wait_seconds = refilled_at - now - self._period_seconds
+        wait_seconds = full_at - now - self._period_seconds
         return wait_seconds if wait_seconds > 1e-9 else 0.0  # ignore floating-point error
 
     def _consume(self, client: str, now: float) -> float:
         """Count the request if it is allowed, and return 0. Otherwise return the seconds until it would be allowed."""
         wait_seconds = self._get_wait_seconds(client, now)
-        refilled_at = max(self._refill_times_by_client.pop(client, now), now)
+        full_at = max(self._full_at_by_client.pop(client, now), now)
         if not wait_seconds:
-            refilled_at += self._seconds_per_request
+            full_at += self._seconds_per_request
             if self._shared_limits is not None:
                 self._shared_limits.record_usage(self, client, self._seconds_per_request)
-        self._refill_times_by_client[client] = refilled_at
-        while self._refill_times_by_client:  # evict clients whose bucket is full, and those beyond the limit
-            oldest_client = next(iter(self._refill_times_by_client))
-            is_refilling = self._refill_times_by_client[oldest_client] > now
-            if is_refilling and len(self._refill_times_by_client) <= MAX_TRACKED_CLIENTS:
+        self._full_at_by_client[client] = full_at
+        while self._full_at_by_client:  # evict clients whose bucket is full, and those beyond the limit
+            oldest_client = next(iter(self._full_at_by_client))
+            is_refilling = self._full_at_by_client[oldest_client] > now
+            if is_refilling and len(self._full_at_by_client) <= MAX_TRACKED_CLIENTS:
                 break
-            del self._refill_times_by_client[oldest_client]
+            del self._full_at_by_client[oldest_client]
         return wait_seconds
 
     def store_key(self, client: str) -> str:
         """Return the client's key in the store, hashed so that it does not reveal the client's identity."""
         return blake2b(f"{self._key_prefix} {client}".encode(), digest_size=16).hexdigest()
 
-    def merge_usage(self, client: str, refilled_at: float) -> None:
+    def merge_usage(self, client: str, full_at: float) -> None:
         """Update a client's token bucket with its usage across all replicas.
 
         Args:
             client: The client's identity or address.
-            refilled_at: The time at which the bucket is full again, given that usage.
+            full_at: The time at which the bucket is full again, given that usage.
         """
-        if client in self._refill_times_by_client:
-            self._refill_times_by_client[client] = max(self._refill_times_by_client[client], refilled_at)
+        if client in self._full_at_by_client:
+            self._full_at_by_client[client] = max(self._full_at_by_client[client], full_at)
 
 
 class SharedRateLimits:
@@ -175,4 +175,4 @@ class SharedRateLimits:
         now = self._clock()
         for store_key, (limiter, client) in clients_by_store_key.items():
             usage_since_batch = self._unsynced_usage.get((limiter, client), 0.0)
-            limiter.merge_usage(client, refilled_at=now + usage_totals[store_key] + usage_since_batch)
+            limiter.merge_usage(client, full_at=now + usage_totals[store_key] + usage_since_batch)

@@ -113,7 +113,7 @@ class CompiledRule:
 
         It is the `AccessRules`, the `Rule` itself if it rejects every request, or None if access is unrestricted.
         """
-        self.is_durable = rule.mode is ResponseMode.ASYNC
+        self.is_async = rule.mode is ResponseMode.ASYNC
         """Whether requests are sent as jobs, for which the client gets 202 and a status URL (`mode: async`)."""
         self.timeout_ms = rule.timeouts.effective_ms
         self.max_body_bytes = rule.max_body
@@ -127,7 +127,7 @@ class CompiledRule:
         self.mirrors = [entry.request_mirror for entry in rule.filters if entry.request_mirror]
         weighted_backends = [entry for entry in rule.backend_refs or () if entry.weight]
         # Only status URLs use the backend IDs that are derived from this key.
-        rule_key = f"{route.name} {route.hostnames} {route.listeners} {rule.matches}" if self.is_durable else ""
+        rule_key = f"{route.name} {route.hostnames} {route.listeners} {rule.matches}" if self.is_async else ""
         self.backends = [_compile_backend(entry, rule_key) for entry in weighted_backends]
         """The backends that have a weight. An unresolved one is None."""
         self._cumulative_weights = list(accumulate(entry.weight for entry in weighted_backends))
@@ -241,7 +241,7 @@ def compile_config(loaded_config: LoadedConfig, guard_factory: AccessGuardFactor
         raise InvalidSettingsError(guards.errors)
     rules_by_port = _attach_to_listeners(loaded_config, rules_by_route)
     rules = [rule for route_rules in rules_by_route for rule in route_rules]
-    async_rules = [rule for rule in rules if rule.is_durable]
+    async_rules = [rule for rule in rules if rule.is_async]
     has_mixed_restrictions = any(rule.access_restriction != rules[0].access_restriction for rule in rules)
     return CompiledConfig(
         rule_table=RuleTable(rules_by_port),

@@ -122,13 +122,13 @@ async def admit(request: AdmissionRequest, defaults: SidecarDefaults, api: Objec
     pod = request.pod
     if is_injected(pod) or is_disabled(pod):
         return AdmissionResponse(uid=uid)
-    is_requested = asks_for_mesh(pod)
-    defaults = defaults._replace(requires_secret=is_requested)
+    pod_asks_for_mesh = asks_for_mesh(pod)
+    defaults = defaults._replace(requires_secret=pod_asks_for_mesh)
     defaults, capture_warnings = await _choose_capture(request, defaults, api)
     try:
         injected_pod = await _inject(request, defaults, api)
     except InjectionError as error:
-        if is_requested:
+        if pod_asks_for_mesh:
             status = Rejection(message=f"meshq cannot inject a sidecar into this pod: {error}")
             return AdmissionResponse(uid=uid, allowed=False, status=status)
         new_pod = pod
@@ -205,15 +205,15 @@ async def _inject(request: AdmissionRequest, defaults: SidecarDefaults, api: Obj
     while True:
         try:
             async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS), slots:
-                previous = await _find_sibling_injection(pod, namespace_path, api)
+                sibling_injection = await _find_sibling_injection(pod, namespace_path, api)
                 services = await _find_selecting_services(pod, namespace_path, api)
         except (KubernetesApiError, TimeoutError) as error:
             # Called only for its InjectionError: the failed lookup must not block a pod that gets no sidecar anyway,
             # such as a database.
             inject(pod, workload, defaults)
             raise KubernetesApiError(str(error) or "the Kubernetes API did not respond in time") from error
-        injected_pod = inject(pod, workload, defaults, DetectionContext(services, previous))
-        is_name_final = previous is not None or not injected_pod.lacks_service
+        injected_pod = inject(pod, workload, defaults, DetectionContext(services, sibling_injection))
+        is_name_final = sibling_injection is not None or not injected_pod.lacks_kubernetes_service
         delay = next(delays, None)
         if is_name_final or delay is None:
             return injected_pod

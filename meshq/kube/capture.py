@@ -8,9 +8,9 @@ makes calls.
 Terms in this module:
 
 - reason: why a row is not captured, as a code such as `headless`. "" means that nothing prevents capture.
-- choice: an object's `meshq.io/capture`: `enabled`, `disabled`, `strict`, or "" if it is not set. With `strict`, calls
-  fail instead of bypassing the mesh.
-- entry: one item of a Service's `spec.ports`.
+- capture choice: an object's `meshq.io/capture`: `enabled`, `disabled`, `strict`, or "" if it is not set. With
+  `strict`, calls fail instead of bypassing the mesh.
+- port spec: one item of a Service's `spec.ports`.
 - meshed: a pod that has a sidecar.
 """
 
@@ -68,7 +68,7 @@ class Template(NamedTuple):
     labels: Labels
     service: str = ""
     """The identifier of its mesh service; "" if it has no sidecar."""
-    choice: str = ""
+    capture_choice: str = ""
     """The value of `meshq.io/capture`. A pod that will never get a sidecar counts as `disabled`."""
     workload: str = ""
     ports: tuple[Port, ...] = ()
@@ -146,7 +146,7 @@ def _to_template(pod: KubeObject) -> Template:
     injection = get_previous_injection(dict(pod))
     if injection is None or not re.fullmatch(SERVICE_PATTERN, injection.service):
         is_excluded = is_disabled(dict(pod)) or SKIPPED_ANNOTATION in annotations
-        return Template(labels, choice="disabled" if is_excluded else get_capture_choice(metadata))
+        return Template(labels, capture_choice="disabled" if is_excluded else get_capture_choice(metadata))
     containers = [each for each in pod["spec"]["containers"] if each["name"] != SIDECAR_CONTAINER][:MAX_EXAMINED_ITEMS]
     ports = {port.number: port for port in list_known_ports(containers)}
     if injection.port:
@@ -160,7 +160,7 @@ def _to_template(pod: KubeObject) -> Template:
     return Template(
         labels,
         service=f"{injection.service}_{metadata['namespace']}",
-        choice=get_capture_choice(metadata),
+        capture_choice=get_capture_choice(metadata),
         workload=environment.get("MESHQ_WORKLOAD", ""),
         ports=tuple(ports.values()),
         app_ports=tuple(filter(None, (injection.port, injection.grpc_port))),
@@ -211,19 +211,19 @@ def find_exposed_ports(template: Template, services: Iterable[KubeObject]) -> se
         selects_pod = (service.get("selector") or {}).items() <= labels.items()
         if not selects_pod or service["choice"] == "disabled" or _has_special_routing(service):
             continue
-        for entry in service.get("ports") or ():
-            if not _check_service(service, entry) and not _check_target(template, entry):
-                numbers.add(_find_target(template, entry).number)
+        for port_spec in service.get("ports") or ():
+            if not _check_service(service, port_spec) and not _check_pod_port(template, port_spec):
+                numbers.add(_find_pod_port(template, port_spec).number)
     return numbers
 
 
-def _get_target_port(entry: KubeObject) -> str:
-    return str(entry.get("targetPort") or entry["port"])
+def _get_target_port(port_spec: KubeObject) -> str:
+    return str(port_spec.get("targetPort") or port_spec["port"])
 
 
-def _find_target(template: Template, entry: KubeObject) -> Port:
+def _find_pod_port(template: Template, port_spec: KubeObject) -> Port:
     """Return the pod's port for one of a Service's `ports`. Its number is 0 if the pod has no port of that name."""
-    target = _get_target_port(entry)
+    target = _get_target_port(port_spec)
     for port in template.ports:
         if target in (str(port.number), port.name):
             return port
@@ -232,23 +232,23 @@ def _find_target(template: Template, entry: KubeObject) -> Port:
     return describe_port(containers=[], number=0, service_port={"name": target})
 
 
-def _check_service(service: KubeObject, entry: KubeObject) -> str:
+def _check_service(service: KubeObject, port_spec: KubeObject) -> str:
     """Return the reason if one of a Service's `ports` cannot be captured whatever its pods are, or else ""."""
     if service.get("clusterIP") in (None, "", "None"):
         return "headless"
     if not service.get("selector"):
         return "no-selector"
-    return "" if entry.get("protocol", "TCP") == "TCP" else "not-tcp"
+    return "" if port_spec.get("protocol", "TCP") == "TCP" else "not-tcp"
 
 
 def _has_special_routing(service: KubeObject) -> bool:
     return service.get("internalTrafficPolicy") == "Local" or bool(service.get("publishNotReadyAddresses"))
 
 
-def _check_target(template: Template, entry: KubeObject) -> str:
+def _check_pod_port(template: Template, port_spec: KubeObject) -> str:
     """Return the reason if one of a Service's `ports` does not lead to an HTTP or gRPC port of the pod's app."""
-    port = _find_target(template, entry)
-    service_port = describe_port(containers=[], number=entry["port"], service_port=entry)
+    port = _find_pod_port(template, port_spec)
+    service_port = describe_port(containers=[], number=port_spec["port"], service_port=port_spec)
     if port.number not in template.app_ports and (port.is_internal or service_port.is_internal):
         return "other-port"
     if template.service and (not port.number or str(port.number) == template.admin_port):
@@ -257,7 +257,7 @@ def _check_target(template: Template, entry: KubeObject) -> str:
     if not protocols <= {HTTP, GRPC, HTTP2}:
         return "unsupported-protocol"
     # By a convention of Istio, a port named `tcp` or `tcp-*` is opaque.
-    if str(entry.get("name")).partition("-")[0] == "tcp" and not entry.get("appProtocol"):
+    if str(port_spec.get("name")).partition("-")[0] == "tcp" and not port_spec.get("appProtocol"):
         return "opaque"
     if not protocols:
         return "not-http"
@@ -310,11 +310,11 @@ class _TableBuilder:
         self._namespace = namespace
         self._snapshot = snapshot
         self._now_ms = now_ms
-        self._last_ports = {(port.name, port.port): port for port in previous.ports if port.service}
+        self._previous_rows = {(port.name, port.port): port for port in previous.ports if port.service}
         policy_services = namespace.access.policy_services
         self._policy_services = previous.policy_services if policy_services is None else policy_services
-        self._policies = [policy["spec"] for policy in namespace.policies if not is_managed(policy)]
-        self._find_restrictions = cache(partial(_find_restrictions, self._policies))
+        self._network_policies = [policy["spec"] for policy in namespace.policies if not is_managed(policy)]
+        self._find_policy_types = cache(partial(_find_policy_types, self._network_policies))
         self._groups = _group_by_template(namespace.pods)
 
     def build(self) -> CaptureTable:
@@ -322,16 +322,16 @@ class _TableBuilder:
             callers = self._list_callers(reason="too-large")
             return CaptureTable(ports=(), callers=callers, policy_services=self._policy_services)
         callers = self._list_callers(self._namespace.reason)
-        return CaptureTable(ports=self._list_ports(), callers=callers, policy_services=self._policy_services)
+        return CaptureTable(ports=self._list_port_rows(), callers=callers, policy_services=self._policy_services)
 
     def _estimate_comparisons(self) -> int:
         """Return the cost of matching each template with each port and NetworkPolicy term.
 
-        Each Service counts as one more template, for the stand-in of `_recall_templates`.
+        Each Service counts as one more template, for the stand-in of `_build_stand_in_templates`.
         """
         services = self._namespace.services
         port_count = sum(max(1, len(service.get("ports") or ())) for service in services)
-        selectors = [policy.get("podSelector") or {} for policy in self._policies]
+        selectors = [policy.get("podSelector") or {} for policy in self._network_policies]
         term_count = len(selectors) + sum(len(terms) for selector in selectors for terms in selector.values())
         return (len(self._groups) + len(services)) * (port_count + term_count)
 
@@ -346,7 +346,8 @@ class _TableBuilder:
             CaptureCaller(
                 service=service,
                 reason=reason or self._check_caller(templates[service]),
-                is_strict=self._namespace.is_strict or any(each.choice == "strict" for each in templates[service]),
+                is_strict=self._namespace.is_strict
+                or any(each.capture_choice == "strict" for each in templates[service]),
                 callees=callees.get(service, callees.get("")),
             )
             for service in sorted(templates)[:MAX_ROWS]
@@ -355,80 +356,82 @@ class _TableBuilder:
     def _check_caller(self, templates: Sequence[Template]) -> str:
         """Return the reason why the outgoing calls of a service with these pods are not captured."""
         if not templates:  # its next pod may have any labels
-            return "egress-policy" if any("Egress" in policy["policyTypes"] for policy in self._policies) else ""
-        if all(template.choice == "disabled" for template in templates):
+            has_egress_policy = any("Egress" in policy["policyTypes"] for policy in self._network_policies)
+            return "egress-policy" if has_egress_policy else ""
+        if all(template.capture_choice == "disabled" for template in templates):
             return "opted-out"
         # A captured call would bypass an egress NetworkPolicy. A pod accepts that with the choice `enabled`.
-        undecided = [template for template in templates if template.choice not in ("enabled", "disabled")]
-        return "egress-policy" if any("Egress" in self._find_restrictions(each.labels) for each in undecided) else ""
+        undecided = [template for template in templates if template.capture_choice not in ("enabled", "disabled")]
+        return "egress-policy" if any("Egress" in self._find_policy_types(each.labels) for each in undecided) else ""
 
-    def _list_ports(self) -> tuple[ServicePort, ...]:
-        ports: list[ServicePort] = []
+    def _list_port_rows(self) -> tuple[ServicePort, ...]:
+        rows: list[ServicePort] = []
         size = 0
         for service in sorted(self._namespace.services, key=itemgetter("name")):
             selector = service.get("selector") or {}
             selected = [group for group in self._groups if selector and selector.items() <= group.labels.items()]
-            for entry in service.get("ports") or ():
-                port = self._build_port(service, entry, selected)
-                size += measure(astuple(port))
-                if size > MAX_TABLE_BYTES or len(ports) == MAX_ROWS:
-                    return (*ports, ServicePort(name=port.name, port=port.port, reason="too-large"))
-                ports.append(port)
-        return tuple(ports)
+            for port_spec in service.get("ports") or ():
+                row = self._build_row(service, port_spec, selected)
+                size += measure(astuple(row))
+                if size > MAX_TABLE_BYTES or len(rows) == MAX_ROWS:
+                    return (*rows, ServicePort(name=row.name, port=row.port, reason="too-large"))
+                rows.append(row)
+        return tuple(rows)
 
-    def _build_port(self, service: KubeObject, entry: KubeObject, selected: list[_Replicas]) -> ServicePort:
+    def _build_row(self, service: KubeObject, port_spec: KubeObject, selected: list[_Replicas]) -> ServicePort:
         """Return the row for one port of a Service. `selected` holds the pods that match the Service's selector."""
-        port = ServicePort(name=service["name"], port=entry["port"], reason=_check_service(service, entry))
-        if port.reason:
-            return port
-        last = self._last_ports.get((port.name, port.port), port)
-        templates = [group.template for group in selected if group.has_endpoints] or _recall_templates(
-            last, service, entry
-        )
+        row = ServicePort(name=service["name"], port=port_spec["port"], reason=_check_service(service, port_spec))
+        if row.reason:
+            return row
+        previous_row = self._previous_rows.get((row.name, row.port), row)
+        templates = [group.template for group in selected if group.has_endpoints]
         if not templates:
-            return self._describe_without_pods(port, service, entry)
-        if reason := _check_targets(service, entry, templates):
-            return replace(port, reason=reason)
-        port = self._add_service_fields(port, service, entry)
-        port = self._add_pod_fields(port, service, selected, templates)
-        return replace(port, last_ready_ms=self._find_last_ready_ms(port, last))
+            templates = _build_stand_in_templates(previous_row, service, port_spec)
+        if not templates:
+            return self._describe_without_pods(row, service, port_spec)
+        if reason := _check_pod_ports(service, port_spec, templates):
+            return replace(row, reason=reason)
+        row = self._add_service_fields(row, service, port_spec)
+        row = self._add_pod_fields(row, service, selected, templates)
+        return replace(row, last_ready_ms=self._find_last_ready_ms(row, previous_row))
 
-    def _describe_without_pods(self, port: ServicePort, service: KubeObject, entry: KubeObject) -> ServicePort:
+    def _describe_without_pods(self, row: ServicePort, service: KubeObject, port_spec: KubeObject) -> ServicePort:
         is_opted_out = service["choice"] == "disabled" or self._namespace.reason == "opted-out"
-        if is_opted_out or _check_target(Template(labels=()), entry):
-            return replace(port, reason="no-pods")
+        if is_opted_out or _check_pod_port(Template(labels=()), port_spec):
+            return replace(row, reason="no-pods")
         # Strict calls must not reach its first pod directly if that starts while the controller is down.
-        return replace(port, reason="no-pods", addresses=_get_addresses(service), is_strict=self._is_strict(service))
+        return replace(row, reason="no-pods", addresses=_get_addresses(service), is_strict=self._is_strict(service))
 
-    def _add_service_fields(self, port: ServicePort, service: KubeObject, entry: KubeObject) -> ServicePort:
+    def _add_service_fields(self, row: ServicePort, service: KubeObject, port_spec: KubeObject) -> ServicePort:
         return replace(
-            port,
+            row,
             addresses=_get_addresses(service),
-            target_port=_get_target_port(entry),
+            target_port=_get_target_port(port_spec),
             has_affinity=service.get("sessionAffinity") == "ClientIP",
             is_public=service.get("type") in ("NodePort", "LoadBalancer") or bool(service.get("externalIPs")),
             is_strict=self._is_strict(service),
         )
 
     def _add_pod_fields(
-        self, port: ServicePort, service: KubeObject, selected: list[_Replicas], templates: list[Template]
+        self, row: ServicePort, service: KubeObject, selected: list[_Replicas], templates: list[Template]
     ) -> ServicePort:
         meshed = sorted(template for template in templates if template.service)
         target = meshed[0] if meshed else Template(labels=())
-        policy = self._snapshot.get_policy(target.service)
+        route_policy = self._snapshot.get_policy(target.service)
         # The backends of an HTTPRoute replace the selector of its parent, which Flagger points at the primary alone.
-        has_route = any(owner.kind == "HTTPRoute" for owner in policy.owners)
-        is_parent = has_route and split_namespace(policy.service)[0] == port.name
-        if is_parent:
+        has_route = any(owner.kind == "HTTPRoute" for owner in route_policy.owners)
+        is_http_route_parent = has_route and split_namespace(route_policy.service)[0] == row.name
+        if is_http_route_parent:
             selected = [group for group in self._groups if group.template.service == target.service]
             templates = templates + [group.template for group in selected if group.has_endpoints]
         pods = [pod for group in selected if group.template.service for pod in group.pods]
         ready = frozenset(pod.instance for pod in pods if pod.is_ready)
+        has_allow = route_policy.allow is not None
         return replace(
-            port,
-            reason=self._namespace.reason or self._check_pods(service, templates, has_allow=policy.allow is not None),
+            row,
+            reason=self._namespace.reason or self._check_pods(service, templates, has_allow=has_allow),
             service=target.service,
-            selector=() if is_parent else tuple(sorted(service["selector"].items())),
+            selector=() if is_http_route_parent else tuple(sorted(service["selector"].items())),
             mesh_only=self._find_mesh_only_reason(target.service, meshed),
             ready=ready,
             unready=frozenset(pod.instance for pod in pods) - ready,
@@ -440,17 +443,17 @@ class _TableBuilder:
     def _is_strict(self, service: KubeObject) -> bool:
         return self._namespace.is_strict or service["choice"] == "strict"
 
-    def _find_last_ready_ms(self, port: ServicePort, last: ServicePort) -> int:
+    def _find_last_ready_ms(self, row: ServicePort, previous_row: ServicePort) -> int:
         """Return the time at which the port lost its last Ready pod; 0 if it has one now, or has never had one."""
-        if port.ready:
+        if row.ready:
             return 0
-        return self._now_ms if last.ready else last.last_ready_ms
+        return self._now_ms if previous_row.ready else previous_row.last_ready_ms
 
     def _check_pods(self, service: KubeObject, templates: Sequence[Template], *, has_allow: bool) -> str:
         meshed = [template for template in templates if template.service]
-        is_restricted = any("Ingress" in self._find_restrictions(template.labels) for template in templates)
+        is_restricted = any("Ingress" in self._find_policy_types(template.labels) for template in templates)
         checks = {
-            "opted-out": "disabled" in (service["choice"], *(template.choice for template in meshed)),
+            "opted-out": "disabled" in (service["choice"], *(template.capture_choice for template in meshed)),
             "special-routing": _has_special_routing(service),
             "several-services": len({template.service for template in meshed}) > 1,
             "too-large": any(_has_many_labels(template.labels) for template in meshed),
@@ -480,45 +483,45 @@ def _get_addresses(service: KubeObject) -> tuple[str, ...]:
     return tuple(service.get("clusterIPs") or [service["clusterIP"]])
 
 
-def _check_targets(service: KubeObject, entry: KubeObject, templates: Sequence[Template]) -> str:
+def _check_pod_ports(service: KubeObject, port_spec: KubeObject, templates: Sequence[Template]) -> str:
     """Return the reason if the Service's pods cannot take calls to one of its `ports` from the mesh, or else ""."""
     meshed = sorted(template for template in templates if template.service)
-    if not meshed and all(template.choice == "disabled" for template in templates):
+    if not meshed and all(template.capture_choice == "disabled" for template in templates):
         return "opted-out"
     # Only the labels of a pod without a sidecar are known, so the others decide about the protocol.
     for template in meshed or templates:
-        if reason := _check_target(template, entry):
+        if reason := _check_pod_port(template, port_spec):
             return _refine_reason(service, reason)
     return ""
 
 
 def _refine_reason(service: KubeObject, reason: str) -> str:
-    """Replace a result of `_check_target` if its advice does not apply to the Service."""
+    """Replace a result of `_check_pod_port` if its advice does not apply to the Service."""
     if service["choice"] == "disabled":
         return "opted-out"
     # A data store's other ports are for replication and clustering.
-    is_data_store = any(entry["port"] in DATA_STORE_PORTS for entry in service["ports"][:MAX_EXAMINED_ITEMS])
+    is_data_store = any(port_spec["port"] in DATA_STORE_PORTS for port_spec in service["ports"][:MAX_EXAMINED_ITEMS])
     return "unsupported-protocol" if is_data_store and reason in ("opaque", "not-http") else reason
 
 
-def _recall_templates(last: ServicePort, service: KubeObject, entry: KubeObject) -> list[Template]:
+def _build_stand_in_templates(previous_row: ServicePort, service: KubeObject, port_spec: KubeObject) -> list[Template]:
     """Return a stand-in for the pods that a Service had, unless its selector or its target port has changed since."""
-    is_selected = set(_get_stable_labels(service["selector"].items())) <= set(last.pod_labels)
-    if not (last.service and is_selected and last.target_port == _get_target_port(entry)):
+    is_selected = set(_get_stable_labels(service["selector"].items())) <= set(previous_row.pod_labels)
+    if not (previous_row.service and is_selected and previous_row.target_port == _get_target_port(port_spec)):
         return []
-    port = Port(last.port, last.target_port, HTTP, is_internal=False)
+    port = Port(previous_row.port, previous_row.target_port, HTTP, is_internal=False)
     template = Template(
-        last.pod_labels,
-        service=last.service,
-        workload=last.workload,
+        previous_row.pod_labels,
+        service=previous_row.service,
+        workload=previous_row.workload,
         ports=(port,),
         app_ports=(port.number,),
-        requires_mesh=last.mesh_only == "app-settings",
+        requires_mesh=previous_row.mesh_only == "app-settings",
     )
     return [template]
 
 
-def _find_restrictions(policies: Sequence[KubeObject], labels: Labels) -> frozenset[str]:
+def _find_policy_types(policies: Sequence[KubeObject], labels: Labels) -> frozenset[str]:
     """Return the `policyTypes` of the NetworkPolicies that select a pod."""
     by_name = dict(labels)
     selecting = (policy for policy in policies if matches_selector(policy.get("podSelector") or {}, by_name))

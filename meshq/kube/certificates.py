@@ -41,10 +41,10 @@ class IssuedCertificate(NamedTuple):
 
     @property
     def pem(self) -> PemPair:
-        pem = serialization.Encoding.PEM
+        encoding = serialization.Encoding.PEM
         no_encryption = serialization.NoEncryption()
-        key = self.key.private_bytes(pem, serialization.PrivateFormat.PKCS8, no_encryption)
-        return PemPair(self.cert.public_bytes(pem), key)
+        key = self.key.private_bytes(encoding, serialization.PrivateFormat.PKCS8, no_encryption)
+        return PemPair(self.cert.public_bytes(encoding), key)
 
     @property
     def issued_at(self) -> datetime:

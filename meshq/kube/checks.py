@@ -480,8 +480,8 @@ def _is_active(pod: KubeResource) -> bool:
     return not has_finished and "deletionTimestamp" not in pod["metadata"]
 
 
-def _is_ready(pod: KubeResource) -> bool:
-    return _get_condition(pod, "Ready").get("status") == "True"
+def _is_ready(pod_or_node: KubeResource) -> bool:
+    return _get_condition(pod_or_node, "Ready").get("status") == "True"
 
 
 def _is_new(pod: KubeResource, now: datetime) -> bool:

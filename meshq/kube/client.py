@@ -109,8 +109,8 @@ class KubernetesClient:
 
     def __init__(self, account: ServiceAccount, *, metadata_only: bool = False) -> None:
         self._account = account
-        self._list_type = _METADATA_LIST_MEDIA_TYPE if metadata_only else JSON_MEDIA_TYPE
-        self._watch_type = _METADATA_MEDIA_TYPE if metadata_only else JSON_MEDIA_TYPE
+        self._list_media_type = _METADATA_LIST_MEDIA_TYPE if metadata_only else JSON_MEDIA_TYPE
+        self._watch_media_type = _METADATA_MEDIA_TYPE if metadata_only else JSON_MEDIA_TYPE
         with self._translate_errors("the service account"):
             tls = ssl.create_default_context(cafile=account.ca_path)
         # The CA certificates of many clusters lack extensions that Python 3.13 and later require. The chain and the
@@ -239,7 +239,7 @@ class KubernetesClient:
     async def _read_page(self, url: httpx2.URL, page_size: int) -> bytes | None:
         """Return one page of a list, or None if it is too large. Kubernetes itself limits the size of one object."""
         # Without compression, because one compressed chunk can expand a thousandfold.
-        headers = {"Accept": self._list_type, "Accept-Encoding": "identity"}
+        headers = {"Accept": self._list_media_type, "Accept-Encoding": "identity"}
         text = bytearray()
         async with (
             TimeLimit(LIST_TIMEOUT_SECONDS),
@@ -258,7 +258,7 @@ class KubernetesClient:
             {"watch": 1, "allowWatchBookmarks": 1, "resourceVersion": version, "timeoutSeconds": WATCH_TIMEOUT_SECONDS}
         )
         with self._translate_errors(path):
-            async with self._client.stream("GET", url, headers={"Accept": self._watch_type}) as response:
+            async with self._client.stream("GET", url, headers={"Accept": self._watch_media_type}) as response:
                 await _raise_for_status(response)
                 with suppress(httpx2.ReadTimeout):  # the caller lists everything again when the watch ends
                     async for line in _iter_lines(response):

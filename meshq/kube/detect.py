@@ -15,7 +15,7 @@ from meshq.kube.ports import (
     select_grpc_ports,
 )
 
-SERVICE_LABELS = ("app.kubernetes.io/name", "app", "k8s-app")
+NAME_LABELS = ("app.kubernetes.io/name", "app", "k8s-app")
 COMPONENT_LABELS = ("app.kubernetes.io/component", "component")
 VERSION_LABELS = ("app.kubernetes.io/version", "version")
 DEFAULT_VERSION = "1.0.0"
@@ -105,7 +105,7 @@ class DetectedApp(NamedTuple):
     """The same for its gRPC port."""
     ports: list[Port]
     """All ports that the containers declare or that a Service forwards to."""
-    has_service: bool
+    has_kubernetes_service: bool
     """Whether a Service forwards to one of the pod's HTTP or gRPC ports."""
 
 
@@ -135,18 +135,18 @@ def detect_app(template: Mapping[str, Any], workload: Workload, context: Detecti
     # Health servers and telemetry agents use gRPC too. A gRPC port therefore counts only if a Service forwards to it
     # or, without any Service, if the first container declares it.
     if services:
-        public_numbers = targeted_numbers
+        eligible_grpc_numbers = targeted_numbers
     else:
-        public_numbers = {port.number for port in list_container_ports(containers[:1])}
-    public_ports = [port for port in ports if port.protocol != GRPC or port.number in public_numbers]
+        eligible_grpc_numbers = {port.number for port in list_container_ports(containers[:1])}
+    eligible_ports = [port for port in ports if port.protocol != GRPC or port.number in eligible_grpc_numbers]
 
     app = DetectedApp(
         service=name,
         service_warning=warning,
-        app_ports=select_app_ports(main_ports) or select_app_ports(target_ports) or select_app_ports(public_ports),
-        grpc_ports=select_grpc_ports(main_ports) or select_grpc_ports(public_ports),
+        app_ports=select_app_ports(main_ports) or select_app_ports(target_ports) or select_app_ports(eligible_ports),
+        grpc_ports=select_grpc_ports(main_ports) or select_grpc_ports(eligible_ports),
         ports=list(dict.fromkeys(ports)),
-        has_service=bool(main_services),
+        has_kubernetes_service=bool(main_services),
     )
     if context.previous is not None:
         app = _keep_previous_name(app, context.previous)
@@ -158,7 +158,7 @@ def _keep_previous_name(app: DetectedApp, previous: PreviousInjection) -> Detect
     if previous.service == app.service.value:
         return app
     warning = app.service_warning
-    if app.has_service and not warning:
+    if app.has_kubernetes_service and not warning:
         warning = (
             f"Service {app.service.value} selects the pod, but the workload's other pods are service "
             f"{previous.service}: restart the workload to rename them all, or keep the name"
@@ -168,7 +168,7 @@ def _keep_previous_name(app: DetectedApp, previous: PreviousInjection) -> Detect
 
 def _keep_previous_ports(app: DetectedApp, previous: PreviousInjection) -> DetectedApp:
     """Use the ports of the previous injection, unless a Service determines them."""
-    if app.has_service:
+    if app.has_kubernetes_service:
         return app
     known_port = next((port for port in app.ports if port.number == previous.port), None)
     if known_port is not None:
@@ -258,7 +258,7 @@ def _detect_name_from_labels(labels: Mapping[str, Any], workload_name: str) -> D
     component_label = next((label for label in COMPONENT_LABELS if labels.get(label)), "")
     component = str(labels.get(component_label, ""))
     candidates = []
-    for label in SERVICE_LABELS:
+    for label in NAME_LABELS:
         if not labels.get(label):
             continue
         name = str(labels[label])

@@ -105,17 +105,21 @@ def build_parent_statuses(
         now: RFC 3339 timestamp for conditions that change.
     """
     current_parents = (route.get("status") or {}).get("parents") or ()
-    keys = [(entry["controllerName"], entry["parentRef"]) for entry in current_parents]
-    entries = [
-        (index, entry) for index, entry in enumerate(current_parents) if entry["controllerName"] != controller_name
+    current_keys = [(entry["controllerName"], entry["parentRef"]) for entry in current_parents]
+    positioned_entries = [
+        (position, entry)
+        for position, entry in enumerate(current_parents)
+        if entry["controllerName"] != controller_name
     ]
     for ref, conditions in results:
-        if (controller_name, ref) in keys:
-            index = keys.index((controller_name, ref))
-            previous_conditions = current_parents[index].get("conditions") or ()
+        if (controller_name, ref) in current_keys:
+            position = current_keys.index((controller_name, ref))
+            previous_conditions = current_parents[position].get("conditions") or ()
         else:
-            index = len(keys)  # new entries go last
+            position = len(current_keys)  # new entries go last
             previous_conditions = ()
         serialized = serialize_conditions(conditions, route, previous_conditions, now)
-        entries.append((index, {"parentRef": ref, "controllerName": controller_name, "conditions": serialized}))
-    return [entry for _, entry in sorted(entries, key=lambda item: item[0])]
+        positioned_entries.append(
+            (position, {"parentRef": ref, "controllerName": controller_name, "conditions": serialized})
+        )
+    return [entry for _, entry in sorted(positioned_entries, key=lambda item: item[0])]

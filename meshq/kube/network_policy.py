@@ -55,7 +55,7 @@ def is_managed(policy: KubeObject) -> bool:
     return name.startswith(NAME_PREFIX) and MANAGED_BY_LABEL.items() <= labels.items()
 
 
-def find_other_policies(pods: Sequence[AppPod], policies: Iterable[KubeObject]) -> list[str]:
+def find_user_policies(pods: Sequence[AppPod], policies: Iterable[KubeObject]) -> list[str]:
     """Return the names of users' ingress policies that select one of the pods, given the policies of their namespace.
 
     NetworkPolicies are additive, so adding meshq's policy would open the ports that the users' policies close.
@@ -121,10 +121,10 @@ def check_app_ports(
     findings = []
     for (namespace, service), app_pods in sorted(pods_by_service.items()):
         local_policies = [policy for policy in policies if policy["metadata"]["namespace"] == namespace]
-        if others := find_other_policies(app_pods, local_policies):
+        if user_policies := find_user_policies(app_pods, local_policies):
             hint = (
                 f"meshq maintains no NetworkPolicy for pods that another one selects: make sure that "
-                f"{abbreviate_list(others)} does not admit port {' or '.join(map(str, app_pods[0].ports))}"
+                f"{abbreviate_list(user_policies)} does not admit port {' or '.join(map(str, app_pods[0].ports))}"
             )
         elif not any(_protects(policy["spec"], app_pods) for policy in local_policies):
             hint = f"NetworkPolicy {NAME_PREFIX}{service} is missing: see the logs of Deployment meshq-controller"

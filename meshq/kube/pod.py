@@ -2,7 +2,7 @@
 
 `uninject` recognises injected parts by name. The annotation `meshq.io/kept` lists the parts that look injected but were
 in the original (mostly empty fields), and the original value of a raised grace period, so that `uninject`
-restores the original manifest exactly. Its entries, passed around as `preserved_fields`, have these forms:
+restores the original manifest exactly. Its entries have these forms:
 
 - `volumes`: the original had this part, so it stays.
 - `volumes=null`: the field was null.
@@ -23,7 +23,7 @@ from meshq.kube.detect import JOB_KINDS, NO_CONTEXT, DetectionContext, PreviousI
 from meshq.kube.sidecar_config import (
     INJECT_METADATA_KEY,
     INJECTED_ANNOTATION,
-    PRESERVED_ANNOTATION,
+    KEPT_ANNOTATION,
     SERVICE_METADATA_KEY,
     WARNINGS_ANNOTATION,
     InjectionError,
@@ -96,7 +96,7 @@ class InjectedPod(NamedTuple):
     version: Version
     summary: str
     warnings: list[str]
-    lacks_service: bool
+    lacks_kubernetes_service: bool
     """Whether the app has a port and takes its name from its labels, because no Kubernetes Service selects it."""
 
 
@@ -198,7 +198,7 @@ def inject(
         version=sidecar_config.settings.service_version,
         summary=summary,
         warnings=warnings,
-        lacks_service=sidecar_config.lacks_service,
+        lacks_kubernetes_service=sidecar_config.lacks_kubernetes_service,
     )
 
 
@@ -210,16 +210,16 @@ def _with_sidecar(
     spec = new_template["spec"]
     settings = sidecar_config.settings
 
-    preserved_fields: list[str] = []
+    kept_entries: list[str] = []
     if SERVICE_METADATA_KEY in get_mapping(template, "metadata", "labels"):
-        preserved_fields.append(SERVICE_METADATA_KEY)
-    metadata = _ensure_field(new_template, "metadata", dict, preserved_fields, before_field="spec")
-    labels = _ensure_field(metadata, "labels", dict, preserved_fields)
+        kept_entries.append(SERVICE_METADATA_KEY)
+    metadata = _ensure_field(new_template, "metadata", dict, kept_entries, before_field="spec")
+    labels = _ensure_field(metadata, "labels", dict, kept_entries)
     labels[SERVICE_METADATA_KEY] = sidecar_config.service.value
-    annotations = _ensure_field(metadata, "annotations", dict, preserved_fields)
+    annotations = _ensure_field(metadata, "annotations", dict, kept_entries)
 
-    warnings = _add_pre_stop_hooks(spec["containers"], settings, preserved_fields)
-    _allow_privileged_ports(spec, settings, preserved_fields)
+    warnings = _add_pre_stop_hooks(spec["containers"], settings, kept_entries)
+    _allow_privileged_ports(spec, settings, kept_entries)
 
     sidecar = _build_sidecar_container(sidecar_config, defaults, spec)
     volumes = [_mount_settings(sidecar, sidecar_config.secret_name, is_required=defaults.requires_secret)]
@@ -227,18 +227,18 @@ def _with_sidecar(
     volumes += _mount_spool_or_cache(sidecar, settings, spec)
     volumes.append(_mount_labels(sidecar))
     if defaults.native:
-        _prepend_init_container(spec, sidecar, preserved_fields)
+        _prepend_init_container(spec, sidecar, kept_entries)
     else:
-        _keep_default_container(spec, annotations, preserved_fields)
+        _keep_default_container(spec, annotations, kept_entries)
         spec["containers"].insert(0, sidecar)
-    _configure_capture(new_template, sidecar, defaults, preserved_fields)
-    _ensure_field(spec, "volumes", list, preserved_fields).extend(volumes)
+    _configure_capture(new_template, sidecar, defaults, kept_entries)
+    _ensure_field(spec, "volumes", list, kept_entries).extend(volumes)
 
     if sidecar_config.grace_seconds > _get_grace_seconds(spec):
-        _raise_grace_period(spec, sidecar_config.grace_seconds, preserved_fields)
+        _raise_grace_period(spec, sidecar_config.grace_seconds, kept_entries)
     annotations[INJECTED_ANNOTATION] = __version__
-    if preserved_fields:
-        annotations[PRESERVED_ANNOTATION] = " ".join(preserved_fields)
+    if kept_entries:
+        annotations[KEPT_ANNOTATION] = " ".join(kept_entries)
     return new_template, warnings
 
 
@@ -292,16 +292,16 @@ def _mount_labels(sidecar: dict[str, Any]) -> dict[str, Any]:
     return {"name": LABELS_VOLUME, "downwardAPI": {"items": [item]}}
 
 
-def _keep_default_container(spec: dict[str, Any], annotations: dict[str, Any], preserved_fields: list[str]) -> None:
+def _keep_default_container(spec: dict[str, Any], annotations: dict[str, Any], kept_entries: list[str]) -> None:
     """Make `kubectl logs` and `kubectl exec` choose the app, even after the sidecar has become the first container."""
     if DEFAULT_CONTAINER_ANNOTATION in annotations:
-        preserved_fields.append(DEFAULT_CONTAINER_ANNOTATION)
+        kept_entries.append(DEFAULT_CONTAINER_ANNOTATION)
     else:
         annotations[DEFAULT_CONTAINER_ANNOTATION] = str(spec["containers"][0].get("name"))
 
 
 def _configure_capture(
-    template: dict[str, Any], sidecar: dict[str, Any], defaults: SidecarDefaults, preserved_fields: list[str]
+    template: dict[str, Any], sidecar: dict[str, Any], defaults: SidecarDefaults, kept_entries: list[str]
 ) -> None:
     """Set up transparent capture, which redirects the app's calls to Kubernetes Services into the sidecar."""
     choice = get_capture_choice(template["metadata"])
@@ -311,11 +311,11 @@ def _configure_capture(
     if choice == "strict" or defaults.is_strict:
         sidecar["env"].append({"name": env_var_name("capture"), "value": "strict"})
     if defaults.installs_capture_rules:
-        _prepend_init_container(template["spec"], _build_capture_container(sidecar), preserved_fields)
+        _prepend_init_container(template["spec"], _build_capture_container(sidecar), kept_entries)
 
 
-def _prepend_init_container(spec: dict[str, Any], container: dict[str, Any], preserved_fields: list[str]) -> None:
-    init_containers = _ensure_field(spec, "initContainers", list, preserved_fields, before_field="containers")
+def _prepend_init_container(spec: dict[str, Any], container: dict[str, Any], kept_entries: list[str]) -> None:
+    init_containers = _ensure_field(spec, "initContainers", list, kept_entries, before_field="containers")
     init_containers.insert(0, container)
 
 
@@ -324,16 +324,16 @@ def _get_grace_seconds(spec: dict[str, Any]) -> int:
     return grace_seconds if isinstance(grace_seconds, int) else DEFAULT_GRACE_PERIOD_SECONDS
 
 
-def _raise_grace_period(spec: dict[str, Any], grace_seconds: int, preserved_fields: list[str]) -> None:
+def _raise_grace_period(spec: dict[str, Any], grace_seconds: int, kept_entries: list[str]) -> None:
     """Raise the pod's grace period, but keep the original one for restarts after a failed probe."""
     probe_seconds = max(1, _get_grace_seconds(spec))  # Kubernetes rejects 0 for a probe
     for key, probe in _iter_restarting_probes(spec):
         if GRACE_PERIOD_FIELD in probe:
-            preserved_fields.append(key)
+            kept_entries.append(key)
         else:
             probe[GRACE_PERIOD_FIELD] = probe_seconds
     original = json.dumps(spec[GRACE_PERIOD_FIELD]) if GRACE_PERIOD_FIELD in spec else ""
-    preserved_fields.append(f"{GRACE_PERIOD_FIELD}={original}")
+    kept_entries.append(f"{GRACE_PERIOD_FIELD}={original}")
     spec[GRACE_PERIOD_FIELD] = grace_seconds
 
 
@@ -388,7 +388,7 @@ def _check_injectable(spec: dict[str, Any], workload: Workload, defaults: Sideca
         raise InjectionError("a Job with a classic sidecar never completes: use Kubernetes 1.29+ without --classic")
 
 
-def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, preserved_fields: list[str]) -> list[str]:
+def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, kept_entries: list[str]) -> list[str]:
     """Add preStop hooks that keep the app containers running until the sidecar has drained. Return any warnings."""
     path = f"{DRAINED_PATH_PREFIX}{settings.drain_timeout:g}s"
     port = settings.admin_port
@@ -397,10 +397,10 @@ def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, pr
         name = str(container.get("name"))
         existing_hook = get_mapping(container, "lifecycle", "preStop")
         if not existing_hook:
-            lifecycle = _ensure_field(container, "lifecycle", dict, preserved_fields, preserved_key=f"lifecycle/{name}")
+            lifecycle = _ensure_field(container, "lifecycle", dict, kept_entries, kept_key=f"lifecycle/{name}")
             lifecycle["preStop"] = {"httpGet": {"path": path, "port": port}}
         elif _is_drain_hook(existing_hook):
-            preserved_fields.append(f"preStop/{name}")
+            kept_entries.append(f"preStop/{name}")
         else:
             warnings.append(
                 f"container {name} keeps its own preStop hook; "
@@ -409,7 +409,7 @@ def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, pr
     return warnings
 
 
-def _allow_privileged_ports(spec: dict[str, Any], settings: Settings, preserved_fields: list[str]) -> None:
+def _allow_privileged_ports(spec: dict[str, Any], settings: Settings, kept_entries: list[str]) -> None:
     """Allow the non-root sidecar to bind ports below 1024, using a sysctl that Kubernetes considers safe."""
     lowest_port = min(settings.port, settings.admin_port, settings.dns_port, *settings.intercept, *settings.host_ports)
     existing_sysctls = [
@@ -418,7 +418,7 @@ def _allow_privileged_ports(spec: dict[str, Any], settings: Settings, preserved_
         if item.get("name") == UNPRIVILEGED_PORT_SYSCTL
     ]
     for sysctl in existing_sysctls:
-        preserved_fields.append(UNPRIVILEGED_PORT_SYSCTL)
+        kept_entries.append(UNPRIVILEGED_PORT_SYSCTL)
         value = str(sysctl.get("value"))
         if value.isdecimal() and int(value) > lowest_port:
             raise InjectionError(
@@ -426,8 +426,8 @@ def _allow_privileged_ports(spec: dict[str, Any], settings: Settings, preserved_
                 f"set it to {lowest_port}"
             )
     if not existing_sysctls and lowest_port < FIRST_UNPRIVILEGED_PORT:
-        security_context = _ensure_field(spec, "securityContext", dict, preserved_fields)
-        sysctls = _ensure_field(security_context, "sysctls", list, preserved_fields)
+        security_context = _ensure_field(spec, "securityContext", dict, kept_entries)
+        sysctls = _ensure_field(security_context, "sysctls", list, kept_entries)
         sysctls.append({"name": UNPRIVILEGED_PORT_SYSCTL, "value": str(lowest_port)})
 
 
@@ -540,42 +540,42 @@ def uninject(template: dict[str, Any]) -> dict[str, Any]:
         (metadata, "annotations"),
         (new_template, "metadata"),
     )
-    preserved_fields = str(annotations.pop(PRESERVED_ANNOTATION, "")).split()
+    kept_entries = str(annotations.pop(KEPT_ANNOTATION, "")).split()
     # Injection fills every field that it creates, so a field that is empty already came from the original.
-    preserved_fields += [name for parent, name in fields if name in parent and not parent[name]]
+    kept_entries += [name for parent, name in fields if name in parent and not parent[name]]
 
     del annotations[INJECTED_ANNOTATION]
     annotations.pop(WARNINGS_ANNOTATION, None)
-    if SERVICE_METADATA_KEY not in preserved_fields:
+    if SERVICE_METADATA_KEY not in kept_entries:
         get_mapping(metadata, "labels").pop(SERVICE_METADATA_KEY, None)
     is_classic_sidecar = _has_item(spec, "containers", SIDECAR_CONTAINER)
-    if is_classic_sidecar and DEFAULT_CONTAINER_ANNOTATION not in preserved_fields:
+    if is_classic_sidecar and DEFAULT_CONTAINER_ANNOTATION not in kept_entries:
         annotations.pop(DEFAULT_CONTAINER_ANNOTATION, None)
 
     _remove_items(spec, "initContainers", SIDECAR_CONTAINER, CAPTURE_CONTAINER)
     _remove_items(spec, "containers", SIDECAR_CONTAINER)
     _remove_items(spec, "volumes", *INJECTED_VOLUMES)
-    _restore_grace_period(spec, preserved_fields)
-    if UNPRIVILEGED_PORT_SYSCTL not in preserved_fields:
+    _restore_grace_period(spec, kept_entries)
+    if UNPRIVILEGED_PORT_SYSCTL not in kept_entries:
         _remove_items(security_context, "sysctls", UNPRIVILEGED_PORT_SYSCTL)
-    _remove_pre_stop_hooks(spec["containers"], preserved_fields)
+    _remove_pre_stop_hooks(spec["containers"], kept_entries)
     for parent, name in fields:
-        _drop_empty_field(parent, name, preserved_fields, preserved_key=name)
+        _drop_empty_field(parent, name, kept_entries, kept_key=name)
     return new_template
 
 
-def _remove_pre_stop_hooks(containers: list[dict[str, Any]], preserved_fields: list[str]) -> None:
+def _remove_pre_stop_hooks(containers: list[dict[str, Any]], kept_entries: list[str]) -> None:
     for container in containers:
         name = container.get("name")
         hook = get_mapping(container, "lifecycle", "preStop")
-        if _is_drain_hook(hook) and f"preStop/{name}" not in preserved_fields:
+        if _is_drain_hook(hook) and f"preStop/{name}" not in kept_entries:
             del container["lifecycle"]["preStop"]
-            _drop_empty_field(container, "lifecycle", preserved_fields, preserved_key=f"lifecycle/{name}")
+            _drop_empty_field(container, "lifecycle", kept_entries, kept_key=f"lifecycle/{name}")
 
 
-def _restore_grace_period(spec: dict[str, Any], preserved_fields: list[str]) -> None:
+def _restore_grace_period(spec: dict[str, Any], kept_entries: list[str]) -> None:
     """Undo `_raise_grace_period`, if the injection called it."""
-    for entry in preserved_fields:
+    for entry in kept_entries:
         name, _, original = entry.partition("=")
         if name != GRACE_PERIOD_FIELD:
             continue
@@ -584,7 +584,7 @@ def _restore_grace_period(spec: dict[str, Any], preserved_fields: list[str]) -> 
         else:
             spec.pop(name, None)
         for key, probe in _iter_restarting_probes(spec):
-            if key not in preserved_fields:
+            if key not in kept_entries:
                 probe.pop(name, None)
 
 
@@ -598,12 +598,12 @@ def _remove_items(parent: dict[str, Any], name: str, *item_names: str) -> None:
         parent[name] = [item for item in parent[name] if item.get("name") not in item_names]
 
 
-def _drop_empty_field(parent: dict[str, Any], name: str, preserved_fields: list[str], *, preserved_key: str) -> None:
+def _drop_empty_field(parent: dict[str, Any], name: str, kept_entries: list[str], *, kept_key: str) -> None:
     """Undo `_ensure_field`, if the field is empty again."""
     if name in parent and not parent[name]:
-        if preserved_key + NULL_SUFFIX in preserved_fields:
+        if kept_key + NULL_SUFFIX in kept_entries:
             parent[name] = None
-        elif preserved_key not in preserved_fields:
+        elif kept_key not in kept_entries:
             del parent[name]
 
 
@@ -623,15 +623,15 @@ def _ensure_field(
     parent: dict[str, Any],
     name: str,
     field_type: type,
-    preserved_fields: list[str],
+    kept_entries: list[str],
     *,
-    preserved_key: str = "",
+    kept_key: str = "",
     before_field: str = "",
 ) -> Any:
     """Return `parent[name]` for modification, setting it to an empty `field_type` if it is missing or null.
 
     A missing field is inserted before the field `before_field`, or at the end. An existing empty field is recorded in
-    `preserved_fields`, so that `uninject` keeps it.
+    `kept_entries`, so that `uninject` keeps it.
     """
     if name not in parent:
         keys = list(parent)
@@ -641,7 +641,7 @@ def _ensure_field(
             for key in keys[keys.index(before_field) :]:
                 parent[key] = parent.pop(key)
     elif not parent[name]:
-        key = preserved_key or name
-        preserved_fields.append(key + NULL_SUFFIX if parent[name] is None else key)
+        key = kept_key or name
+        kept_entries.append(key + NULL_SUFFIX if parent[name] is None else key)
         parent[name] = field_type()
     return parent[name]

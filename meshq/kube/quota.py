@@ -45,8 +45,8 @@ class NamespaceQuota:
 
     def __init__(self, max_object_bytes: int) -> None:
         self._max_object_bytes = max_object_bytes
-        self._sizes: dict[tuple[str, str], int] = {}
-        self._used = Counter[str]()
+        self._bytes_by_object: dict[tuple[str, str], int] = {}
+        self._bytes_by_namespace = Counter[str]()
 
     def reserve(self, name: tuple[str, str], obj: Mapping[str, Any]) -> str:
         """Account for a new or changed object, given by (namespace, name). Return why it is rejected, or ""."""
@@ -60,24 +60,24 @@ class NamespaceQuota:
                 f"it exceeds the size limit of {self._max_object_bytes // KIB} KiB, in which each key and value counts "
                 f"as {BYTES_PER_VALUE} bytes more than its text: make it smaller"
             )
-        if self._used[namespace] + size > MAX_NAMESPACE_BYTES:
+        if self._bytes_by_namespace[namespace] + size > MAX_NAMESPACE_BYTES:
             return (
                 f"the objects of its kind in {namespace} exceed the size limit of {MAX_NAMESPACE_BYTES // MIB} MiB: "
                 "delete some, and then change this one or wait 5 minutes"
             )
-        self._sizes[name] = size
-        self._used[namespace] += size
+        self._bytes_by_object[name] = size
+        self._bytes_by_namespace[namespace] += size
         return ""
 
     def release(self, name: tuple[str, str]) -> None:
         namespace, _ = name
-        self._used[namespace] -= self._sizes.pop(name, 0)
-        if not self._used[namespace]:
-            del self._used[namespace]
+        self._bytes_by_namespace[namespace] -= self._bytes_by_object.pop(name, 0)
+        if not self._bytes_by_namespace[namespace]:
+            del self._bytes_by_namespace[namespace]
 
     def retain(self, names: Container[tuple[str, str]]) -> None:
         """Release all objects except these."""
-        for name in [name for name in self._sizes if name not in names]:
+        for name in [name for name in self._bytes_by_object if name not in names]:
             self.release(name)
 
 

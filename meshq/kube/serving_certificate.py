@@ -52,7 +52,7 @@ class SelfManagedCertificate:
         self._cluster = cluster
         self._namespace = namespace
         self._name = name
-        self._publish = publish
+        self._publish_ca_bundle = publish
         self._clock = clock
         self._certificate: IssuedCertificate | None = None
         self._signer: IssuedCertificate | None = None
@@ -66,7 +66,7 @@ class SelfManagedCertificate:
         if authorities != stored_authorities:
             await self._cluster.set_secret(self._namespace, self._name, secret._replace(values=secret_values))
             logger.info("updated the CA certificates in Secret %s/%s", self._namespace, self._name)
-        await self._publish(secret_values[certificates.CA_CERT_FIELD])
+        await self._publish_ca_bundle(secret_values[certificates.CA_CERT_FIELD])
         signer = certificates.select_signer(authorities, now)
         has_new_signer = self._signer is None or self._signer.cert != signer.cert
         if self._certificate is None or has_new_signer or self._certificate.is_due_for_renewal(now):

@@ -25,7 +25,7 @@ ANNOTATION_PREFIX = "meshq.io/"
 INJECT_METADATA_KEY = ANNOTATION_PREFIX + "inject"
 SERVICE_METADATA_KEY = ANNOTATION_PREFIX + "service"
 INJECTED_ANNOTATION = ANNOTATION_PREFIX + "injected"
-PRESERVED_ANNOTATION = ANNOTATION_PREFIX + "kept"
+KEPT_ANNOTATION = ANNOTATION_PREFIX + "kept"
 SKIPPED_ANNOTATION = ANNOTATION_PREFIX + "skipped"
 """The annotation in which the webhook records why a pod has no sidecar."""
 WARNINGS_ANNOTATION = ANNOTATION_PREFIX + "warnings"
@@ -86,7 +86,7 @@ class SidecarConfig(NamedTuple):
     """The values of the annotations in `OPTION_ANNOTATIONS`."""
     warnings: list[str]
     """Warnings about the detected service name and port."""
-    lacks_service: bool
+    lacks_kubernetes_service: bool
     """Whether the name is only a fallback, because the app serves calls but no Kubernetes Service forwards to it."""
     grace_seconds: int
     """The pod's termination grace period, raised if the annotations give the app more time for a message."""
@@ -146,21 +146,21 @@ def resolve_sidecar_config(
     grpc_port, grpc_warnings = _resolve_grpc_port(app, port, annotated_settings.get("app_grpc_port"))
     port = port or grpc_port
 
-    values = {"service": service.value, "service_version": version.value}
+    raw_settings = {"service": service.value, "service_version": version.value}
     if workload.kind != "Pod" and workload.name:
-        values["workload"] = workload.name
+        raw_settings["workload"] = workload.name
     if port is not None:
-        values |= _derive_port_settings(spec["containers"], port, grpc_port or port)
+        raw_settings |= _derive_port_settings(spec["containers"], port, grpc_port or port)
     if "app_port" in annotated_settings or "app_grpc_port" in annotated_settings:
-        values["app_loopback"] = "true"
-    values |= _derive_pod_settings(spec, options, grace_seconds)
-    values |= annotated_settings
+        raw_settings["app_loopback"] = "true"
+    raw_settings |= _derive_pod_settings(spec, options, grace_seconds)
+    raw_settings |= annotated_settings
     is_drain_annotated = "drain_timeout" in annotated_settings
-    settings, grace_seconds = _fit_shutdown_timeouts(values, grace_seconds, is_drain_annotated)
+    settings, grace_seconds = _fit_shutdown_timeouts(raw_settings, grace_seconds, is_drain_annotated)
     _check_port_conflicts(app, settings)
 
     port_description = str(port or "no port (outbound calls only)")
-    if "app_grpc_port" in values and grpc_port != port:
+    if "app_grpc_port" in raw_settings and grpc_port != port:
         port_description += f", gRPC {grpc_port}"
     serves_calls = port is not None and workload.kind not in detect.JOB_KINDS
     is_name_detected = "service" not in annotated_settings
@@ -168,11 +168,11 @@ def resolve_sidecar_config(
         service=service,
         version=version,
         port_description=port_description,
-        raw_settings=values,
+        raw_settings=raw_settings,
         settings=settings,
         injection_options=options,
         warnings=service_warnings + port_warnings + grpc_warnings,
-        lacks_service=serves_calls and is_name_detected and not app.has_service,
+        lacks_kubernetes_service=serves_calls and is_name_detected and not app.has_kubernetes_service,
         grace_seconds=grace_seconds,
     )
 
@@ -198,24 +198,24 @@ def _resolve_service(
 
 
 def _derive_port_settings(containers: list[dict[str, Any]], port: ports.Port, grpc_port: ports.Port) -> dict[str, str]:
-    values = {"app_port": str(port.number)}
+    raw_settings = {"app_port": str(port.number)}
     if grpc_port.number != port.number:
-        values["app_grpc_port"] = str(grpc_port.number)
-    values |= _copy_readiness_probe(containers, port, grpc_port)
+        raw_settings["app_grpc_port"] = str(grpc_port.number)
+    raw_settings |= _copy_readiness_probe(containers, port, grpc_port)
     if named_ports := ports.list_named_ports(containers):
-        values["pod_ports"] = ",".join(f"{name}={number}" for name, number in sorted(named_ports.items()))
-    return values
+        raw_settings["pod_ports"] = ",".join(f"{name}={number}" for name, number in sorted(named_ports.items()))
+    return raw_settings
 
 
 def _derive_pod_settings(spec: dict[str, Any], options: dict[str, str], grace_seconds: int) -> dict[str, str]:
     """Return the settings that follow from the pod's grace period, memory limit and DNS configuration."""
-    values = {"drain_timeout": f"{_get_drain_seconds(grace_seconds)}s"}
+    raw_settings = {"drain_timeout": f"{_get_drain_seconds(grace_seconds)}s"}
     if "sidecar-memory-limit" in options:
-        values["max_memory"] = str(_parse_quantity(options["sidecar-memory-limit"]) // 2)
+        raw_settings["max_memory"] = str(_parse_quantity(options["sidecar-memory-limit"]) // 2)
     nameservers = get_mapping(spec, "dnsConfig").get("nameservers") or ()
     if "127.0.0.1" in nameservers:
-        values["dns_port"] = "53"  # resolv.conf cannot specify a port
-    return values
+        raw_settings["dns_port"] = "53"  # resolv.conf cannot specify a port
+    return raw_settings
 
 
 def _get_drain_seconds(grace_seconds: int) -> int:
@@ -224,19 +224,21 @@ def _get_drain_seconds(grace_seconds: int) -> int:
 
 
 def _fit_shutdown_timeouts(
-    values: dict[str, str], grace_seconds: int, is_drain_annotated: bool
+    raw_settings: dict[str, str], grace_seconds: int, is_drain_annotated: bool
 ) -> tuple[Settings, int]:
-    """Give the app's slowest message time to finish when the pod stops, raising `drain_timeout` in `values` if needed.
+    """Give the app's slowest message time to finish when the pod stops.
+
+    If needed, this raises `drain_timeout` in `raw_settings`.
 
     Returns:
         The validated settings, and the grace period that the pod needs, in seconds.
     """
-    settings = _validate_settings(values)
+    settings = _validate_settings(raw_settings)
     longest_timeout = find_longest_timeout(settings.app_timeout or 0.0, settings.path_timeouts, settings.subscribe)
     if longest_timeout > _get_drain_seconds(grace_seconds):
         if not is_drain_annotated:
-            values["drain_timeout"] = f"{math.ceil(longest_timeout) + SETTLEMENT_MARGIN_SECONDS}s"
-            settings = _validate_settings(values)
+            raw_settings["drain_timeout"] = f"{math.ceil(longest_timeout) + SETTLEMENT_MARGIN_SECONDS}s"
+            settings = _validate_settings(raw_settings)
         grace_seconds = max(grace_seconds, math.ceil(settings.drain_timeout) + EXIT_MARGIN_SECONDS)
     elif is_drain_annotated and settings.drain_timeout >= grace_seconds:
         raise InjectionError(
@@ -320,21 +322,21 @@ def _describe_unsupported_port(port: ports.Port) -> str:
 
 def _copy_readiness_probe(containers: list[dict[str, Any]], port: ports.Port, grpc_port: ports.Port) -> dict[str, str]:
     """Return the settings that make the sidecar repeat the pod's readiness probe."""
-    values = {}
+    raw_settings = {}
     if probe := ports.find_readiness_probe(containers, port.number, "httpGet"):
-        values["app_health"] = "/" + str(probe["httpGet"].get("path") or "").removeprefix("/")
+        raw_settings["app_health"] = "/" + str(probe["httpGet"].get("path") or "").removeprefix("/")
         if headers := probe["httpGet"].get("httpHeaders"):
             lines = [f"{header.get('name')}: {header.get('value') or ''}" for header in headers]
-            values["app_health_headers"] = "\n".join(lines)
+            raw_settings["app_health_headers"] = "\n".join(lines)
     elif probe := ports.find_readiness_probe(containers, grpc_port.number, "grpc"):
         service = quote(str(probe["grpc"].get("service") or ""), safe="")
-        values["app_health"] = f"{HEALTH_PATH}?service={service}" if service else HEALTH_PATH
+        raw_settings["app_health"] = f"{HEALTH_PATH}?service={service}" if service else HEALTH_PATH
     else:
         probe = ports.find_readiness_probe(containers, port.number, "tcpSocket")
     if not probe:
         return {}
     # The defaults are those of Kubernetes.
-    return values | {
+    return raw_settings | {
         "app_health_timeout": f"{probe.get('timeoutSeconds') or 1}s",
         "app_health_interval": f"{probe.get('periodSeconds') or 10}s",
         "app_health_failures": str(probe.get("failureThreshold") or 3),
@@ -433,7 +435,7 @@ def _describe_unknown_annotation(name: str) -> str:
     return message
 
 
-def _validate_settings(values: dict[str, str]) -> Settings:
+def _validate_settings(raw_settings: dict[str, str]) -> Settings:
     """Validate settings as the sidecar would at startup.
 
     TLS files, server URLs and the namespace are not checked, because they are available only inside the pod.
@@ -444,7 +446,7 @@ def _validate_settings(values: dict[str, str]) -> Settings:
         "blob_url": "s3://bucket",
         "namespace": "any",
     }
-    checkable_values = {name: value for name, value in values.items() if not name.startswith("tls_")}
+    checkable_values = {name: value for name, value in raw_settings.items() if not name.startswith("tls_")}
     try:
         return load_settings({env_var_name(name): value for name, value in (placeholders | checkable_values).items()})
     except InvalidSettingsError as error:

@@ -81,7 +81,7 @@ class ObjectCache:
         self._rejection_counts = Counter[str]()
         self.is_listed = False
         """Whether `objects` is complete. It is False before the first listing, and while the CRD is not installed."""
-        self.is_known = False
+        self.has_synced = False
         """Whether a listing has succeeded, or has found that the CRD is not installed."""
         self.is_failing = False
         """Whether `objects` may be wrong: the watch fails, or the CRD vanished without its objects being deleted."""
@@ -95,20 +95,21 @@ class ObjectCache:
             The resource version from which to watch, or "" if the kind's CRD is not installed.
         """
         self._rejection_counts.clear()
-        items, version = await self._source.list_objects(self._path, self._admit)
-        old = self.objects | self.rejected
+        items, version = await self._source.list_objects(self._path, self._build_entry)
+        old_entries = self.objects | self.rejected
         entries = dict(filter(None, items))
         self.objects = {name: entry for name, entry in entries.items() if not isinstance(entry, RejectedObject)}
         self.rejected = {name: entry for name, entry in entries.items() if isinstance(entry, RejectedObject)}
         self._quota.retain(self.objects)
         self.is_listed = bool(version)
-        self.is_known = True
+        self.has_synced = True
         if version:
             self._is_crd_removed = False
-        elif old:
+        elif old_entries:
             self._is_crd_removed = True
         self.is_failing = self._is_crd_removed
-        if changed := [name for name in old.keys() | entries.keys() if old.get(name) != entries.get(name)]:
+        changed = [name for name in old_entries.keys() | entries.keys() if old_entries.get(name) != entries.get(name)]
+        if changed:
             self._on_change(changed)
         return version
 
@@ -136,21 +137,21 @@ class ObjectCache:
         namespace, _ = name
         if name in self.rejected:
             self._rejection_counts[namespace] -= 1
-        old = self.rejected.pop(name, None) or self.objects.pop(name, None)
+        old_entry = self.rejected.pop(name, None) or self.objects.pop(name, None)
         self._quota.release(name)
 
         entry = None
-        admitted = None if event_type == "DELETED" else self._admit(obj)
-        if admitted is not None:
-            _, entry = admitted
+        named_entry = None if event_type == "DELETED" else self._build_entry(obj)
+        if named_entry is not None:
+            _, entry = named_entry
         if isinstance(entry, RejectedObject):
             self.rejected[name] = entry
         elif entry is not None:
             self.objects[name] = entry
-        if entry != old:
+        if entry != old_entry:
             self._on_change([name])
 
-    def _admit(self, obj: KubeObject) -> tuple[NamespacedName, KubeObject | RejectedObject] | None:
+    def _build_entry(self, obj: KubeObject) -> tuple[NamespacedName, KubeObject | RejectedObject] | None:
         """Charge an object to its namespace's quota, and return its name and its cache entry.
 
         The entry is the result of `select`, or a `RejectedObject`. None means that the object is rejected and not even

@@ -69,23 +69,28 @@ class _ReviewBudget:
     """
 
     def __init__(self) -> None:
-        self._used = Counter[tuple[str, ...]]()
-        """The bytes in use for each scope: `()` for the total, `(client,)` and `(client, namespace)`."""
+        self._total_bytes = 0
+        self._bytes_by_client = Counter[str]()
+        self._bytes_by_client_and_namespace = Counter[tuple[str, str]]()
 
     @contextmanager
     def reserve(self, client: str, namespace: str, size: int) -> Iterator[None]:
         """Hold `size` bytes during the block, or raise _OverloadedError."""
-        reservation = Counter[tuple[str, ...]]({(): size, (client,): size, (client, namespace): size})
-        free_bytes = MAX_IN_FLIGHT_BYTES - self._used[()] - size
-        client_bytes = self._used[(client,)] + size
-        namespace_bytes = self._used[(client, namespace)] + size
+        free_bytes = MAX_IN_FLIGHT_BYTES - self._total_bytes - size
+        client_bytes = self._bytes_by_client[client] + size
+        namespace_bytes = self._bytes_by_client_and_namespace[client, namespace] + size
         if client_bytes + namespace_bytes > free_bytes:
             raise _OverloadedError
-        self._used += reservation
+        self._total_bytes += size
+        self._bytes_by_client[client] += size
+        self._bytes_by_client_and_namespace[client, namespace] += size
         try:
             yield
         finally:
-            self._used -= reservation
+            self._total_bytes -= size
+            # Subtracting a Counter also removes the keys that reach 0.
+            self._bytes_by_client -= Counter({client: size})
+            self._bytes_by_client_and_namespace -= Counter({(client, namespace): size})
 
 
 def create_app(defaults: SidecarDefaults, api: ObjectLister | None = None) -> FastAPI:

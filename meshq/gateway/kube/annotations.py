@@ -132,21 +132,21 @@ def describe_unsupported_annotation(key: str) -> str:
 
 
 def review_annotations(
-    annotations: Mapping[str, str], ignored_patterns: Sequence[str], *, proxy_keys_only: bool = False
+    annotations: Mapping[str, str], ignored_patterns: Sequence[str], *, ingress_controller_keys_only: bool = False
 ) -> AnnotationReview:
     """Classify annotations by the effect that ignoring them would have.
 
     Args:
         annotations: The annotations of one object.
         ignored_patterns: Glob patterns for the keys that the operator has declared harmless.
-        proxy_keys_only: Whether to consider only the keys of well-known ingress controllers. Used for Services, whose
-            annotations are mostly meant for other software.
+        ingress_controller_keys_only: Whether to consider only the keys of well-known ingress controllers. Used for
+            Services, whose annotations are mostly meant for other software.
     """
     review = AnnotationReview(ignored_keys=[], unsupported_keys=[], https_only_keys=[])
     for key, value in sorted(annotations.items()):
         if _TOOL_METADATA_KEY.fullmatch(key) or any(fnmatchcase(key, pattern) for pattern in ignored_patterns):
             continue
-        if proxy_keys_only and not _INGRESS_CONTROLLER_KEY.fullmatch(key):
+        if ingress_controller_keys_only and not _INGRESS_CONTROLLER_KEY.fullmatch(key):
             continue
         setting = f"{key.rpartition('/')[2]}={value.strip().lower()}"
         if _TUNING_SETTING.fullmatch(setting) or not _may_restrict_access(key, value):

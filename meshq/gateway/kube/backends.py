@@ -62,7 +62,7 @@ class BackendResolver:
         self.ignored_annotations = settings.ignored_annotations
         self.endpoints: dict[ServicePort, list[Endpoint]] = {}
         """The ready endpoints of each valid backend outside the mesh that has been resolved."""
-        self._errors: dict[ServicePort, Condition | None] = {}
+        self._error_by_backend: dict[ServicePort, Condition | None] = {}
         self._meshed_endpoints: dict[str, set[Endpoint]] = {}
 
     def review_service(self, ref: KubeObject, namespace: str, is_meshed: bool) -> tuple[list[str], list[str]]:
@@ -70,7 +70,9 @@ class BackendResolver:
         service = self._objects.get(Kind.SERVICE, ref.get("namespace") or namespace, ref["name"])
         if ref.get("group") or service is None:
             return [], []
-        review = review_annotations(get_annotations(service), self.ignored_annotations, proxy_keys_only=True)
+        review = review_annotations(
+            get_annotations(service), self.ignored_annotations, ingress_controller_keys_only=True
+        )
         warnings = review.warnings
         if is_meshed and len(service["spec"].get("ports") or ()) > 1:
             warnings.append("the backend's port is ignored, because requests go to the sidecar's app port")
@@ -112,9 +114,9 @@ class BackendResolver:
             explanation = f". Its Service is not proxied directly, because {evidence}"
             return self._resolve_mesh_address(name, target_namespace, explanation)
         backend = ServicePort(target_namespace, name, ref.get("port"), mesh_service)
-        if backend not in self._errors:
-            self._errors[backend] = self._add_endpoints(backend, service)
-        return backend, self._errors[backend]
+        if backend not in self._error_by_backend:
+            self._error_by_backend[backend] = self._add_endpoints(backend, service)
+        return backend, self._error_by_backend[backend]
 
     def _get_mesh_service(self, service: KubeObject) -> str:
         """Return the identifier that a Service has once it is in the mesh, or "" if its name is invalid there."""
@@ -123,7 +125,7 @@ class BackendResolver:
             return ""
         return qualify(name, namespace if self._has_namespaces else "")
 
-    def _may_have_endpoints(self, service: KubeObject) -> bool:
+    def _has_selector_or_exemption(self, service: KubeObject) -> bool:
         name = "/".join(get_namespaced_name(service))
         patterns = self._settings.selectorless_services
         return bool(service["spec"].get("selector")) or any(fnmatchcase(name, pattern) for pattern in patterns)
@@ -157,7 +159,7 @@ class BackendResolver:
         port = next((port for port in ports if backend.port in (port["port"], port.get("name", ""))), None)
         if spec.get("type") == "ExternalName":
             return unresolved_condition("InvalidKind", f"Service {backend} has the unsupported type ExternalName")
-        if not self._may_have_endpoints(service):
+        if not self._has_selector_or_exemption(service):
             message = (
                 f"Service {backend} is not in the mesh and has no selector: "
                 "ask an operator to add it to the gateway's selectorlessServices"
@@ -174,14 +176,14 @@ class BackendResolver:
         errors = set[str]()
         pod_ips = {ip for pod in list_selected(service, self._objects, Kind.POD) for ip in pod["ips"]}
         meshed_endpoints = self._get_meshed_endpoints(backend.namespace)
-        for (address, number), target in self._iter_ready_endpoints(service, port.get("name") or ""):
-            error = self._check_endpoint(address, target, service, pod_ips)
-            if (address, number) in meshed_endpoints:
+        for (address, port_number), target_ref in self._iter_ready_endpoints(service, port.get("name") or ""):
+            error = self._check_endpoint(address, target_ref, service, pod_ips)
+            if (address, port_number) in meshed_endpoints:
                 error = "it also belongs to a Service in the mesh"
             if error:
                 errors.add(f"endpoint {address} of Service {backend} is not used, because {error}")
             else:
-                endpoints.add((address, number))
+                endpoints.add((address, port_number))
         self.endpoints[backend] = sorted(endpoints)
         return unresolved_condition("RefNotPermitted", "; ".join(sorted(errors))) if errors else None
 
@@ -191,15 +193,17 @@ class BackendResolver:
         # A pod of a dual-stack Service appears once for each family, and the gateway may have only the primary one.
         primary_family = spec["ipFamilies"][0] if spec.get("selector") and spec.get("ipFamilies") else None
         for endpoint_slice in self._find_slices(service):
-            numbers = {entry.get("name") or "": entry.get("port") for entry in endpoint_slice.get("ports") or ()}
-            number = numbers.get(port_name)
-            if not number or (primary_family and endpoint_slice["addressType"] != primary_family):
+            port_numbers_by_name = {
+                entry.get("name") or "": entry.get("port") for entry in endpoint_slice.get("ports") or ()
+            }
+            port_number = port_numbers_by_name.get(port_name)
+            if not port_number or (primary_family and endpoint_slice["addressType"] != primary_family):
                 continue
             for endpoint in endpoint_slice.get("endpoints") or ():
                 if (endpoint.get("conditions") or {}).get("ready") is False:  # the API defines a missing value as ready
                     continue
                 address = endpoint["addresses"][0]  # the API defines no meaning for further addresses
-                yield (address, number), endpoint.get("targetRef") or {}
+                yield (address, port_number), endpoint.get("targetRef") or {}
 
     def _find_slices(self, service: KubeObject) -> Iterable[KubeObject]:
         namespace, name = get_namespaced_name(service)
@@ -218,11 +222,11 @@ class BackendResolver:
             }
         return self._meshed_endpoints[namespace]
 
-    def _check_endpoint(self, address: str, target: KubeObject, service: KubeObject, pod_ips: set[str]) -> str:
+    def _check_endpoint(self, address: str, target_ref: KubeObject, service: KubeObject, pod_ips: set[str]) -> str:
         """Return why an endpoint must not be used, or "" if it may be.
 
-        A hand-written EndpointSlice can point anywhere (CVE-2021-25740). `target` is the endpoint's `targetRef`, and
-        `pod_ips` are the addresses of the pods that the Service selects.
+        A hand-written EndpointSlice can point anywhere (CVE-2021-25740). `pod_ips` are the addresses of the pods
+        that the Service selects.
         """
         try:
             if is_forbidden_backend_address(address):
@@ -234,8 +238,8 @@ class BackendResolver:
             return ""
         namespace, _ = get_namespaced_name(service)
         pods = list(self._pods_by_ip.get(ip, ()))
-        if target.get("kind") == "Pod":
-            pod = self._objects.get(Kind.POD, target.get("namespace") or namespace, target.get("name", ""))
+        if target_ref.get("kind") == "Pod":
+            pod = self._objects.get(Kind.POD, target_ref.get("namespace") or namespace, target_ref.get("name", ""))
             if pod is None:
                 return "its pod is not known yet"
             pods.append(pod)

@@ -53,7 +53,7 @@ EVENT_REFRESH_INTERVAL_SECONDS = 600.0
 """Interval at which warning Events are recreated, because Kubernetes deletes them after an hour."""
 TMPFS_DIR = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 """In-memory directory for private keys; None selects the default temporary directory."""
-_SELECTORS: dict[Kind, Callable[[KubeObject], KubeObject]] = {
+_REDUCERS_BY_KIND: dict[Kind, Callable[[KubeObject], KubeObject]] = {
     **dict.fromkeys((Kind.POD, *WORKLOAD_KINDS), summarize_pod),
     Kind.MESH_SERVICE: lambda _: {},
 }
@@ -140,9 +140,9 @@ class KubernetesController:
         """By kind and namespace, because the gateway has no permission to list the Secrets of the whole cluster."""
         self._secret_watches: dict[tuple[Kind, str], asyncio.Task[None]] = {}
         self._update_secret_caches()
-        self._routes_and_policies: dict[Kind, dict[NamespacedName, KubeObject]] = {}
+        self._last_readable_routing: dict[Kind, dict[NamespacedName, KubeObject]] = {}
         """The HTTPRoutes, Ingresses and GatewayPolicies from the last time that the policies could be read."""
-        self._rejected_routes_and_policies: dict[Kind, dict[NamespacedName, RejectedObject]] = {}
+        self._last_readable_rejections: dict[Kind, dict[NamespacedName, RejectedObject]] = {}
         self._reconcile_needed = asyncio.Event()
         """Set when the base configuration or an object that the routes depend on changes."""
         self._applied_config: LoadedConfig | None = None
@@ -151,7 +151,7 @@ class KubernetesController:
 
         It is None during reconciliation, so that any change triggers another reconciliation.
         """
-        self._translation: Translation | None = None
+        self._translation_to_write: Translation | None = None
         """The latest result, with the statuses to write to Kubernetes. None unless this replica is the leader."""
         self._write_needed = asyncio.Event()
         self._created_events: set[tuple[str, str]] = set()
@@ -196,7 +196,7 @@ class KubernetesController:
             self._kubernetes_api,
             kind.list_path(namespace),
             partial(self._mark_changed, kind),
-            _SELECTORS.get(kind, dict),
+            _REDUCERS_BY_KIND.get(kind, dict),
         )
 
     def _update_secret_caches(self) -> None:
@@ -228,16 +228,20 @@ class KubernetesController:
     async def _reconcile_loop(self, get_replica_state: Callable[[], ReplicaState]) -> None:
         reconciled_state = None
         last_error = ""
-        is_frozen = False
+        are_routes_frozen = False
         while True:
             await wait_for_event(self._reconcile_needed, MESH_POLL_INTERVAL_SECONDS)
             await asyncio.sleep(DEBOUNCE_SECONDS)
             state = get_replica_state()
-            was_frozen = is_frozen
-            is_frozen = self._caches[Kind.POLICY].is_failing
-            if is_frozen and not was_frozen:
+            were_routes_frozen = are_routes_frozen
+            are_routes_frozen = self._caches[Kind.POLICY].is_failing
+            if are_routes_frozen and not were_routes_frozen:
                 logger.warning("cannot read the GatewayPolicies; applying no route changes until that succeeds")
-            if state == reconciled_state and is_frozen == was_frozen and not self._reconcile_needed.is_set():
+            if (
+                state == reconciled_state
+                and are_routes_frozen == were_routes_frozen
+                and not self._reconcile_needed.is_set()
+            ):
                 continue
             self._reconcile_needed.clear()
             self._watch_secrets()
@@ -257,7 +261,7 @@ class KubernetesController:
             if get_replica_state().port_errors != state.port_errors:
                 self._reconcile_needed.set()  # reconcile again, so that the statuses reflect the new port errors
             else:
-                self._translation = translation if state.is_leader else None
+                self._translation_to_write = translation if state.is_leader else None
                 self._write_needed.set()
 
     def _take_snapshot(self) -> ObjectSnapshot:
@@ -273,12 +277,12 @@ class KubernetesController:
             rejected.setdefault(kind, {}).update(cache.rejected)
         if not self._caches[Kind.POLICY].is_failing:
             kinds = Kind.HTTP_ROUTE, Kind.INGRESS, Kind.POLICY
-            self._routes_and_policies = {kind: objects.get(kind, {}) for kind in kinds}
-            self._rejected_routes_and_policies = {kind: rejected[kind] for kind in kinds}
+            self._last_readable_routing = {kind: objects.get(kind, {}) for kind in kinds}
+            self._last_readable_rejections = {kind: rejected[kind] for kind in kinds}
         return ObjectSnapshot(
-            objects | self._routes_and_policies,
+            objects | self._last_readable_routing,
             {namespace for _, namespace in self._secret_caches},
-            rejected | self._rejected_routes_and_policies,
+            rejected | self._last_readable_rejections,
         )
 
     async def _reconcile(self, state: ReplicaState) -> Translation:
@@ -330,27 +334,27 @@ class KubernetesController:
         This is a separate task because writing the statuses of a thousand new routes takes seconds. The API server may
         reject a write permanently, so each failed write has its own exponential backoff and does not block the others.
         """
-        clock = asyncio.get_running_loop().time
+        loop_time = asyncio.get_running_loop().time
         failed_writes: dict[tuple[str, str], FailedWrite] = {}
         while True:
             next_retry_at = min((failure.retry_at for failure in failed_writes.values()), default=None)
-            timeout = None if next_retry_at is None else max(0.0, next_retry_at - clock())
+            timeout = None if next_retry_at is None else max(0.0, next_retry_at - loop_time())
             await wait_for_event(self._write_needed, timeout)
             self._write_needed.clear()
             previous_failed_writes = failed_writes
             failed_writes = {}
-            if self._translation is None:
+            if self._translation_to_write is None:
                 continue
-            for key, write in self._iter_pending_writes(self._translation):
+            for key, write in self._iter_pending_writes(self._translation_to_write):
                 last_failure = previous_failed_writes.get(key, FailedWrite())
-                if clock() < last_failure.retry_at:
+                if loop_time() < last_failure.retry_at:
                     failed_writes[key] = last_failure
                     continue
                 try:
                     await write()
                 except KubernetesApiError as error:
                     backoff = min(2 * last_failure.backoff_seconds, MAX_BACKOFF_SECONDS)
-                    failed_writes[key] = FailedWrite(str(error), backoff, clock() + backoff)
+                    failed_writes[key] = FailedWrite(str(error), backoff, loop_time() + backoff)
             errors = {failure.error for failure in failed_writes.values()}
             logged_errors = {failure.error for failure in previous_failed_writes.values()}
             for message in sorted(errors - logged_errors):
@@ -369,16 +373,16 @@ class KubernetesController:
 
         Backoff is tracked by key. An object's key includes its version, so a changed object is written without delay.
         """
-        cluster = self._kubernetes_api
+        api = self._kubernetes_api
         for service in translation.services_to_apply:
             path = Kind.SERVICE.object_path(get_namespaced_name(service))
-            yield (path, service["metadata"]["annotations"][DIGEST_ANNOTATION]), partial(cluster.apply, path, service)
+            yield (path, service["metadata"]["annotations"][DIGEST_ANNOTATION]), partial(api.apply, path, service)
         for path in map(Kind.SERVICE.object_path, translation.services_to_delete):
-            yield (path, ""), partial(cluster.delete, path)
+            yield (path, ""), partial(api.delete, path)
         for update in translation.statuses:
             path = update.kind.object_path(get_namespaced_name(update.obj))
             version = update.obj["metadata"]["resourceVersion"]
-            yield (path, version), partial(cluster.set_status, path, version, update.status)
+            yield (path, version), partial(api.set_status, path, version, update.status)
         warnings = {(warning.obj["metadata"]["uid"], warning.message): warning for warning in translation.warnings}
         self._created_events.intersection_update(warnings)
         for key in warnings.keys() - self._created_events:

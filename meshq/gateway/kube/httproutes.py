@@ -29,7 +29,7 @@ from meshq.gateway.kube.objects import (
     get_annotations,
 )
 from meshq.gateway.kube.policies import RoutePolicies
-from meshq.gateway.matching import MatchConditions, RegexMatch, normalize_path
+from meshq.gateway.matching import MatchConditions, NameValuePairs, RegexMatch, normalize_path
 from meshq.kube.gateway_api import (
     ACCEPTED_CONDITION,
     RESOLVED_REFS_CONDITION,
@@ -46,6 +46,7 @@ from meshq.policies.yaml_file import YamlDocument
 REGEX_MATCH_TYPE = "RegularExpression"
 UNRESOLVED_BACKEND_PLACEHOLDER = "nowhere"
 """A placeholder for an unresolved backend while the rest of its rule is validated."""
+_ANY_VALUE_REGEX = ""
 _REFERENCE_KEYS = ("group", "kind", "namespace", "name", "port")
 _DURATION_PART = re.compile(r"([0-9]+)(h|ms|m|s)")
 _MS_PER_UNIT = {"h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
@@ -142,21 +143,9 @@ def _build_covering_conditions(match: KubeObject) -> MatchConditions:
 
     An unsupported part is dropped, or becomes an empty regular expression, which matches any value.
     """
-    patterns: list[RegexMatch] = []
-
-    def exact_values(key: str, part: Literal["header", "query"]) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the exact conditions under `key` as (name, value), and add the other conditions to `patterns`."""
-        for entry in match.get(key) or ():
-            if "name" not in entry or "value" not in entry:
-                continue
-            name = (entry["name"].lower() if part == "header" else entry["name"]).encode()
-            if entry.get("type", "Exact") == "Exact":
-                yield name, entry["value"].encode()
-            else:
-                patterns.append(RegexMatch(part, name, entry["value"] if entry["type"] == REGEX_MATCH_TYPE else ""))
-
-    headers = tuple(exact_values("headers", "header"))
-    queries = tuple(exact_values("queryParams", "query"))
+    headers, header_patterns = _split_value_matches(match.get("headers") or (), "header")
+    queries, query_patterns = _split_value_matches(match.get("queryParams") or (), "query")
+    patterns = header_patterns + query_patterns
     path = match.get("path") or {}
     kind = path.get("type", "PathPrefix")
     value = path.get("value", "/")
@@ -166,7 +155,7 @@ def _build_covering_conditions(match: KubeObject) -> MatchConditions:
     if normalized_path is None:
         # Patterns are matched against normalised paths, in which `%20`, `;` and `//` do not occur.
         is_usable_regex = kind == REGEX_MATCH_TYPE and not re.search("[%;]|//", value)
-        patterns.append(RegexMatch("path", name=b"", expression=value if is_usable_regex else ""))
+        patterns.append(RegexMatch("path", name=b"", expression=value if is_usable_regex else _ANY_VALUE_REGEX))
         normalized_path = b""
     is_exact = kind == "Exact"
     return MatchConditions(
@@ -177,6 +166,26 @@ def _build_covering_conditions(match: KubeObject) -> MatchConditions:
         query_params=queries,
         patterns=tuple(patterns),
     )
+
+
+def _split_value_matches(
+    entries: Sequence[KubeObject], request_part: Literal["header", "query"]
+) -> tuple[NameValuePairs, list[RegexMatch]]:
+    """Return the exact conditions on headers or query parameters, and a pattern for each other condition."""
+    exact_values: list[tuple[bytes, bytes]] = []
+    patterns: list[RegexMatch] = []
+    for entry in entries:
+        if "name" not in entry or "value" not in entry:
+            continue
+        name = (entry["name"].lower() if request_part == "header" else entry["name"]).encode()
+        match_type = entry.get("type", "Exact")
+        if match_type == "Exact":
+            exact_values.append((name, entry["value"].encode()))
+        elif match_type == REGEX_MATCH_TYPE:
+            patterns.append(RegexMatch(request_part, name, entry["value"]))
+        else:
+            patterns.append(RegexMatch(request_part, name, _ANY_VALUE_REGEX))
+    return tuple(exact_values), patterns
 
 
 def _parse_rule(rule_spec: KubeObject, resolve: Callable[[KubeObject], str | ServicePort | None]) -> Rule:
@@ -249,7 +258,7 @@ def translate_route(
     ]
     parsed_rules = parse_rules(route_object["spec"].get("rules") or [{}], namespace, backend_resolver, policies, errors)
     parsed_rules.warnings += annotation_review.warnings
-    results: list[tuple[KubeObject, Iterator[Condition]]] = []
+    conditions_by_parent: list[tuple[KubeObject, Iterator[Condition]]] = []
     attached_listeners = list[GatewayListener]()
     listener_names = list[str]()
     for ref in route_object["spec"].get("parentRefs") or ():
@@ -266,8 +275,8 @@ def translate_route(
         if accepted_condition.is_true:
             attached_listeners += matched_listeners
         listener_names += [entry.config.name for entry in matched_listeners if entry.config is not None]
-        results.append((ref, _build_route_conditions(accepted_condition, parsed_rules)))
-    parents = build_parent_statuses(route_object, CONTROLLER_NAME, results, now)
+        conditions_by_parent.append((ref, _build_route_conditions(accepted_condition, parsed_rules)))
+    parents = build_parent_statuses(route_object, CONTROLLER_NAME, conditions_by_parent, now)
     route = None
     if listener_names:
         policies.mark_served()

@@ -122,13 +122,13 @@ class ObjectSnapshot:
         self._objects_by_kind = objects_by_kind
         self._secret_namespaces = secret_namespaces
         self.rejected_by_kind = rejected_by_kind
-        self._rejections: dict[tuple[Kind, str], str] = {}
+        self._rejection_messages: dict[tuple[Kind, str], str] = {}
         """The description of one rejected object, by kind and namespace."""
         for kind, rejected in rejected_by_kind.items():
             kind_name = OBJECT_TYPES[kind]["kind"] if kind in OBJECT_TYPES else "the object"
             for (namespace, name), item in sorted(rejected.items()):
-                self._rejections[kind, namespace] = f"{kind_name} {name} is ignored, because {item.reason}"
-        self._accessed_objects: set[tuple[Kind, NamespacedName | str | None]] = set()
+                self._rejection_messages[kind, namespace] = f"{kind_name} {name} is ignored, because {item.reason}"
+        self._lookup_scopes: set[tuple[Kind, NamespacedName | str | None]] = set()
         """The scope of each lookup so far: one object, a namespace, or None for all namespaces. See `is_dependency`."""
         self._label_indexes: dict[Kind, _LabelIndex] = {}
 
@@ -136,7 +136,7 @@ class ObjectSnapshot:
         return kind in self._objects_by_kind
 
     def get(self, kind: Kind, namespace: str, name: str) -> KubeObject | None:
-        self._accessed_objects.add((kind, (namespace, name)))
+        self._lookup_scopes.add((kind, (namespace, name)))
         return self._objects_by_kind.get(kind, {}).get((namespace, name))
 
     def get_secret(self, kind: Kind, namespace: str, name: str) -> KubeObject:
@@ -153,17 +153,17 @@ class ObjectSnapshot:
             raise ValueError(f"Secret {name} is ignored, because {rejected.reason}" if rejected else missing)
         return secret
 
-    def describe_rejection(self, namespace: str, *kinds: Kind) -> str:
+    def describe_rejected_object(self, namespace: str, *kinds: Kind) -> str:
         """Describe one of the namespace's rejected objects of these kinds, or return "" if there is none."""
-        self._accessed_objects.update((kind, namespace) for kind in kinds)
+        self._lookup_scopes.update((kind, namespace) for kind in kinds)
         for kind in kinds:
-            if (kind, namespace) in self._rejections:
-                return self._rejections[kind, namespace]
+            if (kind, namespace) in self._rejection_messages:
+                return self._rejection_messages[kind, namespace]
         return ""
 
     def find(self, kind: Kind, namespace: str | None, labels: Mapping[str, str] | None = None) -> Iterable[KubeObject]:
         """Return the objects in a namespace that have these labels or, if `namespace` is None, all objects."""
-        self._accessed_objects.add((kind, namespace))
+        self._lookup_scopes.add((kind, namespace))
         objects = self._objects_by_kind.get(kind, {})
         if namespace is None:
             return objects.values()
@@ -181,7 +181,7 @@ class ObjectSnapshot:
         A cluster has many pods, Services and Secrets, so those count only if they were looked up with `get` or `find`.
         """
         namespace, _ = name
-        was_looked_up = any((kind, key) in self._accessed_objects for key in (name, namespace, None))
+        was_looked_up = any((kind, key) in self._lookup_scopes for key in (name, namespace, None))
         return was_looked_up or kind in _ROUTING_KINDS
 
     def list_objects(self, kind: Kind) -> Sequence[KubeObject]:

@@ -61,7 +61,7 @@ class _Attachment:
     """Whether the target exists and belongs to this gateway."""
 
     @property
-    def section(self) -> str:
+    def rule_name(self) -> str:
         """The name of the targeted rule, or "" for the whole route."""
         return self.ref.get("sectionName") or ""
 
@@ -87,11 +87,11 @@ class RoutePolicies:
         settings: dict[str, Any] = {}
         errors = [self.namespace_error] if self.namespace_error else []
         mode_source = None
-        for attachment in sorted(self.attachments, key=lambda item: item.section):  # a rule's own policies come last
-            if attachment.section and attachment.section not in rule_names:
+        for attachment in sorted(self.attachments, key=lambda item: item.rule_name):  # a rule's own policies come last
+            if attachment.rule_name and attachment.rule_name not in rule_names:
                 # The misspelt name may have meant any rule, so the error applies to all of them.
-                attachment.reject("TargetNotFound", f"the route has no rule with the name {attachment.section}")
-            elif attachment.section not in ("", rule.name):
+                attachment.reject("TargetNotFound", f"the route has no rule with the name {attachment.rule_name}")
+            elif attachment.rule_name not in ("", rule.name):
                 continue
             if attachment.error is not None and not errors:  # each policy's own status has the other errors
                 errors.append(f"GatewayPolicy {attachment.policy_name} cannot be applied: {attachment.error.message}")
@@ -134,8 +134,8 @@ class PolicyIndex:
         self._max_body_bytes = max_body_bytes
         self._by_target: dict[tuple[str, str, str], RoutePolicies] = {}
         """The policies by their target's kind, namespace and name."""
-        self._key_owners: dict[tuple[str, ...], str] = {}
-        """The oldest policy that sets a key, by target, section and key."""
+        self._first_policy_by_setting: dict[tuple[str, ...], str] = {}
+        """The oldest policy that sets a key, by the target's kind, namespace and name, the rule name, and the key."""
         self.identity_headers: set[tuple[str, bytes]] = set()
         """The identity headers of all policies, including the invalid ones, as (namespace, lower-case name)."""
         self._policies = [(policy, list(self._attach(policy))) for policy in objects.list_objects(Kind.POLICY)]
@@ -145,8 +145,8 @@ class PolicyIndex:
         attachments = self._by_target.get((kind, namespace, name), RoutePolicies()).attachments
         # An object that exceeds the namespace's memory quota is not cached. It may be a policy that protects this
         # route, or a route that protects some of its paths, so all routes of the namespace are closed.
-        rejection = self._objects.describe_rejection(namespace, Kind.POLICY, Kind.HTTP_ROUTE, Kind.INGRESS)
-        return RoutePolicies(attachments, rejection)
+        namespace_error = self._objects.describe_rejected_object(namespace, Kind.POLICY, Kind.HTTP_ROUTE, Kind.INGRESS)
+        return RoutePolicies(attachments, namespace_error)
 
     def _attach(self, policy: KubeObject) -> Iterator[_Attachment]:
         namespace, name = get_namespaced_name(policy)
@@ -161,10 +161,10 @@ class PolicyIndex:
             attachment = _Attachment(name, ref, settings, error)
             target = (ref["kind"], namespace, ref["name"])
             for key in settings:
-                owner = self._key_owners.setdefault((*target, attachment.section, key), name)
-                if owner != name:
+                first_policy = self._first_policy_by_setting.setdefault((*target, attachment.rule_name, key), name)
+                if first_policy != name:
                     attachment.reject(
-                        "Conflicted", f"GatewayPolicy {owner} sets the same key for this target: merge the two"
+                        "Conflicted", f"GatewayPolicy {first_policy} sets the same key for this target: merge the two"
                     )
             self._by_target.setdefault(target, RoutePolicies()).attachments.append(attachment)
             yield attachment
@@ -250,8 +250,8 @@ class PolicyIndex:
                     attachment.reject("TargetNotFound", f"this gateway serves no {kind} {name} in this namespace")
                 group = GATEWAY_API_GROUP if kind == "HTTPRoute" else "networking.k8s.io"
                 ref = {"group": group, "kind": kind, "name": name}
-                if attachment.section:
-                    ref["sectionName"] = attachment.section
+                if attachment.rule_name:
+                    ref["sectionName"] = attachment.rule_name
                 previous = next((entry.get("conditions") for entry in current if entry.get("ancestorRef") == ref), None)
                 conditions = serialize_conditions([attachment.error or ACCEPTED_CONDITION], policy, previous or (), now)
                 ancestors.append({"ancestorRef": ref, "controllerName": CONTROLLER_NAME, "conditions": conditions})

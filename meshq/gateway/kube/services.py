@@ -59,15 +59,17 @@ class ServiceProvisioner:
         self._existing_services = [
             service for service in namespace_services if OWNER_ANNOTATION in get_annotations(service)
         ]
-        self._service_names = {
+        self._service_name_by_gateway = {
             get_annotations(service)[OWNER_ANNOTATION]: get_namespaced_name(service)[1]
             for service in self._existing_services
         }
         """The name of each Gateway's existing Service, which is kept even if the template Service is renamed."""
-        self._assigned_ports = set(build_frontend(template_name, self._template_service, port_errors={}).ports.values())
+        self._assigned_pod_ports = set(
+            build_frontend(template_name, self._template_service, port_errors={}).ports.values()
+        )
         """The pod ports assigned so far."""
         existing_ports = {port for service in self._existing_services for port in _get_target_ports(service).values()}
-        self._reserved_ports = self._assigned_ports | existing_ports
+        self._unavailable_pod_ports = self._assigned_pod_ports | existing_ports
         """The pod ports that are not free: those assigned so far, and those that existing Services use."""
         self.services_to_apply: list[KubeObject] = []
         """Services to create or update."""
@@ -80,7 +82,8 @@ class ServiceProvisioner:
         listeners = () if has_parameters_ref(gateway) else gateway["spec"]["listeners"]
         ports = {listener["port"] for listener in listeners if listener["protocol"] in ("HTTP", "HTTPS")}
         gateway_name = get_namespaced_name(gateway)
-        name = self._service_names.get("/".join(gateway_name)) or _service_name(self._name_prefix, gateway_name)
+        existing_name = self._service_name_by_gateway.get("/".join(gateway_name))
+        name = existing_name or _service_name(self._name_prefix, gateway_name)
         existing_service = self._objects.get(Kind.SERVICE, self._namespace, name)
         if self._template_service is None or not ports:
             return build_frontend(self._template_name, existing_service, self._port_errors)
@@ -97,15 +100,15 @@ class ServiceProvisioner:
         """Map each Gateway port to a free pod port, keeping `previous_assignments`. Omit ports if none is left."""
         assignments = {}
         for port in sorted(ports):
-            target_port = previous_assignments.get(port)
-            if target_port is None or target_port in self._assigned_ports:
-                target_port = next(
-                    (candidate for candidate in POD_PORT_RANGE if candidate not in self._reserved_ports), None
+            pod_port = previous_assignments.get(port)
+            if pod_port is None or pod_port in self._assigned_pod_ports:
+                pod_port = next(
+                    (candidate for candidate in POD_PORT_RANGE if candidate not in self._unavailable_pod_ports), None
                 )
-            if target_port is not None:
-                self._assigned_ports.add(target_port)
-                self._reserved_ports.add(target_port)
-                assignments[port] = target_port
+            if pod_port is not None:
+                self._assigned_pod_ports.add(pod_port)
+                self._unavailable_pod_ports.add(pod_port)
+                assignments[port] = pod_port
         return assignments
 
     def _build_service(
@@ -120,8 +123,8 @@ class ServiceProvisioner:
         }
         annotations = {**(infrastructure.get("annotations") or {}), OWNER_ANNOTATION: f"{namespace}/{gateway_name}"}
         service_ports = [
-            {"name": f"port-{port}", "port": port, "targetPort": target_port, "protocol": "TCP"}
-            for port, target_port in ports.items()
+            {"name": f"port-{port}", "port": port, "targetPort": pod_port, "protocol": "TCP"}
+            for port, pod_port in ports.items()
         ]
         service = {
             "apiVersion": "v1",

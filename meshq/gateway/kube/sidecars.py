@@ -70,15 +70,15 @@ def find_sidecar_evidence(service: KubeObject, objects: ObjectSnapshot) -> str:
     namespace, name = get_namespaced_name(service)
     if objects.get(Kind.MESH_SERVICE, namespace, name) is not None:
         return f"there is a MeshService {name}"
-    if rejection := objects.describe_rejection(namespace, Kind.MESH_SERVICE, Kind.POD, *WORKLOAD_KINDS):
-        return f"its pods may have sidecars: {rejection}"
+    if rejected_object := objects.describe_rejected_object(namespace, Kind.MESH_SERVICE, Kind.POD, *WORKLOAD_KINDS):
+        return f"its pods may have sidecars: {rejected_object}"
     if not (selector := service["spec"].get("selector")):
         return ""
-    current = {pod["injection"] for pod in list_selected(service, objects, Kind.POD)}
-    future = {template["injection"] for template in list_selected(service, objects, *WORKLOAD_KINDS)}
-    if Injection.SKIPPED in current:  # the injector records this in the pods, but not in their template
-        future.discard(Injection.BY_NAMESPACE)
-    injections = current | future
+    pod_injections = {pod["injection"] for pod in list_selected(service, objects, Kind.POD)}
+    template_injections = {template["injection"] for template in list_selected(service, objects, *WORKLOAD_KINDS)}
+    if Injection.SKIPPED in pod_injections:  # the injector records this in the pods, but not in their template
+        template_injections.discard(Injection.BY_NAMESPACE)
+    injections = pod_injections | template_injections
     if not injections:  # even without a pod or a workload, the selector shows some labels of the future pods
         injections = {_classify({"metadata": {"labels": selector}, "spec": {}})}
     if Injection.ENABLED in injections:

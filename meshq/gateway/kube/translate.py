@@ -6,7 +6,7 @@ listeners, and the statuses report the outcome of both. The controller applies a
 
 import logging
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import MappingProxyType
 from typing import NamedTuple
@@ -47,6 +47,13 @@ class Translation(NamedTuple):
     """(namespace, lower-case name) of the headers that tell apps who the client is, and that clients must not set."""
 
 
+class _TranslatedGateway(NamedTuple):
+    obj: KubeObject
+    accepted: Condition
+    listeners: Sequence[GatewayListener]
+    frontend: FrontendService
+
+
 def translate_objects(
     objects: ObjectSnapshot,
     settings: KubernetesSettings,
@@ -73,11 +80,9 @@ def translate_objects(
     port_owners = PortOwners()
     shared_frontend = build_frontend(service_name, objects.get(Kind.SERVICE, *service_name.split("/")), port_errors)
     provisioner = ServiceProvisioner(objects, service_name, port_errors) if settings.service_per_gateway else None
-    frontends: dict[NamespacedName, FrontendService] = {}
-    accepted_conditions: dict[NamespacedName, Condition] = {}
     backend_resolver = BackendResolver(objects, mesh_services, settings, has_namespaces)
     policies = PolicyIndex(objects, backend_resolver, settings, max_body_bytes)
-    gateway_listeners: dict[NamespacedName, Sequence[GatewayListener]] = {}
+    translated_gateways: dict[NamespacedName, _TranslatedGateway] = {}
     ingress_translator = ingresses.IngressTranslator(
         objects=objects,
         frontend=shared_frontend,
@@ -93,49 +98,27 @@ def translate_objects(
         with _skip_on_error(item):
             is_gateway = "gatewayClassName" in item["spec"]  # cached objects have no `kind`
             if is_gateway:
-                name = get_namespaced_name(item)
-                frontends[name] = shared_frontend if provisioner is None else provisioner.provision(item)
-                accepted_conditions[name] = gateways.review_gateway(item, objects, settings)
-                gateway_listeners[name] = gateways.translate_listeners(
+                frontend = shared_frontend if provisioner is None else provisioner.provision(item)
+                accepted = gateways.review_gateway(item, objects, settings)
+                own_listeners = gateways.translate_listeners(
                     gateway=item,
-                    gateway_accepted=accepted_conditions[name],
+                    gateway_accepted=accepted,
                     objects=objects,
-                    frontend=frontends[name],
+                    frontend=frontend,
                     port_owners=port_owners,
                     store_certificate=store_certificate,
+                )
+                translated_gateways[get_namespaced_name(item)] = _TranslatedGateway(
+                    item, accepted, own_listeners, frontend
                 )
             else:
                 ingress_translator.add(item)
 
-    routes: list[HttpRoute] = []
-    route_statuses: list[StatusUpdate] = []
-    for item in objects.list_objects(Kind.HTTP_ROUTE):
-        with _skip_on_error(item):
-            route, status = httproutes.translate_route(
-                route_object=item,
-                gateways=gateway_listeners,
-                objects=objects,
-                backend_resolver=backend_resolver,
-                policies=policies.get("HTTPRoute", item),
-                now=now,
-            )
-            route_statuses.append(status)
-            if route is not None:
-                routes.append(route)
+    gateway_listeners = {name: gateway.listeners for name, gateway in translated_gateways.items()}
+    routes, route_statuses = _translate_http_routes(objects, gateway_listeners, backend_resolver, policies, now)
 
     # The statuses of Gateways and policies depend on the routes that were attached above.
-    statuses: list[StatusUpdate] = []
-    for item in gateways.list_managed_gateway_classes(objects):
-        with _skip_on_error(item):
-            statuses.append(gateways.build_class_status(item, objects, now))
-    for item in gateways.list_managed_gateways(objects):
-        name = get_namespaced_name(item)
-        if name in gateway_listeners:
-            statuses.append(
-                gateways.build_gateway_status(
-                    item, accepted_conditions[name], gateway_listeners[name], frontends[name], now
-                )
-            )
+    statuses = _build_class_and_gateway_statuses(objects, translated_gateways.values(), now)
     statuses += [*route_statuses, *ingress_translator.statuses, *policies.build_statuses(now)]
 
     listeners = [listener.config for group in gateway_listeners.values() for listener in group if listener.config]
@@ -144,7 +127,7 @@ def translate_objects(
         listeners=[listener.model_copy(update={"proxy_protocol": settings.proxy_protocol}) for listener in listeners],
         routes=routes + ingress_translator.routes + ingress_translator.default_routes,
         statuses=[item for item in statuses if item.has_changes],
-        warnings=[*ingress_translator.warnings, *_iter_rejections(objects)],
+        warnings=[*ingress_translator.warnings, *_warn_about_rejected_objects(objects)],
         services_to_apply=() if provisioner is None else provisioner.services_to_apply,
         services_to_delete=() if provisioner is None else provisioner.orphaned_services,
         reserved_hosts=port_owners.owned_hosts,
@@ -153,7 +136,47 @@ def translate_objects(
     )
 
 
-def _iter_rejections(objects: ObjectSnapshot) -> Iterator[ObjectWarning]:
+def _translate_http_routes(
+    objects: ObjectSnapshot,
+    gateway_listeners: dict[NamespacedName, Sequence[GatewayListener]],
+    backend_resolver: BackendResolver,
+    policies: PolicyIndex,
+    now: str,
+) -> tuple[list[HttpRoute], list[StatusUpdate]]:
+    """Attach the HTTPRoutes to the listeners. Return the routes that are served, and the HTTPRoutes' statuses."""
+    routes: list[HttpRoute] = []
+    statuses: list[StatusUpdate] = []
+    for route_object in objects.list_objects(Kind.HTTP_ROUTE):
+        with _skip_on_error(route_object):
+            route, status = httproutes.translate_route(
+                route_object=route_object,
+                gateways=gateway_listeners,
+                objects=objects,
+                backend_resolver=backend_resolver,
+                policies=policies.get("HTTPRoute", route_object),
+                now=now,
+            )
+            statuses.append(status)
+            if route is not None:
+                routes.append(route)
+    return routes, statuses
+
+
+def _build_class_and_gateway_statuses(
+    objects: ObjectSnapshot, translated_gateways: Iterable[_TranslatedGateway], now: str
+) -> list[StatusUpdate]:
+    statuses: list[StatusUpdate] = []
+    for gateway_class in gateways.list_managed_gateway_classes(objects):
+        with _skip_on_error(gateway_class):
+            statuses.append(gateways.build_class_status(gateway_class, objects, now))
+    statuses += [
+        gateways.build_gateway_status(gateway.obj, gateway.accepted, gateway.listeners, gateway.frontend, now)
+        for gateway in translated_gateways
+    ]
+    return statuses
+
+
+def _warn_about_rejected_objects(objects: ObjectSnapshot) -> Iterator[ObjectWarning]:
     for kind in OBJECT_TYPES:
         for stub, reason in objects.rejected_by_kind.get(kind, {}).values():
             yield ObjectWarning(kind, stub, f"the gateway ignores this object, because {reason}")

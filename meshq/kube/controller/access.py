@@ -20,19 +20,19 @@ ALLOW_ALL = MeshServiceAccess.model_validate(dict.fromkeys(("calls", "publishes"
 DENY_ALL = MeshServiceAccess.model_validate({})
 
 
-def get_accepted_access(cluster: Cluster, service: KubeObject) -> str:
+def format_accepted_access(cluster: Cluster, mesh_service: KubeObject) -> str:
     """Return the `access` and `share` blocks that are in effect, as JSON for `status.acceptedAccess`.
 
     While a MeshService is not accepted, the last accepted blocks apply, so that a typo neither stops the service nor
     lifts its restrictions. If there are none, and the spec may have been meant to restrict it, everything is denied.
     """
-    spec = service.get("spec") or {}
-    if not isinstance(cluster.get_spec(service), Condition):
+    spec = mesh_service.get("spec") or {}
+    if not isinstance(cluster.get_spec_or_rejection(mesh_service), Condition):
         return json.dumps({key: spec[key] for key in ("access", "share") if key in spec})
-    if last_accepted := (service.get("status") or {}).get("acceptedAccess"):
+    if last_accepted := (mesh_service.get("status") or {}).get("acceptedAccess"):
         return str(last_accepted)
     # An unknown key may be a misspelled `access`, and an oversized MeshService is cached without its spec.
-    is_unrestricted = "spec" in service and spec.keys() <= {"route", "scale", "share"}
+    is_unrestricted = "spec" in mesh_service and spec.keys() <= {"route", "scale", "share"}
     return "{}" if is_unrestricted else '{"access": {}}'
 
 
@@ -41,26 +41,27 @@ class AccessRules:
 
     def __init__(self, cluster: Cluster, default: MeshServiceAccess) -> None:
         self._default = default
-        self._access: dict[str, MeshServiceAccess] = {}
+        self._access_by_service: dict[str, MeshServiceAccess] = {}
         self.shared: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
         """The shared event patterns, by the subscribers' namespace and then the publishers'."""
         self.errors: dict[str, Condition] = {}
         """The services whose `share` block is not fully in effect."""
-        for obj in sorted(cluster.list_services(), key=lambda obj: obj["metadata"]["creationTimestamp"]):
+        for obj in sorted(cluster.list_mesh_services(), key=lambda obj: obj["metadata"]["creationTimestamp"]):
             service = get_service_id(obj)
             namespace = obj["metadata"]["namespace"]
-            spec = cluster.get_spec(obj)
+            spec = cluster.get_spec_or_rejection(obj)
             if isinstance(spec, Condition):
-                spec = _parse(get_accepted_access(cluster, obj))
+                spec = _parse_accepted_access(format_accepted_access(cluster, obj))
             if spec.access is not None:
                 lacks_privilege = spec.access.list_privileged_keys() and not cluster.is_privileged(namespace)
-                self._access[service] = DENY_ALL if lacks_privilege else spec.access
+                self._access_by_service[service] = DENY_ALL if lacks_privilege else spec.access
             if spec.share and cluster.is_enabled(namespace):
                 for subscriber, patterns in spec.share.items():
-                    self._share(service, self.shared[subscriber][namespace], subscriber, patterns)
+                    self._share(service, namespace, subscriber, patterns)
 
-    def _share(self, service: str, shared: list[str], subscriber: str, patterns: Sequence[str]) -> None:
-        """Add `patterns` to the list `shared`, or record an error for `service` if that would exceed the limit."""
+    def _share(self, service: str, namespace: str, subscriber: str, patterns: Sequence[str]) -> None:
+        """Share events of `namespace` with the namespace `subscriber`. Above the limit, record an error instead."""
+        shared = self.shared[subscriber][namespace]
         if len({*shared, *patterns}) <= MAX_SHARED_EVENTS:
             shared += patterns
         else:
@@ -72,7 +73,7 @@ class AccessRules:
             )
 
     def build_permissions(self, service: str, may_not_call: Sequence[str]) -> UserPermissions:
-        access = self._access.get(service, self._default)
+        access = self._access_by_service.get(service, self._default)
         return access.to_permissions(
             service, called_by=None, may_not_call=may_not_call, shared_events=self.shared.get(get_namespace(service))
         )
@@ -80,24 +81,25 @@ class AccessRules:
     def list_callees(self) -> dict[str, tuple[str, ...] | None]:
         """Return what each service with an `access` block may call, and under "" the default. None stands for all."""
         lists = {
-            service: access.list_callees(service) for service, access in {**self._access, "": self._default}.items()
+            service: access.list_callees(service)
+            for service, access in {**self._access_by_service, "": self._default}.items()
         }
         return {service: None if callees is None else tuple(callees) for service, callees in lists.items()}
 
-    def is_unshared(self, destination: str, key: str) -> bool:
+    def is_forbidden_binding(self, destination: str, routing_key: str) -> bool:
         """Return whether a binding gives one namespace's queue or exchange the events that another does not share."""
         # A destination starts with `meshq.<service>_<namespace>.` or, for an event log, `meshq.log._<namespace>.`. In
         # the routing key, the word that starts with `_` names the namespace of the event.
-        owner = re.match(r"meshq\.(?:log\.|[a-z0-9-]+)_([a-z0-9-]+)\.", destination)
-        event = re.search(r"(^|\.)_", key)
-        if owner is None or event is None:
+        destination_match = re.match(r"meshq\.(?:log\.|[a-z0-9-]+)_([a-z0-9-]+)\.", destination)
+        event_match = re.search(r"(^|\.)_", routing_key)
+        if destination_match is None or event_match is None:
             return False
-        namespace = owner[1]
-        qualified_event = key[event.end(1) :]  # from its namespace label, such as `_shop`, on
+        namespace = destination_match[1]
+        qualified_event = routing_key[event_match.end(1) :]  # from its namespace label, such as `_shop`, on
         return not re.match(build_namespace_regex(namespace, self.shared.get(namespace, {})), qualified_event)
 
 
-def _parse(text: str) -> MeshServiceSpec:
+def _parse_accepted_access(text: str) -> MeshServiceSpec:
     try:
         return MeshServiceSpec.model_validate(json.loads(text))
     except ValueError:  # someone has edited the status

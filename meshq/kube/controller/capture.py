@@ -65,14 +65,15 @@ class CaptureReconciler:
         )
         other_pods = ObjectCache(metadata_source, OTHER_PODS_PATH, on_change, lambda pod: {"capture": to_pod(pod)})
         self._pod_caches = (network_policies.pods, other_pods)
-        self._policies = network_policies.policies
+        self._network_policies = network_policies.policies
         self.caches = (self._autoscalers, other_pods)
-        self._tables: dict[str, CaptureTable] = {}
+        self._latest_tables: dict[str, CaptureTable] = {}
         """The latest tables by name, which outlast a data loss of the registry."""
 
     async def reconcile(self) -> float:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
-        if all(cache.is_listed for cache in (self._services, self._autoscalers, self._policies, *self._pod_caches)):
+        caches = (self._services, self._autoscalers, self._network_policies, *self._pod_caches)
+        if all(cache.is_listed for cache in caches):
             try:
                 await self._write_tables()
             except RegistryUnavailableError as error:
@@ -83,71 +84,83 @@ class CaptureReconciler:
     async def _write_tables(self) -> None:
         snapshot = await self._registry.snapshot()
         prefix = TABLE_PREFIX + self._cluster.id
-        stored = {name: table for name, table in snapshot.capture_tables.items() if name.startswith(prefix)}
-        previous = stored | self._tables
-        self._tables = {}
-        for name, namespace in self._list_namespaces(set(map(get_namespace, previous))).items():
+        stored_tables = {name: table for name, table in snapshot.capture_tables.items() if name.startswith(prefix)}
+        previous_tables = stored_tables | self._latest_tables
+        self._latest_tables = {}
+        for name, namespace in self._list_namespaces(set(map(get_namespace, previous_tables))).items():
             with self._errors.isolate(f"the capture table of {name}"):
-                key = join_service(prefix, name)
-                self._tables[key] = build_table(namespace, snapshot, previous.get(key), self._clock.mesh_ms())
+                table_name = join_service(prefix, name)
+                self._latest_tables[table_name] = build_table(
+                    namespace, snapshot, previous_tables.get(table_name), self._clock.mesh_ms()
+                )
             await asyncio.sleep(0)  # the leader must renew its lease meanwhile
-        for key in stored.keys() | self._tables.keys():
-            table = self._tables.get(key)
-            if table != stored.get(key):
-                await self._registry.put_capture_table(key, table)
+        for table_name in stored_tables.keys() | self._latest_tables.keys():
+            table = self._latest_tables.get(table_name)
+            if table != stored_tables.get(table_name):
+                await self._registry.put_capture_table(table_name, table)
 
     def _list_namespaces(self, with_table: set[str]) -> dict[str, Namespace]:
         """Return the namespaces that need a table. `with_table` names those that have had one so far."""
         services = group_by_namespace(self._services)
-        policies = group_by_namespace(self._policies)
+        policies = group_by_namespace(self._network_policies)
         pods = defaultdict[str, list[Pod]](list)
         for cache in self._pod_caches:
-            for (name, _), obj in cache.objects.items():
-                namespace_pods = pods[name]  # a namespace whose pods have all finished still gets a table
+            for (namespace, _), obj in cache.objects.items():
+                namespace_pods = pods[namespace]  # a namespace whose pods have all finished still gets a table
                 if obj["capture"] is not None:
                     namespace_pods.append(obj["capture"])
         # A pod or a policy that exceeds the namespace's quota is unknown, and might forbid capture.
-        reasons = {name: "too-large" for cache in (self._policies, *self._pod_caches) for name, _ in cache.rejected}
+        reasons = {
+            namespace: "too-large"
+            for cache in (self._network_policies, *self._pod_caches)
+            for namespace, _ in cache.rejected
+        }
         autoscaled = defaultdict[str, set[str]](set)
-        for (name, _), obj in self._autoscalers.objects.items():
+        for (namespace, _), obj in self._autoscalers.objects.items():
             if obj["workload"]:
-                autoscaled[name].add(obj["workload"])
+                autoscaled[namespace].add(obj["workload"])
         # Removing the label leaves the sidecars running, and their calls must still obey `allow` and wake services.
-        leaving = {name for name in with_table if any(pod.template.service for pod in pods.get(name, ()))}
-        names = [
-            name
-            for name in services.keys() | pods.keys()
-            if self._cluster.is_enabled(name) or (name in leaving and not self._cluster.is_disabled(name))
+        still_meshed = {
+            namespace for namespace in with_table if any(pod.template.service for pod in pods.get(namespace, ()))
+        }
+        namespaces = [
+            namespace
+            for namespace in services.keys() | pods.keys()
+            if self._cluster.is_enabled(namespace)
+            or (namespace in still_meshed and not self._cluster.is_disabled(namespace))
         ]
-        access = self._read_access(names)
+        for namespace in namespaces:
+            if self._cluster.get_capture_choice(namespace) == "disabled":
+                reasons[namespace] = "opted-out"
+        access = self._read_access(namespaces)
         return {
-            name: Namespace(
-                services=services[name],
-                pods=pods[name],
-                policies=policies[name],
-                reason="opted-out" if self._cluster.get_capture_choice(name) == "disabled" else reasons.get(name, ""),
-                is_strict=self._cluster.get_capture_choice(name) == "strict",
-                access=access[name],
-                autoscaled=autoscaled[name],
+            namespace: Namespace(
+                services=services[namespace],
+                pods=pods[namespace],
+                policies=policies[namespace],
+                reason=reasons.get(namespace, ""),
+                is_strict=self._cluster.get_capture_choice(namespace) == "strict",
+                access=access[namespace],
+                autoscaled=autoscaled[namespace],
             )
-            for name in names
+            for namespace in namespaces
         }
 
     def _read_access(self, namespaces: list[str]) -> dict[str, Access]:
         """Return the access rules of each namespace. The default for services without rules has the key ""."""
         callees = defaultdict[str, dict[str, tuple[str, ...] | None]](dict)
-        for service, names in self._provisioner.read_access_rules().list_callees().items():
-            callees[get_namespace(service)][service] = names
-        restricted = {get_service_id(obj) for obj in self._cluster.list_services() if restricts_callers(obj)}
-        all_policy_services = self._provisioner.list_policy_services()
+        for service, allowed_callees in self._provisioner.read_access_rules().list_callees().items():
+            callees[get_namespace(service)][service] = allowed_callees
+        restricted = {get_service_id(obj) for obj in self._cluster.list_mesh_services() if restricts_callers(obj)}
+        all_policy_services = self._provisioner.list_policy_file_services()
         policy_services = defaultdict[str, list[str]](list)
         for service in sorted(all_policy_services or ()):
             policy_services[get_namespace(service)].append(service)
         return {
-            name: Access(
-                callees=callees[""] | callees[name],
+            namespace: Access(
+                callees=callees[""] | callees[namespace],
                 restricted=restricted,
-                policy_services=None if all_policy_services is None else tuple(policy_services[name]),
+                policy_services=None if all_policy_services is None else tuple(policy_services[namespace]),
             )
-            for name in namespaces
+            for namespace in namespaces
         }

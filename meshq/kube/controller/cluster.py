@@ -68,7 +68,7 @@ class Pod(NamedTuple):
     created: str
     """The creation time in RFC 3339, which sorts chronologically."""
     service: str
-    credentials: str
+    announced_secret_uid: str
     """The UID of the last Secret that the controller announced to this pod."""
 
 
@@ -133,14 +133,14 @@ class Cluster:
             self._excess_services = None
             on_change(names)
 
-        self._services = ObjectCache(
+        self._mesh_services = ObjectCache(
             api, f"/apis/{API_VERSION}/meshservices", on_service_change, select_mesh_service, MAX_MESH_SERVICE_BYTES
         )
         self._namespaces = ObjectCache(metadata_source, "/api/v1/namespaces", on_change)
         self._pods = ObjectCache(
             metadata_source, f"/api/v1/pods?labelSelector={SERVICE_METADATA_KEY}", on_service_change, _select_pod_fields
         )
-        self.caches = (self._services, self._namespaces, self._pods)
+        self.caches = (self._mesh_services, self._namespaces, self._pods)
         self._specs: dict[tuple[str, int], MeshServiceSpec | Condition] = {}
         """The parsed MeshServices, by (UID, generation)."""
 
@@ -158,12 +158,15 @@ class Cluster:
         """Return whether a resource in this cluster defines the route policy."""
         return policy is not None and any(owner.cluster == self.id for owner in policy.owners)
 
-    def list_services(self) -> list[KubeObject]:
+    def list_mesh_services(self) -> list[KubeObject]:
         """Return all MeshServices, and evict the parsed specs of those that have changed or gone.
 
         A MeshService that is too large to cache is returned as a stub without `spec`.
         """
-        services = [*self._services.objects.values(), *(item.stub for item in self._services.rejected.values())]
+        services = [
+            *self._mesh_services.objects.values(),
+            *(item.stub for item in self._mesh_services.rejected.values()),
+        ]
         self._specs = {key: self._specs[key] for key in map(get_revision, services) if key in self._specs}
         return services
 
@@ -195,7 +198,7 @@ class Cluster:
 
     def _find_excess_services(self) -> set[tuple[str, str]]:
         uses = [(pod.created, (pod.namespace, pod.service)) for pod in self.list_pods()]
-        uses += [(obj["metadata"]["creationTimestamp"], get_namespaced_name(obj)) for obj in self.list_services()]
+        uses += [(obj["metadata"]["creationTimestamp"], get_namespaced_name(obj)) for obj in self.list_mesh_services()]
         oldest_first = dict.fromkeys(service for _, service in sorted(uses))
         counts = Counter[str]()
         excess = set()
@@ -206,7 +209,7 @@ class Cluster:
         return excess
 
     def is_disabled(self, namespace: str) -> bool:
-        """Return whether the namespace's services lose their credentials. Merely removing the label does not do that."""
+        """Return whether the namespace is labelled `disabled`. Without any label, its services keep their users."""
         return self._get_label(namespace, INJECT_METADATA_KEY) == "disabled"
 
     def get_capture_choice(self, namespace: str) -> str:
@@ -223,33 +226,35 @@ class Cluster:
         metadata: KubeObject = self._namespaces.objects.get(("", namespace), {}).get("metadata", {})
         return metadata
 
-    def get_spec(self, service: KubeObject) -> MeshServiceSpec | Condition:
+    def get_spec_or_rejection(self, mesh_service: KubeObject) -> MeshServiceSpec | Condition:
         """Return the spec of a MeshService, or the reason why it is not accepted."""
-        namespace, name = get_namespaced_name(service)
-        revision = get_revision(service)
-        if rejected := self._services.rejected.get((namespace, name)):
+        namespace, name = get_namespaced_name(mesh_service)
+        revision = get_revision(mesh_service)
+        if rejected := self._mesh_services.rejected.get((namespace, name)):
             return Condition(
                 is_true=False, reason="TooLarge", message=f"the MeshService is ignored, because {rejected.reason}"
             )
         if excess := self.check_quota(namespace, name):
             return excess
         if revision not in self._specs:
-            self._specs[revision] = check_name(name) or _parse_spec(service)
+            self._specs[revision] = check_name(name) or _parse_spec(mesh_service)
         spec = self._specs[revision]
-        keys = spec.access.list_privileged_keys() if isinstance(spec, MeshServiceSpec) and spec.access else ()
-        if keys and not self.is_privileged(namespace):
+        privileged_keys = (
+            spec.access.list_privileged_keys() if isinstance(spec, MeshServiceSpec) and spec.access else ()
+        )
+        if privileged_keys and not self.is_privileged(namespace):
             return Condition(
                 is_true=False,
                 reason="PrivilegeRequired",
-                message=f"spec.access: {', '.join(keys)} can reach other services' messages: remove that, or ask an operator "
-                f"to label the namespace {PRIVILEGED_LABEL}=true",
+                message=f"spec.access: {', '.join(privileged_keys)} can reach other services' messages: remove "
+                f"that, or ask an operator to label the namespace {PRIVILEGED_LABEL}=true",
             )
         return spec
 
-    async def set_status(self, service: KubeObject, conditions: Mapping[str, Condition], **fields: object) -> None:
+    async def set_status(self, mesh_service: KubeObject, conditions: Mapping[str, Condition], **fields: object) -> None:
         """Write the conditions and other status fields of a MeshService, if they have changed."""
-        metadata = service["metadata"]
-        old_status = service.get("status") or {}
+        metadata = mesh_service["metadata"]
+        old_status = mesh_service.get("status") or {}
         old_conditions = {item["type"]: item for item in old_status.get("conditions") or ()}
         status = {
             "conditions": [
@@ -284,9 +289,9 @@ def join_service(name: str, namespace: str) -> str:
     return f"{name}_{namespace}"
 
 
-def get_service_id(service: KubeObject) -> str:
+def get_service_id(mesh_service: KubeObject) -> str:
     """Return the identifier of a MeshService's service."""
-    return join_service(service["metadata"]["name"], service["metadata"]["namespace"])
+    return join_service(mesh_service["metadata"]["name"], mesh_service["metadata"]["namespace"])
 
 
 def get_revision(obj: KubeObject) -> tuple[str, int]:
@@ -306,19 +311,19 @@ def _select_pod_fields(obj: KubeObject) -> KubeObject:
         uid=metadata["uid"],
         created=metadata["creationTimestamp"],
         service=(metadata.get("labels") or {}).get(SERVICE_METADATA_KEY, ""),
-        credentials=annotations.get(CREDENTIALS_ANNOTATION, ""),
+        announced_secret_uid=annotations.get(CREDENTIALS_ANNOTATION, ""),
     )
     return {"pod": pod}
 
 
-def _parse_spec(service: KubeObject) -> MeshServiceSpec | Condition:
+def _parse_spec(mesh_service: KubeObject) -> MeshServiceSpec | Condition:
     errors = [
         f"{key}: no such key{did_you_mean(key, ['spec'])}"
-        for key in service
+        for key in mesh_service
         if key not in ("metadata", "spec", "status")
     ]
     try:
-        spec = MeshServiceSpec.model_validate(service.get("spec") or {})
+        spec = MeshServiceSpec.model_validate(mesh_service.get("spec") or {})
         if not errors:
             return spec
     except ValidationError as error:

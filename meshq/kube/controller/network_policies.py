@@ -21,7 +21,7 @@ from meshq.kube.network_policy import (
     NETWORK_POLICIES_PATH,
     AppPod,
     build_spec,
-    find_other_policies,
+    find_user_policies,
     is_managed,
     restricts_callers,
     to_app_pod,
@@ -71,8 +71,8 @@ class NetworkPolicyReconciler:
             snapshot = await self._registry.snapshot()
         except RegistryUnavailableError:
             snapshot = EMPTY_SNAPSHOT
-        policies = group_by_namespace(self.policies)
-        existing = {
+        policies_by_namespace = group_by_namespace(self.policies)
+        own_policies = {
             (namespace, name.removeprefix(NAME_PREFIX)): policy
             for (namespace, name), policy in self.policies.objects.items()
             if is_managed(policy)
@@ -80,28 +80,28 @@ class NetworkPolicyReconciler:
         restricted = _list_restricted_services(snapshot)
         # Keep an existing NetworkPolicy until the registry confirms that the service is unrestricted, so that neither a
         # registry outage nor a data loss opens a port.
-        restricted |= {key for key in existing if not _is_route_policy_known(snapshot, key)}
-        restricted |= {get_namespaced_name(obj) for obj in self._cluster.list_services() if restricts_callers(obj)}
+        restricted |= {service for service in own_policies if not _is_route_policy_known(snapshot, service)}
+        restricted |= {get_namespaced_name(obj) for obj in self._cluster.list_mesh_services() if restricts_callers(obj)}
         pods = self._list_pods(restricted)
         # A NetworkPolicy that the cache has rejected may select any pod of its namespace.
         unread_policies = {namespace: [name] for namespace, name in self.policies.rejected}
 
-        for key in restricted | existing.keys():
-            namespace, name = key
+        for service in restricted | own_policies.keys():
+            namespace, name = service
             subject = f"the NetworkPolicy of {name} in {namespace}"
-            user_policies = unread_policies.get(namespace) or find_other_policies(pods[key], policies[namespace])
+            user_policies = unread_policies.get(namespace) or find_user_policies(
+                pods[service], policies_by_namespace[namespace]
+            )
             with self._errors.isolate(subject):
-                if key in restricted and user_policies:
+                if service not in restricted:
+                    await self._remove(own_policies.get(service), subject)
+                elif user_policies:
                     self._errors.add(
                         f"not maintaining {subject}, because NetworkPolicy {user_policies[0]} may select its pods"
                     )
-                if key not in restricted or user_policies:
-                    if key in existing:
-                        path = f"{_get_path(namespace)}/{NAME_PREFIX}{name}"
-                        await self._api.send("DELETE", path, ignored_statuses={404})
-                        logger.info("removed %s", subject)
-                elif pods[key]:  # without pods, the policy stays, and protects the next pod from its start
-                    await self._write(pods[key], existing.get(key))
+                    await self._remove(own_policies.get(service), subject)
+                elif pods[service]:  # without pods, the policy stays, and protects the next pod from its start
+                    await self._write(pods[service], own_policies.get(service))
         self._errors.flush()
         return RESYNC_INTERVAL_SECONDS
 
@@ -120,6 +120,12 @@ class NetworkPolicyReconciler:
                 ports = {*pod.ports, *list_ports(pod.namespace, obj["capture"].template)}
                 pods[pod.namespace, pod.service].append(pod._replace(ports=tuple(ports)))
         return pods
+
+    async def _remove(self, existing: KubeObject | None, subject: str) -> None:
+        if existing is not None:
+            namespace, name = get_namespaced_name(existing)
+            await self._api.send("DELETE", f"{_get_path(namespace)}/{name}", ignored_statuses={404})
+            logger.info("removed %s", subject)
 
     async def _write(self, pods: Sequence[AppPod], existing: KubeObject | None) -> None:
         spec = build_spec(pods)

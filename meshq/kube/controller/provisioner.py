@@ -65,10 +65,10 @@ SECRET_TYPE = "meshq.io/credentials"
 MANAGED_BY_LABEL = {"app.kubernetes.io/managed-by": "meshq-controller"}
 
 PROVISIONED = Condition(is_true=True, reason="Provisioned", message="the service's users and Secret exist")
-_UNAVAILABLE = "ProvisioningUnavailable"
+_ADMINISTRATION_DENIED = "ProvisioningUnavailable"
 _MANAGED_BY_POLICY = "ManagedByPolicy"
 _USER_CONFLICT = "UserConflict"
-EXTERNAL_CREDENTIALS_REASONS = (_UNAVAILABLE, _MANAGED_BY_POLICY, _USER_CONFLICT)
+EXTERNAL_CREDENTIALS_REASONS = (_ADMINISTRATION_DENIED, _MANAGED_BY_POLICY, _USER_CONFLICT)
 """The reasons that mean that something other than the controller manages a service's users."""
 _SECRET_CONFLICT = "SecretConflict"
 
@@ -88,7 +88,7 @@ class ControllerOptions(NamedTuple):
 
 class _RecentCall(NamedTuple):
     called_at: float
-    state: object
+    inputs: object
     result: Any
 
 
@@ -102,100 +102,123 @@ class Provisioner:
         self._options = options
         self._clock = clock
         self._errors = ErrorLog()
-        self._results: dict[object, Condition] = {}
+        self._results_by_revision: dict[object, Condition] = {}
         """The result for each MeshService, by the revision that it reflects."""
         self._recent_calls: dict[Hashable, _RecentCall] = {}
         """Recent Kubernetes API calls, oldest first. See `_call_cached`."""
-        self._denial: PermissionError | None = None
-        """Set while meshq may not administer a server. The next attempt waits until `_denied_until` (monotonic)."""
-        self._denial_delay = RETRY_DELAY_SECONDS
-        self._denied_until = 0.0
+        self._permission_error: PermissionError | None = None
+        """Set while meshq may not administer a server."""
+        self._permission_retry_delay = RETRY_DELAY_SECONDS
+        self._permission_retry_at = 0.0
 
     def get_result(self, service: KubeObject) -> Condition:
         """Return the state of provisioning for the current generation of a MeshService."""
-        return self._results.get(get_revision(service), PENDING)
+        return self._results_by_revision.get(get_revision(service), PENDING)
 
     def read_access_rules(self) -> AccessRules:
         return AccessRules(self._cluster, ALLOW_ALL if self._options.default_allow else DENY_ALL)
 
-    def list_policy_services(self) -> list[str] | None:
+    def list_policy_file_services(self) -> list[str] | None:
         """Return the services whose users `meshq policy` manages, or None until the broker has listed its users."""
-        return self._users.list_policy_services() if self._users.has_read_broker_users else None
+        return self._users.list_policy_file_services() if self._users.has_read_broker_users else None
 
     async def reconcile(self) -> float:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
         self._expire_recent_calls()
-        unavailable = await self._read_users()
+        server_failure = await self._read_users()
         # Read the cluster's objects after the slow call above, and with no await in between, so that they are recent
         # and consistent with each other.
-        requests = self._list_requests()
+        pods_by_service = self._list_requested_services()
         access = self.read_access_rules()
-        revisions = {get_service_id(obj): get_revision(obj) for obj in self._cluster.list_services()}
-        uids, results = self._admit(requests)
-        if not unavailable:
-            unavailable = await self._write_users(uids)
+        revisions = {get_service_id(obj): get_revision(obj) for obj in self._cluster.list_mesh_services()}
+        namespace_uids, results = self._admit(pods_by_service)
+        if not server_failure:
+            server_failure = await self._prune_users_and_write_redis_users(namespace_uids)
 
-        # A service that `meshq policy` manages can reply only to the callers that its policy file lists, so the
-        # services provisioned here may not call it.
-        policy_services = self._users.list_policy_services()
-        existing = self._users.list_own_services()
-        for service in sorted(uids, key=lambda service: service in existing):  # new services first
-            if unavailable:
-                results[service] = unavailable
-                continue
-            with self._errors.isolate(f"the service {format_service(service)}"):
-                try:
-                    permissions = access.build_permissions(service, policy_services)
-                    await self._users.put_broker_user(service, uids[service], permissions)
-                    results[service] = await self._provide_secret(service, uids[service], requests.get(service, ()))
-                except (OSError, KubernetesApiError) as error:
-                    self._errors.add(f"cannot provision {format_service(service)}: {error}; retrying")
-                    # If the server has gone, do not wait for a timeout for each remaining service.
-                    if isinstance(error, OSError):
-                        unavailable = await self._read_users()
-                    failure = Condition(is_true=False, reason="ProvisioningFailed", message=str(error))
-                    results[service] = unavailable or failure
-        if not unavailable:
+        server_failure = await self._provision_services(
+            namespace_uids, pods_by_service, access, results, server_failure
+        )
+        if not server_failure:
             with self._errors.isolate("the bindings to shared events"):
                 await self._call_cached(
-                    "unbind", access.shared, partial(self._users.remove_bindings, access.is_unshared)
+                    "unbind", access.shared, partial(self._users.remove_bindings, access.is_forbidden_binding)
                 )
-        for service, pods in requests.items():
+        for service, pods in pods_by_service.items():
             with self._errors.isolate(f"the service {format_service(service)}"):
-                await self._warn(service, pods, results.get(service, PENDING))
+                await self._warn_pods(service, pods, results.get(service, PENDING))
         results |= access.errors
-        self._results = {revision: results.get(service, PENDING) for service, revision in revisions.items()}
+        self._results_by_revision = {revision: results.get(service, PENDING) for service, revision in revisions.items()}
         self._errors.flush()
-        return RETRY_DELAY_SECONDS if unavailable and not self._denial else RESYNC_INTERVAL_SECONDS
+        return RETRY_DELAY_SECONDS if server_failure and not self._permission_error else RESYNC_INTERVAL_SECONDS
 
-    def _list_requests(self) -> dict[str, list[Pod]]:
+    async def _provision_services(
+        self,
+        namespace_uids: Mapping[str, str],
+        pods_by_service: Mapping[str, Sequence[Pod]],
+        access: AccessRules,
+        results: dict[str, Condition],
+        server_failure: Condition | None,
+    ) -> Condition | None:
+        """Write each admitted service's RabbitMQ user and Secret, and add its outcome to `results`.
+
+        Once a server is unavailable, the remaining services are skipped, so that they do not each wait for a timeout.
+
+        Returns:
+            `server_failure` if it is set, or else the server failure that occurred meanwhile, if any.
+        """
+        # A service that `meshq policy` manages can reply only to the callers that its policy file lists, so the
+        # services provisioned here may not call it.
+        policy_services = self._users.list_policy_file_services()
+        existing = self._users.list_own_services()
+        for service in sorted(namespace_uids, key=lambda service: service in existing):  # new services first
+            if server_failure:
+                results[service] = server_failure
+                continue
+            namespace_uid = namespace_uids[service]
+            with self._errors.isolate(f"the service {format_service(service)}"):
+                try:
+                    permissions = access.build_permissions(service, may_not_call=policy_services)
+                    await self._users.put_broker_user(service, namespace_uid, permissions)
+                    results[service] = await self._provide_secret(
+                        service, namespace_uid, pods_by_service.get(service, ())
+                    )
+                except (OSError, KubernetesApiError) as error:
+                    self._errors.add(f"cannot provision {format_service(service)}: {error}; retrying")
+                    if isinstance(error, OSError):  # find out whether the server has gone
+                        server_failure = await self._read_users()
+                    failure = Condition(is_true=False, reason="ProvisioningFailed", message=str(error))
+                    results[service] = server_failure or failure
+        return server_failure
+
+    def _list_requested_services(self) -> dict[str, list[Pod]]:
         """Return the services that pods and MeshServices name, with their pods. The oldest come first."""
         requests = [(pod.created, join_service(pod.service, pod.namespace), [pod]) for pod in self._cluster.list_pods()]
         requests += [
-            (obj["metadata"]["creationTimestamp"], get_service_id(obj), []) for obj in self._cluster.list_services()
+            (obj["metadata"]["creationTimestamp"], get_service_id(obj), [])
+            for obj in self._cluster.list_mesh_services()
         ]
         if self._options.gateway:
-            requests.append(("", qualify(GATEWAY_NAME, self._options.namespace), []))
+            requests.append(("", qualify(GATEWAY_NAME, self._options.namespace), []))  # "" sorts as the oldest
         pods_by_service: dict[str, list[Pod]] = defaultdict(list)
         for _, service, pods in sorted(requests):
             pods_by_service[service] += pods
         return pods_by_service
 
-    def _admit(self, requests: Mapping[str, object]) -> tuple[dict[str, str], dict[str, Condition]]:
+    def _admit(self, requested_services: Mapping[str, object]) -> tuple[dict[str, str], dict[str, Condition]]:
         """Return the services that get users, with their namespace's UID, and why each other one gets none.
 
         A service keeps its users without pods, so that it can start while the controller or a server is unavailable.
         Such a service loses them if its namespace is deleted or disabled, or has too many services.
         """
         own_services = self._users.list_own_services()
-        uids: dict[str, str] = {}
+        namespace_uids: dict[str, str] = {}
         rejections: dict[str, Condition] = {}
         counts: Counter[str] = Counter()
-        for service in {**requests, **own_services}:
+        for service in {**requested_services, **own_services}:
             name, _, namespace = service.rpartition("_")
-            uid = self._cluster.get_namespace_uid(namespace)
-            has_valid_users = own_services.get(service) == uid and not self._cluster.is_disabled(namespace)
-            if service in requests and uid:
+            namespace_uid = self._cluster.get_namespace_uid(namespace)
+            has_valid_users = own_services.get(service) == namespace_uid and not self._cluster.is_disabled(namespace)
+            if service in requested_services and namespace_uid:
                 rejection = (
                     self._cluster.check_quota(namespace, name) if has_valid_users else self._check_new(name, namespace)
                 )
@@ -204,9 +227,9 @@ class Provisioner:
                     continue
             elif not has_valid_users or counts[namespace] >= MAX_SERVICES_PER_NAMESPACE:
                 continue
-            uids[service] = uid
+            namespace_uids[service] = namespace_uid
             counts[namespace] += 1
-        return uids, rejections
+        return namespace_uids, rejections
 
     def _check_new(self, name: str, namespace: str) -> Condition | None:
         """Return the reason why a service that has no users yet gets none, if there is one."""
@@ -223,25 +246,25 @@ class Provisioner:
 
     async def _read_users(self) -> Condition | None:
         """Read the users from the servers. Return the reason if that is not possible."""
-        if self._denial and self._clock.monotonic() < self._denied_until:
-            return self._report_unavailable(self._denial)
-        self._denial = None
+        if self._permission_error and self._clock.monotonic() < self._permission_retry_at:
+            return self._report_unavailable(self._permission_error)
+        self._permission_error = None
         try:
             await self._users.refresh(self._cluster.id)
         except OSError as error:
             if isinstance(error, PermissionError):
-                self._denial = error
-                self._denied_until = self._clock.monotonic() + self._denial_delay
-                self._denial_delay = min(2 * self._denial_delay, MAX_DENIED_DELAY_SECONDS)
+                self._permission_error = error
+                self._permission_retry_at = self._clock.monotonic() + self._permission_retry_delay
+                self._permission_retry_delay = min(2 * self._permission_retry_delay, MAX_DENIED_DELAY_SECONDS)
             return self._report_unavailable(error)
-        self._denial_delay = RETRY_DELAY_SECONDS
+        self._permission_retry_delay = RETRY_DELAY_SECONDS
         return None
 
-    async def _write_users(self, uids: Mapping[str, str]) -> Condition | None:
+    async def _prune_users_and_write_redis_users(self, namespace_uids: Mapping[str, str]) -> Condition | None:
         """Remove obsolete users, and write all Redis users at once. Return the reason if that is not possible."""
         try:
-            await self._users.remove_others(uids)
-            await self._users.put_redis_users(uids)
+            await self._users.remove_obsolete_users(namespace_uids)
+            await self._users.put_redis_users(namespace_uids)
         except OSError as error:
             return self._report_unavailable(error)
         return None
@@ -249,7 +272,7 @@ class Provisioner:
     def _report_unavailable(self, error: OSError) -> Condition:
         if isinstance(error, PermissionError):
             message = f"the controller cannot provision credentials, so manage them with `meshq policy`: {error}"
-            condition = Condition(is_true=False, reason=_UNAVAILABLE, message=message)
+            condition = Condition(is_true=False, reason=_ADMINISTRATION_DENIED, message=message)
         else:
             condition = Condition(
                 is_true=False,
@@ -260,17 +283,17 @@ class Provisioner:
         self._errors.add(condition.message)
         return condition
 
-    def _check_users(self, name: str) -> Condition | None:
+    def _check_users(self, service: str) -> Condition | None:
         """Return the reason why the controller may not manage the users with this name, if there is one."""
-        user = self._users.find_foreign_user(name)
+        user = self._users.find_foreign_user(service)
         if not user:
             return None
-        if name in self._users.list_policy_services():
+        if service in self._users.list_policy_file_services():
             return Condition(
                 is_true=False,
                 reason=_MANAGED_BY_POLICY,
-                message=f"`meshq policy` manages the credentials and permissions of {format_service(name)}: its Secret "
-                "comes from `meshq policy render`",
+                message=f"`meshq policy` manages the credentials and permissions of {format_service(service)}: "
+                "its Secret comes from `meshq policy render`",
             )
         return Condition(
             is_true=False,
@@ -280,14 +303,16 @@ class Provisioner:
 
     # --- Secrets ------------------------------------------------------------------------------------------------------
 
-    async def _provide_secret(self, service: str, uid: str, pods: Sequence[Pod]) -> Condition:
-        """Write the service's Secret, and prompt the pods that predate it to mount it. `uid` is the namespace's."""
+    async def _provide_secret(self, service: str, namespace_uid: str, pods: Sequence[Pod]) -> Condition:
+        """Write the service's Secret, and prompt the pods that predate it to mount it."""
         name, namespace = split_namespace(service)
         if not self._cluster.is_active(namespace):
             return PENDING
         # A new pod triggers a check, because it cannot start if the Secret was deleted.
-        state = (uid, pods[-1].uid if pods else "")
-        secret = await self._call_cached(("write", service), state, partial(self._write_secret, service, uid))
+        inputs = (namespace_uid, pods[-1].uid if pods else "")
+        secret = await self._call_cached(
+            ("write", service), inputs, partial(self._write_secret, service, namespace_uid)
+        )
         if secret is None:
             return Condition(
                 is_true=False,
@@ -299,16 +324,16 @@ class Provisioner:
         # status subresource accepts annotations, and permission to patch it does not allow changing the pod's images.
         patch = {"metadata": {"annotations": {CREDENTIALS_ANNOTATION: secret["uid"]}}}
         for pod in pods:
-            if pod.created <= secret["creationTimestamp"] and pod.credentials != secret["uid"]:
+            if pod.created <= secret["creationTimestamp"] and pod.announced_secret_uid != secret["uid"]:
                 with self._errors.isolate(f"Pod {namespace}/{pod.name}"):
                     await self._api.send(
                         "PATCH", f"/api/v1/namespaces/{namespace}/pods/{pod.name}/status", patch, ignored_statuses={404}
                     )
         return PROVISIONED
 
-    async def _write_secret(self, service: str, uid: str) -> KubeObject | None:
+    async def _write_secret(self, service: str, namespace_uid: str) -> KubeObject | None:
         """Update or create the service's Secret, and return its metadata. Return None if another one has its name."""
-        secret, path = self._build_secret(service, self._users.build_secret_files(service, uid))
+        secret, path = self._build_secret(service, self._users.build_secret_files(service, namespace_uid))
         # Kubernetes rejects a change of the type with 422.
         written = await self._api.send(
             "PUT", f"{path}/{secret['metadata']['name']}", secret, ignored_statuses={404, 422}
@@ -337,17 +362,17 @@ class Provisioner:
 
     # --- Events -------------------------------------------------------------------------------------------------------
 
-    async def _warn(self, service: str, pods: Sequence[Pod], result: Condition) -> None:
+    async def _warn_pods(self, service: str, pods: Sequence[Pod], result: Condition) -> None:
         """Explain to a service's pods why they get no credentials, unless they have them from another source."""
         if not pods or result.is_true or result.is_transient:
             return
         may_have_own_secret = result.reason not in ("InvalidName", _SECRET_CONFLICT)
         check_secret = partial(self._secret_exists, service)
-        if may_have_own_secret and await self._call_cached(("exists", service), state=None, call=check_secret):
+        if may_have_own_secret and await self._call_cached(("exists", service), inputs=None, call=check_secret):
             return
         warned_pods = pods[-MAX_WARNED_PODS:]
         await self._call_cached(
-            ("warn", service), state=(warned_pods, result), call=partial(self._create_events, warned_pods, result)
+            ("warn", service), inputs=(warned_pods, result), call=partial(self._create_events, warned_pods, result)
         )
 
     async def _create_events(self, pods: Sequence[Pod], result: Condition) -> None:
@@ -373,12 +398,12 @@ class Provisioner:
             }
             await self._api.send("POST", f"/api/v1/namespaces/{pod.namespace}/events", event, ignored_statuses={409})
 
-    async def _call_cached(self, key: Hashable, state: object, call: Callable[[], Awaitable[_T]]) -> _T:
-        """Return the result of `call`, which is cached under `key` until `state` changes or the entry expires."""
-        if key not in self._recent_calls or self._recent_calls[key].state != state:
+    async def _call_cached(self, key: Hashable, inputs: object, call: Callable[[], Awaitable[_T]]) -> _T:
+        """Return the result of `call`, which is cached under `key` until `inputs` changes or the entry expires."""
+        if key not in self._recent_calls or self._recent_calls[key].inputs != inputs:
             self._recent_calls.pop(key, None)
             result = await call()
-            self._recent_calls[key] = _RecentCall(self._clock.monotonic(), state, result)
+            self._recent_calls[key] = _RecentCall(self._clock.monotonic(), inputs, result)
         recent_result: _T = self._recent_calls[key].result
         return recent_result
 

@@ -2,8 +2,8 @@
 
 A route policy holds one service's routing and scaling rules, and its `owners` name the resources that define it. Each
 run starts from the stored policies, takes out the parts from this cluster's HTTPRoutes and deleted MeshServices,
-applies the current resources, and writes the differences. In the working copy `policies`, None marks a policy that is
-to be removed.
+applies the current resources, and writes the differences. In `desired_policies`, None marks a policy that is to be
+removed.
 """
 
 import logging
@@ -15,7 +15,7 @@ from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.registry.route_policy import Owner, Policy, format_owners
 from meshq.core.registry.route_policy_codec import encode_policy
 from meshq.interfaces import Clock, Registry, RegistryUnavailableError
-from meshq.kube.controller.access import get_accepted_access
+from meshq.kube.controller.access import format_accepted_access
 from meshq.kube.controller.cluster import (
     Cluster,
     Condition,
@@ -62,38 +62,40 @@ class ServiceReconciler:
         self._get_provisioning = get_provisioning
         self._splits = splits
         self._errors = ErrorLog()
-        self._unavailable: Condition | None = None
+        self._registry_failure: Condition | None = None
         """Set once the registry has failed in the current run, which then skips its remaining policy writes."""
 
     async def reconcile(self) -> float:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
-        if not all(cache.is_known for cache in self._splits.caches):
+        if not all(cache.has_synced for cache in self._splits.caches):
             return RESYNC_INTERVAL_SECONDS
-        self._unavailable = None
+        self._registry_failure = None
         try:
             snapshot = await self._registry.snapshot()
         except RegistryUnavailableError as error:
             snapshot = EMPTY_SNAPSHOT
             self._report_unavailable(error)
 
-        policies = {name: self._splits.remove_from(policy) for name, policy in snapshot.policies.items()}
-        services = self._cluster.list_services()
-        for name in policies.keys() - map(get_service_id, services):
-            if self._cluster.owns(policies[name]):
-                policies[name] = None
+        desired_policies = {
+            service_id: self._splits.remove_from(policy) for service_id, policy in snapshot.policies.items()
+        }
+        mesh_services = self._cluster.list_mesh_services()
+        for service_id in desired_policies.keys() - map(get_service_id, mesh_services):
+            if self._cluster.owns(desired_policies[service_id]):
+                desired_policies[service_id] = None
         results = []
-        for service in services:
-            with self._errors.isolate(_describe(service)):
-                results.append((service, self._apply(service, policies)))
-        route_updates = self._splits.apply(policies, snapshot, self._errors)
+        for mesh_service in mesh_services:
+            with self._errors.isolate(_describe(mesh_service)):
+                results.append((mesh_service, self._apply(mesh_service, desired_policies)))
+        route_updates = self._splits.apply(desired_policies, snapshot, self._errors)
 
-        await self._write_changed_policies(policies, snapshot.policies)
-        for service, (accepted, ready) in results:
-            with self._errors.isolate(_describe(service)):
-                await self._write_status(service, accepted, ready)
+        await self._write_changed_policies(desired_policies, snapshot.policies)
+        for mesh_service, (accepted, ready) in results:
+            with self._errors.isolate(_describe(mesh_service)):
+                await self._write_status(mesh_service, accepted, ready)
         # After a registry failure, the HTTPRoutes keep their old status. Its outdated `observedGeneration` shows that
         # the weights are not in effect yet.
-        if self._unavailable is None:
+        if self._registry_failure is None:
             for update in route_updates:
                 with self._errors.isolate(update.path):
                     await self._cluster.api.set_status(update.path, update.resource_version, update.status)
@@ -101,48 +103,50 @@ class ServiceReconciler:
         return RESYNC_INTERVAL_SECONDS
 
     async def _write_changed_policies(self, desired: Mapping[str, Policy | None], stored: Mapping[str, Policy]) -> None:
-        for name, policy in desired.items():
-            if not _is_same_policy(policy, stored.get(name)):
-                with self._errors.isolate(f"the route policy of {format_service(name)}"):
-                    await self._put_policy(name, policy)
+        for service_id, policy in desired.items():
+            if not _is_same_policy(policy, stored.get(service_id)):
+                with self._errors.isolate(f"the route policy of {format_service(service_id)}"):
+                    await self._put_policy(service_id, policy)
 
-    async def _write_status(self, service: KubeObject, accepted: Condition, ready: Condition) -> None:
-        if accepted.is_true and self._unavailable is not None:
-            ready = self._unavailable
-        access = get_accepted_access(self._cluster, service)
-        await self._cluster.set_status(service, {"Accepted": accepted, "Ready": ready}, acceptedAccess=access)
+    async def _write_status(self, mesh_service: KubeObject, accepted: Condition, ready: Condition) -> None:
+        if accepted.is_true and self._registry_failure is not None:
+            ready = self._registry_failure
+        access = format_accepted_access(self._cluster, mesh_service)
+        await self._cluster.set_status(mesh_service, {"Accepted": accepted, "Ready": ready}, acceptedAccess=access)
 
-    def _apply(self, service: KubeObject, policies: dict[str, Policy | None]) -> tuple[Condition, Condition]:
-        """Set or remove a MeshService's entry in `policies`, and return its `Accepted` and `Ready` conditions."""
-        name = get_service_id(service)
-        namespace, resource_name = get_namespaced_name(service)
-        spec = self._cluster.get_spec(service)
-        if not self._cluster.is_enabled(namespace) and not self._get_provisioning(service).is_true:
+    def _apply(
+        self, mesh_service: KubeObject, desired_policies: dict[str, Policy | None]
+    ) -> tuple[Condition, Condition]:
+        """Update a MeshService's entry in `desired_policies`, and return its `Accepted` and `Ready` conditions."""
+        service_id = get_service_id(mesh_service)
+        namespace, resource_name = get_namespaced_name(mesh_service)
+        spec = self._cluster.get_spec_or_rejection(mesh_service)
+        if not self._cluster.is_enabled(namespace) and not self._get_provisioning(mesh_service).is_true:
             spec = describe_disabled_namespace(namespace)
         if isinstance(spec, Condition):  # the last accepted policy stays in effect
             return spec, spec
-        old_policy = policies.get(name)
+        old_policy = desired_policies.get(service_id)
         is_ours = self._cluster.owns(old_policy)
         if spec.route is None and spec.scale is None:
-            policies[name] = None if is_ours else old_policy
+            desired_policies[service_id] = None if is_ours else old_policy
         elif old_policy is not None and old_policy.owners and not is_ours:
             return ACCEPTED, Condition(
                 is_true=False,
                 reason="RouteConflict",
                 message=f"the route policy is managed by {format_owners(old_policy.owners)}: remove `route` and "
                 "`scale` from one of the two resources or, if that one no longer exists, run "
-                f"`meshq route clear {format_service(name)} --force`",
+                f"`meshq route clear {format_service(service_id)} --force`",
             )
         else:
             route = (spec.route or RoutePolicy()).model_copy(update={"scale": spec.scale})
-            policy = route.to_policy(name, now_ms=self._clock.mesh_ms(), previous_policy=old_policy)
+            policy = route.to_policy(service_id, now_ms=self._clock.mesh_ms(), previous_policy=old_policy)
             owner = Owner(kind="MeshService", namespace=namespace, name=resource_name, cluster=self._cluster.id)
-            policies[name] = replace(policy, owners=(owner,))
-        return ACCEPTED, self._get_ready(service, spec)
+            desired_policies[service_id] = replace(policy, owners=(owner,))
+        return ACCEPTED, self._get_ready_condition(mesh_service, spec)
 
-    def _get_ready(self, service: KubeObject, spec: MeshServiceSpec) -> Condition:
+    def _get_ready_condition(self, mesh_service: KubeObject, spec: MeshServiceSpec) -> Condition:
         """Return the `Ready` condition of an accepted MeshService, which depends on the state of its credentials."""
-        provisioning = self._get_provisioning(service)
+        provisioning = self._get_provisioning(mesh_service)
         if provisioning.is_true:
             return APPLIED
         if provisioning.reason not in EXTERNAL_CREDENTIALS_REASONS:
@@ -151,19 +155,21 @@ class ServiceReconciler:
             return APPLIED._replace(message=f"{APPLIED.message}; {provisioning.message}")
         return provisioning._replace(message=f"spec.access has no effect, so remove it; {provisioning.message}")
 
-    async def _put_policy(self, name: str, policy: Policy | None) -> None:
-        if self._unavailable is None:
+    async def _put_policy(self, service_id: str, policy: Policy | None) -> None:
+        if self._registry_failure is None:
             try:
-                await self._registry.put_policy(name, policy)
-                logger.info("%s the route policy of %s", "removed" if policy is None else "set", format_service(name))
+                await self._registry.put_policy(service_id, policy)
+                logger.info(
+                    "%s the route policy of %s", "removed" if policy is None else "set", format_service(service_id)
+                )
             except RegistryUnavailableError as error:
                 self._report_unavailable(error)
 
     def _report_unavailable(self, error: RegistryUnavailableError) -> None:
-        self._unavailable = Condition(
+        self._registry_failure = Condition(
             is_true=False, reason="ServerUnavailable", message=f"waiting for the registry: {error}", is_transient=True
         )
-        self._errors.add(self._unavailable.message)
+        self._errors.add(self._registry_failure.message)
 
 
 def _is_same_policy(first: Policy | None, second: Policy | None) -> bool:
@@ -173,5 +179,5 @@ def _is_same_policy(first: Policy | None, second: Policy | None) -> bool:
     return first is not None and second is not None and encode_policy(first) == encode_policy(second)
 
 
-def _describe(service: KubeObject) -> str:
-    return f"MeshService {'/'.join(get_namespaced_name(service))}"
+def _describe(mesh_service: KubeObject) -> str:
+    return f"MeshService {'/'.join(get_namespaced_name(mesh_service))}"

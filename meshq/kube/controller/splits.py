@@ -102,17 +102,19 @@ class RouteSplits:
             if not self._cluster.is_enabled(namespace) and service not in snapshot.services:
                 continue  # the route may be meant for another service mesh
             policy = policies.get(service) or Policy(service)
-            stored = snapshot.get_policy(service)
-            condition = self._check_parent(ref, namespace, policy, owner)
-            if condition is None and owner not in policy.owners:
+            rejection = self._check_parent(ref, namespace, policy, owner)
+            is_already_attached = owner in policy.owners  # the route may list the same parent twice
+            if rejection is None and not is_already_attached:
+                stored_policy = snapshot.get_policy(service)
+                last_split = stored_policy.split if owner in stored_policy.owners else ()
                 # A split stays in effect while its route is invalid. Without it, the canary would get a full share.
-                last_split = stored.split if owner in stored.owners else ()
+                effective_split = split or last_split
                 if not last_split and service not in snapshot.services:
                     message = f"{format_service(service)} has never registered with the mesh: inject its pods"
-                    condition = rejected_condition("NoMatchingParent", message)
-                elif split or last_split:
-                    policies[service] = replace(policy, split=split or last_split, owners=(*policy.owners, owner))
-            yield ref, [condition or route_condition, refs_condition]
+                    rejection = rejected_condition("NoMatchingParent", message)
+                elif effective_split:
+                    policies[service] = replace(policy, split=effective_split, owners=(*policy.owners, owner))
+            yield ref, [rejection or route_condition, refs_condition]
 
     def _check_parent(self, ref: KubeObject, namespace: str, policy: Policy, owner: Owner) -> Condition | None:
         """Return the reason why the route `owner` may not set the split in its parent's policy, if there is one."""
@@ -120,9 +122,9 @@ class RouteSplits:
             return rejected_condition("NamespaceNotEnabled", describe_disabled_namespace(namespace).message)
         if ref.get("namespace", namespace) != namespace:
             return rejected_condition("UnsupportedValue", "the parent Service must be in the route's namespace")
-        is_foreign = policy.owners and not self._cluster.owns(policy)
+        is_owned_by_other_cluster = policy.owners and not self._cluster.owns(policy)
         has_other_split = policy.split and owner not in policy.owners
-        if is_foreign or has_other_split:
+        if is_owned_by_other_cluster or has_other_split:
             source = format_owners(policy.owners) if policy.owners else "`meshq route set`"
             return rejected_condition("RouteConflict", f"the service's split is set by {source}: remove one of the two")
         return None

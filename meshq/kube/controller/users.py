@@ -5,8 +5,8 @@ belong to `meshq policy`, which manages credentials from a file. In each run, th
 other methods then compare against that listing and write only the differences.
 
 Every user that the controller creates has a marker that names the mesh, the cluster and the namespace's UID: a tag in
-RabbitMQ, and a Pub/Sub channel in Redis, which grants nothing because services have no Pub/Sub commands. The controller changes
-and removes only users with its own marker, so it needs no other record of what it has created.
+RabbitMQ, and a Pub/Sub channel in Redis, which grants nothing because services have no Pub/Sub commands. The
+controller changes and removes only users with its own marker, so it needs no other record of what it has created.
 """
 
 import logging
@@ -60,7 +60,7 @@ class ServerUsers:
         self._ca = ca
         self._vhost = parse_amqp_url(settings.broker_url).vhost
         # A policy without services, which carries the mesh name and the server URLs for meshq.kube.access_policy.
-        self._addresses = AccessPolicy.model_construct(
+        self._mesh_settings = AccessPolicy.model_construct(
             mesh=settings.mesh,
             broker=f"{_strip_credentials(settings.broker_url, keep_path=False)}/{quote(self._vhost, safe='')}",
             registry=_strip_credentials(settings.registry_url, keep_path=True),
@@ -70,7 +70,7 @@ class ServerUsers:
         self._marker_prefix = ""
         self._broker_users: dict[str, Definitions] = {}
         """Each RabbitMQ user, with its permissions in the mesh's virtual host."""
-        self._redis_users: Mapping[str, list[str]] = {}
+        self._redis_rules_by_user: Mapping[str, list[str]] = {}
         """The rules of each Redis user on each server; "" where it is missing."""
         self._written_rules: dict[str, tuple[tuple[str, ...], list[str]]] = {}
         """The rules last written for each Redis user, and the normalised form in which the servers then listed them."""
@@ -83,7 +83,7 @@ class ServerUsers:
         """Read all users from both servers."""
         if self._root_passwords is None:
             raise PermissionError("passwords are derived from MESHQ_CONTROL_SECRET, which is not set")
-        self._marker_prefix = f"{CONTROLLER_MARKER_PREFIX}{self._addresses.mesh}:{cluster_id}:"
+        self._marker_prefix = f"{CONTROLLER_MARKER_PREFIX}{self._mesh_settings.mesh}:{cluster_id}:"
         actual = await run_in_daemon_thread(lambda: self._broker.list_users(self._vhost))
         users: dict[str, Definitions] = defaultdict(lambda: defaultdict(list))
         for kind in ("users", "permissions", "topic_permissions"):
@@ -92,7 +92,7 @@ class ServerUsers:
         if self._broker_users.keys() - users.keys() or not actual["vhosts"]:
             self._has_topology = False  # the broker may have lost its data
         self._broker_users = dict(users)
-        self._redis_users = await self._redis.list_users()
+        self._redis_rules_by_user = await self._redis.list_users()
         if not actual["vhosts"]:
             await self._declare_topology()
 
@@ -100,7 +100,7 @@ class ServerUsers:
     def has_read_broker_users(self) -> bool:
         return bool(self._broker_users)  # the controller's own user is always among them
 
-    def list_policy_services(self) -> list[str]:
+    def list_policy_file_services(self) -> list[str]:
         """Return the services whose users `meshq policy` manages."""
         return [
             name
@@ -110,33 +110,33 @@ class ServerUsers:
 
     def list_own_services(self) -> dict[str, str]:
         """Return the services whose RabbitMQ user this controller created, each with the UID of its namespace."""
-        return {name: uid for name in self._broker_users if (uid := self._find_uid(self._get_broker_tags(name)))}
+        return {name: uid for name in self._broker_users if (uid := self._find_marker_uid(self._get_broker_tags(name)))}
 
-    def find_foreign_user(self, name: str) -> str:
+    def find_foreign_user(self, service: str) -> str:
         """Return a description of a user with this service's name that the controller did not create, or ""."""
-        if name in self._broker_users and not self._find_uid(self._get_broker_tags(name)):
-            return f"the RabbitMQ user {name}"
-        user = redis_user(self._addresses, name)
-        if any(rules and not self._find_redis_uid(rules) for rules in self._redis_users.get(user, ())):
+        if service in self._broker_users and not self._find_marker_uid(self._get_broker_tags(service)):
+            return f"the RabbitMQ user {service}"
+        user = redis_user(self._mesh_settings, service)
+        if any(rules and not self._find_redis_marker_uid(rules) for rules in self._redis_rules_by_user.get(user, ())):
             return f"the Redis user {user}"
         return ""
 
-    async def remove_others(self, namespace_uids: Mapping[str, str]) -> None:
+    async def remove_obsolete_users(self, namespace_uids: Mapping[str, str]) -> None:
         """Remove the controller's users, except those in `namespace_uids` (service to its namespace's current UID).
 
         The servers close the connections of a removed user.
         """
-        prefix = redis_user(self._addresses, name="")
+        prefix = redis_user(self._mesh_settings, name="")
         obsolete_users = []
-        for user, rules_by_server in self._redis_users.items():
-            uids = {self._find_redis_uid(rules) for rules in rules_by_server if rules}
+        for user, rules_by_server in self._redis_rules_by_user.items():
+            uids = {self._find_redis_marker_uid(rules) for rules in rules_by_server if rules}
             is_own_user = "" not in uids
             if is_own_user and uids != {namespace_uids.get(user.removeprefix(prefix))}:
                 obsolete_users.append(user)
         if obsolete_users:
             await self._redis.remove_users(obsolete_users)
         for name in list(self._broker_users):
-            marker_uid = self._find_uid(self._get_broker_tags(name))
+            marker_uid = self._find_marker_uid(self._get_broker_tags(name))
             if marker_uid and marker_uid != namespace_uids.get(name):
                 await run_in_daemon_thread(partial(self._broker.delete_user, name))
                 del self._broker_users[name]
@@ -145,45 +145,46 @@ class ServerUsers:
     async def put_redis_users(self, namespace_uids: Mapping[str, str]) -> None:
         """Create or repair the Redis users of these services, which must have no foreign user."""
         desired = {}
-        for name, uid in namespace_uids.items():
-            user = redis_user(self._addresses, name)
-            rules = service_acl_rules(self._addresses.mesh, name, cluster=self._redis.is_cluster)
-            desired[user] = build_redis_user_rules(user, self._passwords(uid), (*rules, f"&{self._marker_prefix}{uid}"))
+        for service, uid in namespace_uids.items():
+            user = redis_user(self._mesh_settings, service)
+            rules = service_acl_rules(self._mesh_settings.mesh, service, cluster=self._redis.is_cluster)
+            marker_rule = f"&{self._marker_prefix}{uid}"  # `&` introduces a Pub/Sub channel
+            desired[user] = build_redis_user_rules(user, self._get_password_deriver(uid), (*rules, marker_rule))
         outdated = {
             user: rules
             for user, rules in desired.items()
-            if self._written_rules.get(user) != (rules, self._redis_users.get(user, []))
+            if self._written_rules.get(user) != (rules, self._redis_rules_by_user.get(user, []))
         }
         if outdated:
             await self._redis.put_users(outdated)
-            self._redis_users = await self._redis.list_users()
+            self._redis_rules_by_user = await self._redis.list_users()
         self._written_rules = {}
         for user, written in desired.items():
-            listed = self._redis_users.get(user)
+            listed = self._redis_rules_by_user.get(user)
             if listed and all(listed):  # a user that a server lacks is written again next time
                 self._written_rules[user] = (written, listed)
 
-    async def put_broker_user(self, name: str, namespace_uid: str, permissions: UserPermissions) -> None:
+    async def put_broker_user(self, service: str, namespace_uid: str, permissions: UserPermissions) -> None:
         """Create or repair a service's RabbitMQ user."""
-        user = definitions.user_definition(name, self._passwords(namespace_uid).derive(name))
+        user = definitions.user_definition(service, self._get_password_deriver(namespace_uid).derive(service))
         desired: Definitions = defaultdict(list, vhosts=[{"name": self._vhost}])
         desired["users"] = [user | {"tags": [f"{self._marker_prefix}{namespace_uid}"]}]
         desired.update(definitions.permission_definitions([permissions], self._vhost))
-        actual = {**self._broker_users.get(name, {}), "vhosts": desired["vhosts"]}
+        actual = {**self._broker_users.get(service, {}), "vhosts": desired["vhosts"]}
         changes = list(definitions.diff_definitions(desired, actual))
         # Only a change of write permissions disconnects the user. Read permissions also change when another namespace
         # shares events, and that namespace must not be able to disconnect this service.
-        is_changed = any(change.change == "change" and change.kind != "users" for change in changes)
-        if is_changed and _get_write_permissions(actual) != _get_write_permissions(desired):
-            self._users_to_disconnect.add(name)
+        has_changed_permissions = any(change.change == "change" and change.kind != "users" for change in changes)
+        if has_changed_permissions and _get_write_permissions(actual) != _get_write_permissions(desired):
+            self._users_to_disconnect.add(service)
         if changes:
             if not self._has_topology:
                 await self._declare_topology()
-            await run_in_daemon_thread(lambda: self._broker.update_user(name, changes))
-            logger.info("updated the RabbitMQ user %s", name)
-        if name in self._users_to_disconnect:
-            await run_in_daemon_thread(lambda: self._broker.close_connections(name))
-            self._users_to_disconnect.remove(name)
+            await run_in_daemon_thread(lambda: self._broker.update_user(service, changes))
+            logger.info("updated the RabbitMQ user %s", service)
+        if service in self._users_to_disconnect:
+            await run_in_daemon_thread(lambda: self._broker.close_connections(service))
+            self._users_to_disconnect.remove(service)
 
     async def remove_bindings(self, is_denied: Callable[[str, str], bool]) -> None:
         """Remove the denied bindings to events. The broker checks a binding only when it is created.
@@ -198,12 +199,12 @@ class ServerUsers:
             remove = partial(self._broker.remove_bindings, self._vhost, exchange, is_denied)
             for destination in await run_in_daemon_thread(remove):
                 logger.info("unbound %s from events that are no longer shared", destination)
-                self._users_to_disconnect |= {name for name in services if _may_own(name, destination)}
+                self._users_to_disconnect |= {service for service in services if _may_own(service, destination)}
 
     def build_secret_files(self, name: str, namespace_uid: str) -> dict[str, str]:
         """Return the files with which the service's sidecars log in: their settings, and the servers' private CA."""
-        settings = build_sidecar_settings(self._addresses, name, self._passwords(namespace_uid))
-        return build_sidecar_files(self._addresses, settings, read_ca_certificates(self._ca))
+        settings = build_sidecar_settings(self._mesh_settings, name, self._get_password_deriver(namespace_uid))
+        return build_sidecar_files(self._mesh_settings, settings, read_ca_certificates(self._ca))
 
     async def _declare_topology(self) -> None:
         desired: Definitions = defaultdict(list, definitions.topology_definitions(shared_topology(), self._vhost))
@@ -215,17 +216,17 @@ class ServerUsers:
         await run_in_daemon_thread(declare)
         self._has_topology = True
 
-    def _passwords(self, namespace_uid: str) -> PasswordDeriver:
+    def _get_password_deriver(self, namespace_uid: str) -> PasswordDeriver:
         assert self._root_passwords is not None
         return self._root_passwords.for_namespace(namespace_uid)
 
     def _get_broker_tags(self, name: str) -> list[str]:
         return [tag for user in self._broker_users[name]["users"] for tag in get_tags(user)]
 
-    def _find_redis_uid(self, rules: str) -> str:
-        return self._find_uid(rule.removeprefix("&") for rule in rules.split())
+    def _find_redis_marker_uid(self, rules: str) -> str:
+        return self._find_marker_uid(rule.removeprefix("&") for rule in rules.split())
 
-    def _find_uid(self, markers: Iterable[str]) -> str:
+    def _find_marker_uid(self, markers: Iterable[str]) -> str:
         """Return the UID of the namespace that this controller's marker names, or "" if there is no such marker."""
         prefix = self._marker_prefix
         return next((marker.removeprefix(prefix) for marker in markers if marker.startswith(prefix)), "")

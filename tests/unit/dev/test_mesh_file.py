@@ -278,7 +278,7 @@ apps:
 
 def test_sidecar_ports_are_assigned_in_file_and_replica_order() -> None:
     specs = build_plan(TWO_AND_A_CALLER).replicas
-    assert [(u.label, u.sidecar_port, u.admin_port, u.port) for u in specs] == [
+    assert [(u.label, u.sidecar_port, u.admin_port, u.app_port) for u in specs] == [
         ("a/1", 3600, 3601, 3605),
         ("a/2", 3610, 3611, 3615),
         ("b", 3620, 3621, 9000),
@@ -347,7 +347,7 @@ def test_ports_are_unique_with_many_services_and_replicas() -> None:
     ports = [
         port
         for spec in specs
-        for port in (*spec.intercept, spec.port, *range(spec.sidecar_port, spec.sidecar_port + 3))
+        for port in (*spec.intercept, spec.app_port, *range(spec.sidecar_port, spec.sidecar_port + 3))
     ]
     assert len(set(ports)) == len(ports) == 33 * 14
 
@@ -608,7 +608,7 @@ apps:
 
 def test_autoscaled_app_reserves_ports_for_max_replicas() -> None:
     result = build_plan(SCALED_AND_A_CALLER)
-    assert [(spec.label, spec.sidecar_port, spec.port, spec.is_initial) for spec in result.replicas] == [
+    assert [(spec.label, spec.sidecar_port, spec.app_port, spec.is_initial) for spec in result.replicas] == [
         ("a/1", 3600, 3605, True),
         ("a/2", 3610, 3615, False),
         ("a/3", 3620, 3625, False),
@@ -674,7 +674,7 @@ def test_autoscaling_is_rejected_for_apps_that_messages_cannot_scale_from_zero(m
 
 def test_autoscaled_app_gives_its_fixed_port_only_to_the_first_replica() -> None:
     result = build_plan(mesh_with_app("port: 8001, replicas: 1, scale: {min: 0, max: 3, wait: 10s}"))
-    assert [(spec.port, spec.environment["PORT"], spec.is_initial) for spec in result.replicas] == [
+    assert [(spec.app_port, spec.environment["PORT"], spec.is_initial) for spec in result.replicas] == [
         (8001, "8001", False), (3615, "3615", False), (3625, "3625", False),
     ]  # fmt: skip
     assert result.warnings == ("replicas of orders: has no effect, because scale determines the replica count",)

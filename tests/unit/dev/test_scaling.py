@@ -70,11 +70,11 @@ class ScaledWorker:
 
     @property
     def pids(self) -> list[int]:
-        return [replica.app.pid for replica in self.replicas.all if replica.app.pid is not None]
+        return [replica.process.pid for replica in self.replicas.all if replica.process.pid is not None]
 
     @property
     def ready(self) -> list[str]:
-        return [replica.label for replica in self.replicas.all if replica.ready]
+        return [replica.label for replica in self.replicas.all if replica.has_been_ready]
 
     async def until(self, predicate: Callable[[], object]) -> None:
         try:
@@ -166,11 +166,11 @@ async def test_terminating_replica_finishes_in_flight_message_before_its_ports_a
         await harness.until(lambda: "begins" in harness.text)
         (busy_replica,) = harness.replicas.all
         harness.set_desired(0)
-        assert busy_replica.terminating
+        assert busy_replica.is_scaling_down
         harness.set_desired(3)
         await harness.until(lambda: len(harness.ready) == 3)
         assert harness.scaler.as_json()[0]["replicas"] == 2, "the third place is not free yet"
-        assert busy_replica.app.pid is not None
+        assert busy_replica.process.pid is not None
         harness.release_request()
         assert await blocked_call == 200
         await harness.until(lambda: harness.text.count("finished") == 1)

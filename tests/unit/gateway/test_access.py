@@ -138,7 +138,7 @@ def test_rate_limit_is_tracked_per_client(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(rate_limit, "MAX_TRACKED_CLIENTS", 10)
     for host in range(100):
         limited.admit([], f"10.1.0.{host}")
-    assert len(limited._client_limiter._refill_times_by_client) == 10  # type: ignore[union-attr]
+    assert len(limited._client_limiter._full_at_by_client) == 10  # type: ignore[union-attr]
 
 
 def test_address_rate_limit_applies_before_authentication(tmp_path: Path) -> None:
@@ -178,7 +178,7 @@ async def test_gateways_share_rate_limit_and_count_locally_while_store_is_unavai
     assert [passes(here) for _ in range(3)] == [True] * 3
     await until(lambda: store._get(f"rate:gateway:{here.store_key('ann')}", float))
     assert passes(there)
-    await until(lambda: there._refill_times_by_client["ann"] >= clock.monotonic() + 60)
+    await until(lambda: there._full_at_by_client["ann"] >= clock.monotonic() + 60)
     assert not passes(there), "with its first request it has learned of the others"
     assert passes(there, "bob")
     clock.advance(15)
