@@ -51,7 +51,7 @@ class RegistryRestorer:
                     )
                 self._errors[service] = reason
                 if not isinstance(error, RegistryPermissionError):
-                    return
+                    return  # the registry is unavailable, so the other services would fail too
             else:
                 logger.warning("the registry lost %s; restored from this process's copy", description)
 

@@ -82,7 +82,8 @@ class SnapshotCache:
             return {}
 
     def save_offsets(self, name: str, offsets: dict[str, int]) -> None:
-        self._save(self._get_offsets_path(name), json.dumps(offsets).encode)
+        content = json.dumps(offsets).encode()
+        self._save(self._get_offsets_path(name), encode=lambda: content)
 
     def _get_offsets_path(self, name: str) -> Path:
         return self._path.with_suffix(f".offsets-{hashlib.sha256(name.encode()).hexdigest()[:32]}")

@@ -41,7 +41,7 @@ class InstanceLease:
     record: Instance
     """The instance's registration. `record.state` is the state that the instance itself reports."""
     ttl_ms: int
-    deadline_ms: int
+    expires_at_ms: int
     published_state: InstanceState
     """The state that snapshots currently show."""
     evicted_at_ms: int | None = None
@@ -68,7 +68,7 @@ class InstanceLease:
             record.pause,
             record.commands,
             now_ms,
-            expired=now_ms >= self.deadline_ms,
+            expired=now_ms >= self.expires_at_ms,
             evicted=self.evicted_at_ms is not None,
         )
         changed = state is not self.published_state
@@ -89,12 +89,12 @@ class InstanceLease:
     @property
     def earliest_eviction_ms(self) -> int:
         """The earliest time at which the instance can be evicted."""
-        return self.deadline_ms + self.ttl_ms
+        return self.expires_at_ms + self.ttl_ms
 
     def get_eviction_time(self, in_self_preservation: bool, grace_until_ms: int) -> int:
         return eviction_time_ms(
             self.record.last_seen_ms,
-            self.deadline_ms,
+            self.expires_at_ms,
             self.ttl_ms,
             self_preservation=in_self_preservation,
             grace_until_ms=grace_until_ms,
@@ -106,7 +106,7 @@ class InstanceLease:
         if self.evicted_at_ms is not None:
             yield self.evicted_at_ms + DOWN_RETENTION_MS
         elif now_ms < self.earliest_eviction_ms:
-            yield self.deadline_ms if now_ms < self.deadline_ms else self.earliest_eviction_ms
+            yield self.expires_at_ms if now_ms < self.expires_at_ms else self.earliest_eviction_ms
         else:
             yield self.get_eviction_time(in_self_preservation, grace_until_ms)
 
@@ -133,13 +133,13 @@ class LeaseTable:
         self._eviction_window_end_ms = 0
         """When `_recent_evictions` is reset: a second after the latest eviction, as in reserve_evictions.lua."""
         self._any_expired = False
-        self._too_many_expired = False
-        """Whether so many leases have expired that evictions are suspended (self-preservation mode)."""
+        self._in_self_preservation = False
         self._grace_ends_ms: dict[str, int] = {}
         """The end of each service's latest grace period, which starts when one of its expired leases is renewed."""
         self.next_change_ms = NEVER_MS
         """The earliest time at which a lease or pause changes state by itself, for example by expiring."""
-        self.self_preservation = False
+        self.are_evictions_postponed = False
+        """Whether self-preservation is active, or a grace period is delaying an eviction."""
 
     @property
     def _grace_until_ms(self) -> int:
@@ -160,14 +160,15 @@ class LeaseTable:
 
     def renew(self, lease: InstanceLease, load: InstanceLoad, now_ms: int) -> bool:
         """Renew the lease. Return whether its visible state changed, as it does if the instance was suspect or down."""
-        grace_period_ms = EVICTION_GRACE_MS * self._ttl_ms // LEASE_TTL_MS
+        grace_period_ms = EVICTION_GRACE_MS * self._ttl_ms // LEASE_TTL_MS  # scales with the TTL
         service = lease.record.service
         # Grace periods are spaced out, so that a flapping instance cannot block all evictions.
         next_grace_ms = self._grace_ends_ms.get(service, 0) + (GRACE_PERIOD_SPACING_FACTOR - 1) * grace_period_ms
-        if now_ms >= max(lease.deadline_ms, next_grace_ms):
+        was_expired = now_ms >= lease.expires_at_ms
+        if was_expired and now_ms >= next_grace_ms:
             self._grace_ends_ms[service] = now_ms + grace_period_ms
         lease.record = replace(lease.record, load=load, last_seen_ms=now_ms)
-        lease.deadline_ms = now_ms + lease.ttl_ms
+        lease.expires_at_ms = now_ms + lease.ttl_ms
         lease.evicted_at_ms = None
         changed = lease.refresh_state(now_ms)
         self.touch(lease, now_ms)
@@ -193,28 +194,33 @@ class LeaseTable:
                 record.commands.pause,
                 now_ms + PAUSE_RETENTION_MS,
             )
-        self._force_reevaluation()
+        self._reevaluate_expired_leases_soon()
 
     def pop_retained_pause(self, service: str, instance: str, now_ms: int) -> Pause | None:
         """Pop the pause that an operator had set on a removed instance. Return None if none is retained."""
-        pause, expires_at_ms = self._retained_operator_pauses.pop((service, instance), (None, 0))
+        retained = self._retained_operator_pauses.pop((service, instance), None)
+        if retained is None:
+            return None
+        pause, expires_at_ms = retained
         return pause if now_ms < expires_at_ms else None
 
     def forget_service(self, service: str) -> None:
         self._leases_by_service.pop(service, None)
         self._grace_ends_ms.pop(service, None)
         self._retained_operator_pauses = {
-            key: pause for key, pause in self._retained_operator_pauses.items() if key[0] != service
+            (name, instance): retained
+            for (name, instance), retained in self._retained_operator_pauses.items()
+            if name != service
         }
-        self._force_reevaluation()
+        self._reevaluate_expired_leases_soon()
 
     def touch(self, lease: InstanceLease, now_ms: int) -> None:
         """Recompute the lease's state and `next_change_ms`. Must be called after every change to a lease."""
         lease.refresh_state(now_ms)
         self.next_change_ms = min(
-            self.next_change_ms, *lease.next_change_times(now_ms, self._too_many_expired, self._grace_until_ms)
+            self.next_change_ms, *lease.next_change_times(now_ms, self._in_self_preservation, self._grace_until_ms)
         )
-        self._force_reevaluation()
+        self._reevaluate_expired_leases_soon()
 
     def advance(self, now_ms: int) -> set[str]:
         """Apply the changes that are due by `now_ms`. Return the services whose visible state changed."""
@@ -231,7 +237,7 @@ class LeaseTable:
         change_times = (
             at_ms
             for lease in self
-            for at_ms in lease.next_change_times(now_ms, self._too_many_expired, self._grace_until_ms)
+            for at_ms in lease.next_change_times(now_ms, self._in_self_preservation, self._grace_until_ms)
         )
         self.next_change_ms = min(
             (at_ms if at_ms > now_ms else next_eviction_slot_ms for at_ms in change_times), default=NEVER_MS
@@ -241,10 +247,10 @@ class LeaseTable:
     def __iter__(self) -> Iterator[InstanceLease]:
         return (lease for leases in self._leases_by_service.values() for lease in leases.values())
 
-    def _force_reevaluation(self) -> None:
+    def _reevaluate_expired_leases_soon(self) -> None:
         """Make `advance` re-evaluate expired leases, whose eviction depends on the number of instances."""
         if self._any_expired:
-            self.next_change_ms = 0
+            self.next_change_ms = 0  # due immediately
 
     def _forget_evicted(self, now_ms: int) -> set[str]:
         forgotten_instances = [
@@ -259,7 +265,7 @@ class LeaseTable:
     def _evict_expired(self, now_ms: int) -> None:
         """Evict the instances that are due, within the limits defined in core/registry/instances.py."""
         active_leases = [lease for lease in self if lease.evicted_at_ms is None]
-        expired_leases = [lease for lease in active_leases if now_ms >= lease.deadline_ms]
+        expired_leases = [lease for lease in active_leases if now_ms >= lease.expires_at_ms]
         in_self_preservation = should_self_preserve(len(active_leases), len(expired_leases))
         due_leases = [
             lease
@@ -276,13 +282,13 @@ class LeaseTable:
             self._eviction_window_end_ms = now_ms + SECOND_MS
         remaining_expired_leases = [lease for lease in expired_leases if lease.evicted_at_ms is None]
         self._any_expired = bool(remaining_expired_leases)
-        self._too_many_expired = should_self_preserve(
+        self._in_self_preservation = should_self_preserve(
             len(active_leases) - len(evicted_leases), len(remaining_expired_leases)
         )
         in_grace_period = now_ms < self._grace_until_ms and any(
             now_ms >= lease.earliest_eviction_ms for lease in remaining_expired_leases
         )
-        self.self_preservation = self._too_many_expired or in_grace_period
+        self.are_evictions_postponed = self._in_self_preservation or in_grace_period
 
     def _remaining_eviction_budget(self, lease_count: int, now_ms: int) -> int:
         """Return the number of instances that the eviction rate limit allows now."""

@@ -2,8 +2,8 @@
 
 An optional JSON file holds a `_SavedState`. Instances are not persisted, because they register again.
 
-`interfaces.Registry` documents the methods. There is no background task: operations call `_apply_due_changes` to expire
-leases and pauses, and `_note_change` to publish a change to readers.
+`interfaces.Registry` documents the methods. There is no background task: operations call `_advance_to_now` to expire
+leases and pauses, and `_publish_change` to publish a change to readers.
 """
 
 import asyncio
@@ -55,6 +55,11 @@ class _Broadcast(NamedTuple):
     messages: tuple[str, ...]
 
 
+class _DepthReport(NamedTuple):
+    depths: Mapping[str, int | None]
+    expires_at: float
+
+
 class _SavedState(msgspec.Struct, frozen=True, kw_only=True):
     """The content of the registry file. Each map is keyed by service."""
 
@@ -85,8 +90,9 @@ class EmbeddedRegistry:
         self._epoch = f"{rng.getrandbits(64):016x}"
         self._leases = LeaseTable(ttl_ms, rng)
         self._callers: dict[str, dict[tuple[int, str], int]] = {}
+        """The time of the latest call, by service and then by (major version, caller)."""
         self._current_versions: dict[str, CurrentVersionRecord] = {}
-        self._queue_depths: dict[str, tuple[float, Mapping[str, int | None] | None]] = {}
+        self._queue_depths: dict[str, _DepthReport] = {}
         self._replay_progress: dict[tuple[str, str], InstanceReport] = {}
         self._majors: dict[str, dict[int, Version]] = {}
         """The known major versions by service. A service that has had an instance may have an empty entry."""
@@ -101,6 +107,7 @@ class EmbeddedRegistry:
         self._load()
         self._revision = clock.mesh_ms() if self._majors or self._policies else 0
         self._generation = 0
+        """The fencing token of the latest registration."""
         self._changed = asyncio.Event()
         """An event that is set and replaced on every change and every broadcast."""
         self._broadcasts = {
@@ -112,25 +119,25 @@ class EmbeddedRegistry:
         """Do nothing, because there is no connection to close."""
 
     async def register(self, instance: Instance) -> int:
-        now = self._apply_due_changes()
+        now = self._advance_to_now()
         self._generation += 1
         commands = OperatorCommands(pause=self._get_operator_pause(instance, now))
         record = replace(instance, generation=self._generation, last_seen_ms=now, commands=commands)
         self._leases.put(record, now)
         self._record_majors(record)
-        self._note_change(instance.service)
+        self._publish_change(instance.service)
         return self._generation
 
     async def heartbeat(
         self, service: str, instance: str, generation: int, load: InstanceLoad, report: LoadReport | None = None
     ) -> HeartbeatAck | None:
-        now = self._apply_due_changes()
+        now = self._advance_to_now()
         lease = self._get_lease(service, instance, generation)
         if lease is None:
             return None
         if self._leases.renew(lease, load, now):
             self._record_majors(lease.record)
-            self._note_change(service)
+            self._publish_change(service)
         if report is not None:
             lease.report = report
             lease.reported_ms = now
@@ -146,39 +153,39 @@ class EmbeddedRegistry:
 
     async def deregister(self, service: str, instance: str, generation: int) -> None:
         if (lease := self._get_lease(service, instance, generation)) is not None:
-            self._leases.remove(lease.record, self._apply_due_changes())
-            self._note_change(service)
+            self._leases.remove(lease.record, self._advance_to_now())
+            self._publish_change(service)
 
     async def pause(
         self, service: str, instance: str, reason: str, duration_ms: int | None, generation: int | None
     ) -> bool:
-        until_ms = None if duration_ms is None else self._apply_due_changes() + duration_ms
+        until_ms = None if duration_ms is None else self._advance_to_now() + duration_ms
         return self._set_pause(service, instance, Pause(reason, until_ms), generation)
 
     async def resume(self, service: str, instance: str, generation: int | None) -> bool:
         return self._set_pause(service, instance, pause=None, generation=generation)
 
     async def pause_service(self, service: str, selector: str, reason: str, duration_ms: int | None) -> None:
-        until_ms = None if duration_ms is None else self._apply_due_changes() + duration_ms
+        until_ms = None if duration_ms is None else self._advance_to_now() + duration_ms
         self._set_service_pause(service, selector, Pause(reason, until_ms))
 
     async def resume_service(self, service: str, selector: str) -> None:
         self._set_service_pause(service, selector, pause=None)
 
     async def get_service_pauses(self, service: str) -> Sequence[ServicePause]:
-        self._apply_due_changes()
+        self._advance_to_now()
         return self._pauses.get(service, ())
 
     def _set_service_pause(self, service: str, selector: str, pause: Pause | None, updated_ms: int = 0) -> None:
         """Store a pause record. `updated_ms` is the original time of a restored record, or 0 for a new one."""
-        now = self._apply_due_changes()
+        now = self._advance_to_now()
         records = {record.selector: record for record in self._pauses.get(service, ())}
         stored_ms = records[selector].updated_ms if selector in records else 0
         updated_ms = updated_ms or max(now, stored_ms + 1)
         if updated_ms > stored_ms:
             records[selector] = ServicePause(selector, pause, updated_ms)
             self._pauses[service] = tuple(records.values())
-            self._note_change()
+            self._publish_change()
 
     @property
     def _next_pause_end_ms(self) -> float:
@@ -192,7 +199,7 @@ class EmbeddedRegistry:
         return lease is not None
 
     async def snapshot(self) -> Snapshot:
-        self._apply_due_changes()
+        self._advance_to_now()
         services = {}
         for name, majors in sorted(self._majors.items()):
             service = self._build_service_record(name, majors)
@@ -205,17 +212,17 @@ class EmbeddedRegistry:
             policies=MappingProxyType(dict(sorted(self._policies.items()))),
             policy_updated_ms=MappingProxyType(dict(self._policy_updated_ms)),
             epoch=self._epoch,
-            self_preservation=self._leases.self_preservation,
+            self_preservation=self._leases.are_evictions_postponed,
             pauses=MappingProxyType(dict(self._pauses)),
         )
 
     async def wait_for_change(self, revision: int, timeout: float) -> int:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                self._apply_due_changes()
+                self._advance_to_now()
                 while self._revision == revision:
                     await wait_for_event(self._changed, self._get_seconds_to_next_expiry())
-                    self._apply_due_changes()
+                    self._advance_to_now()
         return self._revision
 
     def _get_seconds_to_next_expiry(self) -> float | None:
@@ -230,27 +237,29 @@ class EmbeddedRegistry:
         self._changed = asyncio.Event()
 
     async def put_policy(self, service: str, policy: Policy | None) -> None:
-        self._write_policy_key(service, policy, self._next_policy_time_ms(service))
-        self._note_change()
+        self._store_policy_or_table(service, policy, self._next_policy_time_ms(service))
+        self._publish_change()
 
     async def put_capture_table(self, name: str, table: CaptureTable | None) -> None:
-        self._write_policy_key(name, table, self._next_policy_time_ms(name))
-        self._note_change()
+        self._store_policy_or_table(name, table, self._next_policy_time_ms(name))
+        self._publish_change()
 
     async def restore(self, service: str, lost_data: LostServiceData) -> None:
-        self._apply_due_changes()
+        self._advance_to_now()
         if lost_data.policy_updated_ms > self._policy_updated_ms.get(service, 0):
-            self._write_policy_key(service, lost_data.capture_table or lost_data.policy, lost_data.policy_updated_ms)
+            self._store_policy_or_table(
+                service, lost_data.capture_table or lost_data.policy, lost_data.policy_updated_ms
+            )
         for record in lost_data.pauses:
             self._set_service_pause(service, record.selector, record.pause, record.updated_ms)
         if lost_data.majors:
             self._majors[service] = {**lost_data.majors, **self._majors.get(service, {})}
-        self._note_change()
+        self._publish_change()
 
     def _next_policy_time_ms(self, name: str) -> int:
-        return max(self._apply_due_changes(), self._policy_updated_ms.get(name, 0) + 1)
+        return max(self._advance_to_now(), self._policy_updated_ms.get(name, 0) + 1)
 
-    def _write_policy_key(self, name: str, content: Policy | CaptureTable | None, updated_ms: int) -> None:
+    def _store_policy_or_table(self, name: str, content: Policy | CaptureTable | None, updated_ms: int) -> None:
         """Store a route policy or a capture table, which share one set of names as in Redis. None removes either."""
         self._policy_updated_ms[name] = updated_ms
         match content:
@@ -263,20 +272,20 @@ class EmbeddedRegistry:
                 self._capture_tables.pop(name, None)
 
     async def put_current_version(self, service: str, current: CurrentVersionRecord) -> None:
-        self._apply_due_changes()
+        self._advance_to_now()
         if service not in self._current_versions or self._current_versions[service].revision < current.revision:
             self._current_versions[service] = current
-            self._note_change()
+            self._publish_change()
 
     async def record_calls(self, caller: str, topics: Sequence[str]) -> None:
-        now = self._apply_due_changes()
+        now = self._advance_to_now()
         for service, major in map(parse_topic, topics):
             callers = dict(await self.get_callers(service))
             callers[major, caller] = now
             self._callers[service] = callers
 
     async def get_callers(self, service: str) -> Mapping[tuple[int, str], int]:
-        now = self._apply_due_changes()
+        now = self._advance_to_now()
         return {
             caller_key: at_ms
             for caller_key, at_ms in self._callers.get(service, {}).items()
@@ -286,13 +295,13 @@ class EmbeddedRegistry:
     async def sync_subscriptions(
         self, service: str, reported: Sequence[SubscriptionRecord] = ()
     ) -> Sequence[SubscriptionRecord]:
-        now = self._apply_due_changes()
+        now = self._advance_to_now()
         if reported:
             records = self._subscriptions.setdefault(service, {})
             is_new = any(record.record_key not in records for record in reported)
             records.update({record.record_key: (record, now) for record in reported})
             if is_new:
-                self._note_change()
+                self._publish_change()
             self._save()
         entries = self._subscriptions.get(service, {}).values()
         return [record._replace(idle_ms=max(0, now - at_ms)) for record, at_ms in entries]
@@ -303,11 +312,11 @@ class EmbeddedRegistry:
     async def remove_subscription(self, service: str, record: SubscriptionRecord) -> bool:
         removed_entry = self._subscriptions.get(service, {}).pop(record.record_key, None)
         if removed_entry is not None:
-            self._note_change()
+            self._publish_change()
         return removed_entry is not None
 
     async def retire(self, service: str, major: int) -> bool:
-        self._apply_due_changes()
+        self._advance_to_now()
         live_leases = [
             lease
             for lease in self._leases.for_service(service).values()
@@ -324,26 +333,29 @@ class EmbeddedRegistry:
                     key: report for key, report in self._replay_progress.items() if report.service != service
                 }
                 del self._majors[service]
-            self._note_change(service)
+            self._publish_change(service)
         return True
 
     async def get_reports(self) -> Sequence[InstanceReport]:
-        self._apply_due_changes()
+        self._advance_to_now()
         return [*self._leases.reports(), *self._replay_progress.values()]
 
     async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
         self._replay_progress.pop((service, queue), None)
         if progress is not None:
+            # The progress is listed among the load reports, with `:<queue>` in place of an instance ID.
             self._replay_progress[service, queue] = InstanceReport(
-                service, f":{queue}", self._apply_due_changes(), LoadReport(replay_progress=progress)
+                service, f":{queue}", self._advance_to_now(), LoadReport(replay_progress=progress)
             )
 
     async def put_queue_depths(self, scope: str, depths: Mapping[str, int | None], ttl_seconds: float) -> None:
-        self._queue_depths[scope] = self._clock.monotonic() + ttl_seconds, depths
+        self._queue_depths[scope] = _DepthReport(depths, expires_at=self._clock.monotonic() + ttl_seconds)
 
     async def get_queue_depths(self, scope: str) -> Mapping[str, int | None] | None:
-        expires_at, depths = self._queue_depths.get(scope, (0.0, None))
-        return depths if self._clock.monotonic() < expires_at else None
+        report = self._queue_depths.get(scope)
+        if report is None or self._clock.monotonic() >= report.expires_at:
+            return None
+        return report.depths
 
     async def broadcast(self, channel: BroadcastChannel, messages: Sequence[str]) -> None:
         self._broadcast_count += 1
@@ -362,18 +374,18 @@ class EmbeddedRegistry:
         )
         return str(self._broadcast_count), tuple(messages)
 
-    def _apply_due_changes(self) -> int:
+    def _advance_to_now(self) -> int:
         """Apply the lease and pause expirations that are due, and return the current mesh time in milliseconds."""
         now = self._clock.mesh_ms()
-        was_self_preserving = self._leases.self_preservation
+        were_evictions_postponed = self._leases.are_evictions_postponed
         changed_services = self._leases.advance(now)
-        if changed_services or was_self_preserving is not self._leases.self_preservation:
-            self._note_change(*changed_services)
+        if changed_services or were_evictions_postponed is not self._leases.are_evictions_postponed:
+            self._publish_change(*changed_services)
         if self._pauses and now >= self._next_pause_end_ms:
             self._pauses = {
                 name: tuple(record.without_expired(now) for record in records) for name, records in self._pauses.items()
             }
-            self._note_change()
+            self._publish_change()
         return now
 
     def _get_lease(self, service: str, instance: str, generation: int | None) -> InstanceLease | None:
@@ -382,7 +394,7 @@ class EmbeddedRegistry:
         Raises:
             FencedError: `generation` is stale. Operators pass None, which skips this check.
         """
-        self._apply_due_changes()
+        self._advance_to_now()
         lease = self._leases.get(service, instance)
         if lease is None or generation is None or generation == lease.record.generation:
             return lease
@@ -393,8 +405,8 @@ class EmbeddedRegistry:
     def _update_record(self, lease: InstanceLease, record: Instance) -> None:
         if record != lease.record:
             lease.record = record
-            self._leases.touch(lease, self._apply_due_changes())
-            self._note_change(record.service)
+            self._leases.touch(lease, self._advance_to_now())
+            self._publish_change(record.service)
 
     def _set_pause(self, service: str, instance: str, pause: Pause | None, generation: int | None) -> bool:
         """Set the instance's own pause, or the operator's if `generation` is None. Return False without a lease."""
@@ -428,7 +440,7 @@ class EmbeddedRegistry:
             name, MappingProxyType(dict(majors)), tuple(instances), self._current_versions.get(name), declarations
         )
 
-    def _note_change(self, *services: str) -> None:
+    def _publish_change(self, *services: str) -> None:
         """Update the lowest ready versions of `services`, increase the revision, wake all readers and save the file."""
         for name in services:
             majors = self._majors.get(name, {})

@@ -145,15 +145,18 @@ def _must_survive_crash(update: JobUpdate) -> bool:
     return isinstance(update, Cancel) or (isinstance(update, Report) and update.state in FINISHED_STATES)
 
 
-class _CallEntry(NamedTuple):
-    """The stored state of a job. Its result is kept until `until_ms`."""
+class _RequestEntry(NamedTuple):
+    """The caller's record of a job that it has sent. `status` and `result_until_ms` are set once it has a result."""
 
     callee: str
     status: int | None = None
-    until_ms: int = 0
+    result_until_ms: int = 0
 
 
 V = TypeVar("V")
+
+_ADDED = 1
+_REMOVED = -1
 
 SWEEP_INTERVAL_MS = 1000
 """The delay before searching the file for expired keys again, after a search that found none."""
@@ -161,7 +164,7 @@ SWEEP_INTERVAL_MS = 1000
 _VALUE_TYPES: dict[str, type[Any]] = {
     "dedup": _IdempotencyEntry,
     "retry": str,
-    "req": _CallEntry,
+    "req": _RequestEntry,
     "result": bytes,
     "job": JobRecord,
     "gaps": HistoryGaps,
@@ -186,7 +189,7 @@ class EmbeddedStore:
     def __init__(self, clock: Clock, path: Path | None = None, *, retention: RetentionLimits | None = None) -> None:
         self._clock = clock
         self._retention = retention or RetentionLimits()
-        self._entries: dict[str, _Entry] = {}
+        self._memory_entries: dict[str, _Entry] = {}
         """The entries that are held in memory, by key name. Each key is either here or in the file, never in both."""
         self._expiry_heap: list[tuple[int, str]] = []
         """A heap of (expiry time, name). Stale items of overwritten entries are skipped when they are popped."""
@@ -194,7 +197,7 @@ class EmbeddedStore:
         self._used_bytes: Counter[str] = Counter()
         """The total size of the stored responses and results, by service."""
         self._tombstone_count = 0
-        """The number of `_CallEntry` records that are kept after their result expires, to report that it has expired.
+        """The number of `_RequestEntry` records that outlive their result, to report that it has expired.
         """
         self._job_index = JobIndex(job_history_share(self._retention, other_jobs=0))
         self._file = None if path is None else KeyStore(path)
@@ -228,8 +231,9 @@ class EmbeddedStore:
                 return IdempotencyClaim(ClaimState.DONE, existing_entry.response)
             if existing_entry.status is not None:
                 return IdempotencyClaim(ClaimState.NOT_STORED, status=existing_entry.status)
-            until_ms = self._entries[name].until_ms or 0
-            if existing_entry.owner != owner and until_ms != lost_claim_expiry_ms:
+            until_ms = self._memory_entries[name].until_ms or 0
+            is_known_to_be_lost = until_ms == lost_claim_expiry_ms
+            if existing_entry.owner != owner and not is_known_to_be_lost:
                 return IdempotencyClaim(ClaimState.RUNNING, expires_at_ms=until_ms)
         self._put(name, _IdempotencyEntry(key.digest, owner), lease_seconds)
         return IdempotencyClaim(ClaimState.NEW, retry_state=self._get(_retry_state_name(key), str) or "")
@@ -270,8 +274,8 @@ class EmbeddedStore:
     async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
         for message_id in message_ids:
             name = f"req:{caller}:{message_id}"
-            if self._get_unexpired_call(name) is None:  # otherwise the result arrived first
-                self._put(name, _CallEntry(callee), ttl_seconds, on_disk=True)
+            if self._get_unexpired_request(name) is None:  # otherwise the result arrived first
+                self._put(name, _RequestEntry(callee), ttl_seconds, on_disk=True)
         await self._sync()
 
     async def put_result(
@@ -287,31 +291,31 @@ class EmbeddedStore:
         name = f"req:{caller}:{message_id}"
         retention = self._retention
         result_ttl = ttl_seconds or retention.result_ttl
-        existing_entry = self._get_unexpired_call(name)
+        existing_entry = self._get_unexpired_request(name)
         if existing_entry is None or not is_completed(existing_entry.status):
             quota = int(retention.max_bytes * (quota_factor or 1))
             if is_storable(result) and self._has_quota_for(result, caller, quota):
                 self._put(f"result:{caller}:{message_id}", result, result_ttl, on_disk=True)
-            elif quota_factor:
+            elif quota_factor:  # with a `quota_factor`, storing only the status is not acceptable
                 raise StoreFullError("the storage quota is used up: lower MESHQ_RESULT_TTL")
             else:
                 self._drop(f"result:{caller}:{message_id}")
             tombstone_seconds = retention.tombstone_ttl if self._tombstone_count < retention.max_tombstones else 0.0
             until_ms = self._to_expiry_ms(result_ttl)
-            self._put(name, _CallEntry(callee, status, until_ms), result_ttl + tombstone_seconds, on_disk=True)
+            self._put(name, _RequestEntry(callee, status, until_ms), result_ttl + tombstone_seconds, on_disk=True)
         await self._sync()
 
-    def _get_unexpired_call(self, name: str) -> _CallEntry | None:
-        entry = self._get(name, _CallEntry)
-        return entry if entry and (entry.status is None or self._clock.mesh_ms() < entry.until_ms) else None
+    def _get_unexpired_request(self, name: str) -> _RequestEntry | None:
+        entry = self._get(name, _RequestEntry)
+        return entry if entry and (entry.status is None or self._clock.mesh_ms() < entry.result_until_ms) else None
 
     async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
-        existing_entry = self._get(f"req:{caller}:{message_id}", _CallEntry)
+        existing_entry = self._get(f"req:{caller}:{message_id}", _RequestEntry)
         if existing_entry is None:
             return None
         if existing_entry.status is None:
             return RequestRecord(result=None, callee=existing_entry.callee)
-        if self._clock.mesh_ms() >= existing_entry.until_ms:
+        if self._clock.mesh_ms() >= existing_entry.result_until_ms:
             return RequestRecord(result=None, callee=existing_entry.callee, expired=True)
         result = self._get(f"result:{caller}:{message_id}", bytes)
         return RequestRecord(result, existing_entry.callee, status=existing_entry.status if result is None else None)
@@ -367,7 +371,9 @@ class EmbeddedStore:
     def _add_gaps(self, service: str, caller: str, gaps: HistoryGaps) -> None:
         name = f"gaps:{service}:{caller}"
         known_gaps = self._get(name, HistoryGaps) or HistoryGaps()
-        gaps = HistoryGaps(*map(max, gaps, known_gaps))
+        gaps = HistoryGaps(
+            evicted_ms=max(gaps.evicted_ms, known_gaps.evicted_ms), missed_ms=max(gaps.missed_ms, known_gaps.missed_ms)
+        )
         if gaps != known_gaps:
             self._put(name, gaps, self._retention.finished_job_ttl, on_disk=True)
 
@@ -441,57 +447,57 @@ class EmbeddedStore:
 
     def _get_entry(self, name: str) -> _Entry | None:
         """Return the latest entry, even if it has expired."""
-        if name in self._entries or self._file is None:
-            return self._entries.get(name)
+        if name in self._memory_entries or self._file is None:
+            return self._memory_entries.get(name)
         return self._file.get(name)
 
     def _put(self, name: str, value: Any, ttl_seconds: float | None, *, on_disk: bool = False) -> None:
         entry = _Entry(value, None if ttl_seconds is None else self._to_expiry_ms(ttl_seconds))
         self._drop(name)
-        self._update_usage(name, entry, sign=1)
+        self._account_for(name, entry, _ADDED)
         if on_disk and self._file is not None:
             self._file.put(name, entry)
             return
-        self._entries[name] = entry
+        self._memory_entries[name] = entry
         if entry.until_ms is not None:
             heappush(self._expiry_heap, (entry.until_ms, name))
 
     def _drop(self, name: str) -> None:
         entry = self._get_entry(name)
         if entry is not None:
-            self._update_usage(name, entry, sign=-1)
-            if self._entries.pop(name, None) is None and self._file is not None:
+            self._account_for(name, entry, _REMOVED)
+            if self._memory_entries.pop(name, None) is None and self._file is not None:
                 self._file.put(name, None)
 
-    def _update_usage(self, name: str, entry: _Entry | None, sign: int) -> None:
-        """Account for an entry that is added (`sign` is 1) or removed (-1), in the quotas and the job index."""
+    def _account_for(self, name: str, entry: _Entry | None, sign: int) -> None:
+        """Account for an entry, whose `sign` is `_ADDED` or `_REMOVED`, in the quotas and the job index."""
         match entry:
             case _Entry(_IdempotencyEntry(response=bytes() as data)) | _Entry(bytes(data)):
-                service = name.split(":", 2)[1]
+                _prefix, service, _ = name.split(":", 2)
                 self._used_bytes[service] += sign * len(data)
                 if not self._used_bytes[service]:
                     del self._used_bytes[service]
-            case _Entry(_CallEntry(until_ms=result_expiry_ms), until_ms) if (
+            case _Entry(_RequestEntry(result_until_ms=result_expiry_ms), until_ms) if (
                 result_expiry_ms and until_ms != result_expiry_ms
             ):
                 self._tombstone_count += sign  # the record outlives its result
-            case _Entry(JobRecord()) if sign < 0:
+            case _Entry(JobRecord()) if sign == _REMOVED:
                 self._job_index.remove(name)
             case _Entry(HistoryGaps() as gaps):
                 service, _, caller = name.removeprefix("gaps:").partition(":")
-                self._job_index.gaps[service, caller] = gaps if sign > 0 else HistoryGaps()
+                self._job_index.gaps[service, caller] = gaps if sign == _ADDED else HistoryGaps()
 
     def _delete_expired_entries(self) -> None:
         now = self._clock.mesh_ms()
         while self._expiry_heap and self._expiry_heap[0][0] <= now:
             until_ms, name = heappop(self._expiry_heap)
-            entry = self._entries.get(name)
+            entry = self._memory_entries.get(name)
             if entry is not None and entry.until_ms == until_ms:
                 self._drop(name)
         if self._file is not None and now >= self._next_sweep_ms:
             expired_entries = self._file.find_expired(now)
             for name, entry in expired_entries.items():
-                self._update_usage(name, entry, sign=-1)
+                self._account_for(name, entry, _REMOVED)
                 self._file.put(name, None)
             self._next_sweep_ms = now if expired_entries else now + SWEEP_INTERVAL_MS
 
@@ -500,7 +506,7 @@ class EmbeddedStore:
             if entry is None:
                 log.warning("ignoring stored entry %s: this version of meshq cannot decode it", name)
             else:
-                self._update_usage(name, entry, sign=1)
+                self._account_for(name, entry, _ADDED)
                 if isinstance(entry.value, JobRecord):
                     _, service, caller, job_id = name.split(":", 3)
                     self._job_index.put(name, Job(job_id, service, caller, entry.value))

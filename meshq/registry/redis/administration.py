@@ -59,7 +59,7 @@ class RedisUserAdmin:
                 `meshq controller`.
         """
         differences: list[UserDifference] = []
-        async with self._operation_timeout():
+        async with self._limit_time_and_translate_errors():
             for address in await self._discover_servers():
                 async with self._create_client(address) as client:
                     differences += await _diff_server_users(client, format_host_port(*address), desired_users, prefix)
@@ -72,7 +72,7 @@ class RedisUserAdmin:
             PermissionError: This client's user may not manage users.
         """
         users_by_server = []
-        async with self._operation_timeout():
+        async with self._limit_time_and_translate_errors():
             for address in await self._discover_servers():
                 async with self._create_client(address) as client:
                     users_by_server.append(await _list_server_users(client))
@@ -81,7 +81,7 @@ class RedisUserAdmin:
 
     async def get_info(self) -> tuple[dict[str, Any], bool]:
         """Return the master's INFO fields, and whether it accepts clients without a password."""
-        async with self._operation_timeout():
+        async with self._limit_time_and_translate_errors():
             master = (await self._discover_servers())[0]
             async with self._create_client(master) as client:
                 server_info: dict[str, Any] = await client.info()
@@ -108,7 +108,7 @@ class RedisUserAdmin:
 
     async def _apply_acl_commands(self, commands: list[tuple[str, ...]]) -> bool:
         save_results = []
-        async with self._operation_timeout():
+        async with self._limit_time_and_translate_errors():
             for address in await self._discover_servers():
                 async with self._create_client(address) as client:
                     for args in commands:
@@ -117,7 +117,7 @@ class RedisUserAdmin:
         return all(save_results)
 
     @asynccontextmanager
-    async def _operation_timeout(self) -> AsyncIterator[None]:
+    async def _limit_time_and_translate_errors(self) -> AsyncIterator[None]:
         try:
             async with TimeLimit(OPERATION_TIMEOUT_SECONDS):
                 yield
@@ -131,9 +131,9 @@ class RedisUserAdmin:
         return Redis.from_pool(create_pool(address, self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context))
 
     async def _discover_servers(self) -> list[Address]:
-        """Return the addresses of all servers. Outside a cluster, the master comes first."""
+        """Return the addresses of the servers that hold data. Outside a cluster, the master comes first."""
         if self.is_cluster:
-            return await self._discover_cluster_nodes()
+            return await self._discover_slot_owners()
         master = self._url.hosts[0]
         if self._url.kind is RedisKind.SENTINEL:
             sentinels = SentinelClient(self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context)
@@ -143,8 +143,11 @@ class RedisUserAdmin:
         replicas = [value for name, value in replication_info if name.startswith("slave") and isinstance(value, dict)]
         return [master] + [(replica["ip"], int(replica["port"])) for replica in replicas]
 
-    async def _discover_cluster_nodes(self) -> list[Address]:
-        """Return the addresses of all cluster nodes, as listed by the first host in the URL."""
+    async def _discover_slot_owners(self) -> list[Address]:
+        """Return the cluster's masters that own hash slots, and their replicas, according to the URL's first host.
+
+        CLUSTER SLOTS omits a master without slots, so its users are not managed until it has some.
+        """
         connection = ServerConnection(
             create_pool(self._url.hosts[0], self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context)
         )
@@ -171,11 +174,14 @@ async def _diff_server_users(
         actual_users = await _list_server_users(client)
     finally:
         await _execute(client, "ACL", "DELUSER", *temporary_users)
-    changes = [
-        UserDifference("change" if user in actual_users else "add", server, user)
-        for user in desired_users
-        if actual_users.get(user) != actual_users[f"{TEMPORARY_USER_PREFIX}{user}"].replace("off", "on", 1)
-    ]
+    changes = []
+    for user in desired_users:
+        disabled_rules = actual_users[f"{TEMPORARY_USER_PREFIX}{user}"]
+        expected_rules = disabled_rules.replace("off", "on", 1)
+        if user not in actual_users:
+            changes.append(UserDifference("add", server, user))
+        elif actual_users[user] != expected_rules:
+            changes.append(UserDifference("change", server, user))
     obsolete_users = (
         user
         for user, rules in actual_users.items()
@@ -185,7 +191,7 @@ async def _diff_server_users(
 
 
 async def _list_server_users(client: Redis) -> dict[str, str]:
-    acl_lines = await _execute(client, "ACL", "LIST")
+    acl_lines = await _execute(client, "ACL", "LIST")  # each line is `user <name> <rules>`
     return {name: rules for _, name, rules in (line.decode().split(" ", 2) for line in acl_lines)}
 
 

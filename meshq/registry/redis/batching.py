@@ -43,6 +43,8 @@ MAX_PING_INTERVAL_SECONDS = 1.0
 CLOSED_MESSAGE = "the store is closed"
 ESTIMATED_KEY_BYTES = 100
 """Estimated size of one key together with its small arguments."""
+_NO_GROUP = -1
+"""Precedes the index of every group."""
 
 
 class _PendingCall(Struct, kw_only=True, eq=False):
@@ -226,12 +228,13 @@ def _build_function_call(group: list[_PendingCall]) -> FunctionCall:
     keys = [key for call in group for key in call.keys]
     args = msgpack.packb([arg for call in group for arg in call.args], use_bin_type=False)
     name = f"store/{group[0].script}"
-    positions = dict.fromkeys(keys, 0)
-    if len(positions) == len(keys):
+    distinct_keys = dict.fromkeys(keys)
+    if len(distinct_keys) == len(keys):
         return FunctionCall(name, keys, (args,))
     # redis-py encodes each key in Python, so keys that the items share, such as quota counters, are sent only once.
-    positions = {key: position for position, key in enumerate(positions, 1)}
-    return FunctionCall(name, list(positions), (args, msgpack.packb([positions[key] for key in keys])))
+    # A second argument restores the list: [a, b, a] is sent as the keys [a, b] and the positions [1, 2, 1].
+    positions = {key: position for position, key in enumerate(distinct_keys, start=1)}
+    return FunctionCall(name, list(distinct_keys), (args, msgpack.packb([positions[key] for key in keys])))
 
 
 def _group_calls(calls: list[_PendingCall]) -> list[list[_PendingCall]]:
@@ -241,21 +244,23 @@ def _group_calls(calls: list[_PendingCall]) -> list[list[_PendingCall]]:
     which preserves the order of calls on each key.
     """
     groups: list[list[_PendingCall]] = []
-    last_group_by_script: dict[tuple[str, str], tuple[int, int]] = {}
-    """Maps (script, hash slot) to the index of its latest group and that group's item count."""
+    item_counts: list[int] = []  # of each group
+    # The index of the latest group for each (script, hash tag), and of the latest group that uses each Redis key.
+    last_group_by_script: dict[tuple[str, str], int] = {}
     last_group_by_key: dict[str, int] = {}
-    """Maps each Redis key to the index of the latest group that uses it."""
     for call in calls:
-        # A missing group counts as a full one.
-        group_index, item_count = last_group_by_script.get((call.script, call.hash_tag), (-1, MAX_ITEMS_PER_CALL))
-        is_full = item_count + call.item_count > MAX_ITEMS_PER_CALL
-        is_last = group_index == len(groups) - 1
-        if is_full or (not is_last and any(last_group_by_key.get(key, -1) > group_index for key in call.keys)):
+        group_index = last_group_by_script.get((call.script, call.hash_tag), _NO_GROUP)
+        can_join = group_index != _NO_GROUP and item_counts[group_index] + call.item_count <= MAX_ITEMS_PER_CALL
+        has_later_groups = group_index < len(groups) - 1
+        if can_join and has_later_groups:
+            can_join = all(last_group_by_key.get(key, _NO_GROUP) <= group_index for key in call.keys)
+        if not can_join:
             group_index = len(groups)
-            item_count = 0
             groups.append([])
+            item_counts.append(0)
+            last_group_by_script[call.script, call.hash_tag] = group_index
         groups[group_index].append(call)
-        last_group_by_script[call.script, call.hash_tag] = group_index, item_count + call.item_count
+        item_counts[group_index] += call.item_count
         for key in call.keys:
             last_group_by_key[key] = group_index
     return groups

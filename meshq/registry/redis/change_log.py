@@ -2,7 +2,7 @@
 
 In a Redis cluster, a service's keys and the mesh-wide keys can be on different servers, so a change takes three steps:
 
-1. A function on the service's keys updates the record and marks the change as unreported.
+1. A function on the service's keys updates the record and marks the change as unlogged.
 2. `append_change` adds the change to the mesh's log.
 3. lua/service/mark_reported.lua removes the mark.
 
@@ -27,7 +27,7 @@ SWEEP_TIMEOUT_MS = 1000
 """Time that a process has to finish its sweep for expired leases before another process can take over."""
 MAX_INSTANCES_PER_ENTRY = 20
 """Maximum number of instances listed in one change-log entry. Above it, readers reread the whole service."""
-_NEVER = -1
+NOTHING_DUE = -1
 """The time by which the Lua scripts mean that nothing is due."""
 _CHANGE_ID_PATTERN = re.compile(rb"[0-9]{1,16}-[0-9]{1,20}")
 
@@ -39,6 +39,7 @@ class MeshState(NamedTuple):
     """ID of the latest change, as `<revision>-<random>`."""
     epoch: str
     self_preservation: bool
+    """Whether evictions are suspended."""
     now_ms: int
     next_sweep_in_ms: int | None
     """Milliseconds until the next sweep for expired leases.
@@ -78,13 +79,18 @@ def format_subject(service: str, instance: str) -> str:
     return service if any(character.isspace() for character in instance) else f"{service}/{instance}"
 
 
+def format_service_data_subject(service: str) -> str:
+    """Return the subject for a change that affects no instance's record, such as a new route policy."""
+    return f"{service}/"
+
+
 def parse_revision(change_id: str) -> int:
     return int(change_id.partition("-")[0])
 
 
 def get_earliest_ms(times_ms: Iterable[int]) -> int:
-    """Return the earliest time. As in the Lua scripts, -1 means "never"."""
-    return min((time_ms for time_ms in times_ms if time_ms >= 0), default=_NEVER)
+    """Return the earliest of the times at which something is due, or `NOTHING_DUE`."""
+    return min((time_ms for time_ms in times_ms if time_ms >= 0), default=NOTHING_DUE)
 
 
 class LogCursor(NamedTuple):
@@ -98,9 +104,9 @@ class LogCursor(NamedTuple):
 
 
 # Special values of read_changes.lua.
-_NO_SUBJECTS = LogCursor(change_id="-")
+_CURSOR_FOR_NO_SUBJECTS = LogCursor(change_id="-")
 _LISTS_CHANGES = 0
-_LISTS_SOME_SERVICES = 2
+_LISTS_TRUNCATED_SERVICES = 2
 
 
 class ChangeLog:
@@ -109,8 +115,8 @@ class ChangeLog:
     def __init__(self, scripts: ScriptRunner, keys: RegistryKeys) -> None:
         self._script_runner = scripts
         self._keys = keys
-        self._unlogged_changes: dict[str, int] = {}
-        """Maps each changed record that is not in the log yet to its next lease or pause expiry time (-1 for none)."""
+        self._due_ms_by_unlogged_subject: dict[str, int] = {}
+        """The changed subjects that are not in the log yet, each with the time of its next lease or pause expiry."""
 
     async def read_changes(self, service: str = "", since: LogCursor | None = None) -> MeshState:
         """Return the mesh-wide state and, if `since` is given, the services and instances changed since then.
@@ -119,9 +125,8 @@ class ChangeLog:
             service: The service that has just sent a heartbeat, or "". It is added to the service list if missing.
             since: Position after which changes are listed. If None, no subjects are returned.
         """
-        if self._unlogged_changes:
-            await self.append_change(op="again")  # retries the appends that have failed
-        cursor = _NO_SUBJECTS if since is None else since
+        await self._retry_failed_appends()
+        cursor = _CURSOR_FOR_NO_SUBJECTS if since is None else since
         args = (
             SWEEP_TIMEOUT_MS,
             service,
@@ -141,13 +146,12 @@ class ChangeLog:
             lists_all_services=listing_mode != _LISTS_CHANGES,
             subjects=tuple(self._script_runner.filter_valid_subjects(subjects, self._keys.service_list_key)),
             can_evict_instances=bool(can_sweep),
-            is_service_list_truncated=listing_mode == _LISTS_SOME_SERVICES,
+            is_service_list_truncated=listing_mode == _LISTS_TRUNCATED_SERVICES,
         )
 
     async def poll_revision(self, previous_state: MeshState) -> MeshState:
         """Return `previous_state` with the current change ID and registry epoch: the cheapest check for a change."""
-        if self._unlogged_changes:
-            await self.append_change(op="again")  # retries the appends that have failed
+        await self._retry_failed_appends()
         state_key = self._keys.state_key
         change_id, epoch = await self._script_runner.execute(
             RedisCommand(state_key, ("HMGET", state_key, "rev", "epoch"))
@@ -157,27 +161,33 @@ class ChangeLog:
             change_id=change_id.decode() if is_valid else "0-0", epoch=(epoch or b"").decode(errors="replace")
         )
 
+    async def _retry_failed_appends(self) -> None:
+        if self._due_ms_by_unlogged_subject:
+            await self.append_change(op="again")
+
     async def append_change(
-        self, op: str, subject: str = "", due_ms: int = _NEVER, *, removed_service: str = ""
+        self, op: str, subject: str = "", due_ms: int = NOTHING_DUE, *, removed_service: str = ""
     ) -> int:
         """Append a change to the log, together with earlier changes that could not be appended.
 
         Args:
             op: Name of the operation, stored in the log entry.
             subject: The changed service or instance (see `format_subjects`).
-            due_ms: Time of the subject's next lease or pause expiry, or -1 for none.
+            due_ms: Time of the subject's next lease or pause expiry, or `NOTHING_DUE`.
             removed_service: A service to remove from the list of services, or "".
 
         Returns:
             The new registry revision.
         """
         if subject:
-            self._unlogged_changes[subject] = get_earliest_ms((due_ms, self._unlogged_changes.get(subject, _NEVER)))
-        unlogged_changes = dict(self._unlogged_changes)
+            self._due_ms_by_unlogged_subject[subject] = get_earliest_ms(
+                (due_ms, self._due_ms_by_unlogged_subject.get(subject, NOTHING_DUE))
+            )
+        unlogged_changes = dict(self._due_ms_by_unlogged_subject)
         change_id = await self._run_script(
             "append_change", op, " ".join(unlogged_changes), get_earliest_ms(unlogged_changes.values()), removed_service
         )
-        self._mark_logged(unlogged_changes)
+        self._forget_logged(unlogged_changes)
         return parse_revision(change_id.decode())
 
     async def finish_sweep(
@@ -187,17 +197,17 @@ class ChangeLog:
 
         Args:
             changed_subjects: The changed services and instances (see `format_subjects`).
-            due_ms: Time at which the next sweep is needed, or -1 for none.
+            due_ms: Time at which the next sweep is needed, or `NOTHING_DUE`.
             self_preservation: Whether evictions are suspended.
             empty_services: Services without any data, which are removed from the list of services.
         """
         for subject in changed_subjects:
-            self._unlogged_changes.setdefault(subject, _NEVER)
-        unlogged_changes = dict(self._unlogged_changes)
+            self._due_ms_by_unlogged_subject.setdefault(subject, NOTHING_DUE)
+        unlogged_changes = dict(self._due_ms_by_unlogged_subject)
         await self._run_script(
             "finish_sweep", " ".join(unlogged_changes), due_ms, int(self_preservation), *empty_services
         )
-        self._mark_logged(unlogged_changes)
+        self._forget_logged(unlogged_changes)
 
     async def new_epoch(self, epoch: str) -> None:
         """Start a new registry epoch, which signals data loss to readers, if `epoch` is still the current one."""
@@ -210,10 +220,11 @@ class ChangeLog:
         )
         return granted_count
 
-    def _mark_logged(self, unlogged_changes: dict[str, int]) -> None:
+    def _forget_logged(self, unlogged_changes: dict[str, int]) -> None:
+        """Drop the subjects that were appended, except those whose due time has changed during the append."""
         for subject, due_ms in unlogged_changes.items():
-            if self._unlogged_changes.get(subject) == due_ms:
-                del self._unlogged_changes[subject]
+            if self._due_ms_by_unlogged_subject.get(subject) == due_ms:
+                del self._due_ms_by_unlogged_subject[subject]
 
     async def _run_script(self, name: str, *args: object) -> Any:
         epoch = f"{random.getrandbits(64):016x}"  # used if Redis has no registry epoch yet, or to start a new one

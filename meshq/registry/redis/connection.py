@@ -55,7 +55,7 @@ class RedisCommand(NamedTuple):
     """A Redis command, with the key that is used to route it."""
 
     key: str
-    """One of the command's keys. In a cluster, it selects the server."""
+    """One of the command's keys. In a cluster, it selects the server. It is "" if any server will do."""
     args: Sequence[Any]
 
 
@@ -327,6 +327,7 @@ class ClusterConnection:
             for item in pending_commands:
                 batches.setdefault(item.server, []).append(item)
             await _gather_then_raise(self._execute_on_server(address, batch) for address, batch in batches.items())
+            # In redis-py, AskError includes MovedError.
             pending_commands = [item for item in pending_commands if isinstance(item.reply, AskError | TryAgainError)]
             if not pending_commands:
                 break
@@ -381,7 +382,8 @@ class ClusterConnection:
                 addresses = dict.fromkeys((*self._url.hosts, *self._servers))
                 slot_maps = await gather_fastest_results(map(self._fetch_slot_map, addresses), grace_seconds=0)
                 self._slot_owners = slot_maps[0]
-                for address in self._servers.keys() - {*self._url.hosts, *self._slot_owners}:
+                obsolete_addresses = self._servers.keys() - {*self._url.hosts, *self._slot_owners}
+                for address in obsolete_addresses:
                     await self._servers.pop(address).close()
             return self._slot_owners
 
@@ -391,7 +393,9 @@ class ClusterConnection:
         for first_slot, last_slot, master, *_replicas in slot_ranges:
             host, port, *_ = master
             hostname = host.decode() if host else ""
-            owner = (hostname if hostname not in ("", "?") else address[0], int(port))
+            if hostname in ("", "?"):  # no address is announced, so use the host that was asked
+                hostname, _ = address
+            owner = (hostname, int(port))
             slot_owners[first_slot : last_slot + 1] = [owner] * (last_slot + 1 - first_slot)
         return slot_owners
 

@@ -102,8 +102,7 @@ class RedisJobHistory:
             round(seconds * 1000)
             for seconds in (retention.unfinished_job_ttl, retention.finished_job_ttl, retention.evicted_job_ttl)
         ]
-        self._shares: dict[str, _Share] = {}
-        """By the name of the history."""
+        self._share_by_history: dict[str, _Share] = {}
         self._initial_share = _Share(job_history_share(retention, other_jobs=0), report_due_at=0.0)
 
     async def update(
@@ -113,33 +112,33 @@ class RedisJobHistory:
 
         Examples are a cancelled job, and a job that another instance is already running. See `Store.update_jobs`.
         """
-        name = f"{service}/{caller}"
-        share = self._shares.get(name, self._initial_share)
-        keys = [self._index_key(name, kind) for kind in ("unfinished", "finished", "gaps")]
+        history = f"{service}/{caller}"
+        share = self._share_by_history.get(history, self._initial_share)
+        keys = [self._history_key(history, suffix) for suffix in ("unfinished", "finished", "gaps")]
         encoded_updates = msgspec.msgpack.encode(dict(updates))
-        args = (self._record_prefix(name), encoded_updates, share.max_jobs, lost_until_ms, *self._ttls_ms)
-        ((size, records_for_writer),) = await self._batcher.call("update_jobs", name, keys, args)
+        args = (self._record_prefix(history), encoded_updates, share.max_jobs, lost_until_ms, *self._ttls_ms)
+        ((size, records_for_writer),) = await self._batcher.call("update_jobs", history, keys, args)
         # Listings find a history only through its size report. A new history must therefore report at once, also if
         # it is new because Redis has lost its data.
         may_be_new = size <= len(updates)
         if time.monotonic() >= share.report_due_at or may_be_new:
             with suppress(StoreUnavailableError):  # the records matter more, and the next update tries again
-                await self._report_size(name, size)
+                await self._report_size(history, size)
         return dict(_decode_records(records_for_writer))
 
-    async def _report_size(self, name: str, size: int) -> None:
+    async def _report_size(self, history: str, size: int) -> None:
         """Publish a history's number of jobs, and recompute its share from the sizes of all other histories."""
         # The report must outlive the records that are written until the next report.
-        args = (name, size, max(self._ttls_ms) + round(REPORT_INTERVAL_SECONDS * 1000))
+        args = (history, size, max(self._ttls_ms) + round(REPORT_INTERVAL_SECONDS * 1000))
         (other_jobs,) = await self._batcher.call("report_history", QUOTA_HASH_TAG, [self._sizes_key], args)
-        if len(self._shares) >= MAX_REMEMBERED_SHARES:
-            self._shares.clear()
+        if len(self._share_by_history) >= MAX_REMEMBERED_SHARES:
+            self._share_by_history.clear()
         max_jobs = job_history_share(self._retention, other_jobs)
-        self._shares[name] = _Share(max_jobs, report_due_at=time.monotonic() + REPORT_INTERVAL_SECONDS)
+        self._share_by_history[history] = _Share(max_jobs, report_due_at=time.monotonic() + REPORT_INTERVAL_SECONDS)
 
     async def get(self, service: str, caller: str, job_id: str) -> JobRecord | None:
-        name = f"{service}/{caller}"
-        (value,) = await self._batcher.call("get", name, [self._record_prefix(name) + job_id])
+        history = f"{service}/{caller}"
+        (value,) = await self._batcher.call("get", history, [self._record_prefix(history) + job_id])
         return _decode_record(value) if value else None
 
     async def search(self, query: JobQuery, now_ms: int) -> JobListing:
@@ -154,10 +153,10 @@ class RedisJobHistory:
         jobs: dict[str, Job] = {}  # by ID: a job that finishes during the search is found in both indexes
         gaps = []
         remaining_query = query
-        for name in await self._list_histories(query):
-            for kind in index_kinds:
+        for history in await self._list_histories(query):
+            for index_kind in index_kinds:
                 try:
-                    matches, history_gaps = await self._scan(name, kind, remaining_query, now_ms)
+                    matches, history_gaps = await self._scan(history, index_kind, remaining_query, now_ms)
                 except (StoreUnavailableError, ValueError):
                     await self._raise_if_redis_is_down(query)
                     gaps.append(HistoryGaps(missed_ms=now_ms))
@@ -173,9 +172,9 @@ class RedisJobHistory:
     async def count(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
         counts = dict.fromkeys(JobState, 0)
         counting_query = query._replace(limit=_COUNT_ONLY)
-        for name in await self._list_histories(query):
-            for kind in ("unfinished", "finished"):
-                async for states_and_counts, _ in self._scan_pages(name, kind, counting_query, now_ms):
+        for history in await self._list_histories(query):
+            for index_kind in ("unfinished", "finished"):
+                async for states_and_counts, _ in self._scan_pages(history, index_kind, counting_query, now_ms):
                     page_counts = dict(_to_pairs(states_and_counts))
                     for state in counts:
                         counts[state] += page_counts.get(state.encode(), 0)
@@ -188,19 +187,19 @@ class RedisJobHistory:
     async def _list_histories(self, query: JobQuery) -> list[str]:
         """Return the names of the histories that can have matching jobs."""
         (raw_names,) = await self._call_for_scan("list_histories", QUOTA_HASH_TAG, [self._sizes_key], ())
-        names = []
+        histories = []
         for raw_name in raw_names:
-            name = raw_name.decode(errors="replace")
-            service, _, caller = name.partition("/")
+            history = raw_name.decode(errors="replace")
+            service, _, caller = history.partition("/")
             if query.matches_history(service, caller):
-                names.append(name)
-        return names
+                histories.append(history)
+        return histories
 
-    async def _scan(self, name: str, kind: str, query: JobQuery, now_ms: int) -> tuple[list[Job], HistoryGaps]:
+    async def _scan(self, history: str, index_kind: str, query: JobQuery, now_ms: int) -> tuple[list[Job], HistoryGaps]:
         """Return at least `query.limit` of the newest matching jobs in one index, if it has that many."""
-        service, _, caller = name.partition("/")
+        service, _, caller = history.partition("/")
         jobs: list[Job] = []
-        async for matches, gap_times in self._scan_pages(name, kind, query, now_ms):
+        async for matches, gap_times in self._scan_pages(history, index_kind, query, now_ms):
             candidates = (Job(job_id, service, caller, record) for job_id, record in _decode_records(matches))
             jobs += (job for job in candidates if query.matches(job, now_ms))
             evicted_ms, missed_ms = gap_times
@@ -209,13 +208,15 @@ class RedisJobHistory:
                 break
         return jobs, gaps
 
-    async def _scan_pages(self, name: str, kind: str, query: JobQuery, now_ms: int) -> AsyncIterator[tuple[Any, Any]]:
+    async def _scan_pages(
+        self, history: str, index_kind: str, query: JobQuery, now_ms: int
+    ) -> AsyncIterator[tuple[Any, Any]]:
         """Yield the matches and the gap times that scan_jobs.lua returns for each page of one index.
 
         The matches are a flat list in which IDs and encoded records alternate, or with `_COUNT_ONLY`, states and
         counts.
         """
-        keys = [self._index_key(name, kind), self._index_key(name, "gaps")]
+        keys = [self._history_key(history, index_kind), self._history_key(history, "gaps")]
         substrings = query.label_patterns + [job_id for job_id in (query.parent, query.root) if job_id]
         tree_level = ""
         if query.is_child is not None:
@@ -225,7 +226,7 @@ class RedisJobHistory:
         while True:
             # In a lexicographical range of Redis, "(" excludes a bound, "[" includes it, and "+" is infinity.
             args = _ScanArgs(
-                record_prefix=self._record_prefix(name),
+                record_prefix=self._record_prefix(history),
                 newest_bound=f"({before}" if before else "+",
                 oldest_bound=f"[{query.since_ms:0{CURSOR_TIME_DIGITS}d}",
                 page_size=SCAN_PAGE_SIZE,
@@ -236,17 +237,17 @@ class RedisJobHistory:
                 required_substrings=substrings,
                 tree_level=tree_level,
             )
-            ((last_cursor, matches, gap_times),) = await self._call_for_scan("scan_jobs", name, keys, args)
+            ((last_cursor, matches, gap_times),) = await self._call_for_scan("scan_jobs", history, keys, args)
             yield matches, gap_times
             if not last_cursor:
                 return
             before = last_cursor.decode()
 
-    def _record_prefix(self, name: str) -> str:
-        return f"{self._key_prefix}:job:{{{name}}}:"
+    def _record_prefix(self, history: str) -> str:
+        return f"{self._key_prefix}:job:{{{history}}}:"
 
-    def _index_key(self, name: str, kind: str) -> str:
-        return f"{self._key_prefix}:jobs:{{{name}}}:{kind}"
+    def _history_key(self, history: str, suffix: str) -> str:
+        return f"{self._key_prefix}:jobs:{{{history}}}:{suffix}"
 
 
 def _to_pairs(keys_and_values: list[Any]) -> list[tuple[Any, Any]]:

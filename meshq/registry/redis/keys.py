@@ -5,13 +5,14 @@ In a cluster, a function can access only keys with the same hash tag (the part i
     mq:{<mesh>:<service>}:...   one service's records: lua/service/common.lua
     mq:{<mesh>:<service>}/...   its records that only operators can write (core/acl/permissions.py)
     mq:{<mesh>}:...             mesh-wide state: lua/mesh/common.lua
+    mq:{<mesh>:}:...            keys with an empty service name, which no service's Redis user can write
 """
 
 from meshq.interfaces import BroadcastChannel
 
 
 class RegistryKeys:
-    """The Redis key names of a mesh's registry. Each method returns the KEYS list for a Lua script."""
+    """The Redis key names of a mesh's registry. A list of keys is in the order of a Lua script's KEYS."""
 
     def __init__(self, mesh: str) -> None:
         self._mesh_name = mesh
@@ -38,7 +39,9 @@ class RegistryKeys:
         return [*self.service_keys(service), *operator_keys]
 
     def queue_depths_key(self, scope: str) -> str:
-        return f"mq:{{{self._mesh_name}:{scope.partition('.')[0]}}}:depths:{scope}"
+        """Return the key of a queue depth report. `scope` is a service (`orders`) or a major version (`orders.v2`)."""
+        service, _, _ = scope.partition(".")
+        return f"mq:{{{self._mesh_name}:{service}}}:depths:{scope}"
 
     def caller_keys(self, service: str) -> list[str]:
         return [f"mq:{{{self._mesh_name}:{service}}}:callers"]

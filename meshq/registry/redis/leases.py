@@ -48,8 +48,9 @@ class EvictionCandidate(NamedTuple):
     ttl_ms: int
 
     def get_eviction_time_ms(self, self_preservation: bool, grace_until_ms: int) -> int:
+        last_heartbeat_ms = self.lease_expiry_ms - self.ttl_ms
         return eviction_time_ms(
-            self.lease_expiry_ms - self.ttl_ms,
+            last_heartbeat_ms,
             self.lease_expiry_ms,
             self.ttl_ms,
             self_preservation=self_preservation,
@@ -58,15 +59,16 @@ class EvictionCandidate(NamedTuple):
 
 
 class _SweepReply(NamedTuple):
-    """The reply of lua/service/sweep.lua, which describes the fields."""
+    """The reply of lua/service/sweep.lua for one service. Lua returns its booleans as integers."""
 
     changed_ids: list[bytes]
     lease_count: int
     expired_count: int
     next_sweep_ms: int
-    is_guarded: int
+    is_in_guard_period: int
     candidates: list[tuple[bytes, int, int]]
-    recovered_at_ms: int
+    """The instance ID, lease expiry time and TTL of each `EvictionCandidate`."""
+    expired_lease_renewed_ms: int
     now_ms: int
     has_data: int
 
@@ -112,7 +114,7 @@ class LeaseSweeper:
         ]
         evicted, eviction_ms_by_service = await self._evict(due_candidates, lease_count)
 
-        is_guarded = any(reply.is_guarded for reply in replies.values())
+        is_in_guard_period = any(reply.is_in_guard_period for reply in replies.values())
         is_in_grace_period = bool(candidates) and now_ms < grace_until_ms
         are_too_many_expired = should_self_preserve(lease_count - len(evicted), expired_count - len(evicted))
         empty_services = [name for name, reply in replies.items() if not reply.has_data]
@@ -125,14 +127,14 @@ class LeaseSweeper:
         await self.change_log.finish_sweep(
             changed_subjects=[subject for name, ids in changed_ids.items() for subject in format_subjects(name, ids)],
             due_ms=get_earliest_ms(due_times_ms),
-            self_preservation=is_guarded or is_in_grace_period or are_too_many_expired,
+            self_preservation=is_in_guard_period or is_in_grace_period or are_too_many_expired,
             empty_services=empty_services,
         )
         scan_ms_by_service = {name: reply.now_ms for name, reply in replies.items()}
         await self._mark_logged(changed_ids, until_ms=scan_ms_by_service | eviction_ms_by_service)
 
     async def _scan_services(self) -> dict[str, _SweepReply]:
-        services = (await self.change_log.read_changes(since=LogCursor())).subjects
+        services = (await self.change_log.read_changes(since=LogCursor(full_read=True))).subjects
         args = (self.eviction_grace_ms, DOWN_RETENTION_MS, PAUSE_RETENTION_MS)
         calls = {
             name: FunctionCall("service/sweep", self._keys.service_and_policy_keys(name), args) for name in services
@@ -143,11 +145,14 @@ class LeaseSweeper:
     def _find_grace_end_ms(self, replies: Iterable[_SweepReply]) -> int:
         """Return the end of the grace period after the latest renewal of an expired lease, or 0."""
         # A time in the future, which any service can write, would block all evictions.
-        renewal_times_ms = [reply.recovered_at_ms for reply in replies if reply.recovered_at_ms <= reply.now_ms]
+        renewal_times_ms = [
+            reply.expired_lease_renewed_ms for reply in replies if reply.expired_lease_renewed_ms <= reply.now_ms
+        ]
         latest_ms = max(renewal_times_ms, default=0)
         return latest_ms + self.eviction_grace_ms if latest_ms else 0
 
     async def _mark_logged(self, changed_ids: Mapping[str, list[str]], until_ms: Mapping[str, int]) -> None:
+        """Record that each service's changes up to its `until_ms` are logged, so that no sweep returns them again."""
         calls = [build_mark_logged_call(self._keys, name, until_ms[name], ids) for name, ids in changed_ids.items()]
         with suppress(RegistryUnavailableError):  # on failure, the next sweep retries
             await self._script_runner.run_skipping_corrupt_data(calls)

@@ -89,15 +89,16 @@ class _RedisChecker:
 
     async def check_functions(self) -> list[Finding]:
         errors = await self._call_functions(library_name())
-        # Both commands fail with ERR if the user may run them: the library is empty, and the name is unknown.
+        # These test only the permissions. Neither can succeed, because the library is empty and the name is unknown.
         load_reply, delete_reply = await self._execute(
             [self._function_command("LOAD", argument=""), self._function_command("DELETE", self._random_name)]
         )
         denial_findings = []
         if isinstance(load_reply, NoPermissionError):
             denial_findings.append(self._build_finding("load meshq's functions", {"FUNCTION LOAD": load_reply}))
-        # No ERR means that the functions are loaded (see lua/errors.lua), so FUNCTION LOAD is needed only to upgrade.
-        if not any(map(is_generic_error, errors.values())):
+        # meshq's functions never return the generic code ERR (lua/errors.lua), so it means that they are missing.
+        is_library_loaded = not any(map(is_generic_error, errors.values()))
+        if is_library_loaded:  # FUNCTION LOAD is then needed only to upgrade
             warnings = [finding._replace(status=CheckStatus.WARNING) for finding in denial_findings]
             return [self._build_finding("run meshq's functions", errors), *warnings]
         if denial_findings:
@@ -134,9 +135,10 @@ class _RedisChecker:
         key = self._store_key
         write_function = function_name("store/add_usage").replace(library_name(), prefix)
         get_function = function_name("store/get").replace(library_name(), prefix)
+        usage_ms = 60_000  # an arbitrary amount for the rate-limit bucket that `add_usage` writes
         return await self._collect_errors(
             [
-                RedisCommand(key, ("FCALL", write_function, 1, key, msgpack.packb([60_000]))),
+                RedisCommand(key, ("FCALL", write_function, 1, key, msgpack.packb([usage_ms]))),
                 RedisCommand(key, ("FCALL_RO", get_function, 1, key, msgpack.packb([]))),
                 RedisCommand(key, ("DEL", key)),
             ]

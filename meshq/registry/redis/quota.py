@@ -41,32 +41,45 @@ async def read_within_quota(
     """
 
     async def read_up_to(limits: Mapping[str, int]) -> dict[str, bytes | int]:
+        """Return each service's reply, or only its size if that exceeds the service's limit."""
         limited_calls = [calls[name]._replace(args=(*calls[name].args, limit)) for name, limit in limits.items()]
         replies = zip(limits, await scripts.run_skipping_corrupt_data(limited_calls), strict=True)
         return {name: reply for name, reply in replies if reply is not None}
 
     replies = await read_up_to({name: FIRST_READ_BYTES + _add_margin(held_bytes.get(name, 0)) for name in calls})
-    # A function whose reply exceeds its limit returns only the size.
     sizes = {name: reply if isinstance(reply, int) else len(reply) for name, reply in replies.items()}
-    used = Counter[str]()
-    for name, size in held_bytes.items():
-        used[get_tenant(name)] += size
-    for name in sorted(sizes, key=lambda name: sizes[name]):
-        growth = sizes[name] - (0 if name in incremental else held_bytes.get(name, 0))
-        if growth > 0 and used[get_tenant(name)] + growth > max_bytes:
-            del replies[name]
-            scripts.warn_once(
-                f"ignoring the registry data of {name}, because {get_tenant(name)} has more than {max_bytes} bytes of it"
-            )
-        else:
-            used[get_tenant(name)] += growth
+    for name in _find_services_over_quota(sizes, held_bytes, incremental, max_bytes):
+        del replies[name]
+        owner = _get_quota_owner(name)
+        scripts.warn_once(
+            f"ignoring the registry data of {name}, because {owner} has more than {max_bytes} bytes of it"
+        )
     second_round_limits = {name: _add_margin(size) for name, size in replies.items() if isinstance(size, int)}
     replies |= await read_up_to(second_round_limits)
     return {name: reply for name, reply in replies.items() if isinstance(reply, bytes)}
 
 
-def get_tenant(service: str) -> str:
-    """Describe the unit that has a quota."""
+def _find_services_over_quota(
+    reply_bytes: Mapping[str, int], held_bytes: Mapping[str, int], incremental: Container[str], max_bytes: int
+) -> list[str]:
+    """Charge the replies to their quotas, smallest first, and return the services whose replies do not fit."""
+    used_bytes = Counter[str]()
+    for service, size in held_bytes.items():
+        used_bytes[_get_quota_owner(service)] += size
+    over_quota = []
+    for service in sorted(reply_bytes, key=lambda name: reply_bytes[name]):
+        owner = _get_quota_owner(service)
+        replaced_bytes = 0 if service in incremental else held_bytes.get(service, 0)
+        size_change = reply_bytes[service] - replaced_bytes
+        if size_change > 0 and used_bytes[owner] + size_change > max_bytes:
+            over_quota.append(service)
+        else:
+            used_bytes[owner] += size_change
+    return over_quota
+
+
+def _get_quota_owner(service: str) -> str:
+    """Return the service's namespace, in the words of a log message, or the service itself if it has none."""
     namespace = get_namespace(service)
     return f"the namespace {namespace}" if namespace else service
 

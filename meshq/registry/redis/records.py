@@ -113,7 +113,7 @@ class InstanceEntry(NamedTuple):
     """A decoded instance, with flags that show whether its lease or pause has expired."""
 
     instance: Instance
-    is_expired: bool
+    awaits_eviction: bool
     """Whether the lease has expired but the instance has not been evicted."""
     has_unlogged_expiry: bool
     """Whether a lease or pause has expired, and the expiry is not in the change log yet."""
@@ -172,13 +172,18 @@ def version_sort_key(version: Version) -> str:
 
     A pre-release sorts before its release, because "!" and digits sort before "~". Numeric identifiers sort before
     alphanumeric ones, and by length first. The terminator "!" sorts before every character of an identifier, so a
-    version with fewer identifiers comes first.
+    version with fewer identifiers comes first. For example, the pre-release `rc.12` becomes `1rc!000212!!`.
     """
     padded_numbers = f"{version.major:010d}{version.minor:010d}{version.patch:010d}"
     if not version.prerelease:
         return padded_numbers + "~"
-    fields = (f"0{len(f):03d}{f}" if f.isdecimal() else f"1{f}" for f in version.prerelease)
-    return padded_numbers + "".join(f"{field}!" for field in fields) + "!"
+    identifiers = (f"0{len(text):03d}{text}" if text.isdecimal() else f"1{text}" for text in version.prerelease)
+    return padded_numbers + "".join(f"{identifier}!" for identifier in identifiers) + "!"
+
+
+class _ParsedField(Struct, frozen=True):
+    text: bytes
+    content: Any
 
 
 class RecordCache:
@@ -188,26 +193,26 @@ class RecordCache:
 
     Args:
         previous: The cache from the previous read, if any.
-        excluded_ids: For an incremental read, the instances being reread; all other entries are carried over. None for
+        reread_ids: For an incremental read, the instances being reread; all other entries are carried over. None for
             a full read, which carries over only the fields that are read again.
     """
 
-    def __init__(self, previous: "RecordCache | None", excluded_ids: Sequence[str] | None) -> None:
-        self._previous_entries: dict[bytes, tuple[bytes, Any]] = {} if previous is None else previous._entries
-        self._entries: dict[bytes, tuple[bytes, Any]] = {} if excluded_ids is None else self._previous_entries.copy()
-        for instance_id in excluded_ids or ():
+    def __init__(self, previous: "RecordCache | None", reread_ids: Sequence[str] | None) -> None:
+        self._previous_entries: dict[bytes, _ParsedField] = {} if previous is None else previous._entries
+        self._entries: dict[bytes, _ParsedField] = {} if reread_ids is None else self._previous_entries.copy()
+        for instance_id in reread_ids or ():
             for field in (instance_id.encode(), _metadata_field(instance_id.encode())):
                 self._entries.pop(field, None)
 
     def count_bytes(self) -> int:
-        return sum(len(field) + len(text) for field, (text, _) in self._entries.items())
+        return sum(len(field) + len(entry.text) for field, entry in self._entries.items())
 
     def get_or_parse(self, field: bytes, text: bytes, parse: Callable[[bytes], T]) -> T:
         entry = self._previous_entries.get(field)
-        if entry is None or entry[0] != text:
-            entry = text, parse(text)
+        if entry is None or entry.text != text:
+            entry = _ParsedField(text, parse(text))
         self._entries[field] = entry
-        content: T = entry[1]
+        content: T = entry.content
         return content
 
 
@@ -253,12 +258,12 @@ def decode_instance(
     instance = Instance(
         service=service,
         id=instance_id.decode(),
-        version=_parse_shared_version(record.version),
+        version=_parse_interned_version(record.version),
         majors=record.majors,
         state=state,
         address=record.address,
         metadata=metadata,
-        load=_share(InstanceLoad(in_flight, capacity)),
+        load=_intern(InstanceLoad(in_flight, capacity)),
         last_seen_ms=min(lease_expiry_ms - ttl, now_ms),
         generation=parse_int(generation),
         endpoints=record.endpoints,
@@ -289,18 +294,22 @@ def _metadata_field(instance_id: bytes) -> bytes:
 
 def _decode_instance_record(packed: bytes) -> _InstanceRecord:
     record = decode_record(packed, _InstanceRecord, max_bytes=MAX_INSTANCE_RECORD_BYTES)
-    # `_share` retains values beyond any quota, so it must not get a long tuple.
-    majors = _share(record.majors) if len(record.majors) == 1 else record.majors
+    # `_intern` retains values beyond any quota, so it must not get a long tuple.
+    majors = _intern(record.majors) if len(record.majors) == 1 else record.majors
     return replace(
-        record, version=_share(record.version), majors=majors, ttl=_share(record.ttl), workload=_share(record.workload)
+        record,
+        version=_intern(record.version),
+        majors=majors,
+        ttl=_intern(record.ttl),
+        workload=_intern(record.workload),
     )
 
 
-_parse_shared_version = lru_cache(maxsize=1024)(parse_version)
+_parse_interned_version = lru_cache(maxsize=1024)(parse_version)
 
 
 @lru_cache(maxsize=1024, typed=True)
-def _share(value: T) -> T:
+def _intern(value: T) -> T:
     """Return an equal object from an earlier call, if there is one. Many instances have the same values."""
     return value
 

@@ -42,7 +42,7 @@ from meshq.interfaces import (
     RegistryUnavailableError,
 )
 from meshq.registry.redis import records
-from meshq.registry.redis.change_log import ChangeLog, format_subject
+from meshq.registry.redis.change_log import NOTHING_DUE, ChangeLog, format_service_data_subject, format_subject
 from meshq.registry.redis.connection import RedisCommand, TlsContextFactory, connect
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.leases import LeaseSweeper
@@ -73,6 +73,8 @@ MAX_BROADCAST_BYTES = 2**20
 """The part of one stream read that is decoded. Every service can write to the stream of activations."""
 MAX_QUEUE_DEPTHS_BYTES = 2**20
 """The size up to which a report of queue depths is read. Another service may have written anything."""
+_MESSAGES_FIELD = b"topics"
+"""The field of a broadcast's stream entry that holds its messages, separated by spaces."""
 
 
 class _RegistrationKey(NamedTuple):
@@ -314,9 +316,10 @@ class RedisRegistry:
 
     async def _update_service(self, script: str, service: str, keys: list[str], *args: object) -> None:
         """Run a script that updates service-level data, and log the change and any expiry time that it returns."""
-        now, has_unlogged_change, *due_ms = await self._script_runner.run(f"service/{script}", keys, args)
+        now, has_unlogged_change, *optional_due_ms = await self._script_runner.run(f"service/{script}", keys, args)
         if has_unlogged_change:
-            await self._change_log.append_change(script, f"{service}/", *due_ms)
+            due_ms = optional_due_ms[0] if optional_due_ms else NOTHING_DUE
+            await self._change_log.append_change(script, format_service_data_subject(service), due_ms)
             await self._mark_change_logged(service, now)
 
     async def record_calls(self, caller: str, topics: Sequence[str]) -> None:
@@ -353,8 +356,14 @@ class RedisRegistry:
             for name in services
         }
         replies = await read_within_quota(self._script_runner, calls)
-        contents = (msgpack.unpackb(replies[name], raw=True) if name in replies else (0, ()) for name in services)
-        return [list(records.decode_subscriptions(stored_subscriptions, now)) for now, stored_subscriptions in contents]
+        subscriptions: list[list[SubscriptionRecord]] = []
+        for name in services:
+            if name in replies:
+                now_ms, fields_and_values = msgpack.unpackb(replies[name], raw=True)
+                subscriptions.append(list(records.decode_subscriptions(fields_and_values, now_ms)))
+            else:  # its data is invalid or exceeds the quota
+                subscriptions.append([])
+        return subscriptions
 
     async def remove_subscription(self, service: str, record: SubscriptionRecord) -> bool:
         reply = await self._update_subscriptions(service, removed_key=record.record_key)
@@ -367,7 +376,7 @@ class RedisRegistry:
         args = (removed_key, *reported)
         reply = _SubscriptionsReply._make(await self._script_runner.run("service/subscriptions", keys, args))
         if reply.has_unlogged_change:
-            await self._change_log.append_change("subscriptions", f"{service}/")
+            await self._change_log.append_change("subscriptions", format_service_data_subject(service))
             await self._mark_change_logged(service, reply.now_ms)
         return reply
 
@@ -381,6 +390,7 @@ class RedisRegistry:
 
     async def get_reports(self) -> Sequence[InstanceReport]:
         key = self._keys.service_list_key
+        # SRANDMEMBER serves as SMEMBERS with a limit.
         names = await self._script_runner.execute(RedisCommand(key, ("SRANDMEMBER", key, MAX_SERVICES)))
         services = sorted(self._script_runner.filter_valid_subjects(names, key))
         calls = {name: FunctionCall("service/reports", self._keys.service_keys(name), args=()) for name in services}
@@ -432,7 +442,7 @@ class RedisRegistry:
         max_entries = MAX_RETAINED_BROADCASTS[channel]
         trim_args = ("MAXLEN", "=" if max_entries < STREAM_NODE_ENTRIES else "~", max_entries)
         await self._script_runner.execute(
-            RedisCommand(key, ("XADD", key, *trim_args, "*", "topics", " ".join(messages)))
+            RedisCommand(key, ("XADD", key, *trim_args, "*", _MESSAGES_FIELD, " ".join(messages)))
         )
 
     async def read_broadcasts(self, channel: BroadcastChannel, after: str, timeout: float) -> tuple[str, Sequence[str]]:
@@ -448,7 +458,8 @@ class RedisRegistry:
             except UnreadableReplyError:
                 return NEW_ENTRIES_STREAM_ID, ()
             if entries:
-                return entries[-1][0].decode(), _extract_messages(entries)
+                last_entry_id, _ = entries[-1]
+                return last_entry_id.decode(), _extract_messages(entries)
             if clock() >= deadline:
                 return after, ()
 
@@ -461,5 +472,5 @@ class RedisRegistry:
 
 
 def _extract_messages(entries: Sequence[tuple[bytes, Mapping[bytes, bytes]]]) -> tuple[str, ...]:
-    joined_messages = b" ".join(fields.get(b"topics", b"") for _, fields in entries)[:MAX_BROADCAST_BYTES]
+    joined_messages = b" ".join(fields.get(_MESSAGES_FIELD, b"") for _, fields in entries)[:MAX_BROADCAST_BYTES]
     return tuple(dict.fromkeys(joined_messages.decode(errors="replace").split()))

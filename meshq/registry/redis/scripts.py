@@ -32,8 +32,7 @@ from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.url import RedisUrl
 
 log = logging.getLogger(__name__)
-PRELUDE_FILES = {"mesh": "common", "service": "common", "store": "common"}
-"""Maps each Lua script directory to the shared file that is prepended to its scripts."""
+SCRIPT_DIRECTORIES = ("mesh", "service", "store")
 READ_ONLY_FUNCTIONS = frozenset(
     (
         "service/snapshot",
@@ -104,14 +103,16 @@ def _read_error_prelude() -> str:
 
 
 def _read_sources() -> Iterator[tuple[str, str]]:
-    for group, prelude_name in PRELUDE_FILES.items():
-        folder = files(__package__) / "lua" / group
+    """Yield the name and the source code of each function, preceded by the common.lua of its directory."""
+    for directory in SCRIPT_DIRECTORIES:
+        folder = files(__package__) / "lua" / directory
         sources = {file.name.removesuffix(".lua"): file.read_text("utf-8") for file in folder.iterdir()}
-        prelude = sources.pop(prelude_name)
+        prelude = sources.pop("common")
         sources |= {name: build_job_prelude() + sources[name] for name in JOB_SCRIPTS if name in sources}
         sources |= {alias: sources[name] for alias, name in ALIASES.items() if name in sources}
         for name, source in sorted(sources.items()):
-            yield f"{group}/{name}", (prelude + source).replace("redis.call(", "checked_call(")
+            # `checked_call`, from lua/errors.lua, gives each error a code that identifies its cause.
+            yield f"{directory}/{name}", (prelude + source).replace("redis.call(", "checked_call(")
 
 
 async def call_functions(connection: RedisConnection, calls: Sequence[FunctionCall]) -> list[Any]:
@@ -121,16 +122,17 @@ async def call_functions(connection: RedisConnection, calls: Sequence[FunctionCa
     """
     commands = [_build_fcall(call) for call in calls]
     replies = await connection.execute(commands)
-    unexecuted_indexes = [n for n, reply in enumerate(replies) if is_generic_error(reply)]  # see lua/errors.lua
+    # No function returns the generic code ERR, so it means that the function did not run.
+    unexecuted_indexes = [index for index, reply in enumerate(replies) if is_generic_error(reply)]
     if not unexecuted_indexes:
         return replies
-    is_missing, can_load = await _check_library(connection, {commands[n].key for n in unexecuted_indexes})
+    is_missing, can_load = await _check_library(connection, {commands[index].key for index in unexecuted_indexes})
     if is_missing and can_load:
         await connection.execute_on_masters(("FUNCTION", "LOAD", build_library()))
     # Retry even if this process did not load the library: another process may just have loaded it.
-    retry_replies = await connection.execute([commands[n] for n in unexecuted_indexes])
-    for n, reply in zip(unexecuted_indexes, retry_replies, strict=True):
-        replies[n] = FunctionMissingError(str(reply)) if is_missing and is_generic_error(reply) else reply
+    retry_replies = await connection.execute([commands[index] for index in unexecuted_indexes])
+    for index, reply in zip(unexecuted_indexes, retry_replies, strict=True):
+        replies[index] = FunctionMissingError(str(reply)) if is_missing and is_generic_error(reply) else reply
     return replies
 
 
@@ -228,10 +230,10 @@ class ScriptRunner:
 
     async def _run_batch(self, calls: Sequence[FunctionCall]) -> list[Any]:
         replies = await call_functions(self.connection, calls)
-        for n, (call, reply) in enumerate(zip(calls, replies, strict=True)):
+        for index, (call, reply) in enumerate(zip(calls, replies, strict=True)):
             if is_data_error(reply):
                 self._warn_about_invalid_data(call.keys[0])
-                replies[n] = None
+                replies[index] = None
         return replies
 
     def filter_valid_subjects(self, subjects: Iterable[bytes], key: str) -> Iterator[str]:
@@ -268,7 +270,10 @@ class ScriptRunner:
         (reply,) = await self._run_with_timeout(
             block_ms / 1000 + CALL_TIMEOUT_SECONDS, self.connection.execute([command])
         )
-        return reply[0][1] if reply else []
+        if not reply:
+            return []
+        _stream_name, entries = reply[0]
+        return entries
 
     async def _run_with_timeout(self, timeout: float, operation: Awaitable[list[Any]]) -> list[Any]:
         try:

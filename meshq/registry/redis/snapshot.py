@@ -72,13 +72,13 @@ class ServiceSnapshot(NamedTuple):
     has_evictable_instance: bool
     created_at: bytes
     """When the first instance registered. A changed value means that the service's data was lost."""
-    lease_recovered_at_ms: int
+    expired_lease_renewed_ms: int
     """When an expired lease was last renewed, or 0 if never."""
     cache: records.RecordCache
     pauses: tuple[ServicePause, ...]
     size_bytes: int
     """The approximate size of the data in Redis, for the namespace's quota."""
-    is_current: bool = True
+    was_readable: bool = True
     """False if only the policy and the pauses could be read the last time."""
 
     @property
@@ -153,11 +153,11 @@ class ServiceDecoder:
             service=service,
             policy_entry=policy_entry,
             lease_count=len(reply.leases) // 2,
-            expired_lease_count=sum(entry.is_expired for entry in entries),
+            expired_lease_count=sum(entry.awaits_eviction for entry in entries),
             has_unlogged_expiry=any(entry.has_unlogged_expiry for entry in entries),
             has_evictable_instance=any(entry.is_evictable for entry in entries),
             created_at=service_data.get(b"created", b""),
-            lease_recovered_at_ms=_parse_lease_recovery_time(service_data.get(b"returned", b""), reply.now_ms),
+            expired_lease_renewed_ms=_parse_lease_recovery_time(service_data.get(b"returned", b""), reply.now_ms),
             cache=cache,
             pauses=pauses,
             size_bytes=size_bytes,
@@ -198,7 +198,7 @@ class ServiceDecoder:
             updated_at_ms = int(raw_time or b"0")
             if text:
                 policy, reason = cache.get_or_parse(b":policy", text, partial(records.decode_route_policy, name))
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:  # noqa: BLE001 - an invalid record must not hide the others
             updated_at_ms = 0
             policy = records.operators_only_policy(name)
             reason = repr(error)
@@ -216,7 +216,7 @@ class ServiceDecoder:
         for field, packed in sorted(fields.items()):
             try:
                 yield records.decode_service_pause(field, packed, now_ms)
-            except Exception as error:  # noqa: BLE001 - as above
+            except Exception as error:  # noqa: BLE001 - an invalid record must not hide the others
                 self._warn_unreadable(name, "pause", packed, error)
 
     def _decode_majors(
@@ -230,7 +230,7 @@ class ServiceDecoder:
                     current_version = records.decode_current_version(text)
                 elif field.isdigit():
                     majors[parse_major(field.decode())] = parse_version(text.decode())
-            except Exception as error:  # noqa: BLE001 - as above
+            except Exception as error:  # noqa: BLE001 - an invalid record must not hide the others
                 record_name = "current version" if field == b"current" else f"major version {field.decode()}"
                 self._warn_unreadable(name, record_name, text, error)
         return dict(sorted(majors.items())), current_version
@@ -431,26 +431,28 @@ class SnapshotReader:
             name: self._decoder.decode(name, reply, previous_services.get(name), ids_by_service[name])
             for name, reply in replies.items()
         }
-        unread = [name for name in ids_by_service if name not in replies]
-        services |= await self._read_policies_only(unread, previous_services)
+        unreadable_services = [name for name in ids_by_service if name not in replies]
+        services |= await self._read_policies_only(unreadable_services, previous_services)
         return state, services
 
     async def _read_policies_only(
-        self, unread: Sequence[str], previous_services: Mapping[str, ServiceSnapshot]
+        self, unreadable_services: Sequence[str], previous_services: Mapping[str, ServiceSnapshot]
     ) -> dict[str, ServiceSnapshot]:
         """Update the policies and pauses of the services whose own data is invalid or exceeds the quota.
 
         A service must not be able to lift its own route policy, or another's, by making the data unreadable.
         """
         services = {}
-        policy_replies = await self._script_runner.run_skipping_corrupt_data(list(map(self._build_policy_call, unread)))
-        for name, reply in zip(unread, policy_replies, strict=True):
+        policy_replies = await self._script_runner.run_skipping_corrupt_data(
+            list(map(self._build_policy_call, unreadable_services))
+        )
+        for name, reply in zip(unreadable_services, policy_replies, strict=True):
             entry = previous_services.get(name)
             if reply is not None:
                 new = self._decoder.decode(name, reply, previous_snapshot=None, instance_ids=None)
                 entry = (entry or new)._replace(policy_entry=new.policy_entry, pauses=new.pauses)
             if entry is not None:
-                services[name] = entry._replace(is_current=False)
+                services[name] = entry._replace(was_readable=False)
         return services
 
     def _build_policy_call(self, name: str) -> FunctionCall:
@@ -475,7 +477,7 @@ def _group_by_service(
     ids_by_service: dict[str, list[str] | None] = {}
     for subject in subjects:
         name, separator, instance_id = subject.partition("/")
-        if not separator or name not in known_services or not known_services[name].is_current:
+        if not separator or name not in known_services or not known_services[name].was_readable:
             ids_by_service[name] = None
             continue
         instance_ids = ids_by_service.setdefault(name, [])
@@ -493,17 +495,17 @@ def _is_sweep_needed(state: MeshState, services: Mapping[str, ServiceSnapshot], 
     """
     if not state.lists_all_services:
         return False
-    self_preservation = should_self_preserve(
+    are_too_many_expired = should_self_preserve(
         sum(entry.lease_count for entry in services.values()),
         sum(entry.expired_lease_count for entry in services.values()),
     )
     has_evictable_instance = any(entry.has_evictable_instance for entry in services.values())
     is_in_grace_period = any(
-        entry.lease_recovered_at_ms + grace_period_ms > state.now_ms
+        entry.expired_lease_renewed_ms + grace_period_ms > state.now_ms
         for entry in services.values()
-        if entry.lease_recovered_at_ms
+        if entry.expired_lease_renewed_ms
     )
-    self_preservation = self_preservation or (is_in_grace_period and has_evictable_instance)
+    self_preservation = are_too_many_expired or (is_in_grace_period and has_evictable_instance)
     return (
         self_preservation is not state.self_preservation
         or any(entry.has_unlogged_expiry for entry in services.values())
@@ -521,12 +523,14 @@ def _has_lost_data(
 
     In an incremental read, a missing creation time is attributed to retirement instead.
     """
-    creation_times = (
-        (previous_services[name].created_at, entry.created_at)
-        for name, entry in current_services.items()
-        if name in previous_services
-    )
-    return any(old and new != old and (new or is_full_read) for old, new in creation_times)
+    for name, current in current_services.items():
+        previous = previous_services.get(name)
+        if previous is None or not previous.created_at:
+            continue
+        is_retired = not current.created_at and not is_full_read
+        if current.created_at != previous.created_at and not is_retired:
+            return True
+    return False
 
 
 def _update_snapshot(previous: Snapshot, state: MeshState, services: Mapping[str, ServiceSnapshot]) -> Snapshot:

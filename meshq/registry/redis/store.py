@@ -67,6 +67,8 @@ LARGE_VALUE_TIMEOUT_FACTOR = 10
 """Multiplier applied to the timeout for the transfer of a large response."""
 LARGE_RESPONSE_REF_PREFIX = b"@"
 """Marks a stored value as a reference to a large response. Inline responses start with a hex digit instead."""
+_STATUS_ONLY = b""
+"""The payload with which only the status of a response or result is stored."""
 _NO_SIZE_LIMIT = 0
 BYTES_QUOTA_KIND = "bytes"
 PENDING_QUOTA_KIND = "pending"
@@ -169,27 +171,33 @@ class RedisStore:
         if is_storable(response):
             space = _Reservation(kind=BYTES_QUOTA_KIND, amount=len(response), ttl_seconds=ttl_seconds, limit=quota)
             granted = await self._reserve_quota([space], key.service)
-        payload = response if granted else b""  # without a payload, only the status is stored
+        payload = response if granted else _STATUS_ONLY
         response_id = ""
         if len(payload) > LARGE_RESPONSE_BYTES:
             response_id = uuid4().hex
-            try:
-                (is_written,) = await self._call_for_large_value(
-                    "put", key.service, [self._response_key(key, response_id)], (payload, _to_ms(ttl_seconds))
-                )
-                payload = b"%b%d:%b" % (LARGE_RESPONSE_REF_PREFIX, status, response_id.encode()) if is_written else b""
-            except StoreUnavailableError as error:
-                # Complete the key anyway; otherwise a duplicate request would be processed again.
-                logger.warning(
-                    "failed to store a response of %d bytes: %s; storing only its status", len(payload), error
-                )
-                payload = b""
+            payload = await self._write_large_response(key, response_id, response, status, ttl_seconds)
         args = (key.digest, key.is_scoped_by_digest, owner, status, payload, _to_ms(ttl_seconds))
         (is_stored,) = await self._batcher.call("complete_key", key.service, self._idempotency_keys(key), args)
-        if not (is_stored and payload):
+        if not is_stored or payload == _STATUS_ONLY:
             self._release_quota(granted, key.service)
-            if response_id:  # the large response is unreferenced, so expire it immediately
+            if response_id:  # the large response is unreferenced, so overwrite it with a TTL of 1 ms
                 self._batcher.call_nowait("put", key.service, [self._response_key(key, response_id)], (b"", 1))
+
+    async def _write_large_response(
+        self, key: IdempotencyKey, response_id: str, response: bytes, status: int, ttl_seconds: float
+    ) -> bytes:
+        """Store a response under a Redis key of its own. Return the reference to it, or `_STATUS_ONLY` on failure."""
+        try:
+            (is_written,) = await self._call_for_large_value(
+                "put", key.service, [self._response_key(key, response_id)], (response, _to_ms(ttl_seconds))
+            )
+        except StoreUnavailableError as error:
+            # The key must be completed anyway; otherwise a duplicate request would be processed again.
+            logger.warning("failed to store a response of %d bytes: %s; storing only its status", len(response), error)
+            return _STATUS_ONLY
+        if not is_written:
+            return _STATUS_ONLY
+        return b"%b%d:%b" % (LARGE_RESPONSE_REF_PREFIX, status, response_id.encode())
 
     async def _read_large_response(self, key: IdempotencyKey, reference: bytes) -> IdempotencyClaim:
         status, _, response_id = reference.removeprefix(LARGE_RESPONSE_REF_PREFIX).decode().partition(":")
@@ -249,7 +257,7 @@ class RedisStore:
             kind=TOMBSTONE_QUOTA_KIND, amount=1, ttl_seconds=tombstone_ttl, limit=retention.max_tombstones
         )
         granted = await self._reserve_quota([tombstone, space] if is_storable(result) else [tombstone], caller)
-        payload = result if space in granted else b""
+        payload = result if space in granted else _STATUS_ONLY
         if quota_factor and not payload:  # with a `quota_factor`, storing only the status is not acceptable
             self._release_quota(granted, caller)
             raise StoreFullError(QUOTA_MESSAGE)
@@ -262,9 +270,11 @@ class RedisStore:
             int(is_completed(status)),
         )
         call = self._call_for_large_value if len(payload) > LARGE_RESPONSE_BYTES else self._batcher.call
-        ((outcome, pending_ms),) = await call("put_result", caller, self._request_keys(caller, message_id), args)
-        if pending_ms > 0:  # the remaining TTL of the pending job's record, which the result has replaced
-            pending = _Reservation(kind=PENDING_QUOTA_KIND, amount=1, ttl_seconds=pending_ms / 1000)
+        ((outcome, pending_record_ttl_ms),) = await call(
+            "put_result", caller, self._request_keys(caller, message_id), args
+        )
+        if pending_record_ttl_ms > 0:  # the result has replaced the record of a pending job
+            pending = _Reservation(kind=PENDING_QUOTA_KIND, amount=1, ttl_seconds=pending_record_ttl_ms / 1000)
             self._release_quota([pending], caller)
         if outcome != b"stored":
             self._release_quota(granted, caller)
@@ -279,7 +289,7 @@ class RedisStore:
         if not record:
             return None
         callee, status, is_expired, result = record
-        is_pending = status is False
+        is_pending = status is False  # Lua's value for a missing field
         if is_expired or result or is_pending:
             return RequestRecord(result or None, callee.decode(), expired=is_expired)
         return RequestRecord(result=None, callee=callee.decode(), status=status)
