@@ -31,7 +31,7 @@ QUIET_SECONDS = 0.9 * SWEEP_INTERVAL_SECONDS
 """Queues must be empty in two sweeps this far apart, because one sweep misses messages in flight or between retries."""
 QUIET_RECORD_TTL_SECONDS = 7 * 86400.0
 _NOT_EMPTY = 0
-"""Stored in place of the time since which queues have been empty. The store calls any such number an offset."""
+"""Stored in place of the time since which queues have been empty. `Store.put_offset` stores any named integer."""
 
 
 class _BlobGroup(NamedTuple):
@@ -74,7 +74,7 @@ class BlobSweeper:
             await asyncio.sleep(SWEEP_INTERVAL_SECONDS)
 
     async def _sweep(self) -> None:
-        is_unused: dict[_BlobGroup, bool] = {}
+        is_quiet_by_group: dict[_BlobGroup, bool] = {}
         deleted_count = 0
         kept_count = 0
         async for info in self.blob_store.list(self.service):
@@ -83,9 +83,9 @@ class BlobSweeper:
             if age < self.retention or key.kind not in tuple(BlobKind):
                 continue
             group = _BlobGroup(key.kind, key.recipient, may_be_delayed=age < DEFAULT_RETENTION_SECONDS)
-            if group not in is_unused:
-                is_unused[group] = await self._record_and_check_quiet(group)
-            if is_unused[group]:
+            if group not in is_quiet_by_group:
+                is_quiet_by_group[group] = await self._record_and_check_quiet(group)
+            if is_quiet_by_group[group]:
                 await self.blob_store.delete(info.key)
                 deleted_count += 1
             else:
@@ -97,12 +97,14 @@ class BlobSweeper:
         """Record since when the group's queues have been empty, and return whether that is `QUIET_SECONDS` or more."""
         name = f"sweep:meshq.{self.service}.{group.kind}.{group.recipient}.{group.may_be_delayed:d}"
         now = self.clock.mesh_ms() // 1000
-        is_empty = await self._are_queues_empty(group)
-        empty_since = _NOT_EMPTY
-        if is_empty:
-            empty_since = await self.store.get_offset(name) or now
+        if not await self._are_queues_empty(group):
+            await self.store.put_offset(name, _NOT_EMPTY, QUIET_RECORD_TTL_SECONDS)
+            return False
+        empty_since = await self.store.get_offset(name)
+        if empty_since is None or empty_since == _NOT_EMPTY:
+            empty_since = now
         await self.store.put_offset(name, empty_since, QUIET_RECORD_TTL_SECONDS)
-        return is_empty and now - empty_since >= QUIET_SECONDS
+        return now - empty_since >= QUIET_SECONDS
 
     async def _are_queues_empty(self, group: _BlobGroup) -> bool:
         kind, recipient, may_be_delayed = group

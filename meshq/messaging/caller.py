@@ -24,7 +24,7 @@ from meshq.core.traffic.routing import NoInstanceProblem, Route, RouteTable, add
 from meshq.core.traffic.sinks import ExternalWorker
 from meshq.messaging.calls.client import CallWithdrawnError, RequestReplyClient
 from meshq.messaging.message import OutboundCall, SendCall, build_job_request
-from meshq.messaging.mirror import send_copy
+from meshq.messaging.mirror import send_mirrored_call
 from meshq.messaging.route_lookup import RouteLookup
 from meshq.messaging.sender import Sender
 from meshq.runtime.tasks import BackgroundTasks
@@ -32,7 +32,7 @@ from meshq.runtime.tasks import BackgroundTasks
 logger = logging.getLogger(__name__)
 
 
-class _Client:
+class _HttpClient:
     """Connects the callbacks of an HTTP server to the task of one call."""
 
     def __init__(self, on_response: Callable[[HttpResponse], None]) -> None:
@@ -68,17 +68,17 @@ class Caller:
     def __init__(
         self,
         sender: Sender,
-        client: RequestReplyClient,
+        request_reply_client: RequestReplyClient,
         send: SendCall,
         tasks: BackgroundTasks,
         workers: Iterable[ExternalWorker] = (),
     ) -> None:
         self.sender = sender
-        self.request_reply_client = client
+        self.request_reply_client = request_reply_client
         self._send = send
         self._tasks = tasks
         self._routes = RouteTable(sender.service, workers, sender.instance)
-        self._route_lookup = RouteLookup(sender, client, tasks, self._routes)
+        self._route_lookup = RouteLookup(sender, request_reply_client, tasks, self._routes)
 
     def call(self, call: Call, on_response: Callable[[HttpResponse], None]) -> Callable[[], None]:
         """Send a call, and pass its response to `on_response` later.
@@ -87,7 +87,7 @@ class Caller:
             A function to call if the client disconnects. `on_response` is then not called. A job is still delivered,
             and a request-reply call is cancelled.
         """
-        client = _Client(on_response)
+        client = _HttpClient(on_response)
         if self.sender.snapshots.snapshot is EMPTY_SNAPSHOT and self._routes.needs_lookup(call.address):
             task = self._tasks.start(self._start_after_lookup(call, client), "send a call")
         else:
@@ -103,7 +103,7 @@ class Caller:
             CallWithdrawnError: The call has left the mesh.
         """
         responses: list[HttpResponse] = []
-        await self._start(call, _Client(responses.append))
+        await self._start(call, _HttpClient(responses.append))
         if not responses:  # `_finish` has absorbed a cancellation
             raise asyncio.CancelledError
         return responses[0]
@@ -127,19 +127,23 @@ class Caller:
             return
         call = replace(call, durable=None, deadline_ms=None)
         # There is no original message, and the copy gets an ID of its own.
-        send_copy(self.sender, OutboundCall(id="", call=call, route=route, started_at=0.0, mirror_topic=route.topic))
+        send_mirrored_call(
+            self.sender, OutboundCall(id="", call=call, route=route, started_at=0.0, mirror_topic=route.topic)
+        )
 
-    async def _start_after_lookup(self, call: Call, client: _Client) -> None:
+    async def _start_after_lookup(self, call: Call, client: _HttpClient) -> None:
         problem = await self._route_lookup.look_up(call.address.service)
         if self.sender.snapshots.snapshot is not EMPTY_SNAPSHOT:  # the registry has responded in the meantime
             problem = None
         if client.is_connected:
             await self._start(call, client, problem)
 
-    def _start(self, call: Call, client: _Client, lookup_problem: Problem | None = None) -> Coroutine[Any, Any, None]:
+    def _start(
+        self, call: Call, client: _HttpClient, lookup_problem: Problem | None = None
+    ) -> Coroutine[Any, Any, None]:
         """Route and send a call now, and return the coroutine that passes its outcome to the client."""
         sender = self.sender
-        random_bytes = sender.random_bytes(16)
+        random_bytes = sender.random_bytes(16)  # for the ID, and for the random choices of routing and mirroring
         now = sender.clock.monotonic()
         route = lookup_problem or self._routes.find(call, sender.snapshots.snapshot, random_bytes)
         if call.durable is not None and isinstance(route, Route) and route.worker is None:
@@ -175,14 +179,15 @@ class Caller:
         caller = self.sender.service
         callee = call.address.service
         secret = self.sender.broker.secret
-        proof = self.sender.random_bytes(16).hex()
+        random_token = self.sender.random_bytes(16).hex()
+        proof = random_token
         submission = ""
         # A shared ID depends on the body's hash, which is not known yet for a streamed body.
         if call.stream is None and call.idempotency_key is not None:
             unidentified = OutboundCall(id="", call=call, route=route, started_at=0.0)
             request = build_job_request(unidentified, job, caller, now_ms=0)
             if should_deduplicate(request):
-                submission = proof
+                submission = random_token
                 proof = derive_job_proof(secret, request, route.topic)
         job_id = make_call_id(secret, make_nonce(proof, caller, callee), callee, job.callback)
         return _CallIdentity(job_id, proof, submission)
@@ -191,7 +196,7 @@ class Caller:
         self,
         call: Call,
         call_id: str,
-        client: _Client,
+        client: _HttpClient,
         *,
         started_at: float,
         outcome: Awaitable[HttpResponse] | Problem,

@@ -19,6 +19,8 @@ UNVERIFIED_CALLER_KEY = "?"
 Once the broker has denied permission to reply to `MAX_REPLY_DENIALS` services, a denial is cached under this key too.
 Unauthenticated callers then get no replies, because they can claim a different service name in every request.
 """
+_DEFAULT_EXCHANGE = ""
+_WHOLE_EXCHANGE_SCOPE = ""
 
 
 class _Denial(NamedTuple):
@@ -29,16 +31,14 @@ class _Denial(NamedTuple):
 class DenialCache:
     """Caches the destinations for which the broker denied permission to publish.
 
-    Each denial closes a channel that other messages share, so a denied destination is not retried for a while.
+    Each denial closes a channel that other messages share, so a denied destination is not retried for
+    `DENIAL_TTL_SECONDS`, or `REPLY_DENIAL_TTL_SECONDS` in the case of a reply.
     """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._denials: dict[tuple[str, str], _Denial] = {}
-        """Maps (exchange, permission scope) to its denial.
-
-        The scope is the result of `_permission_scope`. An empty scope covers the whole exchange.
-        """
+        """By exchange and `_permission_scope`."""
 
     def add(self, exchange: str, routing_key: str, reason: str) -> Problem:
         """Cache that the broker denied permission to publish, and return the error to report to callers.
@@ -48,7 +48,7 @@ class DenialCache:
         now = self._clock.monotonic()
         problem = Problem(Code.DENIED, reason)
         self._denials = {denied_key: denial for denied_key, denial in self._denials.items() if denial.expires_at > now}
-        is_reply = exchange in (REPLIES_EXCHANGE, "")  # external clients get their replies through the default exchange
+        is_reply = exchange in (REPLIES_EXCHANGE, _DEFAULT_EXCHANGE)  # the latter for replies to external clients
         ttl_seconds = REPLY_DENIAL_TTL_SECONDS if is_reply else DENIAL_TTL_SECONDS
         denial = _Denial(problem, expires_at=now + ttl_seconds)
         self._denials[exchange, _permission_scope(exchange, routing_key)] = denial
@@ -63,7 +63,7 @@ class DenialCache:
         if not self._denials:
             return None
         now = self._clock.monotonic()
-        for scope in ("", _permission_scope(exchange, routing_key)):
+        for scope in (_WHOLE_EXCHANGE_SCOPE, _permission_scope(exchange, routing_key)):
             denial = self._denials.get((exchange, scope))
             if denial is not None and denial.expires_at > now:
                 return denial.problem

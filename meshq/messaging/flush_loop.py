@@ -24,18 +24,18 @@ class FlushLoop:
         self._buffer = buffer
         self._flush = flush
         self._interval_seconds = interval_seconds
-        self._is_running = False
+        self._may_start = True
         self._tasks = BackgroundTasks()
 
     def wake(self) -> None:
         """Start the loop unless it is running. Call this after adding an item to the buffer."""
-        if not self._is_running:
-            self._is_running = True
+        if self._may_start:
+            self._may_start = False
             self._tasks.start(self._run(), self._name)
 
     async def close(self) -> None:
         """Stop the loop and flush once more."""
-        self._is_running = True  # prevents a new task from starting
+        self._may_start = False
         await self._tasks.close()
         await self._flush()
 
@@ -45,4 +45,4 @@ class FlushLoop:
                 succeeded = await self._flush()
                 await asyncio.sleep(self._interval_seconds if succeeded else FLUSH_RETRY_SECONDS)
         finally:
-            self._is_running = False
+            self._may_start = True

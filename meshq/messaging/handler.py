@@ -24,7 +24,8 @@ Layer = Callable[[Handler[MessageT, ResultT], MessageT], Awaitable[ResultT]]
 
 def stack(*layers: Layer[MessageT, ResultT] | None, to: Handler[MessageT, ResultT]) -> Handler[MessageT, ResultT]:
     """Return a handler that passes a message through `layers`, in order, to `to`. None stands for a disabled layer."""
+    handler = to
     for layer in reversed(layers):
         if layer is not None:
-            to = partial(layer, to)
-    return to
+            handler = partial(layer, handler)
+    return handler

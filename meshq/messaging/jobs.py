@@ -37,6 +37,9 @@ FLUSH_INTERVAL_SECONDS = 0.1
 CANCELLATION_CHECK_SECONDS = 0.5
 """How often an instance asks the store whether a job that it holds was cancelled."""
 
+_History = tuple[str, str]
+"""Identifies a history: the called service and the caller."""
+
 
 class JobWriter:
     """Writes job updates to the store in batches, so that no message waits for the history.
@@ -46,10 +49,10 @@ class JobWriter:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._unwritten: defaultdict[tuple[str, str], dict[str, Accept | Report]] = defaultdict(dict)
-        """Maps (service, caller) to the updates by job ID."""
-        self._lost_until_ms: dict[tuple[str, str], int] = {}
-        """For each history, the creation time of the newest job whose update was dropped, until the store has it."""
+        self._unwritten: defaultdict[_History, dict[str, Accept | Report]] = defaultdict(dict)
+        """The queued updates of each history, by job ID."""
+        self._lost_until_ms: dict[_History, int] = {}
+        """For each history, the creation time of the newest job whose update was dropped, until the gap is stored."""
         self._flush_loop = FlushLoop("write the job history", self._unwritten, self._flush, FLUSH_INTERVAL_SECONDS)
 
     async def close(self) -> None:
@@ -96,21 +99,21 @@ class JobWriter:
         """
         # A job's queued update is older than its claim or report, so it must reach the store first.
         job_ids = [job_id for job_id, update in updates.items() if isinstance(update, Claim | Report)]
-        await self.write_earlier(service, caller, job_ids)
+        await self.write_queued(service, caller, job_ids)
         return await self._store.update_jobs(service, caller, updates)
 
-    async def write_earlier(self, service: str, caller: str, job_ids: list[str]) -> None:
+    async def write_queued(self, service: str, caller: str, job_ids: list[str]) -> None:
         """Write the queued updates of these jobs now. Raises `StoreUnavailableError`."""
         unwritten = self._unwritten.get((service, caller), {})
-        if earlier_ids := [job_id for job_id in job_ids if job_id in unwritten]:
-            await self._write((service, caller), earlier_ids)
+        if queued_ids := [job_id for job_id in job_ids if job_id in unwritten]:
+            await self._write((service, caller), queued_ids)
 
     async def _flush(self) -> bool:
         """Write the updates that are waiting now. Return False if any history could not be written."""
         successes = [await self._flush_history(history) for history in list(self._unwritten)]
         return all(successes)
 
-    async def _flush_history(self, history: tuple[str, str]) -> bool:
+    async def _flush_history(self, history: _History) -> bool:
         job_ids = list(self._unwritten[history])
         try:
             for start in range(0, len(job_ids), MAX_UPDATES_PER_WRITE):
@@ -122,7 +125,7 @@ class JobWriter:
             del self._unwritten[history]
         return True
 
-    async def _write(self, history: tuple[str, str], job_ids: list[str]) -> None:
+    async def _write(self, history: _History, job_ids: list[str]) -> None:
         updates = self._unwritten[history]
         lost_until_ms = self._lost_until_ms.get(history, 0)
         batch = {job_id: updates[job_id] for job_id in job_ids if job_id in updates}
@@ -136,7 +139,7 @@ class JobWriter:
                 del updates[job_id]
 
 
-def _split(updates: Mapping[str, JobUpdate]) -> Iterable[Mapping[str, JobUpdate]]:
+def _split_into_batches(updates: Mapping[str, JobUpdate]) -> Iterable[Mapping[str, JobUpdate]]:
     items = iter(updates.items())
     while batch := dict(islice(items, MAX_UPDATES_PER_WRITE)):
         yield batch
@@ -179,7 +182,7 @@ async def cancel_job(store: Store, service: str, caller: str, job_id: str, cance
 
 
 async def cancel_children(
-    store: Store, service: str, parent_id: str, known: Iterable[tuple[str, str]], now_ms: int
+    store: Store, service: str, parent_id: str, recent_children: Iterable[tuple[str, str]], now_ms: int
 ) -> None:
     """Cancel the unfinished jobs that `service` has sent as children of one job.
 
@@ -187,14 +190,14 @@ async def cancel_children(
         store: The store.
         service: The service that has run the parent.
         parent_id: The parent's ID.
-        known: The called service and the ID of children that the history may not have yet.
+        recent_children: The called service and the ID of children that the history may not have yet.
         now_ms: The mesh time.
 
     Raises:
         StoreUnavailableError: The store is unavailable.
     """
     query = JobQuery(states=UNFINISHED_STATES, caller=service, parent=parent_id, limit=RetentionLimits().max_jobs)
-    known_children = [JobRef(id=job_id, service=callee, caller=service) for callee, job_id in known]
+    known_children = [JobRef(id=job_id, service=callee, caller=service) for callee, job_id in recent_children]
     await cancel_jobs(store, known_children, CANCELLED_BY_CALLER)
     children = (await store.list_jobs(query, now_ms)).jobs  # including those of earlier attempts
     await cancel_jobs(store, children, CANCELLED_BY_CALLER)
@@ -202,11 +205,11 @@ async def cancel_children(
 
 async def cancel_jobs(store: Store, jobs: Iterable[Job | JobRef], cancelled_by: str) -> None:
     """Cancel jobs in batches, like `cancel_job`."""
-    updates: defaultdict[tuple[str, str], dict[str, JobUpdate]] = defaultdict(dict)
+    updates: defaultdict[_History, dict[str, JobUpdate]] = defaultdict(dict)
     for job in jobs:
         updates[job.service, job.caller][job.id] = Cancel(cancelled_by=cancelled_by)
     for (service, caller), history_updates in updates.items():
-        for batch in _split(history_updates):
+        for batch in _split_into_batches(history_updates):
             await store.update_jobs(service, caller, batch)
 
 
@@ -235,10 +238,12 @@ async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> 
                 path=get_job_path(call.target),
             )
     for caller, caller_updates in updates.items():
-        for batch in _split(caller_updates):
+        for batch in _split_into_batches(caller_updates):
             # A job that is not returned has already succeeded: its message was a duplicate.
-            job_ids = await store.update_jobs(callee, caller, batch)
-            await asyncio.gather(*(_put_cancelled_result(store, caller, callee, job_id) for job_id in job_ids))
+            cancelled_records = await store.update_jobs(callee, caller, batch)
+            await asyncio.gather(
+                *(_put_cancelled_result(store, caller, callee, job_id) for job_id in cancelled_records)
+            )
 
 
 async def _put_cancelled_result(store: Store, caller: str, callee: str, job_id: str) -> None:

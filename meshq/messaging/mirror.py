@@ -30,13 +30,14 @@ from meshq.runtime.tasks import BackgroundTasks
 
 
 def mirror_call(sender: Sender, inner: SendCall, message: OutboundCall) -> Awaitable[HttpResponse]:
+    """Pass a call to `inner`, the next handler, and then mirror it if it has a `mirror_topic`."""
     response = inner(message)
     if message.mirror_topic:
-        send_copy(sender, message)
+        send_mirrored_call(sender, message)
     return response
 
 
-def send_copy(sender: Sender, message: OutboundCall) -> None:
+def send_mirrored_call(sender: Sender, message: OutboundCall) -> None:
     """Send a copy of a request-reply call to its `mirror_topic`, after the batch that contains the original."""
     call = message.call
     now_ms = sender.clock.mesh_ms()
@@ -44,7 +45,7 @@ def send_copy(sender: Sender, message: OutboundCall) -> None:
     is_expired = call.deadline_ms is not None and call.deadline_ms <= now_ms
     # A stream can be read only once.
     if call.stream is not None or is_expired or sender.check_destination(call.address.service, destination):
-        _count(sender, is_sent=False)
+        _count_outcome(sender, is_sent=False)
         return
     timeout_ms = get_timeout_ms(message, now_ms)
     request = build_call_request(message, sender.service, now_ms, timeout_ms, number=0)
@@ -58,15 +59,15 @@ def send_copy(sender: Sender, message: OutboundCall) -> None:
         expiration_ms=timeout_ms,
         priority=call.priority,
     )
-    asyncio.get_running_loop().call_soon(lambda: _count(sender, is_sent=sender.broker.send(publication)))
+    asyncio.get_running_loop().call_soon(lambda: _count_outcome(sender, is_sent=sender.broker.send(publication)))
 
 
 class MirrorJob:
     """A layer that sends a copy of an accepted job to its `mirror_topic`, with the same delay."""
 
-    def __init__(self, sender: Sender, queues: RequireQueue, tasks: BackgroundTasks) -> None:
+    def __init__(self, sender: Sender, queue_lookup: RequireQueue, tasks: BackgroundTasks) -> None:
         self._sender = sender
-        self._queues = queues
+        self._queue_lookup = queue_lookup
         self._tasks = tasks
 
     def __call__(self, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
@@ -75,20 +76,20 @@ class MirrorJob:
     async def _send_and_copy(self, inner: SendDurable, message: DurableMessage) -> Acceptance:
         acceptance = await inner(message)
         if acceptance is not Acceptance.UNROUTABLE:
-            self._tasks.start(self._copy(message), "mirror a job")
+            self._tasks.start(self._send_copy(message), "mirror a job")
         return acceptance
 
-    async def _copy(self, message: DurableMessage) -> None:
+    async def _send_copy(self, message: DurableMessage) -> None:
         sender = self._sender
         topic = message.mirror_topic
         delay = message.request.durable.delay_seconds
         copy = build_mirror_request(message.request, sender.random_bytes(16).hex())
         destination = work_destination(topic, copy.key, delay)
         can_send = sender.check_destination(message.service, destination) is None
-        if can_send and delay:
-            can_send = await self._queues.exists(topic, copy.key)
+        if can_send and delay:  # the broker confirms a delayed job even if its final queue is missing
+            can_send = await self._queue_lookup.exists(topic, copy.key)
         if not can_send:
-            _count(sender, is_sent=False)
+            _count_outcome(sender, is_sent=False)
             return
         publication = Publication(
             exchange=destination.exchange,
@@ -99,10 +100,10 @@ class MirrorJob:
             priority=message.priority,
         )
         outcome = await sender.publisher.publish_once(publication)
-        _count(sender, is_sent=outcome is PublishOutcome.CONFIRMED)
+        _count_outcome(sender, is_sent=outcome is PublishOutcome.CONFIRMED)
 
 
-def _count(sender: Sender, is_sent: bool) -> None:
+def _count_outcome(sender: Sender, is_sent: bool) -> None:
     sender.metrics.count("mirrored" if is_sent else "mirror_dropped")
 
 

@@ -29,7 +29,10 @@ class RetryWindow(NamedTuple):
     """Which outcomes of publishing are retried, for how long, and with which exponential backoff."""
 
     seconds: Mapping[PublishOutcome, float]
-    """The time from the first attempt, or for UNAVAILABLE from the start of the outage. Other outcomes are final."""
+    """For how long each outcome is retried. An outcome that is not listed is final.
+
+    The time counts from the first attempt, or for UNAVAILABLE from the start of the outage.
+    """
     min_backoff_seconds: float = 0.1
     max_backoff_seconds: float = 1.0
 
@@ -98,7 +101,9 @@ class Publisher:
             if outcome is PublishOutcome.UNAVAILABLE and self._unavailable_since is not None:
                 window_start = self._unavailable_since
             retry_until = max(retry_until, window_start + retry.seconds[outcome])
-            if not await self._back_off(outcome, retry, retry_count, retry_until - self._clock.monotonic()):
+            remaining_seconds = retry_until - self._clock.monotonic()
+            may_retry = await self._back_off(outcome, retry, retry_count, remaining_seconds)
+            if not may_retry:
                 break
             retry_count += 1
             outcome = await self.publish_once(publication, on_confirm)
@@ -115,7 +120,8 @@ class Publisher:
             return False
         if outcome is PublishOutcome.FULL:
             waiters = self._waiting_for_capacity
-            seconds = backoff_seconds(retry_count if waiters else 0, MIN_FULL_BACKOFF_SECONDS, MAX_FULL_BACKOFF_SECONDS)
+            exponent = retry_count if waiters else 0  # a message that waits alone keeps the shortest backoff
+            seconds = backoff_seconds(exponent, MIN_FULL_BACKOFF_SECONDS, MAX_FULL_BACKOFF_SECONDS)
         else:
             waiters = self._waiting_for_retry
             seconds = backoff_seconds(retry_count, retry.min_backoff_seconds, retry.max_backoff_seconds)

@@ -4,7 +4,7 @@ Since RabbitMQ 4.2.6, a user needs a permission on a queue to read its depth. Ea
 service interfere with another's messages: even write allows it to bind and unbind the queue. So the depths reach such a
 user through the registry, in reports that map queue names to ready messages:
 
-- One instance of each topic reports the queues that the topic's callers publish to.
+- One instance of each topic (a major version of a service) reports the queues that the topic's callers publish to.
 - `meshq control` reports all queues of each service, which covers services without an instance. The shared queues
   belong to the reserved names `delay`, `log` and `lost`.
 """
@@ -35,7 +35,7 @@ class QueueDepths:
 
     broker: Broker
     registry: Registry
-    _unreported_services: set[str] = field(default_factory=set)
+    _warned_services: set[str] = field(default_factory=set)
 
     async def get(self, queues: Sequence[str]) -> list[QueueStats]:
         """Like `Broker.stats`, for meshq's queues. Only `ready` is sure to be set, and it can be 30 s old."""
@@ -50,17 +50,21 @@ class QueueDepths:
             report = reports[topic]
             if report is None or queue not in report:
                 report = reports[service]
-            if report is None and service not in self._unreported_services:
-                self._unreported_services.add(service)
-                logger.warning(
-                    "the depth of queue %s is unknown, so backlog limits and the blob sweep are suspended for it: this "
-                    "broker user may not query it, and the registry has no report. Check that `meshq control` is running",
-                    queue,
-                )
-            depth = None if report is None else report.get(queue, NO_QUEUE)
-            if depth != NO_QUEUE:
-                all_stats.append(QueueStats(queue, depth))
+            if report is None:
+                self._warn_once_about_missing_report(service, queue)
+                all_stats.append(QueueStats(queue, ready=None))
+            elif queue in report and report[queue] != NO_QUEUE:
+                all_stats.append(QueueStats(queue, ready=report[queue]))
         return all_stats
+
+    def _warn_once_about_missing_report(self, service: str, queue: str) -> None:
+        if service not in self._warned_services:
+            self._warned_services.add(service)
+            logger.warning(
+                "the depth of queue %s is unknown, so backlog limits and the blob sweep are suspended for it: this "
+                "broker user may not query it, and the registry has no report. Check that `meshq control` is running",
+                queue,
+            )
 
     async def _read_report(self, scope: str) -> Mapping[str, int | None] | None:
         try:
@@ -90,6 +94,6 @@ async def report_all_queues(
 
 
 def _get_scopes(queue: str) -> tuple[str, str]:
-    """Return the service and the topic whose reports may list a queue."""
+    """Return the service and the topic whose reports may list a queue, such as `orders` and `orders.v2`."""
     labels = queue.removeprefix(NAME_PREFIX).split(".")
     return labels[0], ".".join(labels[:2])

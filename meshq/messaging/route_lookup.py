@@ -46,19 +46,19 @@ class RouteLookup:
         self._tasks = tasks
         self._routes = routes
         self._lookups: dict[str, asyncio.Task[Problem | None]] = {}
-        self._waiting_calls = asyncio.Semaphore(MAX_WAITING_CALLS)
+        self._waiting_call_limit = asyncio.Semaphore(MAX_WAITING_CALLS)
 
     async def look_up(self, service: str) -> Problem | None:
         """Return the error for the call, or None if the routing data is now known. Concurrent calls share a lookup."""
-        if self._waiting_calls.locked():
+        if self._waiting_call_limit.locked():
             return Problem(Code.OVERLOADED, f"{MAX_WAITING_CALLS} calls are already waiting for a route lookup")
         if service not in self._lookups:
-            self._lookups[service] = self._tasks.start(self._look_up(service), f"look up the routes of {service}")
+            self._lookups[service] = self._tasks.start(self._fetch_routes(service), f"look up the routes of {service}")
             self._lookups[service].add_done_callback(lambda _: self._lookups.pop(service))
-        async with self._waiting_calls:
+        async with self._waiting_call_limit:
             return await asyncio.shield(self._lookups[service])
 
-    async def _look_up(self, service: str) -> Problem | None:
+    async def _fetch_routes(self, service: str) -> Problem | None:
         snapshot = await fetch_snapshot(self._sender, self._client, service)
         if snapshot is None or service not in snapshot.services:
             if denial := self._sender.denials.find(CALLS_EXCHANGE, route_lookup_routing_key(service)):
@@ -107,7 +107,7 @@ async def reply_to_lookups(
     while True:
         await unavailable.wait()
         if await wait_for_event(available, MIN_OUTAGE_SECONDS):
-            continue
+            continue  # the outage was short
         topology = route_lookup_topology(sender.service, sender.instance, secrets.token_hex(4))
         await broker.declare(topology)
         consumer = broker.subscribe(
@@ -121,7 +121,7 @@ async def reply_to_lookups(
 def _reply(sender: Sender, snapshot: Snapshot, lookup: Delivery) -> None:
     lookup.ack()
     _, routing_key = lookup.published_to
-    service = routing_key.partition(".")[0]
+    service, _, _ = routing_key.partition(".")
     reply_to = lookup.reply_to
     caller = parse_reply_service(reply_to)
     # The reply address must belong to the authenticated sender. Otherwise a caller could use this service's broker

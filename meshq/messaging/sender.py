@@ -121,7 +121,7 @@ class Sender:
         elapsed_seconds = self.clock.monotonic() - started_at
         if elapsed_seconds >= RESEND_WINDOW_SECONDS or not is_starting(topic, self.snapshots.snapshot):
             return None
-        # Each pending call is resent individually, so back off.
+        # Each pending call is resent individually, so the delay grows with the time that it has waited.
         return max(MIN_RESEND_DELAY_SECONDS, min(elapsed_seconds / 3, RESEND_WINDOW_SECONDS - elapsed_seconds))
 
     def record_call_finished(
@@ -141,10 +141,13 @@ class Sender:
         now = self.clock.monotonic()
         # Callers can use arbitrary names, so only registered services become metric labels.
         service = call.address.service if call.address.service in self.snapshots.snapshot.services else "unknown"
+        addressing_mode = call.route
         if response is not None and response.stream is not None and call.protocol == GRPC:
-            response.stream.add_done_callback(partial(self._count_grpc_stream, service, call.route, now - started_at))
+            response.stream.add_done_callback(
+                partial(self._count_grpc_stream, service, addressing_mode, now - started_at)
+            )
         else:
-            self.metrics.record_call(service, call.route, code, now - started_at)
+            self.metrics.record_call(service, addressing_mode, code, now - started_at)
         delay = None if call.durable is None else call.durable.delay_seconds
         self.journal.record_send(
             message_id=message_id,
@@ -159,8 +162,8 @@ class Sender:
         if self.tracer is not None:
             self.tracer.end_send(message_id, topic, code, response)
 
-    def _count_grpc_stream(self, service: str, route: str, seconds: float, body: BodyStream) -> None:
-        self.metrics.record_call(service, route, str(body.grpc_status.http_status), seconds)
+    def _count_grpc_stream(self, service: str, addressing_mode: str, seconds: float, body: BodyStream) -> None:
+        self.metrics.record_call(service, addressing_mode, str(body.grpc_status.http_status), seconds)
 
     def record_spooled(self, message_id: str, topic: str) -> None:
         """Record in the journal that a message was spooled."""

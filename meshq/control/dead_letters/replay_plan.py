@@ -29,7 +29,7 @@ from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import parse_partition, parse_queue_name, parse_results_service
 from meshq.core.registry.views import format_unix_ms
 from meshq.core.traffic.routing import Route
-from meshq.messaging.interop.dead_letters import encode_return
+from meshq.messaging.interop.dead_letters import restore_for_queue
 
 KIND_REPLAY = "replay"
 KIND_RESULT = "result"
@@ -324,7 +324,7 @@ def _plan_reply_replay(
 def plan_return(dead_letter: DeadLetterEntry, queue: str) -> ReplayMessage | ReplaySkipped:
     """Decide how to return a native AMQP message to `queue`, or to its original queue if `queue` is empty."""
     try:
-        exchange, queue, properties, body = encode_return(dead_letter, queue)
+        exchange, queue, properties, body = restore_for_queue(dead_letter, queue)
     except ValueError as error:
         return ReplaySkipped(str(error))
     return ReplayMessage(

@@ -60,7 +60,7 @@ class Restriction(NamedTuple):
 UNRESTRICTED = Restriction()
 
 
-class _PeerGroup(Struct, frozen=True, kw_only=True):
+class _PeersKey(Struct, frozen=True, kw_only=True):
     """Identifies the calls that the same instances may take."""
 
     topic: str
@@ -79,58 +79,64 @@ class Target:
     """The random number by which callers address the instance's sidecar."""
     version: str = ""
     capacity: int = 1
+    """How many calls the instance runs concurrently, for all callers together, according to the registry."""
     window: int = 1
     """How many of this caller's calls the instance is expected to accept.
 
     Other callers use the instance too, and only it knows its limit. So the window grows by one with each reply that
     ends a full window, and shrinks when a call is rejected, as in TCP slow start (RFC 5681, section 3.1).
     """
-    call_count: int = 0
+    held_call_count: int = 0
     """The number of this caller's calls that the instance has now."""
     backoff_until: float = 0.0
-    awaited_since: float = math.inf
+    owes_response_since: float = math.inf
     """The monotonic time of the oldest message to which the instance has not responded; infinity if there is none."""
     instance: Instance | None = None
     """None if the instance is missing from the snapshot."""
     health: Health = field(default_factory=Health)
-    waiting: dict["PendingCall", None] = field(default_factory=dict)
+    calls_awaiting_room: dict["PendingCall", None] = field(default_factory=dict)
     """The calls that wait at the caller until this instance or another has room, oldest first."""
-    asked_at: float = -math.inf
-    """When the instance was last notified of `waiting` calls; minus infinity if a new call must notify it at once."""
+    room_requested_at: float = -math.inf
+    """When the instance was last asked for room; minus infinity if the next waiting call must ask at once."""
 
     def is_available(self, now: float) -> bool:
-        is_responsive = now - self.awaited_since <= OVERDUE_SECONDS
-        return self.call_count < self.window and now >= self.backoff_until and is_responsive and not self.waiting
+        is_responsive = now - self.owes_response_since <= OVERDUE_SECONDS
+        return (
+            self.held_call_count < self.window
+            and now >= self.backoff_until
+            and is_responsive
+            and not self.calls_awaiting_room
+        )
 
     @property
     def owes_response(self) -> bool:
-        return self.awaited_since < math.inf
+        return self.owes_response_since < math.inf
 
     def is_overdue(self, now: float) -> bool:
-        return now - self.awaited_since > OVERDUE_SECONDS
+        return now - self.owes_response_since > OVERDUE_SECONDS
 
     def is_silent(self, now: float) -> bool:
-        return now - self.awaited_since >= SILENT_SECONDS
+        return now - self.owes_response_since >= SILENT_SECONDS
 
     @property
     def id(self) -> str:
         return "" if self.instance is None else self.instance.id
 
     def on_sent(self, now: float) -> None:
-        self.awaited_since = min(self.awaited_since, now)
+        self.owes_response_since = min(self.owes_response_since, now)
 
     def on_heard(self) -> None:
-        self.awaited_since = math.inf
+        self.owes_response_since = math.inf
 
     def on_reply(self) -> None:
-        """Record a reply. Its call still counts in `call_count`, as it does in `on_rejected`."""
-        self.awaited_since = math.inf
-        if self.call_count >= self.window:
+        """Record a reply. Its call still counts in `held_call_count`, as it does in `on_rejected`."""
+        self.owes_response_since = math.inf
+        if self.held_call_count >= self.window:
             self.window += 1
 
     def on_rejected(self, now: float) -> None:
-        self.window = max(1, self.call_count - 1)
-        if self.call_count == 1:
+        self.window = max(1, self.held_call_count - 1)
+        if self.held_call_count == 1:
             self.backoff_until = now + BACKOFF_SECONDS
 
 
@@ -144,29 +150,29 @@ class Balancer:
         self._targets: dict[tuple[str, int], Target] = {}
         self._ready_by_topic: dict[str, list[Target]] = {}
         """Cached for `_snapshot`."""
-        self._peers: dict[_PeerGroup, list[Target]] = {}
+        self._peers: dict[_PeersKey, list[Target]] = {}
         """The ready instances that may take a call. Cached until `refresh`."""
         self._ejected: dict[Target, list[Target]] = {}
-        """The ejected instances, each with the group in which it is an outlier."""
+        """The ejected instances, each with the peers among which it is an outlier."""
 
     def select(self, topic: str, restriction: Restriction, now: float, preferred: Target | None) -> Target | None:
         """Choose the less loaded of two random instances (Mitzenmacher, "The Power of Two Choices", 2001).
 
-        Instances with free slots come first, and among those `preferred`.
+        Instances below their capacity come first, and among those `preferred`.
         """
         is_restricted = restriction is not UNRESTRICTED or self._ejected
         targets = self.list_eligible(topic, restriction, now) if is_restricted else self._list_ready(topic)
         available = [target for target in targets if target.is_available(now)]
         if len(available) < 2:
             return available[0] if available else None
-        idle = [target for target in available if target.call_count < target.capacity]
-        if preferred in idle:
+        below_capacity = [target for target in available if target.held_call_count < target.capacity]
+        if preferred in below_capacity:
             return preferred
-        if len(idle) == 1:
-            return idle[0]
-        first, second = random.sample(idle or available, 2)
-        # Compares call_count / capacity, without a division.
-        return first if first.call_count * second.capacity <= second.call_count * first.capacity else second
+        if len(below_capacity) == 1:
+            return below_capacity[0]
+        first, second = random.sample(below_capacity or available, 2)
+        # Compares held_call_count / capacity, without a division.
+        return first if first.held_call_count * second.capacity <= second.held_call_count * first.capacity else second
 
     def list_eligible(self, topic: str, restriction: Restriction, now: float) -> list[Target]:
         """Return the ready instances that may take a call now. A session stays even with an ejected instance."""
@@ -177,7 +183,7 @@ class Balancer:
         max_ejected = len(peers) // 2
         ejected = [target for target in peers if target in self._ejected][:max_ejected]
         # Once its time is up, an ejected instance gets one call at a time, as a probe.
-        excluded = [target for target in ejected if now < target.health.ejected_until or target.call_count]
+        excluded = [target for target in ejected if now < target.health.ejected_until or target.held_call_count]
         return [target for target in peers if target not in excluded]
 
     def may_share_queue(self, topic: str, restriction: Restriction, now: float) -> bool:
@@ -187,7 +193,7 @@ class Balancer:
         eligible = self.list_eligible(topic, restriction, now)
         if self._snapshot.stale and not eligible:  # only the queue leads to instances that have started since
             return True
-        if restriction.selector is not None and self._snapshot.get_policy(topic.partition(".")[0]).split:
+        if restriction.selector is not None and self._snapshot.get_policy(_get_service(topic)).split:
             return False  # a subset with weight 0 does not consume the queue
         return len(eligible) == len(self._list_ready(topic))
 
@@ -199,8 +205,11 @@ class Balancer:
         # that risk only if the snapshot is stale and the call cannot pass through.
         if target.instance is None:
             return restriction.port is None or (self._snapshot.stale and not restriction.may_pass_through)
-        if target in self._list_ready(topic) or (restriction.session and self._list_peers(topic, restriction, now)):
+        if target in self._list_ready(topic):
             return target in self.list_eligible(topic, restriction, now)
+        # The snapshot lists the instance, but not as ready.
+        if restriction.session and self._list_peers(topic, restriction, now):
+            return False  # the session belongs to one of the ready instances
         eligibility = self._build_eligibility(topic, restriction, now)
         side = pick_side(eligibility.split, restriction.draw)
         return eligibility.may_take(target.instance, restriction.selector, side)
@@ -210,17 +219,19 @@ class Balancer:
         if restriction is UNRESTRICTED:
             return ready
         selector = restriction.selector
-        side = HEAVIER
         if selector is None:
-            side = pick_side(self._snapshot.get_policy(topic.partition(".")[0]).split, restriction.draw)
-        group = _PeerGroup(
+            service, _, _ = topic.partition(".")
+            side = pick_side(self._snapshot.get_policy(service).split, restriction.draw)
+        else:
+            side = HEAVIER  # the selector decides instead of the split, so one fixed side serves as the cache key
+        key = _PeersKey(
             topic=topic,
             selector=selector,
             side=side,
             port=restriction.port,
             may_pass_through=restriction.may_pass_through,
         )
-        peers = self._peers.get(group)
+        peers = self._peers.get(key)
         if peers is None:
             eligibility = self._build_eligibility(topic, restriction, now)
             # Silent instances are excluded where the snapshot is not enough: a stale snapshot still lists stopped
@@ -230,12 +241,12 @@ class Balancer:
             peers = [
                 target for target in ready if target.instance and eligibility.may_take(target.instance, selector, side)
             ]
-            self._peers[group] = peers
+            self._peers[key] = peers
         return peers
 
     def _build_eligibility(self, topic: str, restriction: Restriction, now: float) -> Eligibility:
         responsive = [each for each in self._list_ready(topic) if not each.is_silent(now)]
-        split = self._snapshot.get_policy(topic.partition(".")[0]).split
+        split = self._snapshot.get_policy(_get_service(topic)).split
         instances = [target.instance for target in responsive if target.instance is not None]
         port = None if restriction.port is None else self._snapshot.get_latest(restriction.port)
         return Eligibility(split, instances, port, may_pass_through=restriction.may_pass_through)
@@ -277,7 +288,7 @@ class Balancer:
             )
 
     def list_ejected(self) -> tuple[str, ...]:
-        """Return the value of `LoadReport.ejected`."""
+        """Return the ejected instances as `<service>/<instance ID>`, for load reports."""
         self._adopt_latest_snapshot()
         return tuple([f"{target.service}/{target.id}" for target in self._ejected])
 
@@ -286,7 +297,7 @@ class Balancer:
     def get(self, topic: str, inbox: int) -> Target:
         """Return the instance that has claimed a call. It may be missing from the snapshot."""
         self._list_ready(topic)  # creates the targets of the topic
-        service = topic.partition(".")[0]
+        service = _get_service(topic)
         return self._targets.get((service, inbox)) or Target(service, inbox)
 
     def find(self, service: str, inbox: int) -> Target | None:
@@ -307,7 +318,7 @@ class Balancer:
             if instance.id in ready and instance.inbox and instance.state is not InstanceState.DOWN
         ]
 
-    def list_awaited(self) -> list[Target]:
+    def list_owing_response(self) -> list[Target]:
         """Return the instances that owe this caller a response."""
         self._adopt_latest_snapshot()
         return [target for target in self._targets.values() if target.owes_response]
@@ -325,7 +336,7 @@ class Balancer:
 
         targets = []
         for instance in service.get_instances(major):
-            if not instance.inbox:
+            if not instance.inbox:  # it receives no calls
                 continue
             capacity = max(1, instance.load.capacity)
             new_target = Target(name, instance.inbox, str(instance.version), capacity=capacity, window=capacity)
@@ -356,7 +367,12 @@ class Balancer:
             }
 
 
+def _get_service(topic: str) -> str:
+    """Return the service of a topic: `orders.v2` gives `orders`."""
+    return topic.partition(".")[0]
+
+
 def _is_outlier(target: Target, group: list[Target]) -> bool:
     """A peer whose first calls are still running counts as healthy: a failing instance is often the fastest."""
-    peers = [each for each in group if each is not target and (each.health.call_count or each.call_count)]
+    peers = [each for each in group if each is not target and (each.health.call_count or each.held_call_count)]
     return target.health.is_outlier([peer.health for peer in peers])

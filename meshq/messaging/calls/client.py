@@ -49,8 +49,9 @@ MAX_RESEND_DELAY_SECONDS = 2.0
 BROKER_TRUST_SECONDS = 0.05
 """How long after a message has arrived the broker is assumed to work.
 
-RabbitMQ reports an alarm only in response to a message, which it holds and delivers later. A call that is sent directly
-could then no longer pass through. So after a longer silence, a ping goes first.
+RabbitMQ reveals a memory or disk alarm only once a message is published, and delivers that message after the alarm. A
+call that is stuck like this cannot pass through, because it would run twice. So after a longer silence, a ping tests
+the broker before a call with an unsafe method is sent directly.
 """
 
 
@@ -58,12 +59,12 @@ class CallWithdrawnError(Exception):
     """A captured call has left the mesh, as `CaptureOptions.should_withdraw` asked. It can be sent elsewhere."""
 
 
-class _Copy(Enum):
+class _CopyState(Enum):
     """The state of the copy that a call keeps in its queue."""
 
-    DUE = auto()
+    DUE = auto()  # a copy must be published
     QUEUED = auto()
-    BACKING_OFF = auto()
+    BACKING_OFF = auto()  # the copy may be lost, and a timer will make the next one due
 
 
 class RequestReplyClient:
@@ -102,7 +103,7 @@ class RequestReplyClient:
 
     def __len__(self) -> int:
         """Return the number of callers that are waiting for a reply."""
-        return len(self.calls) + len(self.inbox.external_calls) + self.inbox.expected_reply_count
+        return len(self.calls) + len(self.inbox.external_calls) + self.inbox.reply_waiter_count
 
     def call(self, message: OutboundCall) -> Awaitable[HttpResponse]:
         """Admit a call, and return its coroutine, which must be awaited. Cancelling its task cancels the call.
@@ -118,15 +119,15 @@ class RequestReplyClient:
         self.stats.record_sent(call)
         target = self._dispatcher.select_target(call, call.started_at)
         if target is None:
-            return self._run(call)
-        if call.restriction.may_pass_through and call.call.method not in SAFE_METHODS:
-            is_broker_trusted = call.started_at <= self.inbox.received_at + BROKER_TRUST_SECONDS
+            return self._await_response(call)
+        if call.restriction.may_pass_through and call.app_request.method not in SAFE_METHODS:
+            is_broker_trusted = call.started_at <= self.inbox.last_message_at + BROKER_TRUST_SECONDS
             if not is_broker_trusted:
-                return self._run(call, target_to_ping=target)
+                return self._await_response(call, target_to_ping=target)
         self._dispatcher.send_directly(call, target, call.started_at)
-        return self._run(call)
+        return self._await_response(call)
 
-    async def _run(self, call: PendingCall, target_to_ping: Target | None = None) -> HttpResponse:
+    async def _await_response(self, call: PendingCall, target_to_ping: Target | None = None) -> HttpResponse:
         response = None
         try:
             if target_to_ping is not None:
@@ -155,14 +156,14 @@ class RequestReplyClient:
 
     async def _send_after_ping(self, call: PendingCall, target: Target) -> None:
         """Send the call directly once the broker has delivered a message. Otherwise leave it to the queue."""
-        if not self.inbox.awaiting_message:
+        if not self.inbox.calls_awaiting_broker:
             self._timers.ping(target)
-        self.inbox.awaiting_message[call] = None
+        self.inbox.calls_awaiting_broker[call] = None
         self._timers.wake_at(call, self._clock.monotonic() + FIRST_PROBE_SECONDS)
         try:
             event = await call.receive()
         finally:
-            self.inbox.awaiting_message.pop(call, None)
+            self.inbox.calls_awaiting_broker.pop(call, None)
         now = self._clock.monotonic()
         if isinstance(event, Problem):
             raise ProblemError(event)
@@ -179,13 +180,13 @@ class RequestReplyClient:
         A copy cannot start without a grant, so sending another one is always safe.
         """
         # Copies have increasing numbers, so taking a new number invalidates all copies that were sent earlier.
-        oldest_valid_copy = next(self._encoder.numbers) if call.is_sent else call.number
-        copy = _Copy.DUE
+        oldest_valid_copy = next(self._encoder.numbers) if call.is_sent else call.copy_number
+        copy_state = _CopyState.DUE
         sent_count = 0
         try:
             while call.holder is None:
-                if copy is _Copy.DUE and self._dispatcher.try_enqueue(call):
-                    copy = _Copy.QUEUED
+                if copy_state is _CopyState.DUE and self._dispatcher.try_enqueue(call):
+                    copy_state = _CopyState.QUEUED
                     sent_count += 1
                 if call.restriction.port is not None:  # a captured call checks regularly whether to reroute or withdraw
                     self._timers.wake_at(call, self._clock.monotonic() + WAITING_REPEAT_SECONDS)
@@ -202,13 +203,13 @@ class RequestReplyClient:
                     case frames.Claim():  # by an instance that may not take the call, which now waits at the caller
                         self.inbox.send_reset(call.id, event.address)
                         break
-                    case Signal.TIMER if copy is not _Copy.DUE and self._try_reroute(call):
+                    case Signal.TIMER if copy_state is not _CopyState.DUE and self._try_reroute(call):
                         break
-                    case Signal.TIMER if copy is _Copy.BACKING_OFF:
-                        copy = _Copy.DUE
-                    case Signal.UNROUTABLE | Signal.DISCONNECTED | Signal.MAYBE_LOST if copy is _Copy.QUEUED:
+                    case Signal.TIMER if copy_state is _CopyState.BACKING_OFF:
+                        copy_state = _CopyState.DUE
+                    case Signal.UNROUTABLE | Signal.DISCONNECTED | Signal.MAYBE_LOST if copy_state is _CopyState.QUEUED:
                         self._timers.schedule_resend(call, self._get_resend_delay(call, event, sent_count))
-                        copy = _Copy.BACKING_OFF
+                        copy_state = _CopyState.BACKING_OFF
             return None
         finally:
             self.outbox.forget(call)
@@ -219,12 +220,12 @@ class RequestReplyClient:
             return 0.0
         if cause is Signal.MAYBE_LOST:
             return backoff_seconds(sent_count - 1, MIN_RESEND_DELAY_SECONDS, MAX_RESEND_DELAY_SECONDS)
-        if call.call.capture is not None:  # its Service exists, and the next sidecar declares the queue
+        if call.app_request.capture is not None:  # its Service exists, and the next sidecar declares the queue
             return WAITING_REPEAT_SECONDS
         delay = self._sender.get_resend_delay(call.route.topic, call.started_at)
         if delay is None:
             self.stats.record_unroutable(call)
-            raise ProblemError(explain_unroutable(call.call.address, self._sender.snapshots.snapshot))
+            raise ProblemError(explain_unroutable(call.app_request.address, self._sender.snapshots.snapshot))
         return delay
 
     def _try_reroute(self, call: PendingCall) -> bool:
@@ -261,7 +262,7 @@ class RequestReplyClient:
                             break
             return None
         finally:
-            call.wait_for_room(targets=None)
+            call.stop_waiting_for_room()
 
     # --- at the holder ------------------------------------------------------------------------------------------------
 
@@ -282,18 +283,18 @@ class RequestReplyClient:
                     raise ProblemError(event)
                 case _ if is_streaming:  # a stream detects losses itself, and cannot move to another holder
                     watch.heard_at = now
-                    call.probe_at = math.inf  # no more probes
+                    call.timer_due_at = math.inf  # no more probes
                 case frames.Claim():
-                    self._dispatcher.on_claim(call, event, oldest_valid_copy=call.number)
-                case frames.CallFrame() if not call.is_held_at(event.address):
+                    self._dispatcher.on_claim(call, event, oldest_valid_copy=call.copy_number)
+                case frames.CallFrame() if not call.is_held_at(event.address):  # from a former holder
                     continue
                 case frames.Release():
                     self._on_release(call, call.holder, event)
                 case frames.Reset():
                     self._on_holder_lost(call)
-                case frames.CallFrame():
+                case frames.CallFrame():  # the response to a probe: the call is still running
                     watch.on_heard(now)
-                    call.probe_at = now + RUNNING_PROBE_SECONDS
+                    call.timer_due_at = now + RUNNING_PROBE_SECONDS
                 case Signal():
                     self._on_signal(call, call.holder, watch, event)
         return None
@@ -301,7 +302,7 @@ class RequestReplyClient:
     def _on_signal(self, call: PendingCall, holder: Target, watch: HolderWatch, signal: Signal) -> None:
         now = self._clock.monotonic()
         match signal:
-            case Signal.RETURNED:
+            case Signal.RETURNED:  # the call has certainly not reached the holder
                 holder.backoff_until = now + BACKOFF_SECONDS
                 self._sender.metrics.count("fast_path_fallback:unroutable")
                 call.dismiss_holder()
@@ -315,8 +316,8 @@ class RequestReplyClient:
                     self._dispatcher.send_grant(call, now)
             case _:  # the broker is at fault, so the holder's silence proves nothing
                 watch.interrupted_at = now
-                call.probe_at = now
-                may_run_twice = call.restriction.may_pass_through and call.call.method in SAFE_METHODS
+                call.timer_due_at = now
+                may_run_twice = call.restriction.may_pass_through and call.app_request.method in SAFE_METHODS
                 if may_run_twice and not self._sender.has_broker:
                     _withdraw_if_asked(call)
 
@@ -352,5 +353,5 @@ def _withdraw_if_asked(call: PendingCall) -> None:
 
     A copy that stays in the queue is harmless, because it cannot start without a grant.
     """
-    if call.call.capture is not None and call.call.capture.should_withdraw():
+    if call.app_request.capture is not None and call.app_request.capture.should_withdraw():
         raise CallWithdrawnError

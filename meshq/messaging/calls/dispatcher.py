@@ -56,11 +56,12 @@ class Dispatcher:
         self._inbox = inbox
         self._outbox = outbox
         self._timers = timers
-        # Under load the batcher lingers, because fuller messages are less work for the broker.
+        # Batches are per topic and instance. While other calls are in flight, the batcher lingers for more calls,
+        # because fuller messages are less work for the broker.
         self._batcher: Batcher[tuple[str, Target], PendingCall] = Batcher(
             self._send_batch, MAX_BATCH_CALLS, should_linger=lambda unsent: unsent < min(MAX_BATCH_CALLS, len(calls))
         )
-        self._batch_count = 0
+        self._last_batch_number = 0
         self._batching_for: Target | None = None
         """The instance whose batch is being filled. It is preferred for the next call."""
 
@@ -76,7 +77,7 @@ class Dispatcher:
         return self._balancer.select(call.route.topic, call.restriction, now, self._batching_for)
 
     def send_directly(self, call: PendingCall, holder: Target, now: float) -> None:
-        self._appoint(call, holder, Appointment(holder.inbox, call.number), now)
+        self._appoint(call, holder, Appointment(holder.inbox, call.copy_number), now)
         self._batching_for = holder
         key = (call.route.topic, holder)
         # With two batches per instance, the holder works on one while this sidecar reads the next.
@@ -91,12 +92,12 @@ class Dispatcher:
         calls = [call for call in calls if call.holder is holder]
         if not calls:
             return
-        self._batch_count += 1
+        self._last_batch_number += 1
         publication = Publication(
             exchange=CALLS_EXCHANGE,
             routing_key=fast_path_routing_key(topic, holder.inbox),
             body=b"".join([call.encoded_message for call in calls]),
-            message_id=format_return_id(holder.service, holder.inbox, self._batch_count),
+            message_id=format_return_id(holder.service, holder.inbox, self._last_batch_number),
             kind=FAST_PATH_KIND,
             reply_to=self._broker.reply_to,
             expiration_ms=max([call.timeout_ms for call in calls]),
@@ -104,7 +105,7 @@ class Dispatcher:
         is_sent = publication.reply_to != "" and self._broker.send(publication)
         for call in calls:
             if is_sent:
-                call.batch = self._batch_count
+                call.batch_number = self._last_batch_number
                 call.is_sent = True
                 self._sender.metrics.count("fast_path_sent")
             else:
@@ -135,7 +136,7 @@ class Dispatcher:
             kind="call",
             reply_to=self._broker.reply_to,
             expiration_ms=remaining_ms,
-            priority=call.call.priority,
+            priority=call.app_request.priority,
         )
 
     def may_claim(self, call: PendingCall, claim: frames.Claim) -> bool:
@@ -145,14 +146,14 @@ class Dispatcher:
     def on_claim(self, call: PendingCall, claim: frames.Claim, oldest_valid_copy: int) -> None:
         """Grant or reset a claim."""
         inbox = claim.address.inbox
-        copy = claim.address.number
+        copy_number = claim.address.number
         now = self._clock.monotonic()
-        decision = decide_claim(call.appointment, oldest_valid_copy, inbox, copy)
+        decision = decide_claim(call.appointment, oldest_valid_copy, inbox, copy_number)
         if decision is ClaimDecision.RESET:
             self._inbox.send_reset(call.id, claim.address)
             return
         if decision is ClaimDecision.APPOINT:
-            appointment = Appointment(inbox, next(self._encoder.numbers), copy)
+            appointment = Appointment(inbox, next(self._encoder.numbers), copy_number)
             self._appoint(call, self._balancer.get(call.route.topic, inbox), appointment, now)
         self.send_grant(call, now)
 
@@ -162,21 +163,21 @@ class Dispatcher:
         """Let the call wait for each instance that may take it. Raise `ProblemError` if none matches its selector."""
         now = self._clock.monotonic()
         targets = self._balancer.list_eligible(call.route.topic, call.restriction, now)
-        if not targets and (problem := check_selector(call.call.address, self._sender.snapshots.snapshot)):
+        if not targets and (problem := check_selector(call.app_request.address, self._sender.snapshots.snapshot)):
             raise ProblemError(problem)
         call.wait_for_room(targets)
         for target in targets:
-            if now >= target.asked_at + WAITING_REPEAT_SECONDS and self._inbox.can_send_frames:
-                target.asked_at = now
+            if now >= target.room_requested_at + WAITING_REPEAT_SECONDS and self._inbox.can_send_frames:
+                target.room_requested_at = now
                 target.on_sent(now)
-                self._inbox.send_frame(target, frames.Waiting(count=len(target.waiting)))
+                self._inbox.send_frame(target, frames.Waiting(count=len(target.calls_awaiting_room)))
         self._timers.wake_at(call, now + WAITING_REPEAT_SECONDS)
 
     def on_room(self, target: Target, count: int) -> None:
         """Send the most urgent, oldest calls to an instance that has offered room, and then report how many remain."""
         now = self._clock.monotonic()
-        for call in nlargest(count, target.waiting, key=lambda call: call.call.priority or PRIORITIES[b"normal"]):
-            del target.waiting[call]
+        for call in nlargest(count, target.calls_awaiting_room, key=_get_priority):
+            del target.calls_awaiting_room[call]
             if call.holder or target not in self._balancer.list_eligible(call.route.topic, call.restriction, now):
                 continue
             self._encoder.renumber(call)
@@ -187,17 +188,20 @@ class Dispatcher:
                 call.post(Signal.APPOINTED)
         self._batcher.flush()
         # Once no call waits, the next one must notify the instance without delay.
-        target.asked_at = now if target.waiting else -math.inf
-        self._inbox.send_frame(target, frames.Waiting(count=len(target.waiting)))
+        target.room_requested_at = now if target.calls_awaiting_room else -math.inf
+        self._inbox.send_frame(target, frames.Waiting(count=len(target.calls_awaiting_room)))
 
     def find_other_route(self, call: PendingCall) -> Route | None:
-        """For a captured call that no instance of its topic may take, find a major version that its Service selects."""
+        """For a captured call that no instance of its topic may take, find a major version that its Service selects.
+
+        A *captured* call was addressed to a Kubernetes Service, and diverted into the mesh. Other calls get None.
+        """
         restriction = call.restriction
         now = self._clock.monotonic()
         if restriction.port is None or self._balancer.list_eligible(call.route.topic, restriction, now):
             return None
         snapshot = self._sender.snapshots.snapshot
-        addresses = [call.call.address]
+        addresses = [call.app_request.address]
         if restriction.may_pass_through and snapshot.get_policy(call.service).current is None:
             majors = {instance.version.major for instance in snapshot.get_instances(call.service)}
             addresses += [Address(call.service, major_selector(major)) for major in majors]
@@ -212,8 +216,8 @@ class Dispatcher:
     def _appoint(self, call: PendingCall, holder: Target, appointment: Appointment, now: float) -> None:
         call.holder = holder
         call.appointment = appointment
-        call.batch = None
-        holder.call_count += 1
+        call.batch_number = None
+        holder.held_call_count += 1
         holder.on_sent(now)
         self._timers.wake_at(call, now + FIRST_PROBE_SECONDS)
 
@@ -231,9 +235,13 @@ class Dispatcher:
             self._inbox.streams[call.id].reset(CALLER_GONE)
         elif appointment is not None:
             was_claimed = appointment.copy is not None
-            was_sent_directly = call.batch is not None
+            was_sent_directly = call.batch_number is not None
             if was_claimed or was_sent_directly:
                 self._inbox.send_reset(call.id, _get_address(call, appointment))
+
+
+def _get_priority(call: PendingCall) -> int:
+    return call.app_request.priority or PRIORITIES[b"normal"]
 
 
 def _get_address(call: PendingCall, appointment: Appointment) -> CallAddress:

@@ -36,46 +36,48 @@ class CallEncoder:
         random_number = int.from_bytes(sender.random_bytes(8)) >> (64 - NUMBER_BITS)
         self.numbers = count(start=random_number + 1)
         self._draws = generate_draws(sender.instance.encode())
+        """Each *draw* is a number that assigns a call to one side of a traffic split."""
 
     def encode(self, message: OutboundCall) -> PendingCall:
         """Encode the first copy. Raise `ProblemError` if the call cannot be sent, or if its deadline has passed."""
         sender = self._sender
-        call = message.call
+        app_request = message.call
         route = message.route
-        if call.stream is not None and not call.accepts_stream:
+        # Only a client that accepts a streamed response can send a streamed request.
+        if app_request.stream is not None and not app_request.accepts_stream:
             raise ProblemError(problems.STREAMED_BODY_UNSUPPORTED)
         destination = call_destination(route.topic)
-        if problem := sender.check_destination(call.address.service, destination):
+        if problem := sender.check_destination(app_request.address.service, destination):
             raise ProblemError(problem)
         now_ms = sender.clock.mesh_ms()
         timeout_ms = get_timeout_ms(message, now_ms)
         number = next(self.numbers)
         request = build_call_request(message, sender.service, now_ms, timeout_ms, number)
-        if call.stream is not None:
-            request = _with_streamed_body(request, call.stream)
+        if app_request.stream is not None:
+            request = _with_streamed_body(request, app_request.stream)
 
         # The default timeout would cut off a long upload, and an open-ended call: gRPC, or a call from an app that is
         # unaware of the mesh. Unless a timeout was set explicitly, theirs is therefore extended while they make
         # progress (timers.py), and the request carries no deadline.
         is_open_ended = request.is_open_ended
-        is_upload = call.stream is not None and not call.stream.is_tunnel
-        has_own_timeout = call.timeout_ms or route.timeout_ms or call.deadline_ms
+        is_upload = app_request.stream is not None and not app_request.stream.is_tunnel
+        has_own_timeout = app_request.timeout_ms or route.timeout_ms or app_request.deadline_ms
         is_timeout_extensible = (is_open_ended or is_upload) and not has_own_timeout
         if is_timeout_extensible:
             request = replace(request, deadline_ms=None)
 
-        is_restricted = route.selector or route.selects_instances or call.capture
+        is_restricted = route.selector or route.selects_instances or app_request.capture
         return PendingCall(
             id=message.id,
-            service=call.address.service,
-            call=without_headers_and_body(call),
+            service=app_request.address.service,
+            app_request=without_headers_and_body(app_request),
             route=route,
             destination=destination,
             encoded_message=encode(request),
             deadline_ms=now_ms + timeout_ms,
             timeout_ms=timeout_ms,
             started_at=message.started_at,
-            number=number,
+            copy_number=number,
             is_idempotent=is_safe_to_retry(request),
             is_timeout_extensible=is_timeout_extensible,
             is_open_ended=is_open_ended,
@@ -84,29 +86,29 @@ class CallEncoder:
 
     def _get_restriction(self, message: OutboundCall) -> Restriction:
         """Return what limits the choice of an instance: version selector, traffic split, session and Service port."""
-        call = message.call
-        policy = self._sender.snapshots.snapshot.get_policy(call.address.service)
-        port = call.address.port
+        app_request = message.call
+        policy = self._sender.snapshots.snapshot.get_policy(app_request.address.service)
+        port = app_request.address.port
         affinity = policy.affinity
         if not affinity and port is not None and port.has_affinity:
             affinity = CLIENT_AFFINITY
-        session = get_session(affinity, call, self._sender.instance)
+        session = get_session(affinity, app_request, self._sender.instance)
         # Calls with the same sticky header or session get the same draw, and so the same side of a traffic split.
-        sticky_header = get_header(call.headers, policy.sticky.encode()) if policy.sticky else None
+        sticky_header = get_header(app_request.headers, policy.sticky.encode()) if policy.sticky else None
         sticky_value = sticky_header or session
         return Restriction(
-            selector=call.address.selector if message.route.selector else None,
+            selector=app_request.address.selector if message.route.selector else None,
             draw=hash_key(sticky_value) if sticky_value else next(self._draws),
             session=session,
             port=port,
-            may_pass_through=call.capture is not None and call.capture.may_pass_through,
+            may_pass_through=app_request.capture is not None and app_request.capture.may_pass_through,
         )
 
     def renumber(self, call: PendingCall) -> None:
         """Give the next copy a new number, and the time that now remains."""
-        call.number = next(self.numbers)
+        call.copy_number = next(self.numbers)
         remaining_ms = max(1, call.deadline_ms - self._sender.clock.mesh_ms())
-        request = call.decode_request().with_delivery(number=call.number)
+        request = call.decode_request().with_delivery(number=call.copy_number)
         call.encoded_message = encode(replace(request, remaining_ms=remaining_ms))
 
     def fit_to_broker(self, call: PendingCall) -> Problem | None:
@@ -115,9 +117,9 @@ class CallEncoder:
         if max_bytes is None or len(call.encoded_message) <= max_bytes:
             return None
         request = call.decode_request()
-        if call.call.accepts_stream and request.body:
+        if call.app_request.accepts_stream and request.body:
             stream = BodyStream.from_bytes(request.body)
-            call.call = replace(call.call, stream=stream)
+            call.app_request = replace(call.app_request, stream=stream)
             call.encoded_message = encode(_with_streamed_body(request, stream))
         size = len(call.encoded_message)
         return request_too_large(size, max_bytes) if size > max_bytes else None

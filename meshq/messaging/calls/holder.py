@@ -50,7 +50,7 @@ IN_TRANSIT_SECONDS = 2.0
 """How long a reply is not repeated to the same address. On a congested connection, each copy would delay the others."""
 
 _TRANSIENT_FAILURES = (PublishOutcome.UNAVAILABLE, PublishOutcome.FULL, PublishOutcome.UNKNOWN, PublishOutcome.REJECTED)
-_UNTIL_CONFIRMED = RetryWindow(seconds=dict.fromkeys(_TRANSIENT_FAILURES, 5.0))
+_CLAIM_RETRY_WINDOW = RetryWindow(seconds=dict.fromkeys(_TRANSIENT_FAILURES, 5.0))
 
 
 class Origin(NamedTuple):
@@ -69,26 +69,31 @@ class Hold:
     """An appointment of this instance, until it is ended with `reply`, `stream`, `release` or `end`."""
 
     key: AppointmentKey
+    """The calling service, the call ID, and the number that the caller has given this appointment."""
     user: str | None
     reply_to: str
     on_reset: Callable[[], None]
     """Called if the caller stops waiting before the response has begun."""
     stream: Stream | None = None
     is_open_ended: bool = False
+    """Whether the call's stream is exempt from the default idle timeout, as that of a gRPC call is."""
 
 
-class _Claim(NamedTuple):
+class _PendingClaim(NamedTuple):
     user: str | None
     on_reset: Callable[[], None]
-    hold: "asyncio.Future[Hold | None]"
+    hold_future: "asyncio.Future[Hold | None]"
+    """Resolves to the appointment, or to None if the copy is to be dropped."""
 
 
-class _LateClaims(NamedTuple):
+class _UnconfirmedClaims(NamedTuple):
     """The claims to one silent caller that the broker has not confirmed yet."""
 
     records: dict[bytes, None]
+    """The encoded claims, as an ordered set."""
     task: "asyncio.Task[None]"
     overdue_at: float
+    """The monotonic time from which `claim` no longer waits for `task`."""
 
 
 class _KeptReply(Struct, kw_only=True):
@@ -121,13 +126,13 @@ class Holder:
         )
         self._ledger = Ledger()
         self._holds: dict[AppointmentKey, Hold] = {}
-        self._claims: dict[AppointmentKey, _Claim] = {}
-        """By the number of the copy."""
+        self._claims: dict[AppointmentKey, _PendingClaim] = {}
+        """There is no appointment yet, so each key has the number of the claimed copy instead."""
         self._kept_replies: OrderedDict[AppointmentKey, _KeptReply] = OrderedDict()
         self._kept_bytes = 0
-        self._silent_addresses: set[str] = set()
+        self._silent_caller_addresses: set[str] = set()
         """The reply addresses of callers that have not responded to a claim in time, or sent any frame since."""
-        self._late_claims: dict[str, _LateClaims] = {}
+        self._unconfirmed_claims_by_address: dict[str, _UnconfirmedClaims] = {}
 
     # --- becoming the holder ------------------------------------------------------------------------------------------
 
@@ -150,23 +155,23 @@ class Holder:
         key = (origin.service, request.id, request.call.number)
         loop = asyncio.get_running_loop()
         if (duplicate := self._claims.get(key)) is not None:
-            resolve_future(duplicate.hold, result=None)
-        claim = _Claim(origin.user, on_reset, loop.create_future())
+            resolve_future(duplicate.hold_future, result=None)
+        claim = _PendingClaim(origin.user, on_reset, loop.create_future())
         self._claims[key] = claim
         record = encode(frames.Claim(id=request.id, address=self._get_address(request.call.number)))
         self._sender.metrics.count("call_claimed")
         try:
-            if origin.reply_to not in self._silent_addresses:
+            if origin.reply_to not in self._silent_caller_addresses:
                 self.peers.send_reply(origin.reply_to, record)
-                await asyncio.wait([claim.hold], timeout=CLAIM_TIMEOUT_SECONDS)
-            if not claim.hold.done():
-                if len(self._silent_addresses) >= MAX_SILENT_CALLERS:
-                    self._silent_addresses.clear()
-                self._silent_addresses.add(origin.reply_to)
+                await asyncio.wait([claim.hold_future], timeout=CLAIM_TIMEOUT_SECONDS)
+            if not claim.hold_future.done():
+                if len(self._silent_caller_addresses) >= MAX_SILENT_CALLERS:
+                    self._silent_caller_addresses.clear()
+                self._silent_caller_addresses.add(origin.reply_to)
                 can_publish = await self._repeat_claim(origin.reply_to, record)
-                if not can_publish and not claim.hold.done():
+                if not can_publish and not claim.hold_future.done():
                     raise ClaimFailedError
-            return claim.hold.result() if claim.hold.done() else None
+            return claim.hold_future.result() if claim.hold_future.done() else None
         finally:
             if self._claims.get(key) is claim:
                 del self._claims[key]
@@ -177,24 +182,24 @@ class Holder:
         The broker confirms nothing for a reply queue on a lost node, so this continues in the background when overdue.
         """
         now = self._clock.monotonic()
-        if (late := self._late_claims.get(reply_to)) is None:
-            task = self._tasks.start(self._publish_late_claims(reply_to), "repeat claims")
-            late = _LateClaims(records={}, task=task, overdue_at=now + CLAIM_TIMEOUT_SECONDS)
-            self._late_claims[reply_to] = late
-        late.records[record] = None
-        await asyncio.wait([late.task], timeout=max(0.0, late.overdue_at - now))
+        if (unconfirmed := self._unconfirmed_claims_by_address.get(reply_to)) is None:
+            task = self._tasks.start(self._publish_unconfirmed_claims(reply_to), "repeat claims")
+            unconfirmed = _UnconfirmedClaims(records={}, task=task, overdue_at=now + CLAIM_TIMEOUT_SECONDS)
+            self._unconfirmed_claims_by_address[reply_to] = unconfirmed
+        unconfirmed.records[record] = None
+        await asyncio.wait([unconfirmed.task], timeout=max(0.0, unconfirmed.overdue_at - now))
         if not self._sender.broker.state.can_publish:
-            await asyncio.wait([late.task], timeout=OUTAGE_WAIT_SECONDS)  # requeueing at once would spin
-            return not late.records
+            await asyncio.wait([unconfirmed.task], timeout=OUTAGE_WAIT_SECONDS)  # requeueing at once would spin
+            return not unconfirmed.records
         return True
 
-    async def _publish_late_claims(self, reply_to: str) -> None:
-        records = self._late_claims[reply_to].records
+    async def _publish_unconfirmed_claims(self, reply_to: str) -> None:
+        records = self._unconfirmed_claims_by_address[reply_to].records
         ends_at = self._clock.monotonic() + UNREACHABLE_CALLER_SECONDS
         try:
             while records and self._clock.monotonic() < ends_at:
                 batch = list(islice(records, MAX_BATCH_REPLIES))
-                count = len(records)
+                count_before = len(records)
                 could_publish = self._sender.broker.state.can_publish
                 if await self._publish_confirmed(reply_to, b"".join(batch)):
                     for record in batch:
@@ -203,10 +208,10 @@ class Holder:
                     await asyncio.sleep(CLAIM_TIMEOUT_SECONDS)
                 # The time limit restarts if claims were added or confirmed, or if this sidecar was disconnected.
                 was_connected = could_publish and self._sender.broker.state.can_publish
-                if len(records) != count or not was_connected:
+                if len(records) != count_before or not was_connected:
                     ends_at = self._clock.monotonic() + UNREACHABLE_CALLER_SECONDS
         finally:
-            del self._late_claims[reply_to]
+            del self._unconfirmed_claims_by_address[reply_to]
 
     def _start(self, key: AppointmentKey, origin: Origin, on_reset: Callable[[], None]) -> Hold:
         self._ledger.start(key)
@@ -217,10 +222,13 @@ class Holder:
     # --- replying -----------------------------------------------------------------------------------------------------
 
     def reply(self, hold: Hold, record: bytes, owner: object) -> None:
-        """End the appointment with an encoded response or error reply. `owner` is as in `PeerSender.send_reply`."""
+        """End the appointment with an encoded response or error reply.
+
+        `owner` holds the record's memory reservation, and is kept alive until the record is sent.
+        """
         self.end(hold)
         self.peers.send_reply(hold.reply_to, record, owner)
-        self._keep(hold, record, is_release=False)
+        self._keep_for_probes(hold, record, is_release=False)
 
     def release(self, hold: Hold, reason: ReleaseReason, crash_count: int = 0) -> None:
         """Return the call to its caller. This is binding: the appointment will not start."""
@@ -230,7 +238,7 @@ class Holder:
             frames.Release(id=call_id, address=self._get_address(number), reason=reason, crash_count=crash_count)
         )
         self.peers.send_reply(hold.reply_to, record)
-        self._keep(hold, record, is_release=True)
+        self._keep_for_probes(hold, record, is_release=True)
 
     async def stream(self, hold: Hold, reply: Response | ErrorReply, body: BodyStream) -> None:
         """Send a reply over the call's stream, and return when the caller has all of it or the stream has broken."""
@@ -260,7 +268,7 @@ class Holder:
             self._ledger.end(hold.key)
             hold.on_reset = noop
 
-    def _keep(self, hold: Hold, record: bytes, *, is_release: bool) -> None:
+    def _keep_for_probes(self, hold: Hold, record: bytes, *, is_release: bool) -> None:
         self._kept_replies[hold.key] = _KeptReply(
             record=record, is_release=is_release, reply_to=hold.reply_to, sent_at=self._clock.monotonic()
         )
@@ -272,7 +280,7 @@ class Holder:
     # --- frames from callers ------------------------------------------------------------------------------------------
 
     def on_ping(self, reply_to: str) -> None:
-        self._silent_addresses.discard(reply_to)
+        self._silent_caller_addresses.discard(reply_to)
         self.peers.send_reply(reply_to, encode(frames.Pong(service=self._sender.service, inbox=self._sender.inbox)))
 
     def on_frame(self, frame: frames.CallFrame, origin: Origin) -> None:
@@ -289,7 +297,7 @@ class Holder:
         if is_other_users_hold or is_other_users_claim or not origin.reply_to:
             self._sender.metrics.count("forged_reply")
             return
-        self._silent_addresses.discard(origin.reply_to)
+        self._silent_caller_addresses.discard(origin.reply_to)
         if hold is not None:
             hold.reply_to = origin.reply_to  # the caller may have reconnected
             if hold.stream is not None:
@@ -299,18 +307,18 @@ class Holder:
                 hold.on_reset()
         match frame:
             case frames.Grant():
-                open_claim = None if claim is None or claim.hold.done() else claim
+                open_claim = None if claim is None or claim.hold_future.done() else claim
                 self._on_grant(frame, key, origin, open_claim)
             case frames.Reset() if claim is not None:
-                resolve_future(claim.hold, result=None)
+                resolve_future(claim.hold_future, result=None)
             case frames.Reset() if self._ledger.get_status(key) is Status.UNSEEN:
                 self._ledger.end(key)  # the reset has arrived before its call, which must then not start
 
-    def _on_grant(self, grant: frames.Grant, key: AppointmentKey, origin: Origin, claim: _Claim | None) -> None:
+    def _on_grant(self, grant: frames.Grant, key: AppointmentKey, origin: Origin, claim: _PendingClaim | None) -> None:
         decision = decide_grant(self._ledger.get_status(key), has_copy=claim is not None)
         if claim is not None:
             hold = self._start(key, origin, claim.on_reset) if decision is GrantDecision.START else None
-            claim.hold.set_result(hold)
+            claim.hold_future.set_result(hold)
         if decision is GrantDecision.RUNNING:
             self.peers.send_reply(origin.reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
         elif decision is GrantDecision.RELEASE:
@@ -350,5 +358,5 @@ class Holder:
         publication = Publication(
             exchange=REPLIES_EXCHANGE, routing_key=reply_to, body=record, message_id="", kind="reply"
         )
-        outcomes = await self._sender.publisher.publish(publication, _UNTIL_CONFIRMED)
+        outcomes = await self._sender.publisher.publish(publication, _CLAIM_RETRY_WINDOW)
         return outcomes[-1] not in _TRANSIENT_FAILURES

@@ -4,6 +4,7 @@ Each sidecar has one exclusive reply queue. It receives:
 
 - Responses, and *frames* (the protocol's control and stream records), from the instances that this sidecar calls. Most
   become events for the call's coroutine in client.py. A call's *holder* is the instance appointed to run it.
+- Replies to jobs and route lookups, which are collected by `expect_replies`.
 - Replies from external AMQP workers.
 - Calls and frames from this sidecar's own callers, which are passed on to `serve`.
 
@@ -40,8 +41,8 @@ from meshq.runtime.tasks import noop
 
 logger = logging.getLogger(__name__)
 
-MAX_EXPECTED_REPLIES = 10_000
-"""Maximum number of jobs whose callers are waiting for the reply (`wait=N`)."""
+MAX_REPLY_WAITERS = 10_000
+"""Maximum number of concurrent waits for the reply to a job (`wait=N`) or a route lookup."""
 MAX_CALLED_SERVICES = 10_000
 SWITCHING_PROTOCOLS = 101
 
@@ -54,6 +55,13 @@ class ExpectedReplies(NamedTuple):
 
     get: Callable[[], Coroutine[Any, Any, Response | ErrorReply]]
     close: Callable[[], object]
+
+
+class _ReplyWaiters(NamedTuple):
+    """The waiters for one message ID. There can be several, because submissions of the same job share an ID."""
+
+    called_service: str
+    queues: set[asyncio.Queue[Response | ErrorReply]]
 
 
 def format_return_id(service: str, inbox: int, batch: int = 0) -> str:
@@ -69,7 +77,7 @@ class Inbox:
 
     def __init__(self, sender: Sender, calls: CallTable[PendingCall], balancer: Balancer) -> None:
         self.on_room: Callable[[Target, int], None] = noop
-        """Receives an instance's offer of room for a number of calls."""
+        """Receives an instance's offer of *room*: free capacity for a number of calls."""
         self.external_calls: CallTable[AwaitedCall] = CallTable(sender.clock)
         """The calls to external AMQP workers."""
         self._sender = sender
@@ -87,13 +95,12 @@ class Inbox:
         self._verifies_sender = sender.broker.user == sender.service
         self._called_services: set[str] = set()
         """The services that may be sent a reset. Publishing to any other might be denied, and close the channel."""
-        self._expected_replies: dict[str, tuple[str, set[asyncio.Queue[Response | ErrorReply]]]] = {}
-        """By message ID: the called service, and a queue for each waiting submission."""
-        self.expected_reply_count = 0
-        self.received_at = -math.inf
+        self._waiters_by_message_id: dict[str, _ReplyWaiters] = {}
+        self.reply_waiter_count = 0
+        self.last_message_at = -math.inf
         """The monotonic time of the latest message."""
-        self.awaiting_message: dict[PendingCall, None] = {}
-        """The calls that get `Signal.BROKER_WORKS` with the next message, in order."""
+        self.calls_awaiting_broker: dict[PendingCall, None] = {}
+        """An ordered set of the calls that wait for proof that the broker works. Any arriving message is that proof."""
 
     def open(self, serve: Serve | None) -> None:
         sender = self._sender
@@ -105,18 +112,18 @@ class Inbox:
 
     def expect_replies(self, message_id: str, service: str) -> ExpectedReplies:
         """Collect the replies of `service` or the control plane. Raise `ProblemError` if too many are expected."""
-        if self.expected_reply_count >= MAX_EXPECTED_REPLIES:
+        if self.reply_waiter_count >= MAX_REPLY_WAITERS:
             raise problem_error(Code.OVERLOADED, "too many calls are already waiting for a reply")
         replies: asyncio.Queue[Response | ErrorReply] = asyncio.Queue()
-        _, queues = self._expected_replies.setdefault(message_id, (service, set()))
+        queues = self._waiters_by_message_id.setdefault(message_id, _ReplyWaiters(service, set())).queues
         queues.add(replies)
-        self.expected_reply_count += 1
+        self.reply_waiter_count += 1
 
         def close() -> None:
             queues.remove(replies)
-            self.expected_reply_count -= 1
+            self.reply_waiter_count -= 1
             if not queues:
-                del self._expected_replies[message_id]
+                del self._waiters_by_message_id[message_id]
 
         return ExpectedReplies(replies.get, close)
 
@@ -146,11 +153,11 @@ class Inbox:
     # --- messages -----------------------------------------------------------------------------------------------------
 
     def on_reply(self, correlation_id: str, delivery: Delivery) -> None:
-        self.received_at = self._sender.clock.monotonic()
-        if self.awaiting_message:
-            for call in self.awaiting_message:
+        self.last_message_at = self._sender.clock.monotonic()
+        if self.calls_awaiting_broker:
+            for call in self.calls_awaiting_broker:
                 call.post(Signal.BROKER_WORKS)
-            self.awaiting_message.clear()
+            self.calls_awaiting_broker.clear()
         if delivery.content_type != CONTENT_TYPE:
             self._on_external_reply(correlation_id, delivery)
             return
@@ -160,7 +167,7 @@ class Inbox:
             logger.error("failed to decode a message from the reply queue: %s; dropping it", error)
             self._metrics.count("undecodable")
             return
-        if not _is_from_caller(records[0]):
+        if not _is_from_caller(records[0]):  # a message never mixes the two directions
             self._on_records_from_instance(records, delivery)
         elif self._serve is not None:
             self._serve(records, delivery)
@@ -172,7 +179,7 @@ class Inbox:
                     self._on_response(record, delivery.user_id)
                 case frames.Room() | frames.Pong():
                     if self._authenticate(record.service, delivery):
-                        self._on_instance_frame(record)
+                        self._on_room_or_pong(record)
                 case frames.CallFrame() if not record.from_caller:
                     if self._authenticate(record.address.service, delivery):
                         self._on_call_frame(record)
@@ -195,27 +202,33 @@ class Inbox:
 
     def _on_response(self, reply: Response | ErrorReply, user_id: str) -> None:
         call = self._calls.get(reply.id)
-        service, queues = self._expected_replies.get(reply.id, ("", ()))
-        if call is not None:
-            service = call.service
-        # The control plane may reply to a job or a route lookup on a service's behalf.
-        is_expected_user = user_id == service or (call is None and user_id == OPERATOR_NAME)
-        is_awaited = service != "" and reply.id not in self.streams
-        if not is_awaited:
+        waiters = self._waiters_by_message_id.get(reply.id)
+        if reply.id in self.streams:  # such a call gets its response only through its stream
             self._metrics.count("late_reply")
-        elif self._verifies_sender and not is_expected_user:
-            logger.warning(
-                "dropping a reply to a call to service %s: it was sent by unexpected broker user %r", service, user_id
-            )
-            self._metrics.count("forged_reply")
         elif call is not None:
+            if self._verifies_sender and user_id != call.service:
+                self._report_forged_reply(call.service, user_id)
+                return
             self._calls.pop(call.id)
-            call.post(as_response(reply, call.call.method))
+            call.post(as_response(reply, call.app_request.method))
+        elif waiters is not None:
+            # The control plane may reply to a job or a route lookup on a service's behalf.
+            if self._verifies_sender and user_id not in (waiters.called_service, OPERATOR_NAME):
+                self._report_forged_reply(waiters.called_service, user_id)
+                return
+            for queue in waiters.queues:
+                queue.put_nowait(reply)
         else:
-            for replies in queues:
-                replies.put_nowait(reply)
+            self._metrics.count("late_reply")
 
-    def _on_instance_frame(self, frame: frames.Room | frames.Pong) -> None:
+    def _report_forged_reply(self, service: str, user_id: str) -> None:
+        logger.warning(
+            "dropping a reply to a call to service %s: it was sent by unexpected broker user %r", service, user_id
+        )
+        self._metrics.count("forged_reply")
+
+    def _on_room_or_pong(self, frame: frames.Room | frames.Pong) -> None:
+        """Handle an offer of free capacity, or the response to a ping. Either shows that the instance is alive."""
         target = self._balancer.find(frame.service, frame.inbox)
         if target is not None:
             target.on_heard()
@@ -223,6 +236,11 @@ class Inbox:
                 self.on_room(target, frame.count)
 
     def _on_call_frame(self, frame: frames.CallFrame) -> None:
+        """Pass a frame to its call's stream, or else to the call itself.
+
+        A `Claim` asks to become the holder, so it is the only frame that a call accepts from any other instance. A
+        `Head` (the start of a streamed response) or an `Ack` (a request for the streamed body) opens the stream.
+        """
         service = frame.address.service
         stream = self.streams.get(frame.id)
         call = self._calls.get(frame.id)
@@ -246,21 +264,21 @@ class Inbox:
     # --- streams ------------------------------------------------------------------------------------------------------
 
     def _open_stream(self, call: PendingCall, frame: frames.Head | frames.Ack) -> None:
-        """Open the stream when the holder sends a response head, or asks for the request body."""
-        body = call.call.stream
-        if not call.call.accepts_stream or (isinstance(frame, frames.Ack) and body is None):
+        body = call.app_request.stream
+        if not call.app_request.accepts_stream or (isinstance(frame, frames.Ack) and body is None):
             return
         peer = CALLS_EXCHANGE, inbox_routing_key(call.service, frame.address.inbox)
         stream = self.endpoint.open(call.id, frame.address, peer)
         self.streams[call.id] = stream
         stream.is_open_ended = call.is_open_ended
-        stream.on_head = partial(self._on_head, stream, body)
-        stream.on_close = partial(self._on_close, call.id, call.route.topic)
+        stream.on_head = partial(self._on_response_head, stream, body)
+        stream.on_close = partial(self._on_stream_closed, call.id, call.route.topic)
         if body is not None and not body.is_tunnel:
             stream.send_body(body)
         stream.on_frame(frame)
 
-    def _on_head(self, stream: Stream, request_body: BodyStream | None, frame: frames.Head) -> None:
+    def _on_response_head(self, stream: Stream, request_body: BodyStream | None, frame: frames.Head) -> None:
+        """Give the call its response, whose body follows. A *tunnel* is the client's side of a WebSocket."""
         tunnel = request_body if request_body is not None and request_body.is_tunnel else None
         is_upgrade = frame.is_upgrade
         try:
@@ -277,14 +295,14 @@ class Inbox:
         body.on_cancel = partial(stream.reset, CALLER_GONE)
         stream.receive_body(body)
         if isinstance(reply, ErrorReply) or (frame.length == 0 and not is_upgrade):
-            call.post(as_response(reply, call.call.method))
+            call.post(as_response(reply, call.app_request.method))
             return
         reply = replace(reply, status=SWITCHING_PROTOCOLS if is_upgrade else reply.status, body=b"")
-        call.post(as_response(reply, call.call.method)._replace(stream=body))
+        call.post(as_response(reply, call.app_request.method)._replace(stream=body))
         if is_upgrade and tunnel is not None:
             stream.send_body(tunnel)
 
-    def _on_close(self, call_id: str, topic: str, reason: str) -> None:
+    def _on_stream_closed(self, call_id: str, topic: str, reason: str) -> None:
         summary = self.streams.pop(call_id).summary
         self._sender.journal.record_stream(call_id, topic, summary)
         if self._sender.tracer is not None:
@@ -296,16 +314,22 @@ class Inbox:
     # --- broker failures ----------------------------------------------------------------------------------------------
 
     def on_unroutable(self, message_id: str) -> None:
-        if "#" not in message_id:  # a call to a queue; the other IDs are from `format_return_id`
-            if (external_call := self.external_calls.get(message_id)) is not None:
-                external_call.post(Signal.UNROUTABLE)
-            if (call := self._calls.get(message_id)) is not None and call.holder is None:
-                call.post(Signal.UNROUTABLE)
+        is_return_id = "#" in message_id
+        if is_return_id:
+            service, inbox, batch_number = message_id.split("#")
+            self._on_instance_unroutable(service, int(inbox), int(batch_number))
             return
-        service, inbox, batch = message_id.split("#")
+        # The message was a single call to a shared queue.
+        if (external_call := self.external_calls.get(message_id)) is not None:
+            external_call.post(Signal.UNROUTABLE)
+        if (call := self._calls.get(message_id)) is not None and call.holder is None:
+            call.post(Signal.UNROUTABLE)
+
+    def _on_instance_unroutable(self, service: str, inbox: int, batch_number: int) -> None:
+        """Notify the calls whose holder's queue is missing. Those in the returned batch have certainly not arrived."""
         for call in self._calls:
-            if call.holder is not None and (call.holder.service, call.holder.inbox) == (service, int(inbox)):
-                is_returned = call.batch == int(batch)
+            if call.holder is not None and (call.holder.service, call.holder.inbox) == (service, inbox):
+                is_returned = call.batch_number == batch_number
                 call.post(Signal.RETURNED if is_returned else Signal.HOLDER_UNREACHABLE)
 
     def on_unconfirmed(self, message_id: str) -> None:
@@ -322,13 +346,18 @@ class Inbox:
 
     def on_rejected(self, exchange: str, routing_key: str, reason: str) -> None:
         """Cache a denied destination, and fail the calls to it. An empty `routing_key` denies the whole exchange."""
-        for call in self._calls:  # one permission covers a topic's queue and its instances
+        denied_key = self._to_shared_queue_key(routing_key)  # one permission covers a queue and its instances
+        problem = self._sender.denials.add(exchange, denied_key, reason)
+        for call in self.list_calls():
+            if exchange == call.destination.exchange and denied_key in ("", call.destination.key):
+                call.post(problem)
+
+    def _to_shared_queue_key(self, routing_key: str) -> str:
+        """Map the routing key of a holder to that of its version's shared queue. Return any other key unchanged."""
+        for call in self._calls:
             if call.holder is not None and routing_key == fast_path_routing_key(call.route.topic, call.holder.inbox):
-                routing_key = call_routing_key(call.route.topic)
-        problem = self._sender.denials.add(exchange, routing_key, reason)
-        for awaited in self.list_calls():
-            if exchange == awaited.destination.exchange and routing_key in ("", awaited.destination.key):
-                awaited.post(problem)
+                return call_routing_key(call.route.topic)
+        return routing_key
 
 
 def _is_from_caller(record: Record) -> bool:

@@ -45,7 +45,8 @@ class PeerSender:
         self._is_caller = is_caller
         self._batcher: Batcher[PeerAddress, _OwnedRecord] = Batcher(self._send_batch, MAX_BATCH_REPLIES)
         self._unsent: deque[tuple[PeerAddress, list[_OwnedRecord]]] = deque()
-        self._is_drained = asyncio.Event()
+        self._buffer_retried = asyncio.Event()
+        """Set after each attempt to publish `_unsent`, which may have left some of it."""
         self._broker.on_state_change(self._send_buffered)
 
     @property
@@ -59,8 +60,8 @@ class PeerSender:
     async def wait_until_idle(self) -> None:
         self._batcher.flush()
         while self._unsent:
-            self._is_drained.clear()
-            await self._is_drained.wait()
+            self._buffer_retried.clear()
+            await self._buffer_retried.wait()
 
     def send(self, address: PeerAddress, record: bytes) -> None:
         """Send an encoded record at the end of this event loop iteration."""
@@ -88,7 +89,7 @@ class PeerSender:
             if not self._try_publish(address, records):
                 break
             self._unsent.popleft()
-        self._is_drained.set()
+        self._buffer_retried.set()
 
     def _try_publish(self, address: PeerAddress, records: list[_OwnedRecord]) -> bool:
         """Publish a batch, or drop one that can never be published. Return False if it must wait for the broker."""

@@ -60,13 +60,13 @@ class AwaitedCall(Struct, kw_only=True, eq=False):
 
     id: str
     service: str
-    call: Call
-    """The call without its headers and body."""
+    app_request: Call
+    """The app's request, without its headers and body."""
     route: Route
     destination: Destination
     encoded_message: bytes
     deadline_ms: int
-    """In mesh time."""
+    """In mesh time: Unix milliseconds on the clock that all sidecars share."""
     timeout_ms: int
     started_at: float
     """In monotonic seconds."""
@@ -95,16 +95,16 @@ class PendingCall(AwaitedCall, kw_only=True):
     """Whether the call is exempt from the default timeouts once it has started, as gRPC calls are."""
     is_timeout_extensible: bool
     """Whether the timeout restarts whenever the request's upload makes progress, or while an open-ended call runs."""
-    number: int
-    """The number of the latest copy."""
+    copy_number: int
+    """The number of the latest copy. A call that is sent again gets a higher one."""
     crash_count: int = 0
     """The number of attempts that have ended without a response, for example because the holder was lost."""
     holder: Target | None = None
     appointment: Appointment | None = None
     """Identifies the choice of `holder` in frames. Both are set and cleared together."""
-    batch: int | None = None
+    batch_number: int | None = None
     """The serial number of the message that has carried the call directly to `holder`."""
-    probe_at: float = 0.0
+    timer_due_at: float = 0.0
     """The monotonic time from which the call gets `Signal.TIMER` at every tick."""
     awaited_targets: list[Target] | None = None
     """While the call waits at its caller instead of in its queue, the instances that may offer it room."""
@@ -119,17 +119,22 @@ class PendingCall(AwaitedCall, kw_only=True):
 
     def dismiss_holder(self) -> None:
         if self.holder is not None:
-            self.holder.call_count -= 1
+            self.holder.held_call_count -= 1
             self.holder = None
             self.appointment = None
 
-    def wait_for_room(self, targets: list[Target] | None) -> None:
+    def wait_for_room(self, targets: list[Target]) -> None:
         """Replace `awaited_targets`. The call keeps its place in line at each instance that remains."""
-        for target in set(self.awaited_targets or ()).difference(targets or ()):
-            target.waiting.pop(self, None)
-        for target in targets or ():
-            target.waiting[self] = None
+        for target in set(self.awaited_targets or ()).difference(targets):
+            target.calls_awaiting_room.pop(self, None)
+        for target in targets:
+            target.calls_awaiting_room[self] = None
         self.awaited_targets = targets
+
+    def stop_waiting_for_room(self) -> None:
+        for target in self.awaited_targets or ():
+            target.calls_awaiting_room.pop(self, None)
+        self.awaited_targets = None
 
     def decode_request(self) -> Request:
         (request,) = decode(self.encoded_message)

@@ -55,7 +55,7 @@ def explain_unknown_outcome(call: PendingCall) -> Problem:
     elif not call.is_open_ended:
         consequence += " (send an Idempotency-Key to allow retries)"
     detail = (
-        f"an instance of {call.service} or a broker connection was lost before this {call.call.method} got its reply, "
-        f"so its outcome is unknown; {consequence}"
+        f"an instance of {call.service} or a broker connection was lost before this {call.app_request.method} "
+        f"got its reply, so its outcome is unknown; {consequence}"
     )
     return Problem(Code.BAD_GATEWAY, detail, retryable=False)

@@ -47,13 +47,13 @@ class CallStats:
 
     def record_response(self, call: PendingCall, response: HttpResponse) -> None:
         now = self._clock.monotonic()
-        if call.call.stream is None:  # the duration of an upload depends on its client
+        if call.app_request.stream is None:  # the duration of an upload depends on its client
             self._calls.record_reply(call, now)
         holder = call.holder
         if holder is None:
             return
         topic = call.route.topic
-        if response.stream is not None and call.call.protocol == GRPC:  # its status is in its trailers
+        if response.stream is not None and call.app_request.protocol == GRPC:  # its status is in its trailers
             response.stream.add_done_callback(partial(self._record_grpc_stream, holder, topic, call.restriction))
         else:
             has_failed = response.effective_status >= 500
@@ -97,7 +97,7 @@ class CallStats:
     def get_by_topic(self) -> dict[str, OutboundStats]:
         now = self._clock.monotonic()
         pending_counts = Counter(call.route.topic for call in self._calls)
-        waiting_counts = Counter(call.route.topic for call in self._calls if call.awaited_targets is not None)
+        waiting_at_caller_counts = Counter(call.route.topic for call in self._calls if call.awaited_targets is not None)
         oldest_starts: dict[str, float] = {}
         for call in self._calls:
             oldest_starts.setdefault(call.route.topic, call.started_at)
@@ -107,7 +107,7 @@ class CallStats:
                 expired=counts.expired_count,
                 pending_calls=pending_counts[topic],
                 oldest_pending_seconds=max(0.0, now - oldest_starts.get(topic, now)),
-                waiting_calls=waiting_counts[topic],
+                waiting_calls=waiting_at_caller_counts[topic],
             )
             for topic, counts in self._counts_by_topic.items()
         }

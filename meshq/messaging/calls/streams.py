@@ -63,6 +63,9 @@ BODY_TOO_LARGE_ERROR = "the body exceeds MESHQ_MAX_STREAM_BODY"
 CALLER_GONE = "the caller is no longer waiting for the response"
 """The reason of a reset that is a cancellation, as opposed to a failure."""
 
+_COMPLETED = ""
+"""The reason with which a stream closes after the whole response has been transferred."""
+
 Peer = tuple[str, str]
 """The exchange and routing key that lead to the other sidecar's reply queue."""
 
@@ -100,12 +103,12 @@ class Stream:
         self.last_progress_at = self._opened_at
         self._endpoint = endpoint
         self._ticks_since_received = 0
-        self._ticks_since_sent = 0
-        self._ticks_since_acked = 0
+        self._ticks_since_ack_sent = 0
+        self._ticks_awaiting_ack = 0
 
         self._outgoing_body: BodyStream | None = None
-        self._credit = 0 if endpoint.is_caller else MIN_WINDOW_BYTES
-        """The credit from the peer. A response may start at once, and a request body only when it is asked for."""
+        self._credit_from_peer = 0 if endpoint.is_caller else MIN_WINDOW_BYTES
+        """A response may start at once, and a request body only when it is asked for."""
         self._next_sequence = 0
         self._acked_count = 0
         self._retained_bytes = 0
@@ -119,10 +122,9 @@ class Stream:
         self._incoming_body: BodyStream | None = None
         self._max_incoming_bytes: int | None = None
         self._received_count = 0
-        self._granted_bytes = MIN_WINDOW_BYTES if endpoint.is_caller else 0
-        """The credit that this side has given the peer."""
-        self._granted_at = self.last_progress_at
-        self._window = MIN_WINDOW_BYTES
+        self._credit_to_peer = MIN_WINDOW_BYTES if endpoint.is_caller else 0
+        self._credit_granted_at = self.last_progress_at
+        self._window_bytes = MIN_WINDOW_BYTES
         self._owes_ack = False
         self._must_ack_now = False
 
@@ -190,7 +192,7 @@ class Stream:
             case frames.Data() | frames.End() | frames.Head():
                 self._owes_ack = True
                 if isinstance(frame, frames.End) or len(frame.body) >= BULK_FRAME_BYTES - FRAME_OVERHEAD_BYTES:
-                    self._ack_now()
+                    self._request_immediate_ack()
                 if frame.sequence == self._received_count:  # otherwise it is a duplicate, or follows a lost frame
                     self._received_count += 1
                     self._on_next_frame(frame)
@@ -220,11 +222,11 @@ class Stream:
             body.end()
         if self._endpoint.is_caller and not self.is_closed:
             self._send_ack()
-            self._close(reason="")
+            self._close(_COMPLETED)
 
     def _on_data(self, body: BodyStream, data: bytes) -> None:
         total_bytes = body.written_bytes + len(data)
-        if total_bytes > self._granted_bytes:
+        if total_bytes > self._credit_to_peer:
             self.reset("the other sidecar sent more data than its credit allows")
         elif self._max_incoming_bytes is not None and total_bytes > self._max_incoming_bytes:
             body.abort(BODY_TOO_LARGE_ERROR)
@@ -237,36 +239,36 @@ class Stream:
         """Once the reader has used half of the window, adapt the window to its speed and send new credit."""
         body = self._incoming_body
         endpoint = self._endpoint
-        if body is None or body.is_closed or self._granted_bytes - body.read_bytes > self._window // 2:
+        if body is None or body.is_closed or self._credit_to_peer - body.read_bytes > self._window_bytes // 2:
             return
         now = endpoint.clock.monotonic()
-        if now - self._granted_at >= FAST_READER_SECONDS:
-            self._set_window(max(MIN_WINDOW_BYTES, self._window // 2))
-        elif body.read_bytes and endpoint.window_growth_bytes + self._window <= WINDOW_GROWTH_BUDGET_BYTES:
-            self._set_window(min(MAX_WINDOW_BYTES, 2 * self._window))
-        self._granted_bytes = max(self._granted_bytes, body.read_bytes + self._window)
-        self._granted_at = now
+        if now - self._credit_granted_at >= FAST_READER_SECONDS:
+            self._set_window(max(MIN_WINDOW_BYTES, self._window_bytes // 2))
+        elif body.read_bytes and endpoint.window_growth_bytes + self._window_bytes <= WINDOW_GROWTH_BUDGET_BYTES:
+            self._set_window(min(MAX_WINDOW_BYTES, 2 * self._window_bytes))
+        self._credit_to_peer = max(self._credit_to_peer, body.read_bytes + self._window_bytes)
+        self._credit_granted_at = now
         self.last_progress_at = now
-        self._ack_now()
+        self._request_immediate_ack()
 
     def _set_window(self, window: int) -> None:
-        self._endpoint.window_growth_bytes += window - self._window
-        self._window = window
+        self._endpoint.window_growth_bytes += window - self._window_bytes
+        self._window_bytes = window
 
-    def _ack_now(self) -> None:
+    def _request_immediate_ack(self) -> None:
         self._must_ack_now = True
         self._wake()
 
     def _send_ack(self) -> None:
         self._owes_ack = False
         self._must_ack_now = False
-        self._ticks_since_sent = 0
+        self._ticks_since_ack_sent = 0
         ack = frames.Ack(
             id=self.id,
             address=self.address,
             from_caller=self._endpoint.is_caller,
             received_count=self._received_count,
-            credit=self._granted_bytes,
+            credit=self._credit_to_peer,
         )
         self._endpoint.send(self.peer, ack)
 
@@ -277,7 +279,7 @@ class Stream:
             self._endpoint.wake(self)
 
     def _start_outgoing_body(self) -> None:
-        if self._outgoing_body is not None and self._credit and not self._outgoing_body.is_started:
+        if self._outgoing_body is not None and self._credit_from_peer and not self._outgoing_body.is_started:
             self._outgoing_body.start(self._wake)
 
     def _on_ack(self, received_count: int, credit: int) -> None:
@@ -286,20 +288,20 @@ class Stream:
             return
         for _ in range(self._acked_count, received_count):
             self._acked_count += 1
-            self._ticks_since_acked = 0
+            self._ticks_awaiting_ack = 0
             if self._unacked_frames:
                 encoded_frame = self._unacked_frames.popleft()
                 if len(encoded_frame) >= BULK_FRAME_BYTES:
-                    self._add_bulk_in_transit(-len(encoded_frame))
+                    self._adjust_bulk_in_transit(-len(encoded_frame))
             else:  # it was about to be retransmitted
                 encoded_frame = self._unsent_frames.popleft()
-            self._add_retained(-len(encoded_frame))
+            self._adjust_retained_bytes(-len(encoded_frame))
         is_body_delivered = self._has_sent_end and self._acked_count == self._next_sequence
         if is_body_delivered and not self._endpoint.is_caller:
-            self._close(reason="")
+            self._close(_COMPLETED)
             return
-        if credit > self._credit:
-            self._credit = credit
+        if credit > self._credit_from_peer:
+            self._credit_from_peer = credit
             self.last_progress_at = self._endpoint.clock.monotonic()
             self._start_outgoing_body()
         self._wake()
@@ -329,23 +331,23 @@ class Stream:
         if not self.is_closed:
             encoded_frame = encode(frame)
             self._unsent_frames.append(encoded_frame)
-            self._add_retained(len(encoded_frame))
+            self._adjust_retained_bytes(len(encoded_frame))
             self._next_sequence += 1
             self._wake()
 
-    def _add_retained(self, size: int) -> None:
-        self._retained_bytes += size
-        self._endpoint.add_retained(size)
+    def _adjust_retained_bytes(self, delta_bytes: int) -> None:
+        self._retained_bytes += delta_bytes
+        self._endpoint.adjust_retained_bytes(delta_bytes)
 
     def send_small_frames(self) -> bool:
         """Send frames until a bulk frame is next, and return whether that is the case."""
         if self._must_ack_now and not self.is_closed:
             self._send_ack()
-        while (next_frame := self._peek()) is _NextFrame.SMALL:
+        while (next_frame := self._peek_next_frame()) is _NextFrame.SMALL:
             self.send_next_frame()
         return next_frame is _NextFrame.BULK
 
-    def _peek(self) -> _NextFrame:
+    def _peek_next_frame(self) -> _NextFrame:
         body = self._outgoing_body
         if self._unsent_frames:
             size = len(self._unsent_frames[0])
@@ -363,12 +365,12 @@ class Stream:
         endpoint = self._endpoint
         limit = 2 * MAX_WINDOW_BYTES if endpoint.retained_bytes < RETRANSMIT_BUDGET_BYTES else MIN_WINDOW_BYTES
         room = max(0, limit - self._retained_bytes)
-        return min(body.buffered_bytes, self._credit - body.read_bytes, room, endpoint.max_frame_bytes)
+        return min(body.buffered_bytes, self._credit_from_peer - body.read_bytes, room, endpoint.max_frame_bytes)
 
     def send_next_frame(self) -> None:
         """Send one frame: the oldest unsent one, or else a new one from the outgoing body."""
         body = self._outgoing_body
-        if not self._unsent_frames and body is not None and self._peek() is not _NextFrame.NONE:
+        if not self._unsent_frames and body is not None and self._peek_next_frame() is not _NextFrame.NONE:
             if data := body.read(self._get_sendable_bytes(body)):
                 self.last_progress_at = self._endpoint.clock.monotonic()
                 self._endpoint.byte_counts["sent"] += len(data)
@@ -386,12 +388,12 @@ class Stream:
                 return
             self._unacked_frames.append(encoded_frame)
             if len(encoded_frame) >= BULK_FRAME_BYTES:
-                self._add_bulk_in_transit(len(encoded_frame))
+                self._adjust_bulk_in_transit(len(encoded_frame))
             self._endpoint.send_encoded(self.peer, encoded_frame)
 
-    def _add_bulk_in_transit(self, size: int) -> None:
-        self._bulk_in_transit += size
-        self._endpoint.add_bulk_in_transit(self.peer, size)
+    def _adjust_bulk_in_transit(self, delta_bytes: int) -> None:
+        self._bulk_in_transit += delta_bytes
+        self._endpoint.adjust_bulk_in_transit(self.peer, delta_bytes)
 
     def on_connection_changed(self) -> None:
         self._ticks_since_received = 0
@@ -401,12 +403,12 @@ class Stream:
         """Send again everything that the peer may have missed."""
         self._unsent_frames.extendleft(reversed(self._unacked_frames))
         self._release_unacked_frames()
-        self._ticks_since_acked = 0
-        self._ack_now()
+        self._ticks_awaiting_ack = 0
+        self._request_immediate_ack()
 
     def _release_unacked_frames(self) -> None:
         self._unacked_frames.clear()
-        self._add_bulk_in_transit(-self._bulk_in_transit)
+        self._adjust_bulk_in_transit(-self._bulk_in_transit)
         self._endpoint.remove_from_bulk_queue(self)
 
     # --- timeouts and closing -----------------------------------------------------------------------------------------
@@ -414,8 +416,8 @@ class Stream:
     def tick(self, now: float) -> None:
         """Send what is due, and enforce the timeouts. Called every `TICK_SECONDS` while the broker is available."""
         self._ticks_since_received += 1
-        self._ticks_since_sent += 1
-        self._ticks_since_acked = self._ticks_since_acked + 1 if self._unacked_frames else 0
+        self._ticks_since_ack_sent += 1
+        self._ticks_awaiting_ack = self._ticks_awaiting_ack + 1 if self._unacked_frames else 0
         default_idle_timeout = math.inf if self.is_open_ended else DEFAULT_IDLE_TIMEOUT_SECONDS
         idle_timeout = self._endpoint.idle_timeout or default_idle_timeout
         awaits_data = self.has_head or (self._incoming_body is not None and self._incoming_body.is_starved)
@@ -423,10 +425,10 @@ class Stream:
             self.time_out(f"the other sidecar has been silent for {PEER_TIMEOUT_TICKS * TICK_SECONDS:g} s")
         elif awaits_data and now - self.last_progress_at >= idle_timeout:
             self.time_out(f"no data has moved for {idle_timeout:g} s (MESHQ_STREAM_IDLE_TIMEOUT)")
-        elif self._ticks_since_acked > RETRANSMIT_TICKS:
+        elif self._ticks_awaiting_ack > RETRANSMIT_TICKS:
             self._endpoint.metrics.count("stream_retransmitted")
             self._retransmit()
-        elif self._owes_ack or self._ticks_since_sent >= KEEPALIVE_TICKS:
+        elif self._owes_ack or self._ticks_since_ack_sent >= KEEPALIVE_TICKS:
             self._send_ack()
 
     def time_out(self, reason: str) -> None:
@@ -461,14 +463,14 @@ class Stream:
         )
 
     def _close(self, reason: str) -> None:
-        """Close this side. `reason` is that of a reset, or "" if the whole response has been transferred."""
+        """Close this side. `reason` is that of a reset, or `_COMPLETED`."""
         if self.is_closed:
             return
         self.is_closed = True
         self.summary = self._summarize(reason)
         self._unsent_frames.clear()
         self._release_unacked_frames()
-        self._add_retained(-self._retained_bytes)
+        self._adjust_retained_bytes(-self._retained_bytes)
         self._set_window(MIN_WINDOW_BYTES)
         self._endpoint.remove(self)
         on_close = self.on_close
@@ -527,8 +529,8 @@ class StreamEndpoint:
         """The streams whose next frame is a bulk frame, in the order in which they may send it."""
         self._bulk_in_transit: Counter[Peer] = Counter()
         self._batcher: Batcher[Peer, bytes] = Batcher(self._enqueue_batch, MAX_BATCH_FRAMES)
-        self._blocked_publications: deque[Publication] = deque()
-        """Messages that wait for room in the broker connection's write buffer."""
+        self._unsent_publications: deque[Publication] = deque()
+        """Messages that wait for the next flush, or for room in the broker connection's write buffer."""
         self._is_flush_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._own_address = self._get_own_address()
@@ -594,8 +596,8 @@ class StreamEndpoint:
         if self._budget is not None:
             self._budget.charge(body)
 
-    def add_retained(self, size: int) -> None:
-        self.retained_bytes += size
+    def adjust_retained_bytes(self, delta_bytes: int) -> None:
+        self.retained_bytes += delta_bytes
         if self._retained_reservation is not None:
             self._retained_reservation.resize(self.retained_bytes)
 
@@ -603,11 +605,11 @@ class StreamEndpoint:
         self._woken_streams[stream] = None
         self._schedule_flush()
 
-    def add_bulk_in_transit(self, peer: Peer, size: int) -> None:
-        self._bulk_in_transit[peer] += size
+    def adjust_bulk_in_transit(self, peer: Peer, delta_bytes: int) -> None:
+        self._bulk_in_transit[peer] += delta_bytes
         if not self._bulk_in_transit[peer]:
             del self._bulk_in_transit[peer]
-        if size < 0 and peer in self._bulk_queues:
+        if delta_bytes < 0 and peer in self._bulk_queues:
             self._schedule_flush()
 
     def remove_from_bulk_queue(self, stream: Stream) -> None:
@@ -628,18 +630,18 @@ class StreamEndpoint:
     def _flush(self) -> None:
         self._is_flush_scheduled = True  # keeps the frames that are collected here from scheduling another flush
         try:
-            if self._publish_blocked() and self._own_address:
+            if self._publish_unsent() and self._own_address:
                 self._collect_frames()
         finally:
             self._is_flush_scheduled = False
         self._batcher.flush()
-        self._publish_blocked()
+        self._publish_unsent()
 
     def _enqueue_batch(self, peer: Peer, encoded_frames: list[bytes]) -> None:
         exchange, key = peer
         if self._own_address and self._find_denial(exchange, key) is None:
             reply_to = self._own_address if self.is_caller else ""
-            self._blocked_publications.append(
+            self._unsent_publications.append(
                 Publication(
                     exchange=exchange,
                     routing_key=key,
@@ -657,7 +659,8 @@ class StreamEndpoint:
                 woken_streams = self._woken_streams
                 self._woken_streams = {}
                 for stream in woken_streams:
-                    if stream.send_small_frames():
+                    is_bulk_next = stream.send_small_frames()
+                    if is_bulk_next:
                         self._bulk_queues.setdefault(stream.peer, {})[stream] = None
             for peer, queue in list(self._bulk_queues.items()):
                 if not queue:
@@ -670,9 +673,9 @@ class StreamEndpoint:
             if not self._woken_streams:
                 return
 
-    def _publish_blocked(self) -> bool:
+    def _publish_unsent(self) -> bool:
         """Publish the waiting messages, and return whether none is left."""
-        publications = self._blocked_publications
+        publications = self._unsent_publications
         while publications:
             publication = publications.popleft()
             max_bytes = self.broker.max_message_bytes
@@ -691,10 +694,10 @@ class StreamEndpoint:
         address = self._get_own_address()
         if address != self._own_address:
             self._own_address = address
-            self._blocked_publications.clear()
+            self._unsent_publications.clear()
             for stream in self._streams:
                 stream.on_connection_changed()
-        elif self._blocked_publications:
+        elif self._unsent_publications:
             self._schedule_flush()
 
     def _tick(self) -> None:

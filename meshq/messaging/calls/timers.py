@@ -26,8 +26,8 @@ from meshq.messaging.calls.pending import DEADLINE_PASSED, PendingCall, Signal
 from meshq.messaging.calls.table import CallTable, CallTableFullError
 from meshq.messaging.sender import Sender
 
-PROBE_SECONDS = 0.25
-"""The interval between two probes of a holder that has not replied. It is also the tick of the probe timer."""
+TICK_SECONDS = 0.25
+"""The interval of the shared timer. A holder that has not responded is probed at every tick."""
 FIRST_PROBE_SECONDS = 0.1
 """The minimum time from appointing a holder to its first probe."""
 RUNNING_PROBE_SECONDS = 0.75
@@ -97,7 +97,7 @@ class CallTimers:
 
     def wake_at(self, call: PendingCall, at: float) -> None:
         """Wake the call at every tick from the monotonic time `at` on."""
-        call.probe_at = at
+        call.timer_due_at = at
         self._schedule_tick()
 
     def schedule_resend(self, call: PendingCall, delay_seconds: float) -> None:
@@ -136,7 +136,7 @@ class CallTimers:
         stream = self._inbox.streams.get(call.id)
         if stream is None:
             return _NO_PROGRESS
-        body = call.call.stream
+        body = call.app_request.stream
         # Waiting for the client's data counts as progress, because the stream's idle timeout limits that wait.
         is_waiting_for_client = body is not None and body.is_starved
         return now if is_waiting_for_client else stream.last_progress_at
@@ -149,7 +149,7 @@ class CallTimers:
     def _schedule_tick(self) -> None:
         if not self._is_tick_scheduled:
             self._is_tick_scheduled = True
-            asyncio.get_running_loop().call_later(PROBE_SECONDS, self._tick)
+            asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
 
     def _tick(self) -> None:
         """Wake calls and ping instances. The timer keeps running while any call or instance needs it."""
@@ -176,7 +176,7 @@ class CallTimers:
             if not needs_probe and not waits_at_caller and captured_port is None:
                 continue  # an ordinary call in a broker queue has nothing to do until an instance takes it
             self._schedule_tick()
-            if now >= call.probe_at:
+            if now >= call.timer_due_at:
                 call.post(Signal.TIMER)
                 may_pass_through = call.holder is None and call.restriction.may_pass_through
                 if may_pass_through and captured_port is not None:
@@ -184,9 +184,9 @@ class CallTimers:
         return list(ports_to_check)
 
     def _ping_unresponsive_instances(self) -> None:
-        for target in self._balancer.list_awaited():
+        for target in self._balancer.list_owing_response():
             self._schedule_tick()
-            is_probed_by_calls = target.call_count != 0
+            is_probed_by_calls = target.held_call_count != 0
             if not is_probed_by_calls and self._inbox.can_send_frames:
                 self.ping(target)
 

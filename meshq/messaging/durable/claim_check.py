@@ -133,7 +133,7 @@ class ClaimCheck:
     def expire_result(self, ref: BlobRef, callee: str, call_id: str) -> None:
         """Delete a stored result when it has expired, unless the reference is forged."""
         if self._is_own_result(ref, callee, call_id):
-            self.delete_later(ref.key)
+            self.delete_after_result_ttl(ref.key)
 
     def _is_own_result(self, ref: BlobRef, callee: str, call_id: str) -> bool:
         """Return whether the key names a result of this call, written by the callee or by this service.
@@ -158,12 +158,12 @@ class ClaimCheck:
     def delete_soon(self, key: str) -> None:
         self.start_cleanup(self.delete(key))
 
-    def delete_later(self, key: str) -> None:
+    def delete_after_result_ttl(self, key: str) -> None:
         """Delete an object after the lifetime of a result."""
         self._timers.call_later(self._result_ttl, self.delete_soon, key)
 
     def start_cleanup(self, cleanup: Coroutine[Any, Any, None]) -> None:
-        """Run `cleanup` in the background. `close` waits briefly for it."""
+        """Run `cleanup` in the background. `close` waits up to `CLOSE_TIMEOUT_SECONDS` for it."""
         task = self._tasks.start(cleanup, "delete a stored body")
         self._cleanups.add(task)
         task.add_done_callback(self._cleanups.discard)
@@ -176,7 +176,7 @@ async def read_paced(stream: BodyStream, timeout: float, step_bytes: int = 1) ->
     """
     get_time = asyncio.get_running_loop().time
     remaining_seconds = timeout
-    next_step_at = step_bytes
+    step_end_bytes = step_bytes
     async with aclosing(iterate_stream(stream)) as chunks:
         while True:
             started_at = get_time()
@@ -185,7 +185,7 @@ async def read_paced(stream: BodyStream, timeout: float, step_bytes: int = 1) ->
             if not chunk:
                 return
             remaining_seconds -= get_time() - started_at
-            if stream.read_bytes >= next_step_at:
+            if stream.read_bytes >= step_end_bytes:
                 remaining_seconds = timeout
-                next_step_at = stream.read_bytes + step_bytes
+                step_end_bytes = stream.read_bytes + step_bytes
             yield chunk

@@ -70,7 +70,7 @@ class _PublishContext(Struct, frozen=True, kw_only=True):
     delay_seconds: int
     deadline_ms: int | None
     priority: int | None
-    idempotency_key_propagated: bool
+    is_idempotency_key_forwarded: bool
     """Whether the publishing app received the idempotency key from another service."""
 
 
@@ -91,7 +91,7 @@ class EventPublisher:
         self._clock = sender.clock
         self._send = send
         self._tasks = tasks
-        self._is_received_idempotency_key = is_received_key
+        self._is_received_key = is_received_key
         name, self._namespace = split_namespace(sender.service)
         self._event_source = f"/{name}".encode()
 
@@ -134,6 +134,7 @@ class EventPublisher:
             )
         else:
             event = parse_binary_event(headers, request.body, event_id, defaults)
+        # Meshq-Key overrides the ordering key of a single event. In a batch, it is only the default.
         message = self._build_message(event, event_id, context.ordering_key or event.key, context, request.stream)
         return self._publish_single(message, context)
 
@@ -159,12 +160,14 @@ class EventPublisher:
                 "the headers of a batch are copied to each of its events: "
                 f"send at most {MAX_BATCH_HEADER_BYTES} bytes of headers",
             )
-        key = get_header(headers, b"idempotency-key")
+        batch_key = get_header(headers, b"idempotency-key")
         headers = [(name, value) for name, value in headers if name.lower() != b"idempotency-key"]
         tasks = []
         for index, raw_event in enumerate(parse_batch(body)):
             # Each event gets its own idempotency key, which stays the same when the batch is retried.
-            own_headers = headers if key is None else [*headers, (b"Idempotency-Key", b"%b.%d" % (key, index))]
+            own_headers = (
+                headers if batch_key is None else [*headers, (b"Idempotency-Key", b"%b.%d" % (batch_key, index))]
+            )
             tasks.append(self._tasks.start(self._publish_item(raw_event, own_headers, context), "publish an event"))
         return _build_batch_response(context.topic, tasks)
 
@@ -202,7 +205,7 @@ class EventPublisher:
         delay = parse_delay_header(control_headers)
         priority = parse_priority_header(control_headers)
         idempotency_key = request_headers.inspected_headers.get(b"idempotency-key")
-        idempotency_key_propagated = idempotency_key is not None and self._is_received_idempotency_key(idempotency_key)
+        is_idempotency_key_forwarded = idempotency_key is not None and self._is_received_key(idempotency_key)
         timestamp = b"%b.%03dZ" % (_format_utc_timestamp(now_ms // 1000), now_ms % 1000)
         attribute_defaults = AttributeDefaults(self._event_source, address.name.encode(), timestamp)
         return _PublishContext(
@@ -214,7 +217,7 @@ class EventPublisher:
             delay_seconds=delay,
             deadline_ms=deadline_ms,
             priority=priority,
-            idempotency_key_propagated=idempotency_key_propagated,
+            is_idempotency_key_forwarded=is_idempotency_key_forwarded,
         )
 
     def _build_message(
@@ -234,7 +237,7 @@ class EventPublisher:
             body=event.body,
             caller=self._sender.service,
             deadline_ms=context.deadline_ms,
-            key_forwarded=context.idempotency_key_propagated,
+            key_forwarded=context.is_idempotency_key_forwarded,
             delivery=DurableOptions(
                 accepted_ms=context.now_ms, key=ordering_key, event=context.topic, delay_seconds=context.delay_seconds
             ),

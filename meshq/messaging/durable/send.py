@@ -37,6 +37,8 @@ as the broker began to block publishers.
 
 DEADLINE_PASSED_DETAIL = "the deadline passed before the broker accepted the message"
 _OVERLOADED_PROBLEM = Problem(Code.OVERLOADED, "messages are being sent faster than the broker accepts them")
+_MUST_SPOOL = _OVERLOADED_PROBLEM
+"""The result for a message that skips the broker. It is then spooled like one that the broker had no room for."""
 
 
 class StoreAndForward(Protocol):
@@ -104,7 +106,7 @@ class DurableSender:
     def __len__(self) -> int:
         return self._pending.count
 
-    async def send(self, publication: Publication, key: str = "") -> Acceptance:
+    async def send(self, publication: Publication, ordering_key: str = "") -> Acceptance:
         """Send a message. Messages with the same ordering key reach their queue in order.
 
         Raises:
@@ -112,31 +114,34 @@ class DurableSender:
         """
         size = len(publication.body)
         max_size = self._broker.max_message_bytes
-        # A message that returns to an external queue needs no headroom for the metadata of retries.
+        # `fits_broker_limit` leaves headroom for the metadata of retries. A dead letter that returns to an external
+        # queue, with its original `encoded_properties`, needs none.
         needs_headroom = publication.encoded_properties is None
         if max_size is not None and needs_headroom and not fits_broker_limit(size, max_size):
             raise ProblemError(request_too_large(size, max_size))
         with self._pending.reserve(size):
             if self._spool is None:
-                result = await self._publish(publication, key, noop)
+                result = await self._publish(publication, ordering_key, noop)
             else:
-                result = await self._publish_or_spool(publication, key, self._spool)
+                result = await self._publish_or_spool(publication, ordering_key, self._spool)
         if isinstance(result, Problem):
             raise ProblemError(result)
         return result
 
     async def _publish_or_spool(
-        self, publication: Publication, key: str, spool: StoreAndForward
+        self, publication: Publication, ordering_key: str, spool: StoreAndForward
     ) -> Acceptance | Problem:
         # Resolved by whichever comes first: the spool's outcome, or the broker's confirm, which can arrive late.
-        stored: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        result = await self._publish(publication, key, partial(resolve_future, stored, Acceptance.CONFIRMED))
+        outcome_future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        result = await self._publish(
+            publication, ordering_key, partial(resolve_future, outcome_future, Acceptance.CONFIRMED)
+        )
         if isinstance(result, Acceptance) or result.code not in (Code.UNAVAILABLE, Code.OVERLOADED):
             return result
-        spool.accept(publication, partial(resolve_future, stored))
+        spool.accept(publication, partial(resolve_future, outcome_future))
         try:
             with self._spool_time_limit:
-                outcome = await stored  # a late confirm may still arrive first
+                outcome = await outcome_future
         except TimeoutError:
             return self._unavailable(
                 "writing to the spool timed out; the outcome of the message is unknown", may_be_delivered=True
@@ -148,18 +153,18 @@ class DurableSender:
         return Acceptance.SPOOLED if outcome is SpoolOutcome.WRITTEN else Acceptance.CONFIRMED
 
     async def _publish(
-        self, publication: Publication, key: str, on_confirm: Callable[[], None]
+        self, publication: Publication, ordering_key: str, on_confirm: Callable[[], None]
     ) -> Acceptance | Problem:
-        """Publish with retries, behind earlier messages with the same ordering `key` ("" for none).
+        """Publish with retries, behind earlier messages with the same `ordering_key` ("" for none).
 
         A failure is returned, not raised, because an `unavailable` or `overloaded` message may still be spooled.
         """
         outcomes = [PublishOutcome.FULL]  # applies if the time runs out behind other messages with this key
         try:
             with self._broker_time_limit:
-                async with self._key_locks.hold((publication.routing_key, key) if key else None):
+                async with self._key_locks.hold((publication.routing_key, ordering_key) if ordering_key else None):
                     if self._spool is not None and (self._always_spool or self._spool.should_spool(publication)):
-                        return _OVERLOADED_PROBLEM  # which makes `_publish_or_spool` spool the message
+                        return _MUST_SPOOL
                     outcomes = [PublishOutcome.UNKNOWN]  # applies if the time runs out before the confirm
                     outcomes = await self._publisher.publish(publication, self._retry, on_confirm)
         except TimeoutError:

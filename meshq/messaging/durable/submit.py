@@ -96,17 +96,19 @@ class JobSubmitter:
         replies = self._client.inbox.expect_replies(message.id, service)
         job = replace(job, request=request.with_delivery(reply_copy_to=sender.broker.reply_to))
         # The client can cancel its wait, but not the job, which therefore gets a task of its own.
-        sending = self._tasks.start(self._accept(message, job), "send a job")
+        send_task = self._tasks.start(self._send_job(message, job), "send a job")
         message = replace(message, call=without_headers_and_body(call))
-        seconds = options.wait_seconds if sender.broker.reply_to else 0
-        waiting = self._tasks.start(self._wait_for_result(message, sending, replies, seconds), "wait for a result")
-        waiting.add_done_callback(lambda _: replies.close())
-        return waiting
+        wait_seconds = options.wait_seconds if sender.broker.reply_to else 0  # no reply queue, no result
+        response_task = self._tasks.start(
+            self._wait_for_result(message, send_task, replies, wait_seconds), "wait for a result"
+        )
+        response_task.add_done_callback(lambda _: replies.close())
+        return response_task
 
     async def _respond_when_accepted(self, message: OutboundCall, job: DurableMessage) -> HttpResponse:
-        return _build_receipt(message, await self._accept(message, job))
+        return _build_receipt(message, await self._send_job(message, job))
 
-    async def _accept(self, message: OutboundCall, job: DurableMessage) -> Acceptance | Problem:
+    async def _send_job(self, message: OutboundCall, job: DurableMessage) -> Acceptance | Problem:
         try:
             acceptance = await self._send(job)
         except ProblemError as error:
@@ -123,26 +125,26 @@ class JobSubmitter:
     async def _wait_for_result(
         self,
         message: OutboundCall,
-        sending: asyncio.Future[Acceptance | Problem],
+        send_task: asyncio.Future[Acceptance | Problem],
         replies: ExpectedReplies,
-        seconds: int,
+        wait_seconds: int,
     ) -> HttpResponse:
-        """Return the job's result if it arrives within `seconds`, and otherwise the response of `_build_receipt`."""
-        reply = self._tasks.start(replies.get(), "wait for a result")
+        """Return the job's result if it arrives within `wait_seconds`, and otherwise its receipt."""
+        reply_task = self._tasks.start(replies.get(), "wait for a result")
         try:
-            await asyncio.wait([sending, reply], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([send_task, reply_task], return_when=asyncio.FIRST_COMPLETED)
             # Only a confirmed job is awaited. A spooled job is forwarded later, when the reply queue may be gone.
-            if not reply.done() and sending.result() is Acceptance.CONFIRMED:
+            if not reply_task.done() and send_task.result() is Acceptance.CONFIRMED:
                 # The time of an upload does not count as waiting.
                 elapsed = 0.0 if message.call.stream else self._sender.clock.monotonic() - message.started_at
-                await asyncio.wait([reply], timeout=seconds - elapsed)
-            if not reply.done():
-                return _build_receipt(message, sending.result())
+                await asyncio.wait([reply_task], timeout=wait_seconds - elapsed)
+            if not reply_task.done():
+                return _build_receipt(message, send_task.result())
         finally:
-            reply.cancel()
-        response = as_result_response(reply.result(), message.call.method)
-        response.headers.append((b"Preference-Applied", b"respond-async, wait=%d" % seconds))
-        if (blob := get_result_blob(reply.result())) is None:
+            reply_task.cancel()
+        response = as_result_response(reply_task.result(), message.call.method)
+        response.headers.append((b"Preference-Applied", b"respond-async, wait=%d" % wait_seconds))
+        if (blob := get_result_blob(reply_task.result())) is None:
             return response
         if message.call.accepts_stream:
             with suppress(BlobError):

@@ -299,12 +299,12 @@ def to_http_response(properties: Mapping[str, Any], body: bytes) -> HttpResponse
     return HttpResponse(status, filter_response_headers(other_headers, keep_content_length=False), body)
 
 
-class MissingFieldError(ValueError):
+class ConversionError(ValueError):
     """A native AMQP message cannot be converted, for example because it lacks a value that a template needs."""
 
 
 def render_path(template: str, headers: Headers) -> bytes:
-    """Return the path for a message's HTTP headers. Raise MissingFieldError if they yield no valid path."""
+    """Return the path for a message's HTTP headers. Raise ConversionError if they yield no valid path."""
     path = template
     if "{" in path:
         path = PLACEHOLDER.sub(
@@ -317,22 +317,20 @@ def render_path(template: str, headers: Headers) -> bytes:
 def _validate_path(path: str, template: str) -> bytes:
     encoded_path = path.encode()
     if len(encoded_path) > MAX_HEADER_VALUE_BYTES or not is_valid_path(encoded_path):
-        raise MissingFieldError(f"path template {template} does not produce a valid request path")
+        raise ConversionError(f"path template {template} does not produce a valid request path")
     segments = encoded_path.partition(b"?")[0].split(b"/")
     if b"." in segments or b".." in segments:  # path traversal
-        raise MissingFieldError(f"path template {template} produces {path[:200]}, which has a . or .. segment")
+        raise ConversionError(f"path template {template} produces {path[:200]}, which has a . or .. segment")
     return encoded_path
 
 
 def render_key(template: str, headers: Headers) -> str:
-    """Return the routing key for these HTTP headers. Raise MissingFieldError if they yield no valid key."""
+    """Return the routing key for these HTTP headers. Raise ConversionError if they yield no valid key."""
     key = PLACEHOLDER.sub(
         lambda match: _resolve_placeholder(match[1], headers, "routing key").decode("utf-8", "replace"), template
     )
     if len(key.encode()) > MAX_SHORT_STRING_BYTES:
-        raise MissingFieldError(
-            f"template {template} produces a routing key of more than {MAX_SHORT_STRING_BYTES} bytes"
-        )
+        raise ConversionError(f"template {template} produces a routing key of more than {MAX_SHORT_STRING_BYTES} bytes")
     return key
 
 
@@ -358,5 +356,5 @@ def _resolve_placeholder(placeholder: str, headers: Headers, template_kind: str)
             words = value.split(b".")
             value = words[number - 1] if 1 <= number <= len(words) else None
     if not value:
-        raise MissingFieldError(f"the message has no {description}, which the {template_kind} template needs")
+        raise ConversionError(f"the message has no {description}, which the {template_kind} template needs")
     return value

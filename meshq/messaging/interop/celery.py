@@ -21,7 +21,7 @@ from meshq.core.http import Headers, HttpResponse, get_error_code, get_header
 from meshq.core.protocol.job_ids import is_valid_external_id
 from meshq.core.protocol.message import MAX_RESPONSE_EXCERPT_BYTES, Request
 from meshq.core.protocol.topology import MAX_DELAY_SECONDS
-from meshq.messaging.interop.amqp_mapping import CORRELATION_ID_HEADER, MissingFieldError
+from meshq.messaging.interop.amqp_mapping import CORRELATION_ID_HEADER, ConversionError
 
 JSON_MEDIA_TYPE = b"application/json"
 JSON_CONTENT_TYPE = (b"Content-Type", JSON_MEDIA_TYPE)
@@ -43,22 +43,22 @@ def unwrap_task(request: Request) -> Request:
     """Convert a Celery task to a request for the app.
 
     Raises:
-        MissingFieldError: The task is malformed, or only a Celery worker can handle it.
+        ConversionError: The task is malformed, or only a Celery worker can handle it.
     """
     headers = request.headers
     if not _get_task_header(headers, b"task"):
-        raise MissingFieldError("the message is not a Celery protocol 2 task: the task header is missing")
+        raise ConversionError("the message is not a Celery protocol 2 task: the task header is missing")
     if get_header(headers, b"content-type") != JSON_MEDIA_TYPE or _get_task_header(headers, b"compression"):
-        raise MissingFieldError(
+        raise ConversionError(
             "the task arguments are not plain JSON: the sender needs task_serializer = 'json' and no task_compression"
         )
     text, task_body = _parse_json(request.body)
     if not isinstance(task_body, list) or len(task_body) != 3:
-        raise MissingFieldError("the body is not [args, kwargs, embed], as Celery protocol 2 requires")
+        raise ConversionError("the body is not [args, kwargs, embed], as Celery protocol 2 requires")
     _, _, embed = task_body
     follow_ups = [name for name in _FOLLOW_UP_KEYS if isinstance(embed, dict) and embed.get(name)]
     if follow_ups:
-        raise MissingFieldError(f"only a Celery worker can run the task's {' and '.join(follow_ups)}")
+        raise ConversionError(f"only a Celery worker can run the task's {' and '.join(follow_ups)}")
     _parse_time_header(headers, b"eta")  # validate now, so that `seconds_until_eta` cannot raise
     args, kwargs, _ = _split_json_items(text)
     body = f'{{"args": {args}, "kwargs": {kwargs}}}'.encode()
@@ -80,7 +80,7 @@ def chained_task_ids(body: bytes | None) -> list[str]:
     """
     try:
         _, task_body = _parse_json(body)
-    except MissingFieldError:
+    except ConversionError:
         return []
     match task_body:
         case [_, _, {"chain": chain}]:
@@ -136,7 +136,7 @@ def _body_as_json(response: HttpResponse) -> str:
     """Return the body unchanged if it is JSON, otherwise encoded as a JSON string."""
     content_type = get_header(response.headers, b"content-type") or b""
     if content_type.partition(b";")[0].strip() == JSON_MEDIA_TYPE:
-        with suppress(MissingFieldError):
+        with suppress(ConversionError):
             text, _ = _parse_json(response.body)
             return text
     return json.dumps(response.body.decode("utf-8", "replace")) if response.body else "null"
@@ -156,7 +156,7 @@ def _parse_time_header(headers: Headers, name: bytes) -> int | None:
     try:
         timestamp = datetime.fromisoformat(text)
     except ValueError as error:
-        raise MissingFieldError(f"the {name.decode()} header is not a valid timestamp: {text[:40]}") from error
+        raise ConversionError(f"the {name.decode()} header is not a valid timestamp: {text[:40]}") from error
     if timestamp.tzinfo is None:
         timestamp = timestamp.replace(tzinfo=UTC)
     return max(0, round(timestamp.timestamp() * 1000))
@@ -191,7 +191,7 @@ def wrap_task(
         raise problem_error(Code.BAD_REQUEST, "the path must name the task, as in /v1/call/thumbnails/shop.resize")
     try:
         text, arguments = _parse_json(body or b"{}")
-    except MissingFieldError as error:
+    except ConversionError as error:
         raise problem_error(Code.BAD_REQUEST, f"{_ARGUMENTS_HINT}: {error}") from error
     if not isinstance(arguments, dict) or not arguments.keys() <= {"args", "kwargs"}:
         raise problem_error(Code.BAD_REQUEST, _ARGUMENTS_HINT)
@@ -226,11 +226,11 @@ def decode_task_result(body: bytes) -> HttpResponse | None:
     """Convert a Celery result message to a response, or return None if the task has not finished.
 
     Raises:
-        MissingFieldError: The message is not a Celery result.
+        ConversionError: The message is not a Celery result.
     """
     text, task_result = _parse_json(body)
     if not isinstance(task_result, dict) or not {"status", "result"} <= task_result.keys():
-        raise MissingFieldError("the message is not a Celery result")
+        raise ConversionError("the message is not a Celery result")
     if task_result["status"] not in _TERMINAL_STATES:
         return None
     return HttpResponse(
@@ -247,12 +247,12 @@ _SEPARATORS = re.compile(r"[ \t\r\n,:]*")
 
 
 def _parse_json(body: bytes | None) -> tuple[str, Any]:
-    """Return the body as text and as a parsed value. Raises MissingFieldError."""
+    """Return the body as text and as a parsed value. Raises ConversionError."""
     try:
         text = (body or b"").decode()
         return text, json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise MissingFieldError(f"the body is not JSON: {error}") from error
+        raise ConversionError(f"the body is not JSON: {error}") from error
 
 
 def _split_json_items(text: str) -> list[str]:

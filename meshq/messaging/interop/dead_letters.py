@@ -97,7 +97,7 @@ def to_native_dead_letter(
         return None
 
 
-def encode_return(dead_letter: DeadLetterEntry, queue: str) -> RestoredMessage:
+def restore_for_queue(dead_letter: DeadLetterEntry, queue: str) -> RestoredMessage:
     """Restore a dead letter's native AMQP message for `queue`, or for its original queue if `queue` is empty.
 
     The result's routing key is the name of the queue.

@@ -21,7 +21,7 @@ from meshq.messaging.interop.amqp_mapping import (
     CORRELATION_ID_HEADER,
     MAX_TOTAL_HEADER_BYTES,
     STATUS_HEADER,
-    MissingFieldError,
+    ConversionError,
     is_within_header_limit,
     render_path,
     to_amqp_properties,
@@ -41,6 +41,7 @@ class AmqpFormat:
         self._subscription = subscription
 
     def unwrap(self, request: Request) -> tuple[Request, str]:
+        """Return the request for the app, and the reason why the message is invalid ("" if it is valid)."""
         error = "" if request.native is None else request.native.error
         return request, error
 
@@ -48,7 +49,7 @@ class AmqpFormat:
         try:
             target = render_path(self._subscription.path, request.headers)
             return replace(request, method=self._subscription.method, target=target)
-        except MissingFieldError as error:
+        except ConversionError as error:
             raise problem_error(Code.BAD_REQUEST, str(error)) from None
 
     def get_delay_seconds(self, request: Request, now_ms: int) -> int:
@@ -126,6 +127,7 @@ class CeleryFormat(AmqpFormat):
     """Celery tasks (protocol 2), with results for the RPC backend."""
 
     def unwrap(self, request: Request) -> tuple[Request, str]:
+        """Replace the body with the task's arguments. The original body moves to `native.body`."""
         native = request.native
         if native is None or native.body is not None:  # an earlier attempt has unwrapped it
             return request, ""
@@ -136,7 +138,7 @@ class CeleryFormat(AmqpFormat):
             return request, native.error
         try:
             return replace(celery.unwrap_task(request), native=replace(native, body=request.body)), ""
-        except (MissingFieldError, RecursionError) as error:
+        except (ConversionError, RecursionError) as error:
             return request, str(error)
 
     def get_delay_seconds(self, request: Request, now_ms: int) -> int:

@@ -17,7 +17,7 @@ from meshq.core.traffic.sinks import EventSink, ExternalWorker
 from meshq.interfaces import Publication
 from meshq.messaging.interop.amqp_mapping import (
     MAX_TOTAL_HEADER_BYTES,
-    MissingFieldError,
+    ConversionError,
     as_text,
     is_within_header_limit,
     render_key,
@@ -55,8 +55,7 @@ class OrderingScope(NamedTuple):
 class NativeEvent(NamedTuple):
     """An event converted to a native AMQP message."""
 
-    key: str
-    """The routing key."""
+    routing_key: str
     properties: dict[str, Any]
     """The AMQP properties by name, including the `headers` table."""
     body: bytes
@@ -79,13 +78,13 @@ def to_native_event(event: EncodedEvent, sink: EventSink, service: str, now_ms: 
     defaults = {b"Amqp-Message-Id": attributes[b"id"], b"Amqp-Type": attributes[b"type"]}
     http_headers = _with_default_properties(http_headers, defaults, service, now_ms)
     try:
-        key = render_key(sink.key, http_headers)
-    except MissingFieldError as error:
+        routing_key = render_key(sink.key, http_headers)
+    except ConversionError as error:
         raise _template_error(sink, error) from error
     properties = to_amqp_properties(http_headers)
     if sink.cloudevents:
         properties["headers"] |= {f"cloudEvents:{name.decode()}": as_text(value) for name, value in attributes.items()}
-    return NativeEvent(key, properties, event.body or b"")
+    return NativeEvent(routing_key, properties, event.body or b"")
 
 
 def to_native_request(
@@ -98,7 +97,7 @@ def to_native_request(
     Raises:
         ProblemError: The path or the headers are too large, or the routing key template cannot be filled.
     """
-    message_type = target[1:]
+    message_type = target[1:]  # without the leading slash
     if len(message_type) > MAX_TYPE_BYTES:
         detail = f"{worker.service} receives the path as the AMQP type, which is limited to {MAX_TYPE_BYTES} bytes"
         raise problem_error(Code.BAD_REQUEST, detail)
@@ -107,7 +106,7 @@ def to_native_request(
     http_headers = _with_default_properties(headers, defaults, service, now_ms)
     try:
         return render_key(worker.key, http_headers), to_amqp_properties(http_headers)
-    except MissingFieldError as error:
+    except ConversionError as error:
         raise _template_error(worker, error) from error
 
 
@@ -142,12 +141,12 @@ def _with_default_properties(headers: Headers, defaults: dict[bytes, bytes], ser
     ]
 
 
-def _template_error(target: EventSink | ExternalWorker, error: MissingFieldError) -> ProblemError:
-    return problem_error(Code.BAD_HEADER, f"cannot send {target.name} to {describe_target(target)}: {error}")
+def _template_error(recipient: EventSink | ExternalWorker, error: ConversionError) -> ProblemError:
+    return problem_error(Code.BAD_HEADER, f"cannot send {recipient.name} to {describe_target(recipient)}: {error}")
 
 
-def describe_target(target: EventSink | ExternalWorker) -> str:
-    return describe_destination(target.exchange, target.key)
+def describe_target(recipient: EventSink | ExternalWorker) -> str:
+    return describe_destination(recipient.exchange, recipient.key)
 
 
 def describe_destination(exchange: str, key: str) -> str:

@@ -19,7 +19,7 @@ from meshq.messaging.calls import problems
 from meshq.messaging.calls.inbox import Inbox
 from meshq.messaging.calls.outbox import Outbox
 from meshq.messaging.calls.pending import DEADLINE_PASSED, AwaitedCall, NativeReply, Signal
-from meshq.messaging.interop.amqp_mapping import MissingFieldError, to_http_response
+from meshq.messaging.interop.amqp_mapping import ConversionError, to_http_response
 from meshq.messaging.interop.celery import decode_task_result
 from meshq.messaging.interop.publications import explain_unroutable_worker_call
 from meshq.messaging.sender import Sender
@@ -43,7 +43,7 @@ class WorkerClient:
     async def _run(self, call: AwaitedCall, worker: ExternalWorker, properties: dict[str, Any]) -> HttpResponse:
         try:
             while not self._outbox.try_publish(call, partial(self._build_publication, call, properties)):
-                event = await call.receive()
+                event = await call.receive()  # the outbox wakes the call when it should try again
                 if isinstance(event, Problem):
                     raise ProblemError(event)
             response = await self._await_reply(call, worker)
@@ -70,7 +70,7 @@ class WorkerClient:
             kind="call",
             reply_to=reply_queue_from_key(broker.reply_to),
             expiration_ms=remaining_ms,
-            priority=call.call.priority,
+            priority=call.app_request.priority,
             native_properties=properties | {"correlation_id": call.id},
         )
 
@@ -96,12 +96,17 @@ class WorkerClient:
 
     def _decode_reply(self, worker: ExternalWorker, delivery: Delivery) -> HttpResponse | None:
         """Return None for an intermediate reply, after which the final one is still to come."""
-        reason = f"the reply has {len(delivery.body)} bytes, and the limit is {self._max_reply_bytes} (MESHQ_MAX_BODY)"
-        if len(delivery.body) <= self._max_reply_bytes:
-            try:
-                if worker.celery:
-                    return decode_task_result(delivery.body)
-                return to_http_response(delivery.properties(), delivery.body)
-            except (DecodeError, MissingFieldError) as error:
-                reason = str(error)
-        return Problem(Code.BAD_GATEWAY, f"{worker.service} replied, but {reason}", retryable=False).as_response()
+        size = len(delivery.body)
+        if size > self._max_reply_bytes:
+            reason = f"the reply has {size} bytes, and the limit is {self._max_reply_bytes} (MESHQ_MAX_BODY)"
+            return _invalid_reply_response(worker, reason)
+        try:
+            if worker.celery:
+                return decode_task_result(delivery.body)
+            return to_http_response(delivery.properties(), delivery.body)
+        except (DecodeError, ConversionError) as error:
+            return _invalid_reply_response(worker, str(error))
+
+
+def _invalid_reply_response(worker: ExternalWorker, reason: str) -> HttpResponse:
+    return Problem(Code.BAD_GATEWAY, f"{worker.service} replied, but {reason}", retryable=False).as_response()

@@ -94,7 +94,7 @@ class DivertToWorkers:
         call = AwaitedCall(
             id=message.id,
             service=message.call.address.service,
-            call=without_headers_and_body(message.call),
+            app_request=without_headers_and_body(message.call),
             route=message.route,
             destination=destination,
             encoded_message=body,

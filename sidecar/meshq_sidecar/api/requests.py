@@ -331,7 +331,7 @@ class RequestsApi:
             was_cancelled = record.result and _decode_result(record.result).failure_reason == CANCELLED_REASON
             outcome = CancelOutcome.CANCELLED if was_cancelled else CancelOutcome.FINISHED
         else:
-            await self._job_writer.write_earlier(callee, self._service, [call_id])  # it may reopen a failed job
+            await self._job_writer.write_queued(callee, self._service, [call_id])  # it may reopen a failed job
             outcome = await cancel_job(self._store, callee, self._service, call_id, CANCELLED_BY_CALLER)
         if outcome is CancelOutcome.FINISHED:
             return conflict_response("the job has finished and cannot be cancelled")

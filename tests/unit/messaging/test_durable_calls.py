@@ -217,7 +217,7 @@ async def test_prefer_wait_timeout_does_not_return_202_before_the_publisher_conf
 async def test_number_of_prefer_wait_callers_is_limited_and_a_disconnect_frees_a_slot(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(inbox, "MAX_EXPECTED_REPLIES", 1)
+    monkeypatch.setattr(inbox, "MAX_REPLY_WAITERS", 1)
     orders, checkout = await start_pods(harness)
     assert (await checkout.call("nobody@1", headers=WAIT)).status == 404  # frees its slot too
     first = checkout.call("orders", headers=WAIT)

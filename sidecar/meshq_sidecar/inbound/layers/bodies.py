@@ -83,7 +83,7 @@ class StoredBodies:
             await self._mark_store.put_offset(self._get_mark_name(key), offset=1, ttl_seconds=FINISHED_TTL_SECONDS)
             # The job's status URL or a mirrored copy may still need these bodies.
             if key.kind == BlobKind.RESULT or key.token.endswith(MIRRORED_SUFFIX):
-                self._claim_check.delete_later(str(key))
+                self._claim_check.delete_after_result_ttl(str(key))
             else:
                 await self._claim_check.delete(str(key))
 

@@ -257,7 +257,7 @@ class JobTracker:
             return None
         request = message.request
         caller = message.sender.name
-        await self._writer.write_earlier(self._service, caller, [request.id])
+        await self._writer.write_queued(self._service, caller, [request.id])
         record = await self._context.store.get_job(self._service, caller, request.id)
         refusal = self._react_to_record(job, request, record)
         return None if refusal is None else self._turn_away(message, request, refusal)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from meshq.core.amqp_fields import validate_path_placeholders
 from meshq.core.http import are_valid_header_names, get_header, has_control_chars, is_valid_path
 from meshq.messaging.interop.amqp_mapping import (
-    MissingFieldError,
+    ConversionError,
     render_path,
     to_amqp_properties,
     to_http_headers,
@@ -48,7 +48,7 @@ def test_any_amqp_reply_maps_to_valid_http_response(message: dict[str, Any], sta
 @given(messages, st.text(max_size=20), st.sampled_from(TEMPLATES))
 def test_path_template_values_cannot_cause_path_traversal(message: dict[str, Any], tenant: str, text: str) -> None:
     headers = to_http_headers({**message, "headers": {"tenant": tenant}})
-    with suppress(MissingFieldError):
+    with suppress(ConversionError):
         path = render_path(validate_path_placeholders(text), headers)
         assert is_valid_path(path)
         route = path.partition(b"?")[0]

@@ -9,7 +9,7 @@ from meshq.core.errors import ProblemError
 from meshq.core.http import Headers, HttpResponse, get_header
 from meshq.core.protocol.message import Request
 from meshq.messaging.interop import celery
-from meshq.messaging.interop.amqp_mapping import MissingFieldError, to_http_headers
+from meshq.messaging.interop.amqp_mapping import ConversionError, to_http_headers
 
 TASK_ID = "42b870ea-acb6-4b17-8b63-08dddb86f9f2"
 HEADERS: dict[str, Any] = {
@@ -70,7 +70,7 @@ def test_task_arguments_become_body_and_metadata_become_headers() -> None:
     ],
 )
 def test_unsupported_task_is_rejected_with_reason(given: Request, message: str) -> None:
-    with pytest.raises(MissingFieldError, match=message):
+    with pytest.raises(ConversionError, match=message):
         celery.unwrap_task(given)
 
 
@@ -159,5 +159,5 @@ def test_celery_result_becomes_response_once_task_finishes() -> None:
     assert decode("SUCCESS", {"width": 5}) == HttpResponse(200, json_type, b'{"width": 5}')
     failure = {"exc_type": "ValueError", "exc_message": ["no such image"], "exc_module": "builtins"}
     assert decode("FAILURE", failure) == HttpResponse(500, json_type, json.dumps(failure).encode())
-    with pytest.raises(MissingFieldError, match="not a Celery result"):
+    with pytest.raises(ConversionError, match="not a Celery result"):
         celery.decode_task_result(b'"done"')

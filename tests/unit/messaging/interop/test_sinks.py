@@ -140,7 +140,7 @@ def test_cloudevents_option_adds_attributes_to_headers() -> None:
 
 def test_event_is_rejected_if_routing_key_template_cannot_be_rendered() -> None:
     by_tenant = PLACED._replace(key="{header:X-Tenant}.{type}")
-    assert convert_event((b"x-tenant", b"berlin"), sink=by_tenant).key == "berlin.placed"
+    assert convert_event((b"x-tenant", b"berlin"), sink=by_tenant).routing_key == "berlin.placed"
     with pytest.raises(ProblemError, match="to the exchange shop: the message has no header X-Tenant"):
         convert_event(sink=by_tenant)
     with pytest.raises(ProblemError, match="more than 255 bytes"):
