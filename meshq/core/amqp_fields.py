@@ -27,9 +27,13 @@ def header_aliases(name: bytes) -> tuple[bytes, ...]:
     """Return the lower-case HTTP header names under which the AMQP header `name` may have been mapped."""
     lowercase_name = name.lower()
     prefixed_name = (HEADER_PREFIX + quote_name(name)).lower()
-    if lowercase_name.startswith(b"amqp-"):  # a header must not impersonate a broker-validated property
+    # An `amqp-*` name refers to a message property, such as the user ID that the broker has validated. Accepting its
+    # prefixed form would let any sender imitate the property with a header.
+    if lowercase_name.startswith(b"amqp-"):
         return (lowercase_name,)
-    return (prefixed_name,) if lowercase_name == b"host" else (lowercase_name, prefixed_name)
+    if lowercase_name == b"host":  # the plain name is the HTTP request's own Host header
+        return (prefixed_name,)
+    return (lowercase_name, prefixed_name)
 
 
 def validate_path_placeholders(template: str) -> str:

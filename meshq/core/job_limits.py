@@ -8,6 +8,9 @@ A job that cannot start gets a *turn*: a time at which to try again. Turns are h
 apart, and together form the allowance's *schedule*. The job waits in the broker's delay queues, so a backlog causes no
 traffic, and *returns* when the broker delivers it again. A turn reserves nothing: the bucket then decides again.
 
+For example, three jobs arrive at time 0 under a rate of 1/m. The first starts, the others get turns at 60 s and 120 s,
+and the schedule then ends at 180 s.
+
 lua/store/use_allowances.lua implements the same rules.
 """
 
@@ -36,9 +39,9 @@ ASSUMED_DURATION_MS = 200
 """The time for which a permit is assumed to be held, until one has been released."""
 MAX_SPACING_MS = 5000
 """The longest time between two turns for a permit, and so the longest time for which a free permit stays unused."""
-UNUSED_IDLE_TURNS_MS = 2000
+IDLE_SCHEDULE_TIMEOUT_MS = 2000
 """An idle allowance's schedule is discarded if no job has returned for this long: they were cancelled or purged."""
-UNUSED_TURNS_MS = 30_000
+BUSY_SCHEDULE_TIMEOUT_MS = 30_000
 """The timeout for a busy allowance's schedule. It is longer, because its jobs may be queued behind new ones."""
 
 _MS_BY_UNIT = {"s": 1000, "m": 60_000, "h": 3_600_000}
@@ -68,6 +71,10 @@ class Allowance(NamedTuple):
     concurrency: int
     """The number of permits; 0 for a rate."""
     description: str
+
+    @property
+    def is_rate(self) -> bool:
+        return not self.concurrency
 
 
 def find_allowances(limits: Iterable[JobLimit], target: bytes, labels: str) -> list[Allowance]:
@@ -129,13 +136,12 @@ class Bucket:
 
     next_start_ms: float = 0
     """GCRA's theoretical arrival time."""
-    free_turn_ms: float = 0
-    """The end of the schedule. A later turn belongs to a schedule that was discarded."""
-    returned_ms: float = 0
+    schedule_end_ms: float = 0
+    """The earliest turn that is not booked. A job's turn after this time belongs to a schedule that was discarded."""
+    last_return_ms: float = 0
     """When a job last returned for its turn, or the schedule began."""
-    spacing_ms: float = 0
-    """The longest time between two turns of the schedule."""
-    duration_ms: float = 0
+    widest_spacing_ms: float = 0
+    average_duration_ms: float = 0
     """The moving average of the time for which a permit is held."""
     permits: dict[str, _Permit] = field(default_factory=dict)
 
@@ -143,7 +149,24 @@ class Bucket:
     def idle_at_ms(self) -> float:
         """When the bucket can be deleted."""
         expiries_ms = [permit.expires_ms for permit in self.permits.values()]
-        return max(self.next_start_ms, self.free_turn_ms, *expiries_ms)
+        return max(self.next_start_ms, self.schedule_end_ms, *expiries_ms)
+
+    def take_or_renew_permit(self, permit: str, now_ms: int) -> None:
+        held = self.permits.pop(permit, None)
+        taken_ms = now_ms if held is None else held.taken_ms
+        self.permits[permit] = _Permit(taken_ms, expires_ms=now_ms + PERMIT_LEASE_MS)
+
+    def release_permit(self, permit: str, now_ms: int) -> None:
+        held = self.permits.pop(permit, None)
+        if held is not None:
+            duration_ms = max(1, now_ms - held.taken_ms)
+            average_ms = self.average_duration_ms or duration_ms
+            self.average_duration_ms = (3 * average_ms + duration_ms) / 4
+
+    def discard_schedule(self, now_ms: int) -> None:
+        self.schedule_end_ms = now_ms
+        self.last_return_ms = now_ms
+        self.widest_spacing_ms = 0
 
 
 class _FreeTurn(NamedTuple):
@@ -173,67 +196,63 @@ def use_allowances(
     for _, bucket in buckets:
         bucket.permits = {name: held for name, held in bucket.permits.items() if held.expires_ms > now_ms}
     if action is AllowanceAction.TAKE:
-        next_turn = _schedule(buckets, turn, now_ms)
+        next_turn = _book_turn_if_blocked(buckets, turn, now_ms)
         if next_turn is not None:
             return next_turn
     for allowance, bucket in buckets:
-        held = bucket.permits.pop(permit, None)
-        is_rate = not allowance.concurrency
-        if is_rate:
-            if action is AllowanceAction.TAKE:
-                bucket.next_start_ms = max(bucket.next_start_ms, now_ms) + allowance.interval_ms
-        elif action is not AllowanceAction.RELEASE:  # take or renew the permit
-            taken_ms = now_ms if held is None else held.taken_ms
-            bucket.permits[permit] = _Permit(taken_ms, expires_ms=now_ms + PERMIT_LEASE_MS)
-        elif held is not None:  # the permit is released: add its duration to the moving average
-            duration_ms = max(1, now_ms - held.taken_ms)
-            average_ms = bucket.duration_ms or duration_ms
-            bucket.duration_ms = (3 * average_ms + duration_ms) / 4
+        if not allowance.is_rate:
+            if action is AllowanceAction.RELEASE:
+                bucket.release_permit(permit, now_ms)
+            else:
+                bucket.take_or_renew_permit(permit, now_ms)
+        elif action is AllowanceAction.TAKE:
+            bucket.next_start_ms = max(bucket.next_start_ms, now_ms) + allowance.interval_ms
     return None
 
 
-def _schedule(buckets: Sequence[tuple[Allowance, Bucket]], turn: Turn | None, now_ms: int) -> Turn | None:
+def _book_turn_if_blocked(buckets: Sequence[tuple[Allowance, Bucket]], turn: Turn | None, now_ms: int) -> Turn | None:
     """Return None if the job may start. Otherwise book and return its turn in the schedule with the longest wait."""
     free_turns = []
     for allowance, bucket in buckets:
-        spacing_ms = allowance.interval_ms or _get_permit_spacing_ms(allowance, bucket, now_ms)
+        spacing_ms = allowance.interval_ms if allowance.is_rate else _get_permit_spacing_ms(allowance, bucket, now_ms)
         # 0 if the job has no turn in this allowance's schedule.
         own_turn_ms = turn.at_ms if turn is not None and turn.allowance == allowance.name else 0
         has_returned_for_turn = 0 < own_turn_ms <= now_ms + EARLY_MS
         if has_returned_for_turn:
-            bucket.returned_ms = now_ms
+            bucket.last_return_ms = now_ms
         if _is_schedule_obsolete(bucket, spacing_ms, now_ms):
-            bucket.free_turn_ms = now_ms
-            bucket.returned_ms = now_ms
-            bucket.spacing_ms = 0
-        if now_ms + EARLY_MS < own_turn_ms <= bucket.free_turn_ms:
-            return turn  # the job has returned too early, and keeps its turn
-        if allowance.concurrency:
-            is_free = len(bucket.permits) < allowance.concurrency
-            earliest_ms = now_ms + spacing_ms
-        else:
+            bucket.discard_schedule(now_ms)
+        has_returned_too_early = now_ms + EARLY_MS < own_turn_ms <= bucket.schedule_end_ms
+        if has_returned_too_early:
+            return turn
+
+        if allowance.is_rate:
             tolerance_ms: float = 0 if turn is None else TOLERANCE_MS
             if own_turn_ms:
                 tolerance_ms = max(tolerance_ms, spacing_ms / 2)
-            is_free = bucket.next_start_ms - tolerance_ms <= now_ms
+            may_start = bucket.next_start_ms - tolerance_ms <= now_ms
             earliest_ms = bucket.next_start_ms
-        if not is_free:
-            free_turns.append(_FreeTurn(max(bucket.free_turn_ms, earliest_ms), spacing_ms, allowance, bucket))
+        else:
+            may_start = len(bucket.permits) < allowance.concurrency
+            earliest_ms = now_ms + spacing_ms
+        if not may_start:
+            free_turns.append(_FreeTurn(max(bucket.schedule_end_ms, earliest_ms), spacing_ms, allowance, bucket))
 
     if not free_turns:
         return None
     latest = max(free_turns, key=lambda free_turn: free_turn.at_ms)
-    latest.bucket.free_turn_ms = latest.at_ms + latest.spacing_ms
-    latest.bucket.spacing_ms = max(latest.bucket.spacing_ms, latest.spacing_ms)
+    latest.bucket.schedule_end_ms = latest.at_ms + latest.spacing_ms
+    latest.bucket.widest_spacing_ms = max(latest.bucket.widest_spacing_ms, latest.spacing_ms)
     return Turn(allowance=latest.allowance.name, at_ms=ceil(latest.at_ms))
 
 
 def _is_schedule_obsolete(bucket: Bucket, spacing_ms: float, now_ms: int) -> bool:
-    has_ended = bucket.free_turn_ms <= now_ms
+    has_ended = bucket.schedule_end_ms <= now_ms
     is_idle = not bucket.permits and bucket.next_start_ms + EARLY_MS < now_ms
-    timeout_ms = UNUSED_IDLE_TURNS_MS if is_idle else UNUSED_TURNS_MS
-    is_unused = now_ms - bucket.returned_ms > timeout_ms + 2 * bucket.spacing_ms
-    is_too_sparse = 4 * spacing_ms < bucket.spacing_ms  # the jobs have become much faster, so permits would be idle
+    timeout_ms = IDLE_SCHEDULE_TIMEOUT_MS if is_idle else BUSY_SCHEDULE_TIMEOUT_MS
+    is_unused = now_ms - bucket.last_return_ms > timeout_ms + 2 * bucket.widest_spacing_ms
+    # If the jobs have become much faster, the booked turns would leave permits idle.
+    is_too_sparse = 4 * spacing_ms < bucket.widest_spacing_ms
     return has_ended or is_unused or is_too_sparse
 
 
@@ -243,5 +262,5 @@ def _get_permit_spacing_ms(allowance: Allowance, bucket: Bucket, now_ms: int) ->
     The next release of a permit cannot be predicted, so this is half the estimated time between two releases.
     """
     youngest_age_ms = now_ms - max((permit.taken_ms for permit in bucket.permits.values()), default=now_ms)
-    duration_ms = max(bucket.duration_ms or ASSUMED_DURATION_MS, youngest_age_ms)
+    duration_ms = max(bucket.average_duration_ms or ASSUMED_DURATION_MS, youngest_age_ms)
     return min(duration_ms / allowance.concurrency / 2, MAX_SPACING_MS)

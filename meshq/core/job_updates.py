@@ -5,6 +5,8 @@ several copies of a job's message, so a claim takes a *lease* on the record, whi
 process with the lease is the *holder*. A finished job is *restarted* by a dead-letter replay, or by a new *submission*:
 the caller sends the job again with the same idempotency key.
 
+`lease_until_ms` is 0 if there is no holder. A time in the past means that the holder has stopped renewing its lease.
+
 Three parties write to a job's record: the caller's sidecar, the instance that holds its message, and anyone who cancels
 it. Most commands are written in the background, so they can arrive in any order, and each can create the record.
 
@@ -193,7 +195,8 @@ def decide_start(stored: JobRecord | None, update: Claim | Report, attempt: int,
         return StartDecision.ELSEWHERE
     if stored.cancelled_by or stored.state == JobState.CANCELLED:
         return StartDecision.CANCELLED
-    if attempt < stored.next_attempt and now_ms < stored.due_ms + SUCCESSOR_GRACE_MS:
+    awaits_retry = attempt < stored.next_attempt and now_ms < stored.due_ms + SUCCESSOR_GRACE_MS
+    if awaits_retry:
         return StartDecision.ELSEWHERE
     return StartDecision.START
 
@@ -206,15 +209,14 @@ def _is_restart(stored: JobRecord, update: _MessageCommand, now_ms: int) -> bool
         return True
     if not stored.is_finished or not _is_new_submission(stored, update):
         return False
-    elapsed_ms = update.created_ms - stored.finished_ms
     if stored.state == JobState.FAILED:
         tolerance_ms = CLOCK_TOLERANCE_MS if isinstance(update, Claim) else 0
-        return update.replays > 0 or elapsed_ms >= -tolerance_ms
+        return update.replays > 0 or update.created_ms + tolerance_ms >= stored.finished_ms
     # After a success or a cancellation, submissions are duplicates until the idempotency key expires. The duplicate of
     # a success gets the stored response and makes no claim, so a claim shows that the key has already gone.
     if stored.state == JobState.SUCCEEDED and isinstance(update, Claim):
-        return elapsed_ms >= 0
-    return elapsed_ms >= KEY_TTL_MS
+        return update.created_ms >= stored.finished_ms
+    return update.created_ms >= stored.finished_ms + KEY_TTL_MS
 
 
 def _is_new_submission(stored: JobRecord, update: _MessageCommand) -> bool:
@@ -266,9 +268,12 @@ def _apply_claim(stored: JobRecord | None, claim: Claim, now_ms: int) -> JobReco
         record = _reopen(stored)
     attempt = max(claim.attempt, record.next_attempt)
     crashes = record.crashes
-    if record.lease_until_ms and record.holder != claim.holder:  # the holder has died
+    has_holder_died = record.lease_until_ms != 0 and record.holder != claim.holder
+    if has_holder_died:
         crashes += 1
-        attempt = max(attempt, record.attempt + 1 if record.is_alone else record.attempt)
+        # The crash costs an attempt only if no other message can have caused it.
+        attempt_after_crash = record.attempt + 1 if record.is_alone else record.attempt
+        attempt = max(attempt, attempt_after_crash)
     return replace(
         _set_holder(record, claim),
         state=JobState.RUNNING,
@@ -308,8 +313,9 @@ def _apply_report(stored: JobRecord | None, report: Report, now_ms: int) -> JobR
             progress_percent=report.progress_percent,
             progress_message=report.progress_message,
         )
-    if report.state == JobState.FAILED and 0 < record.finished_ms <= record.resubmitted_ms:
-        # The caller has already seen the failure, and submitted the job again.
+    # A caller can see the failure, and submit the job again, before this report is written.
+    is_resubmitted_since_end = 0 < record.finished_ms <= record.resubmitted_ms
+    if report.state == JobState.FAILED and is_resubmitted_since_end:
         return replace(_reopen(record), cancelled_by=record.cancelled_by)
     if report.state in FINISHED_STATES:
         return replace(record, cancelled_by="", holder="", is_alone=False)
@@ -333,23 +339,23 @@ def _set_holder(record: JobRecord, update: Claim | Report) -> JobRecord:
 
 def _is_superseded(stored: JobRecord, report: Report, now_ms: int) -> bool:
     """Return whether a report must be ignored, because the record has a final outcome or another holder."""
-    is_final = report.state in (JobState.SUCCEEDED, JobState.CANCELLED)
+    is_success_or_cancellation = report.state in (JobState.SUCCEEDED, JobState.CANCELLED)
     is_leased = stored.lease_until_ms > now_ms
     if stored.state == JobState.SUCCEEDED:  # the report is about a duplicate delivery
         return True
     if stored.state == JobState.CANCELLED:
-        return not is_final
+        return not is_success_or_cancellation
     if not report.overrides_lease:
         if stored.state == JobState.FAILED and not _is_restart(stored, report, now_ms):
             return True  # a copy has started without a claim, and its retry may have been dropped already
         is_holder = stored.lease_until_ms > 0 and stored.holder == report.holder
         if not is_holder and (is_leased or report.state == JobState.QUEUED):
             return True  # only its holder may renew a valid lease, or return a job to its queue
-    if is_final or report.instance == stored.instance:
+    if is_success_or_cancellation or report.instance == stored.instance:
         return False
     # The previous holder can report after the next one: its write was delayed, or it has lost its broker connection.
     if report.claimed_ms == stored.claimed_ms:
-        is_earlier = not report.lease_until_ms
+        is_earlier = not report.lease_until_ms  # in a tie, the instance that has given up the lease counts as previous
     else:
         is_earlier = report.claimed_ms < stored.claimed_ms
     return is_earlier and (is_leased or stored.state == JobState.FAILED)

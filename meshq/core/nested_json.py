@@ -15,7 +15,7 @@ def parse_json(text: bytes) -> Any:
     One such object in a list therefore cannot hide the others.
 
     Raises:
-        ValueError: The text is not valid JSON.
+        ValueError: The text is not valid JSON. A syntax error inside a value that became null goes unnoticed.
     """
     try:
         return json.loads(text)
@@ -24,18 +24,19 @@ def parse_json(text: bytes) -> Any:
 
 
 def _replace_deep_values(text: bytes) -> bytes:
+    """Copy the text, with `null` in place of each array or object that is nested deeper than `MAX_DEPTH`."""
     parts = []
-    start = 0
+    copy_from = 0
     depth = 0
     for token in _TOKEN.finditer(text):  # it matches strings too, so that their brackets are skipped
         if token["open"]:
             depth += 1
             if depth == MAX_DEPTH + 1:
-                parts += [text[start : token.start()], b"null"]
+                parts += [text[copy_from : token.start()], b"null"]
         elif token["close"]:
             depth -= 1
             if depth == MAX_DEPTH:
-                start = token.end()
+                copy_from = token.end()
     if depth == 0:  # otherwise the text is invalid, and its end may still be nested too deeply
-        parts.append(text[start:])
+        parts.append(text[copy_from:])
     return b"".join(parts)

@@ -133,7 +133,7 @@ def _parse_comparator(part: str, selector_text: str) -> Iterable[VersionBound]:
     floor, ceiling = _parse_operand(operand, selector_text)
     # `<=2.1` includes every 2.1.y, and `>2.1` starts at 2.2.0.
     at_least = _lower_bound(floor)
-    if ceiling is None:
+    if ceiling is None:  # a full version
         below = VersionBound(floor, is_lower=False, inclusive=False)
         at_most = VersionBound(floor, is_lower=False, inclusive=True)
         above = VersionBound(floor, is_lower=True, inclusive=False)
@@ -182,9 +182,11 @@ def _parse_operand(text: str, selector_text: str) -> tuple[Version, Version | No
 
 def _caret_range_end(floor: Version, operand: str) -> Version:
     """Return the first version incompatible with `floor`. As in npm, the leftmost non-zero part must not change."""
-    if floor.major > 0 or (_PARTIAL_VERSION_REGEX.fullmatch(operand) and "." not in operand):
+    is_partial = _PARTIAL_VERSION_REGEX.fullmatch(operand) is not None
+    is_major_only = is_partial and "." not in operand
+    if floor.major > 0 or is_major_only:
         return Version(floor.major + 1, minor=0, patch=0)
-    if floor.minor > 0 or _PARTIAL_VERSION_REGEX.fullmatch(operand):
+    if floor.minor > 0 or is_partial:
         return Version(major=0, minor=floor.minor + 1, patch=0)
     return Version(major=0, minor=0, patch=floor.patch + 1)
 

@@ -16,7 +16,8 @@ _SET_COOKIE = b"set-cookie"
 _SCHEME = re.compile(rb"[a-z][a-z0-9+.-]*:", re.IGNORECASE)
 _DUMMY_ORIGIN = "http://app"
 """A dummy origin that is prepended to a path, so that `urljoin` does not mistake the path for a host."""
-_URL_ORIGIN = re.compile(rb"(?:(?:https?:)?//([^/?#]*))?", re.IGNORECASE)
+_URL_ORIGIN = re.compile(rb"(?:(?:https?:)?//(?P<host>[^/?#]*))?", re.IGNORECASE)
+"""Matches `http://host`, `https://host` or `//host` at the start of a URL, and otherwise the empty string."""
 _PATH_WITHOUT_QUERY = re.compile(rb"[^?#]*")
 _COOKIE_PATH = re.compile(rb"""(;[ \t]*path[ \t]*=[ \t]*"?)(/[^;"]*)""", re.IGNORECASE)
 
@@ -70,10 +71,10 @@ def _rewrite_url(url: bytes, mount: PathMount) -> bytes:
     """Add the prefix to a URL that is relative or names the app's host. Return any other URL unchanged."""
     origin = _URL_ORIGIN.match(url)
     assert origin is not None
-    host = origin[1]
+    host = origin["host"]
     path = url[origin.end() :]
     if host is None:
-        if not url or _SCHEME.match(url):
+        if not url or _SCHEME.match(url):  # such as `mailto:`
             return url
         if not path.startswith(b"/"):  # resolve it now, because a stored response is read at another URL
             absolute_url = urljoin(_DUMMY_ORIGIN + mount.target.decode("latin-1"), url.decode("latin-1"))
@@ -81,7 +82,8 @@ def _rewrite_url(url: bytes, mount: PathMount) -> bytes:
         return _with_prefix(path, mount.prefix)
     if host.lower() != mount.app_host.lower():
         return url
-    return url[: origin.start(1)] + mount.caller_host + _with_prefix(path, mount.prefix)
+    scheme_and_slashes = url[: origin.start("host")]
+    return scheme_and_slashes + mount.caller_host + _with_prefix(path, mount.prefix)
 
 
 def _with_prefix(path: bytes, prefix: bytes) -> bytes:

@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from meshq.core.delivery.idempotency import derive_job_proof, should_deduplicate
-from meshq.core.delivery.results import make_call_id
+from meshq.core.delivery.results import make_job_id
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import HttpResponse, get_error_code
 from meshq.core.protocol.call import Call, JobOptions, without_headers_and_body
@@ -189,7 +189,7 @@ class Caller:
             if should_deduplicate(request):
                 submission = random_token
                 proof = derive_job_proof(secret, request, route.topic)
-        job_id = make_call_id(secret, make_nonce(proof, caller, callee), callee, job.callback)
+        job_id = make_job_id(secret, make_nonce(proof, caller, callee), callee, job.callback)
         return _CallIdentity(job_id, proof, submission)
 
     async def _finish(

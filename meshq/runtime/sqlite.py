@@ -62,10 +62,10 @@ class Transaction(Protocol):
         """Return this failed transaction's retryable changes, followed by the changes of `newer`."""
 
 
-C = TypeVar("C", bound=Transaction)
+TransactionT = TypeVar("TransactionT", bound=Transaction)
 
 
-class GroupCommitter(Generic[C]):
+class GroupCommitter(Generic[TransactionT]):
     """A writer thread that commits accumulated changes in batches.
 
     Add changes with `with committer as changes: ...`, which locks the pending transaction.
@@ -79,7 +79,11 @@ class GroupCommitter(Generic[C]):
     """
 
     def __init__(
-        self, path: Path, new_transaction: Callable[[], C], commit: Callable[[C], None], on_error: Callable[[str], None]
+        self,
+        path: Path,
+        new_transaction: Callable[[], TransactionT],
+        commit: Callable[[TransactionT], None],
+        on_error: Callable[[str], None],
     ) -> None:
         self._path = path
         self._new_transaction = new_transaction
@@ -104,7 +108,7 @@ class GroupCommitter(Generic[C]):
     def started(self) -> bool:
         return self._loop is not None
 
-    def __enter__(self) -> C:
+    def __enter__(self) -> TransactionT:
         self._condition.acquire()
         return self._changes
 
@@ -124,22 +128,23 @@ class GroupCommitter(Generic[C]):
         while (changes := self._wait_for_changes()) is not None:
             self._write(changes)
 
-    def _wait_for_changes(self) -> C | None:
+    def _wait_for_changes(self) -> TransactionT | None:
         """Wait for the next transaction. Return None once the committer is closing and everything is written.
 
         While writes are failing, this returns after `RETRY_INTERVAL_SECONDS` even without new changes.
         """
         with self._condition:
-            # Pause before retrying a failed write, unless a sender is waiting to have its changes accepted or rejected.
-            if self.last_error and not self._closing and all(callback.retry for callback in self._changes.callbacks):
-                self._condition.wait(RETRY_INTERVAL_SECONDS)
+            if self.last_error and not self._closing:
+                is_sender_waiting = any(not callback.retry for callback in self._changes.callbacks)
+                if not is_sender_waiting:
+                    self._condition.wait(RETRY_INTERVAL_SECONDS)
             while not (self._changes or self._closing or self.last_error):
                 self._condition.wait()
             changes = self._changes
             self._changes = self._new_transaction()
             return None if self._closing and not changes else changes
 
-    def _write(self, changes: C) -> None:
+    def _write(self, changes: TransactionT) -> None:
         try:
             self._commit(changes)
         except (sqlite3.Error, OSError, MemoryError, OverflowError, ValueError) as error:
@@ -151,9 +156,8 @@ class GroupCommitter(Generic[C]):
                     )
                 else:
                     self._changes = changes.merge_for_retry(self._changes)
-            self._report(
-                [callback for callback in changes.callbacks if not callback.retry], written=False, error=str(error)
-            )
+            rejected_callbacks = [callback for callback in changes.callbacks if not callback.retry]
+            self._report(rejected_callbacks, written=False, error=str(error))
         else:
             self._report(changes.callbacks, written=True, error="")
 
@@ -175,7 +179,7 @@ class GroupCommitter(Generic[C]):
 
 
 @dataclass
-class _Batch:
+class _SqlTransaction:
     retryable_statements: list[Statement] = field(default_factory=list)
     """Statements that are retried if the commit fails."""
     rejectable_statements: list[Statement] = field(default_factory=list)
@@ -185,9 +189,11 @@ class _Batch:
     def __bool__(self) -> bool:
         return bool(self.retryable_statements or self.rejectable_statements or self.callbacks)
 
-    def merge_for_retry(self, newer: "_Batch") -> "_Batch":
+    def merge_for_retry(self, newer: "_SqlTransaction") -> "_SqlTransaction":
         callbacks = [callback for callback in self.callbacks if callback.retry] + newer.callbacks
-        return _Batch(self.retryable_statements + newer.retryable_statements, newer.rejectable_statements, callbacks)
+        return _SqlTransaction(
+            self.retryable_statements + newer.retryable_statements, newer.rejectable_statements, callbacks
+        )
 
 
 class SqliteFile:
@@ -213,7 +219,7 @@ class SqliteFile:
             self._create_schema(schema_sql)
             self._read_db = stack.enter_context(closing(self._connect()))
             self._exit_stack = stack.pop_all()
-        self._committer = GroupCommitter(path, _Batch, self._commit, on_error)
+        self._committer = GroupCommitter(path, _SqlTransaction, self._commit, on_error)
 
     async def close(self) -> None:
         """Write all changes if possible, then close the file."""
@@ -234,12 +240,13 @@ class SqliteFile:
         if version == 0:  # the file is new
             self._db.executescript(f"BEGIN IMMEDIATE; {schema_sql} PRAGMA user_version = {SCHEMA_VERSION}; COMMIT")
 
-    def _commit(self, batch: _Batch) -> None:
+    def _commit(self, transaction: _SqlTransaction) -> None:
         with self._db:
             cursor = self._db.execute("BEGIN IMMEDIATE")
-            if self._committer.last_error:  # force a write: an empty batch would not show whether writes have recovered
+            if self._committer.last_error:
+                # Force a write, because an empty transaction would not show whether writes have recovered.
                 cursor.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
-            for sql, parameters in batch.retryable_statements + batch.rejectable_statements:
+            for sql, parameters in transaction.retryable_statements + transaction.rejectable_statements:
                 cursor.execute(sql, parameters)
 
     @contextmanager

@@ -29,9 +29,9 @@ DEAD_HOST_SECONDS = 3.0
 """Time without a TCP acknowledgement after which a host is considered dead. Linux retransmits three times by then."""
 _TCP_INFO_STRUCT = struct.Struct("=2xB53xI")  # tcpi_retransmits and tcpi_last_ack_recv (ms) of Linux's struct tcp_info
 
-_addresses: dict[str, list[str]] = {}
+_addresses_by_host: dict[str, list[str]] = {}
 """The latest addresses of each host. Only configured servers are resolved here, so there are few."""
-_lookups: dict[str, Future[list[str]]] = {}
+_lookups_by_host: dict[str, Future[list[str]]] = {}
 """The latest lookup of each host. Callers share it while it runs, so that stalled queries do not pile up."""
 
 
@@ -60,9 +60,14 @@ async def resolve(host: str) -> list[str]:
     lookup = _start_lookup(host)
     if not lookup.done():
         with suppress(TimeoutError):
-            async with asyncio.timeout(STALE_ADDRESS_DELAY_SECONDS if host in _addresses else None):
+            async with asyncio.timeout(_get_lookup_timeout(host)):
                 await asyncio.wrap_future(lookup)
-    return lookup.result() if lookup.done() else _addresses[host]
+    return lookup.result() if lookup.done() else _addresses_by_host[host]
+
+
+def _get_lookup_timeout(host: str) -> float | None:
+    """Return the seconds to wait for DNS, or None (no limit) if there are no previous addresses to fall back on."""
+    return STALE_ADDRESS_DELAY_SECONDS if host in _addresses_by_host else None
 
 
 def _start_lookup(host: str) -> Future[list[str]]:
@@ -71,19 +76,19 @@ def _start_lookup(host: str) -> Future[list[str]]:
         literal = Future[list[str]]()
         literal.set_result([host])
         return literal
-    if host not in _lookups or _lookups[host].done():
-        _lookups[host] = start_daemon_thread(lambda: _look_up(host), "dns")
-    return _lookups[host]
+    if host not in _lookups_by_host or _lookups_by_host[host].done():
+        _lookups_by_host[host] = start_daemon_thread(lambda: _look_up(host), "dns")
+    return _lookups_by_host[host]
 
 
 def _look_up(host: str) -> list[str]:
     try:
         results = socket.getaddrinfo(host, None, socket.AF_UNSPEC, socket.SOCK_STREAM)
-        _addresses[host] = [str(socket_address[0]) for *_, socket_address in results]
+        _addresses_by_host[host] = [str(socket_address[0]) for *_, socket_address in results]
     except socket.gaierror as error:
-        if error.errno != socket.EAI_AGAIN or host not in _addresses:
+        if error.errno != socket.EAI_AGAIN or host not in _addresses_by_host:
             raise
-    return _addresses[host]
+    return _addresses_by_host[host]
 
 
 class ConnectAttempts:
@@ -94,15 +99,15 @@ class ConnectAttempts:
     """
 
     def __init__(self, addresses: Sequence[str]) -> None:
-        self._addresses = list(addresses)
+        self._remaining_addresses = list(addresses)
         self.error: OSError = TimeoutError()
 
     def __iter__(self) -> Iterator[tuple[str, float]]:
         for timeout in CONNECT_TIMEOUTS_SECONDS:
-            for address in tuple(self._addresses):
+            for address in tuple(self._remaining_addresses):
                 yield address, timeout
                 if not isinstance(self.error, TimeoutError):
-                    self._addresses.remove(address)
+                    self._remaining_addresses.remove(address)
         raise self.error
 
 
@@ -115,9 +120,9 @@ def connect_blocking(address: tuple[str, int], timeout: float, *_: object) -> so
     """
     host, port = address
     lookup = _start_lookup(host)
-    wait((lookup,), STALE_ADDRESS_DELAY_SECONDS if host in _addresses else None)
-    attempts = ConnectAttempts(lookup.result() if lookup.done() else _addresses[host])
-    for ip, connect_timeout in attempts:
+    wait((lookup,), _get_lookup_timeout(host))
+    attempts = ConnectAttempts(lookup.result() if lookup.done() else _addresses_by_host[host])
+    for ip, connect_timeout in attempts:  # raises the last error if no attempt succeeds
         try:
             sock = socket.create_connection((ip, port), connect_timeout)
             break

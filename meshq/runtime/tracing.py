@@ -114,7 +114,7 @@ class OtelTracer:
 
     def start_call(self, call: Call, message_id: str) -> Call:
         parent = _get_parent(call.headers, message_id)
-        if not self._is_sampled(parent):
+        if not self._may_be_sampled(parent):
             if isinstance(parent, bytes):  # the message already has a `traceparent`
                 return call
             return replace(call, headers=self._build_unsampled_headers(call.headers, parent))
@@ -139,7 +139,7 @@ class OtelTracer:
 
     def start_publish(self, headers: Headers, message_id: str, event_topic: str) -> Headers:
         parent = _get_parent(headers, message_id)
-        if not self._is_sampled(parent):
+        if not self._may_be_sampled(parent):
             return self._build_unsampled_headers(headers, parent)
         attributes: SpanAttributes = {"messaging.operation.name": "publish"}
         return self._start_send_span(
@@ -167,7 +167,7 @@ class OtelTracer:
         self._send_spans.setdefault(message_id, []).append(span)
         return _inject_span(headers, parent, span)
 
-    def _is_sampled(self, parent: SpanParent) -> bool:
+    def _may_be_sampled(self, parent: SpanParent) -> bool:
         """Return whether the message may be sampled, as far as can be determined without creating a span."""
         if isinstance(parent, bytes):
             return not self._is_parent_based or parent[_FLAGS_FIELD] != b"00"
@@ -184,9 +184,9 @@ class OtelTracer:
     def end_send(self, message_id: str, topic: str, code: str, response: HttpResponse | None = None) -> None:
         if message_id not in self._send_spans:
             return
-        span, *others = self._send_spans.pop(message_id)
-        if others:
-            self._send_spans[message_id] = others
+        span, *newer_spans = self._send_spans.pop(message_id)
+        if newer_spans:
+            self._send_spans[message_id] = newer_spans
         if topic:
             span.set_attribute("messaging.destination.name", topic)
         if code.isdigit():
@@ -200,22 +200,22 @@ class OtelTracer:
         elif _is_failure(code):
             _set_error(span, code)
         has_stream = response is not None and response.stream is not None
-        self._end_span(message_id, span, self._to_mesh_ns(self._clock.monotonic()), has_stream)
+        self._end_span_unless_streaming(message_id, span, self._to_mesh_ns(self._clock.monotonic()), has_stream)
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
     def start_attempt(self, attempt_key: Hashable, request: Request, topic: str, fetched_at: float) -> Request:
         parent = _get_parent(request.headers, request.id)
-        if not self._is_sampled(parent):
+        if not self._may_be_sampled(parent):
             if isinstance(parent, bytes):  # the message already has a `traceparent`
                 return request
             return replace(request, headers=self._build_unsampled_headers(request.headers, parent))
         kind = SpanKind.CONSUMER if request.is_durable else SpanKind.SERVER
-        now = self._to_mesh_ns(self._clock.monotonic())
-        span = self._start_span(parent, f"handle {topic}", kind, _build_attributes(request, topic), now)
+        now_ns = self._to_mesh_ns(self._clock.monotonic())
+        span = self._start_span(parent, f"handle {topic}", kind, _build_attributes(request, topic), now_ns)
         if span is None:
             return request
-        self._record_wait_span(parent, request, topic, self._to_mesh_ns(fetched_at), now)
+        self._record_wait_span(parent, request, topic, self._to_mesh_ns(fetched_at), now_ns)
         self._attempt_spans[attempt_key] = span
         return replace(request, headers=_inject_span(request.headers, parent, span))
 
@@ -230,7 +230,7 @@ class OtelTracer:
         span = self._attempt_spans.pop(attempt_key, None)
         if span is None:
             return
-        now = self._to_mesh_ns(self._clock.monotonic())
+        now_ns = self._to_mesh_ns(self._clock.monotonic())
         if isinstance(outcome, HttpResponse):
             span.set_attribute("http.response.status_code", outcome.status)
             if isinstance(decision, RetryAfterDelay) and decision.is_deferral:
@@ -244,27 +244,27 @@ class OtelTracer:
         else:
             _set_error(span, outcome.kind.label, outcome.detail)
         has_stream = isinstance(decision, HttpResponse) and decision.stream is not None
-        self._end_span(attempt_key, span, now, has_stream)
+        self._end_span_unless_streaming(attempt_key, span, now_ns, has_stream)
         if isinstance(decision, RetryAfterDelay):
             parent = _get_parent(request.headers, request.id)
             attributes = _build_attributes(request, topic)
-            retry_span = self._start_span(parent, f"retry {topic}", SpanKind.INTERNAL, attributes, now)
+            retry_span = self._start_span(parent, f"retry {topic}", SpanKind.INTERNAL, attributes, now_ns)
             if retry_span is not None:
-                retry_span.end(now + decision.delay_seconds * 10**9)
+                retry_span.end(now_ns + decision.delay_seconds * 10**9)
 
-    def _record_wait_span(self, parent: SpanParent, request: Request, topic: str, fetched_ns: int, now: int) -> None:
+    def _record_wait_span(self, parent: SpanParent, request: Request, topic: str, fetched_ns: int, now_ns: int) -> None:
         """Record a span for the time that the message waited before it was passed to the app.
 
         For a retry or a dead-letter replay, the span starts when the sidecar received it, because the time at which it
         re-entered its queue is unknown.
         """
         sent_at_ms = get_sent_ms(request) if request.attempt == 1 and not request.replays else None
-        fetched_ns = min(fetched_ns, now)  # the offset to mesh time may have grown between their conversions
+        fetched_ns = min(fetched_ns, now_ns)  # the offset to mesh time may have grown between their conversions
         start_ns = fetched_ns if sent_at_ms is None else min(sent_at_ms * 10**6, fetched_ns)
         span = self._start_span(parent, f"wait {topic}", SpanKind.INTERNAL, _build_attributes(request, topic), start_ns)
         if span is not None:
             span.add_event("fetched", timestamp=fetched_ns)
-            span.end(now)
+            span.end(now_ns)
 
     def record_event(self, headers: Headers, event: str, topic: str, message_id: str, error: str = "") -> None:
         attributes: SpanAttributes = {"messaging.message.id": message_id, "messaging.destination.name": topic}
@@ -276,7 +276,7 @@ class OtelTracer:
 
     # --- spans --------------------------------------------------------------------------------------------------------
 
-    def _end_span(self, key: Hashable, span: Span, now_ns: int, has_stream: bool) -> None:
+    def _end_span_unless_streaming(self, key: Hashable, span: Span, now_ns: int, has_stream: bool) -> None:
         if has_stream:
             span.add_event("response", timestamp=now_ns)
             self._stream_spans[key] = span

@@ -75,7 +75,7 @@ async def lifespan(app: ASGIApp) -> AsyncIterator[dict[str, Any]]:
         except Exception as error:  # noqa: BLE001 - re-raised below, unless the lifespan protocol is unsupported
             errors.append(error)
         finally:
-            messages_from_app.put_nowait({"type": "returned"})
+            messages_from_app.put_nowait({"type": "returned"})  # not an ASGI message: it only wakes `run_phase`
 
     async def run_phase(phase: str) -> bool:
         """Send the lifespan `startup` or `shutdown` message, and return whether the app completed that phase."""
@@ -178,7 +178,7 @@ class GeneratorCollector:
         self._next_collection_at = 0.0
 
     def schedule(self) -> None:
-        """Collect soon, unless that would use more than `MAX_COLLECTION_SHARE` of the time."""
+        """Schedule a collection, late enough that collecting takes at most `MAX_COLLECTION_SHARE` of the time."""
         if not self._is_scheduled:
             self._is_scheduled = True
             loop = asyncio.get_running_loop()
@@ -188,7 +188,8 @@ class GeneratorCollector:
         self._is_scheduled = False
         started_at = loop.time()
         gc.collect()
-        self._next_collection_at = started_at + (loop.time() - started_at) / MAX_COLLECTION_SHARE
+        collection_seconds = loop.time() - started_at
+        self._next_collection_at = started_at + collection_seconds / MAX_COLLECTION_SHARE
 
 
 def must_propagate(error: BaseException) -> bool:
@@ -228,7 +229,7 @@ async def cancel_on_disconnect(app: ASGIApp, scope: Scope, receive: Receive, sen
         await send(message)
 
     try:
-        async with TimeLimit(seconds=None) as cancel_scope:
+        async with TimeLimit(seconds=None) as cancel_scope:  # never expires unless `watch` reschedules it
             watcher = asyncio.get_running_loop().create_task(watch(), name="watch for a disconnect")
             try:
                 await app(scope, messages.get, send_response)
@@ -264,20 +265,19 @@ class AsgiRequestCycle:
         self._changed = asyncio.Event()
         """Wakes a waiting `receive`, `send` or `run`."""
         self._is_disconnected = False
-        self._unread_body: bytes | None = exchange.request.body or b""
+        self._unread_request_body: bytes | None = exchange.request.body or b""
         """The buffered request body; None once the application has received the whole request."""
         self._request_stream = None if falls_back_to_port else exchange.request.stream
         self._may_stream = exchange.accepts_stream and not falls_back_to_port
         self._status = _RESPONSE_NOT_STARTED
         """The response's status, once the application has sent `http.response.start`."""
-        self._headers: Headers = [UNHANDLED_HEADER] if falls_back_to_port else []
-        self._has_body = True
-        self._length: int | None = None
+        self._response_headers: Headers = [UNHANDLED_HEADER] if falls_back_to_port else []
+        self._response_has_body = True
+        self._content_length: int | None = None
         """The response's Content-Length, if the application set one."""
-        self._body = bytearray()
+        self._response_buffer = bytearray()
         """The parts of the response body that are buffered until the response is complete or becomes a stream."""
-        self._is_complete = False
-        """Whether the application has sent the last part of its response."""
+        self._is_response_complete = False
         self._stream_timer: asyncio.TimerHandle | None = None
         """Switches from buffering to streaming if the response is not complete in time."""
         self._response_stream: BodyStream | None = None
@@ -296,7 +296,7 @@ class AsgiRequestCycle:
         self._task = asyncio.current_task()
         try:
             await app(self._scope, self._receive, self._send)
-            if not (self._is_complete or self._is_disconnected):
+            if not (self._is_response_complete or self._is_disconnected):
                 raise RuntimeError("the application returned without completing its response")
             while self._response_stream is not None and self._response_stream.outcome is None:
                 await self._wait_for_change()  # so that a graceful stop waits for the end of the stream
@@ -314,7 +314,7 @@ class AsgiRequestCycle:
             self._fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "the handler failed after its response had begun"))
         finally:
             self._task = None
-            if self._is_disconnected and self._status != _RESPONSE_NOT_STARTED and not self._is_complete:
+            if self._is_disconnected and self._status != _RESPONSE_NOT_STARTED and not self._is_response_complete:
                 collector.schedule()
             if self._stream_timer is not None:
                 self._stream_timer.cancel()
@@ -339,7 +339,7 @@ class AsgiRequestCycle:
         synchronous handler runs until it returns, and a synchronous generator until it yields.
         """
         task = self._task
-        if task is None or task.cancelling() or self._is_complete or not self._cancels_handler:
+        if task is None or task.cancelling() or self._is_response_complete or not self._cancels_handler:
             return
         if self._status == _RESPONSE_NOT_STARTED:
             if not _has_sync_handler(self._scope):
@@ -355,13 +355,13 @@ class AsgiRequestCycle:
         await self._changed.wait()
 
     async def _receive(self) -> Message:
-        while not (self._is_complete or self._is_disconnected):
+        while not (self._is_response_complete or self._is_disconnected):
             if self._request_stream is not None:
                 if (message := self._read_request_stream(self._request_stream)) is not None:
                     return message
-            elif self._unread_body is not None:
-                body = self._unread_body
-                self._unread_body = None
+            elif self._unread_request_body is not None:
+                body = self._unread_request_body
+                self._unread_request_body = None
                 return {"type": "http.request", "body": body, "more_body": False}
             await self._wait_for_change()
         return {"type": "http.disconnect"}
@@ -374,7 +374,7 @@ class AsgiRequestCycle:
         if stream.outcome is None:
             return {"type": "http.request", "body": data, "more_body": True} if data else None
         self._request_stream = None
-        self._unread_body = None
+        self._unread_request_body = None
         if stream.outcome is StreamOutcome.COMPLETED:
             return {"type": "http.request", "body": data, "more_body": False}
         self._fail(RequestFailure(FailureKind.CANCELLED, f"the request's body is incomplete: {stream.error}"))
@@ -382,14 +382,14 @@ class AsgiRequestCycle:
         return {"type": "http.disconnect"}
 
     async def _send(self, message: Message) -> None:
-        if self._is_complete:
+        if self._is_response_complete:
             return
         if message["type"] == "http.response.start" and self._status == _RESPONSE_NOT_STARTED:
             self._start_response(message)
             return
         if message["type"] != "http.response.body" or self._status == _RESPONSE_NOT_STARTED:
             raise RuntimeError(f"unexpected ASGI message {message['type']!r}")
-        data = message.get("body", b"") if self._has_body else b""
+        data = message.get("body", b"") if self._response_has_body else b""
         if message.get("more_body"):
             await self._send_part(data)
         elif self._response_stream is None:
@@ -398,37 +398,38 @@ class AsgiRequestCycle:
             self._response_stream.write(bytes(data))
             self._response_stream.end()
             self._check_length(self._response_stream)
-            self._is_complete = True
+            self._is_response_complete = True
             self._changed.set()
 
     def _send_whole_response(self, last_part: bytes) -> None:
-        self._is_complete = True
+        self._is_response_complete = True
         if self._stream_timer is not None:
             self._stream_timer.cancel()
-        body = bytes(self._body + last_part if self._body else last_part)
-        if self._has_body and len(body) < (self._length or 0):
-            detail = f"the response ended after {len(body)} of its {self._length} bytes"
+        body = bytes(self._response_buffer + last_part if self._response_buffer else last_part)
+        if self._response_has_body and len(body) < (self._content_length or 0):
+            detail = f"the response ended after {len(body)} of its {self._content_length} bytes"
             self._exchange.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, detail))
         elif self._may_stream and len(body) > self._exchange.max_buffered_body:
             self._respond_with_stream(BodyStream.from_bytes(body))
         else:
-            self._exchange.respond(HttpResponse(self._status, self._headers, body))
+            self._exchange.respond(HttpResponse(self._status, self._response_headers, body))
         self._changed.set()
 
     def _start_response(self, message: Message) -> None:
         self._status = message["status"]
         is_head = self._exchange.request.method == b"HEAD"
-        self._has_body = not is_head and self._status not in _STATUSES_WITHOUT_BODY
+        self._response_has_body = not is_head and self._status not in _STATUSES_WITHOUT_BODY
         for name, value in message.get("headers", ()):
             lowercase_name = name.lower()
             if lowercase_name == b"content-length" and value.isdigit():
-                self._length = int(value)
+                self._content_length = int(value)
             if is_head or lowercase_name not in _FRAMING_HEADERS:
-                self._headers.append((name, value))
+                self._response_headers.append((name, value))
         if self._is_disconnected:
             # A synchronous handler could not be cancelled at the disconnect. It has now returned, so try again.
             asyncio.get_running_loop().call_soon(self._cancel_handler)
-        elif self._length is None and self._has_body:  # otherwise the whole body usually follows at once
+        elif self._content_length is None and self._response_has_body:
+            # A body of known length needs no timer yet, because it usually follows at once, in one part.
             self._schedule_stream()
 
     async def _send_part(self, data: bytes) -> None:
@@ -436,11 +437,11 @@ class AsgiRequestCycle:
         if (stream := self._response_stream) is not None:
             stream.write(bytes(data))
         elif not self._is_disconnected:
-            self._body += data
-            size = max(len(self._body), self._length or 0) if self._has_body else 0
+            self._response_buffer += data
+            size = max(len(self._response_buffer), self._content_length or 0) if self._response_has_body else 0
             if self._may_stream and size > self._exchange.max_buffered_body:
                 self._start_stream()
-            elif len(self._body) > MAX_BODY_BYTES:
+            elif len(self._response_buffer) > MAX_BODY_BYTES:
                 detail = f"the response body exceeds the limit of {MAX_BODY_BYTES} bytes"
                 self._exchange.fail(RequestFailure(FailureKind.TOO_LARGE, detail))
                 raise OSError(detail)  # stops the application from streaming an endless response
@@ -461,7 +462,7 @@ class AsgiRequestCycle:
 
     def _schedule_stream(self) -> None:
         if self._may_stream and self._stream_timer is None:
-            content_type = get_header(self._headers, b"content-type") or b""
+            content_type = get_header(self._response_headers, b"content-type") or b""
             delay = 0 if content_type.lower().startswith(b"text/event-stream") else STREAM_DELAY_SECONDS
             self._stream_timer = asyncio.get_running_loop().call_later(delay, self._start_stream)
 
@@ -469,13 +470,13 @@ class AsgiRequestCycle:
         """Stop buffering: send the response headers now, with a stream that starts with the buffered data."""
         if self._response_stream is not None or self._is_disconnected:
             return
-        if not self._has_body:  # the application is producing a body that nobody will read
-            self._exchange.respond(HttpResponse(self._status, self._headers))
-            self._on_disconnect()
+        if not self._response_has_body:  # the application is producing a body that nobody will read
+            self._exchange.respond(HttpResponse(self._status, self._response_headers))
+            self._on_disconnect()  # stops the application as if the caller had left
             return
-        stream = BodyStream(self._length)
-        stream.write(bytes(self._body))
-        self._body.clear()
+        stream = BodyStream(self._content_length)
+        stream.write(bytes(self._response_buffer))
+        self._response_buffer.clear()
         stream.on_writable = self._changed.set
         stream.on_cancel = self._on_disconnect
         self._respond_with_stream(stream)
@@ -483,4 +484,4 @@ class AsgiRequestCycle:
     def _respond_with_stream(self, stream: BodyStream) -> None:
         self._response_stream = stream
         stream.add_done_callback(lambda _: self._changed.set())
-        self._exchange.respond(HttpResponse(self._status, self._headers, stream=stream))
+        self._exchange.respond(HttpResponse(self._status, self._response_headers, stream=stream))

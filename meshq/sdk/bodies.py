@@ -60,7 +60,8 @@ def encode(value: Any, content_type: str | None = None) -> EncodedBody:
     """Serialise a value as a request body.
 
     Args:
-        value: A pydantic model, a dataclass, a JSON value, bytes, str, or None for no body.
+        value: A pydantic model, a dataclass, a JSON value, bytes or str. None means no body if `content_type` is
+            unset or JSON. With msgpack it is encoded as nil, and with any other format it is an error.
         content_type: The format to use. Default: binary for bytes, plain text for str, otherwise JSON.
 
     Raises:

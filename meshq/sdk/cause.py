@@ -30,14 +30,15 @@ _LIBRARY_PREFIXES = (
 def describe_exception(error: BaseException) -> Cause:
     """Return the type, message, failing line and traceback of `error`. Local variables are not included.
 
-    For an exception group, the first three are those of its first exception.
+    For an exception group, the type, message and line are those of its first exception.
     """
     leaf = flatten_exceptions(error)[0]
     error_class = type(leaf)
     location = ""
     if app_frames := _find_app_frames(leaf):
-        code = app_frames[-1].tb_frame.f_code
-        location = f"{code.co_filename}:{app_frames[-1].tb_lineno} in {code.co_name}"
+        innermost_frame = app_frames[-1]
+        code = innermost_frame.tb_frame.f_code
+        location = f"{code.co_filename}:{innermost_frame.tb_lineno} in {code.co_name}"
     name = f"{error_class.__module__}.{error_class.__qualname__}".removeprefix("builtins.").removeprefix("__main__.")
     message = str(TracebackException(error_class, leaf, None, limit=0))  # unlike str(leaf), this cannot raise
     return Cause(name, message, location, _format_traceback(error))
@@ -72,6 +73,7 @@ def _find_app_frames(error: BaseException) -> list[TracebackType]:
 def _format_traceback(error: BaseException) -> str:
     """Format the trimmed traceback with its chained exceptions."""
     for limit in _FRAME_LIMITS:
+        # A negative limit keeps the innermost frames.
         entries = TracebackException(*trim_traceback(error), limit=-limit, compact=True).format()
         text = "" if limit == _FRAME_LIMITS[0] else f"(at most {limit} innermost frames of each exception)\n"
         text += "".join(truncate_middle(entry, _MAX_ENTRY_BYTES) for entry in entries)

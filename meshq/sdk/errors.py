@@ -113,9 +113,10 @@ class Problem(Exception):
         headers = [_PROBLEM_CONTENT_TYPE_HEADER]
         if self.retry_after is not None:
             headers.append((b"Retry-After", b"%d" % ceil(self.retry_after)))
-        if self.retry_state:
+        is_status_retryable = self.status in RETRYABLE_STATUSES
+        if self.retry_state:  # this header also requests a retry
             headers.append((b"Meshq-Retry-State", self.retry_state.encode()))
-        elif self.retryable is not (self.status in RETRYABLE_STATUSES):  # otherwise the sidecar decides by the status
+        elif self.retryable is not is_status_retryable:  # otherwise the sidecar decides by the status
             headers.append((b"Meshq-Retry", b"yes" if self.retryable else b"no"))
         return HttpResponse(self.status, headers, json.dumps(body, default=str, skipkeys=True).encode())
 

@@ -395,13 +395,13 @@ class Mesh:
             return response
         body_timeout = max(MIN_TIMEOUT_SECONDS, attempt_deadline - now())
         if timeout is None:
-            body_timeout = min(
-                body_timeout, ENDLESS_BODY_TIMEOUT_SECONDS if response.stream.length is None else MAX_CALL_SECONDS
-            )
+            may_be_endless = response.stream.length is None
+            body_timeout = min(body_timeout, ENDLESS_BODY_TIMEOUT_SECONDS if may_be_endless else MAX_CALL_SECONDS)
         try:
             return await buffer_response(response, body_timeout)
         except MeshError:
             if upload is not None and upload.error is not None:
+                # The response broke because the body's source failed, so raise that error, with its original cause.
                 raise upload.error from upload.error.__cause__
             raise
 
@@ -643,10 +643,10 @@ class Mesh:
             if batch_error is None:
                 try:
                     outcomes += await self._publish_batch(event, batch.body)
-                    continue
                 except MeshError as error:
                     batch_error = error  # later batches are not sent: they would overtake this one
-            outcomes += [Published(id="", subscribers=None, problem=batch_error)] * batch.event_count
+            if batch_error is not None:
+                outcomes += [Published(id="", subscribers=None, problem=batch_error)] * batch.event_count
         first_error = next((outcome.problem for outcome in outcomes if outcome.problem is not None), None)
         if first_error is not None and not partial:
             first_error.fields["published"] = sum(outcome.problem is None for outcome in outcomes)

@@ -53,13 +53,15 @@ async def call_in_context(
     # Other requests, such as health probes, are not messages, and get no extra thread.
     is_from_mesh = "meshq-message-id" in context.headers
     responder = _Responder(context, send, is_from_sidecar)
+    send_response = responder.send_buffered if responder.is_durable else responder.send_directly
+    thread_allowance = _extra_thread() if is_from_mesh else nullcontext()
     try:
-        with use_context(context), _extra_thread() if is_from_mesh else nullcontext():
-            await app(scope, receive, responder.send_buffered if responder.is_durable else responder.send_directly)
+        with use_context(context), thread_allowance:
+            await app(scope, receive, send_response)
             if responder.buffered_messages:  # background tasks and dependency cleanup have run since the first check
-                await _check_handler_outcome(context, responder.status)
+                await _check_handler_outcome(context, responder.buffered_status)
     except BaseException as error:
-        if responder.has_started:
+        if responder.has_sent_response_part:
             raise
         if context.raised_problem is not None and isinstance(error, Exception):
             return await problem_response(context.raised_problem)(scope, receive, responder.send_error)
@@ -88,10 +90,10 @@ class _Responder:
 
     def __init__(self, context: Context, send: Send, is_from_sidecar: bool) -> None:
         self.is_durable = "meshq-durable" in context.headers
-        self.has_started = False
-        """Whether a part of the response has been sent, so that an error can no longer replace it."""
+        self.has_sent_response_part = False
+        """Once this is set, an error can no longer replace the response."""
         self.buffered_messages: list[Message] = []
-        self.status = 0
+        self.buffered_status = 0
         """The status of the buffered response; 0 until the application starts its response."""
         self._body_bytes = 0
         self._context = context
@@ -108,7 +110,7 @@ class _Responder:
         if message["type"] == "http.response.start":
             await _check_handler_outcome(self._context, message["status"])
         self._context.has_responded = True
-        self.has_started = True
+        self.has_sent_response_part = True
         await self._send(message)
         if message["type"] == "http.response.body" and not message.get("more_body"):
             self._context.finished = True  # background tasks must not inherit the caller's deadline
@@ -117,7 +119,7 @@ class _Responder:
         """Buffer a part of the response to a job or event until `flush`, unless it is an error or too large."""
         if message["type"] == "http.response.start":
             await _check_handler_outcome(self._context, message["status"])
-            self.status = message["status"]
+            self.buffered_status = message["status"]
             # Middleware may respond to an exception that was raised after the first response.
             self.buffered_messages.clear()
             self._body_bytes = 0
@@ -125,7 +127,7 @@ class _Responder:
         self._body_bytes += len(message.get("body", b""))
         # Streamed responses are buffered too, because the receiver treats them as complete after Content-Length bytes.
         is_too_large = self._body_bytes > MAX_BODY_BYTES and message.get("more_body")
-        if self.status >= 400 or is_too_large:
+        if self.buffered_status >= 400 or is_too_large:
             await self.flush()
 
     async def send_error(self, message: Message) -> None:
@@ -134,7 +136,7 @@ class _Responder:
 
     async def flush(self) -> None:
         """Send the job's last progress report, and then the buffered response."""
-        self.has_started = True
+        self.has_sent_response_part = True
         if self._context.progress_reporter is not None:
             await self._context.progress_reporter.flush()
         while self.buffered_messages:

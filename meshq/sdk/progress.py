@@ -1,10 +1,10 @@
 """Sends the reports of `Context.progress` to the sidecar in the background."""
 
 import asyncio
+import contextvars
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from contextvars import Context
 
 logger = logging.getLogger(__name__)
 
@@ -14,7 +14,8 @@ FINAL_REPORT_TIMEOUT_SECONDS = 1.0
 """How long the last report may delay the job's response."""
 
 Report = tuple[float | None, str]
-"""A percentage and a message."""
+"""A percentage (None if it is unknown) and a message."""
+_NO_REPORT: Report = (None, "")
 
 
 class ProgressReporter:
@@ -28,9 +29,9 @@ class ProgressReporter:
     def __init__(self, send: Callable[[float | None, str], Awaitable[bool]], loop: asyncio.AbstractEventLoop) -> None:
         self._send = send
         self._loop = loop
-        self._latest_report: Report = (None, "")
-        self._sent_report: Report = self._latest_report
-        self._is_pending = False
+        self._latest_report = _NO_REPORT
+        self._sent_report = _NO_REPORT
+        self._has_new_report = False
         """Whether `report` has been called since the sending task last took `_latest_report`."""
         self._is_closed = False
         self._has_warned = False
@@ -39,10 +40,10 @@ class ProgressReporter:
     def report(self, report: Report) -> None:
         """Replace the pending report. Any thread may call this."""
         self._latest_report = report
-        if not self._is_pending:
-            self._is_pending = True
+        if not self._has_new_report:
+            self._has_new_report = True
             # The empty context keeps the request out of the handler's trace and nested calls.
-            self._loop.call_soon_threadsafe(self._start, context=Context())
+            self._loop.call_soon_threadsafe(self._start, context=contextvars.Context())
 
     async def flush(self) -> None:
         """Send the last report and stop. The sidecar rejects reports once the job has responded."""
@@ -60,11 +61,11 @@ class ProgressReporter:
 
     def _start(self) -> None:
         if not self._is_closed and (self._task is None or self._task.done()):
-            self._task = self._loop.create_task(self._send_while_pending(), name="report progress")
+            self._task = self._loop.create_task(self._send_new_reports(), name="report progress")
 
-    async def _send_while_pending(self) -> None:
-        while self._is_pending:
-            self._is_pending = False
+    async def _send_new_reports(self) -> None:
+        while self._has_new_report:
+            self._has_new_report = False
             error = await self._send_latest()
             await asyncio.sleep(REPORT_INTERVAL_SECONDS)
             # Warn only after the sleep. The sidecar also rejects the report of a job that has just been cancelled,

@@ -46,19 +46,19 @@ class NestedCalls:
     Args:
         request: The request that the handler is processing.
         headers: The request's headers, by lower-case name.
-        instance: An identifier of this instance if the message is a broadcast event, otherwise empty.
+        broadcast_instance_id: An identifier of this instance if the message is a broadcast event, otherwise empty.
     """
 
-    def __init__(self, request: HttpRequest, headers: Mapping[str, str], instance: str = "") -> None:
+    def __init__(self, request: HttpRequest, headers: Mapping[str, str], broadcast_instance_id: str = "") -> None:
         self._request = request
         self._headers = headers
-        self._instance_id = instance
+        self._broadcast_instance_id = broadcast_instance_id
         self._identical_call_counts: Counter[str] = Counter()
         """How many calls this attempt has made, by the hash in their keys."""
-        self._tracked_calls: list[CoroutineType[Any, Any, Any]] = []
+        self._calls_to_await: list[CoroutineType[Any, Any, Any]] = []
         """Calls that the handler made, and may have forgotten to await."""
         self._in_flight_count = 0
-        self._last_call_key = ""
+        self._key_to_discard_on_retry = ""
         """The idempotency key of the handler's latest call. Empty if that call had none, or overlapped other calls."""
 
     def get_inherited_headers(self, *, with_deadline: bool) -> Headers:
@@ -101,11 +101,11 @@ class NestedCalls:
         digest = blake2s(self._message_identity, digest_size=16)
         for part in (call_description.encode(), body or b""):
             digest.update(len(part).to_bytes(8, "big") + part)
-        base_key = digest.hexdigest()
-        self._identical_call_counts[base_key] += 1
-        key = f"{base_key}-{self._identical_call_counts[base_key]}"
-        retry_count = self._retry_counts[key]
-        return f"{key}+{retry_count}" if retry_count else key
+        call_hash = digest.hexdigest()
+        self._identical_call_counts[call_hash] += 1
+        key = f"{call_hash}-{self._identical_call_counts[call_hash]}"
+        discard_count = self._discard_counts[key]
+        return f"{key}+{discard_count}" if discard_count else key
 
     @cached_property
     def _message_identity(self) -> bytes:
@@ -120,20 +120,28 @@ class NestedCalls:
 
             caller = get_header("meshq-caller") or get_header("meshq-caller-claimed", "")
             parts = [self._headers["idempotency-key"].encode(), caller.encode(), get_principal(self._request.headers)]
-        parts += [self._request.method, self._request.target, self._instance_id.encode()]
+        parts += [self._request.method, self._request.target, self._broadcast_instance_id.encode()]
         return b"".join(len(part).to_bytes(8, "big") + part for part in parts)
 
     @cached_property
-    def _retry_counts(self) -> Counter[str]:
+    def _discard_counts(self) -> Counter[str]:
         """Maps the idempotency key of a nested call to how often `Context.retry` has discarded that call's response."""
-        entries = (entry.partition("+") for entry in self._headers.get("meshq-retry-state", "").split(","))
-        return Counter({key: int(count) for key, _, count in entries if count.isdecimal()})
+        counts: Counter[str] = Counter()
+        for entry in self._headers.get("meshq-retry-state", "").split(","):
+            key, _, count = entry.partition("+")
+            if count.isdecimal():
+                counts[key] = int(count)
+        return counts
 
     def on_call_started(self, key: str) -> None:
         """Record the start of a request-reply call. `key` is its derived idempotency key, or empty."""
         self._in_flight_count += 1
-        # With concurrent calls it is unknown which one causes a retry, so all of them keep their stored responses.
-        self._last_call_key = key.partition("+")[0] if self._in_flight_count == 1 else ""
+        if self._in_flight_count == 1:
+            key_without_discard_count, _, _ = key.partition("+")
+            self._key_to_discard_on_retry = key_without_discard_count
+        else:
+            # With concurrent calls it is unknown which one causes a retry, so all of them keep their stored responses.
+            self._key_to_discard_on_retry = ""
 
     def on_call_finished(self) -> None:
         """Record that a nested call has finished."""
@@ -141,20 +149,24 @@ class NestedCalls:
 
     def build_retry_state(self) -> str:
         """Return the `Meshq-Retry-State` value that `Context.retry` passes to the next attempt."""
-        counts = self._retry_counts.copy()
-        if self._last_call_key:
+        counts = self._discard_counts.copy()
+        if self._key_to_discard_on_retry:
             # Reinserting moves the key to the end, so that the oldest unused keys are dropped first.
-            counts[self._last_call_key] = counts.pop(self._last_call_key, 0) + 1
-            unused_keys = [key for key in counts if key.partition("-")[0] not in self._identical_call_counts]
+            counts[self._key_to_discard_on_retry] = counts.pop(self._key_to_discard_on_retry, 0) + 1
+            unused_keys = [key for key in counts if not self._is_used_in_this_attempt(key)]
             for key in unused_keys[:-MAX_UNUSED_RETRY_KEYS]:
                 del counts[key]
         return ",".join(f"{key}+{count}" for key, count in counts.items())
 
+    def _is_used_in_this_attempt(self, key: str) -> bool:
+        call_hash, _, _ = key.partition("-")
+        return call_hash in self._identical_call_counts
+
     def track_call(self, call: "CoroutineType[Any, Any, Any]") -> None:
         """Register a call that the handler must await before it returns."""
-        if len(self._tracked_calls) >= MAX_TRACKED_CALLS:
-            self._tracked_calls = self._find_unawaited_calls()
-        self._tracked_calls.append(call)
+        if len(self._calls_to_await) >= MAX_TRACKED_CALLS:
+            self._calls_to_await = self._find_unawaited_calls()
+        self._calls_to_await.append(call)
 
     async def check_all_awaited(self) -> None:
         """Check that the handler awaited all of its calls.
@@ -171,7 +183,7 @@ class NestedCalls:
             raise TypeError(f"the handler did not await {names}, so nothing was sent")
 
     def _find_unawaited_calls(self) -> "list[CoroutineType[Any, Any, Any]]":
-        return [call for call in self._tracked_calls if inspect.getcoroutinestate(call) == inspect.CORO_CREATED]
+        return [call for call in self._calls_to_await if inspect.getcoroutinestate(call) == inspect.CORO_CREATED]
 
 
 class HandlerContext(Protocol):

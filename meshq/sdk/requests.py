@@ -192,7 +192,8 @@ def build_label_header(labels: Mapping[str, object]) -> tuple[bytes, bytes]:
     """
     text = ", ".join(f"{name}={value}" for name, value in labels.items())
     # The text must parse back to the same names. Otherwise a user's value, such as "a, tenant=acme", could add a label.
-    if text.count(",") >= len(labels) or split_labels(parse_labels(text)).keys() != labels.keys():
+    has_extra_comma = text.count(",") >= len(labels)
+    if has_extra_comma or split_labels(parse_labels(text)).keys() != labels.keys():
         raise ValueError(f"{text[:300]!r}: a label cannot contain a comma, and its name cannot contain = or spaces")
     return b"Meshq-Label", text.encode()
 
@@ -246,7 +247,10 @@ class SidecarRequestBuilder:
             path = apply_params(path, params or {})
         derived_key = ""
         if _needs_idempotency_key(headers, idempotency_key) and method not in IDEMPOTENT_METHODS:
-            derived_key, idempotency_key = _generate_idempotency_key(f"{address} {method} {path}", body, retry)
+            derived_key = _derive_idempotency_key(f"{address} {method} {path}", body)
+            idempotency_key = derived_key
+            if not derived_key and retry is not None:
+                idempotency_key = _make_random_key()
             if idempotency_key:
                 headers.append((_KEY_GENERATED_HEADER, b"1"))
         headers = _with_idempotency_key(headers, idempotency_key)
@@ -263,7 +267,9 @@ class SidecarRequestBuilder:
     ) -> HttpRequest:
         """Build the request that publishes an event or a batch. See `Mesh.publish` for the arguments."""
         if _needs_idempotency_key(headers, idempotency_key):
-            _, idempotency_key = _generate_idempotency_key(f"publish {event}", body, retry)
+            idempotency_key = _derive_idempotency_key(f"publish {event}", body)
+            if not idempotency_key and retry is not None:
+                idempotency_key = _make_random_key()
         return self.build_request(
             "POST", b"/v1/publish/" + quote_segment(event), _with_idempotency_key(headers, idempotency_key), body
         )
@@ -310,22 +316,16 @@ def _with_idempotency_key(headers: Headers, idempotency_key: str | None) -> Head
     return [*other_headers, encode_header("Idempotency-Key", idempotency_key)] if idempotency_key else other_headers
 
 
-def _generate_idempotency_key(
-    call_description: str, body: bytes | Upload | None, retry: Retry | None
-) -> tuple[str, str]:
-    """Generate an idempotency key for a call that has none.
-
-    Returns:
-        The key derived from the running handler's message, and the key to send. Either may be empty. The two are equal,
-        except that a call with `retry` and no derived key sends a random key.
-    """
+def _derive_idempotency_key(call_description: str, body: bytes | Upload | None) -> str:
+    """Derive a call's idempotency key from the running handler's message. Return "" if it gets no such key."""
     context = get_current_context()
     content = body.source if isinstance(body, Upload) else body
-    derived_key = ""
     # A file or an iterator cannot be hashed before it is sent. A key that ignored its content could match another
     # upload of an earlier attempt, and this one would be dropped as a duplicate.
     if context is not None and isinstance(content, bytes | None):
-        derived_key = context.nested.derive_idempotency_key(call_description, content)
-    if not derived_key and retry is not None:
-        return "", os.urandom(16).hex()
-    return derived_key, derived_key
+        return context.nested.derive_idempotency_key(call_description, content)
+    return ""
+
+
+def _make_random_key() -> str:
+    return os.urandom(16).hex()

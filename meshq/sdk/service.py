@@ -104,7 +104,7 @@ class Service(FastAPI):
         self._upgrades: list[Upgrade] = []
         self._app_token = os.environ.get("MESHQ_APP_TOKEN", "").encode()
         self._warned_about_token = False
-        self._instance_id = os.urandom(8).hex()
+        self._broadcast_instance_id = os.urandom(8).hex()
         self.exception_handlers.setdefault(Problem, _handle_problem)
         self.exception_handlers.setdefault(ExceptionGroup, _handle_problem)
         self.exception_handlers.setdefault(Exception, _handle_unexpected_exception)
@@ -313,11 +313,12 @@ class Service(FastAPI):
 
     async def _dispatch(self, scope: Scope, receive: Receive, send: Send) -> None:
         message_context: context.Context = scope[CONTEXT_SCOPE_KEY]
-        root, separator, name = scope["path"].partition(EVENTS_PATH)
-        if separator and root in ("", scope.get("root_path")):
-            response = self._route_event(scope, message_context, root, name)
-            if response is not None:
-                return await response(scope, receive, send)
+        root, separator, subscription_name = scope["path"].partition(EVENTS_PATH)
+        is_event_path = separator != "" and root in ("", scope.get("root_path"))
+        if is_event_path:
+            early_response = self._route_event(scope, message_context, root, subscription_name)
+            if early_response is not None:
+                return await early_response(scope, receive, send)
         if _may_be_unlabelled_json(scope, message_context):
             receive = await _infer_json_content_type(scope, receive)
         if UPLOAD_SCOPE_KEY in scope or LINK_SCOPE_KEY not in scope:  # any other body is within MESHQ_MAX_BODY
@@ -333,7 +334,7 @@ class Service(FastAPI):
         if subscription is not None:
             scope["path"] = root + subscription.path
             if subscription.handler.mode is SubscriptionMode.BROADCAST:
-                message_context.broadcast_instance_id = self._instance_id
+                message_context.broadcast_instance_id = self._broadcast_instance_id
             return None
         if name in self.subscriptions:
             topic = format_topic(message_context.topic)
@@ -349,14 +350,13 @@ class Service(FastAPI):
         event, or another name for this event.
         """
         named_subscription = self.subscriptions.get(name)
-        dot_prefixed_topic = b"." + topic.encode()
         if named_subscription is not None:
             # If the SDK derived the name from the event, no other event can have used it.
             has_derived_name = not named_subscription.handler.name
-            if has_derived_name or not topic or named_subscription.topic_regex.fullmatch(dot_prefixed_topic):
+            if has_derived_name or not topic or named_subscription.matches_topic(topic):
                 return named_subscription
         for subscription in self.subscriptions.values():
-            if subscription.topic_regex.fullmatch(dot_prefixed_topic):
+            if subscription.matches_topic(topic):
                 return subscription
         return None
 
@@ -372,7 +372,8 @@ def _limit_body_parameter(scope: Scope, receive: Receive) -> Receive:
         if size <= MAX_BUFFERED_BYTES or MAX_BODY_SIZE_SCOPE_KEY in scope:
             return
         field = getattr(scope.get("route"), "body_field", None)
-        if RAW_BODY_SCOPE_KEY in scope or (field is not None and not isinstance(field.field_info, params.Form)):
+        has_body_parameter = field is not None and not isinstance(field.field_info, params.Form)
+        if RAW_BODY_SCOPE_KEY in scope or has_body_parameter:
             detail = (
                 f"the body exceeds the {MAX_BUFFERED_BYTES} bytes that a parameter may hold: "
                 "set max_body_size on the route or the Service, or read request.stream()"

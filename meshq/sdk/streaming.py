@@ -109,16 +109,16 @@ def create_text_decoder() -> Decoder[str]:
 def create_line_decoder() -> Decoder[str]:
     """Return a decoder for UTF-8 lines that end in LF, CRLF or CR. `str.splitlines` would also split at U+2028."""
     decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder("utf-8-sig")(errors="replace"), translate=True)
-    parts: list[str] = []
+    unfinished_line_parts: list[str] = []
 
     def decode(chunk: bytes) -> list[str]:
         *lines, rest = decoder.decode(chunk, final=not chunk).split("\n")
         if lines:
-            lines[0] = "".join([*parts, lines[0]])
-            parts.clear()
-        parts.append(rest)
-        if not chunk and any(parts):  # the last line has no line ending
-            lines.append("".join(parts))
+            lines[0] = "".join([*unfinished_line_parts, lines[0]])
+            unfinished_line_parts.clear()
+        unfinished_line_parts.append(rest)
+        if not chunk and any(unfinished_line_parts):  # the last line has no line ending
+            lines.append("".join(unfinished_line_parts))
         return lines
 
     return decode
@@ -128,21 +128,25 @@ def create_event_decoder() -> Decoder[ServerSentEvent]:
     """Return a parser for server-sent events, as specified in section 9.2.6 of the HTML standard."""
     decode_lines = create_line_decoder()
     data_lines: list[str] = []
-    fields = {"event": "", "id": ""}
+    event_type = ""
+    last_event_id = ""
 
     def decode(chunk: bytes) -> list[ServerSentEvent]:
+        nonlocal event_type, last_event_id
         events = []
         for line in decode_lines(chunk):
             name, _, value = line.partition(":")
-            if not line:
+            if not line:  # an empty line ends the event
                 if data_lines:
-                    events.append(ServerSentEvent("\n".join(data_lines), fields["event"] or "message", fields["id"]))
+                    events.append(ServerSentEvent("\n".join(data_lines), event_type or "message", last_event_id))
                 data_lines.clear()
-                fields["event"] = ""
+                event_type = ""
             elif name == "data":
                 data_lines.append(value.removeprefix(" "))
-            elif name in fields:
-                fields[name] = value.removeprefix(" ")
+            elif name == "event":
+                event_type = value.removeprefix(" ")
+            elif name == "id":
+                last_event_id = value.removeprefix(" ")
         return events
 
     return decode
@@ -240,7 +244,7 @@ class StreamedResponse:
         if self._is_unsent:
             await self.__aenter__()
         stream = self._stream
-        limit = stream.read_bytes + MAX_BUFFERED_BYTES
+        start_offset = stream.read_bytes
         while stream.outcome is None:
             self._readable.clear()
             chunk = stream.read()
@@ -249,7 +253,7 @@ class StreamedResponse:
                 items += decode(b"")
             if items:
                 return items
-            if stream.read_bytes > limit:
+            if stream.read_bytes - start_offset > MAX_BUFFERED_BYTES:
                 raise mesh_error(
                     Code.TOO_LARGE, f"a line or event exceeds {MAX_BUFFERED_BYTES} bytes: read it as bytes"
                 )

@@ -12,7 +12,7 @@ import inspect
 import json
 import logging
 import re
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import AsyncGenerator, Callable, Container, Generator, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -85,9 +85,13 @@ class Subscription:
         """The path to which the sidecar posts this subscription's events."""
         return EVENTS_PATH + self.name
 
+    def matches_topic(self, topic: str) -> bool:
+        """Return whether the pattern covers a topic such as `payments.card.settled.v1`."""
+        return self._topic_regex.fullmatch(b"." + topic.encode()) is not None
+
     @cached_property
-    def topic_regex(self) -> re.Pattern[bytes]:
-        """A regular expression that matches the subscribed topics, with a leading dot: `.payments.card.settled.v1`."""
+    def _topic_regex(self) -> re.Pattern[bytes]:
+        """The pattern as a regular expression. Each label starts with a dot, so that `#` can match zero labels."""
         label = r"\.[^.]+"
         wildcards = {"*": label, "#": f"(?:{label})*"}
         labels = self.pattern._replace(namespace="").binding_pattern.split(".")
@@ -119,9 +123,9 @@ class Subscription:
         for upgrade in self.upgrades:
             event_dependency = _bind_event_parameter(upgrade.function, event_dependency)
         function = self.handler.function
-        handler = _bind_event_parameter(self.handler.function, event_dependency)
+        signature_source = _bind_event_parameter(function, event_dependency)
 
-        @wraps(handler)
+        @wraps(signature_source)  # FastAPI reads the wrapped signature to fill `arguments`
         async def endpoint(**arguments: Any) -> Response | None:
             is_async = inspect.iscoroutinefunction(function)
             result = function(**arguments) if is_async else await run_in_threadpool(partial(function, **arguments))
@@ -237,13 +241,14 @@ def _find_upgrade_paths(upgrades: Iterable[Upgrade], pattern: EventPattern) -> d
     """
     event_upgrades = [upgrade for upgrade in upgrades if upgrade.event == pattern.text]
     paths: dict[int, tuple[Upgrade, ...]] = {pattern.major: ()}
-    majors = [pattern.major]
-    for major in majors:  # a breadth-first search: the list grows during the loop
+    pending_majors = deque([pattern.major])  # a breadth-first search, from the newest version backwards
+    while pending_majors:
+        major = pending_majors.popleft()
         for step in event_upgrades:
             if step.to_major == major and step.from_major not in paths:
                 paths[step.from_major] = (step, *paths[major])
-                majors.append(step.from_major)
-    return {major: paths[major] for major in sorted(majors[1:])}
+                pending_majors.append(step.from_major)
+    return {major: paths[major] for major in sorted(paths) if major != pattern.major}
 
 
 def plan_subscriptions(handlers: Sequence[EventHandler], upgrades: Sequence[Upgrade]) -> dict[str, Subscription]:
@@ -264,7 +269,9 @@ def plan_subscriptions(handlers: Sequence[EventHandler], upgrades: Sequence[Upgr
             raise ValueError(f"two subscriptions are named {name!r}: give one of them another name")
         subscriptions[name] = Subscription(name, pattern, handler, upgrade_chain)
 
-    for handler in sorted(handlers, key=lambda candidate: not candidate.name):  # the named ones first
+    named_handlers = [handler for handler in handlers if handler.name]
+    unnamed_handlers = [handler for handler in handlers if not handler.name]
+    for handler in named_handlers + unnamed_handlers:  # so that default names avoid the chosen ones
         add(handler, handler.pattern.major, handler.name, upgrade_chain=())
     for handler in handlers:
         for major, upgrade_chain in _find_upgrade_paths(upgrades, handler.pattern).items():

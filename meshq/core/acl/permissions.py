@@ -130,24 +130,30 @@ def build_permissions(
     service_name = validate_service_id(service)
     callee_regex = _services_regex(service_name, may_call)
     caller_regex = _services_regex(service_name, called_by)
-    if excluded_callees := sorted(name for name in may_not_call if may_call is None or name in may_call):
-        callee_regex = rf"(?!({'|'.join(map(re.escape, excluded_callees))})\.){callee_regex}"
+    excluded_callees = sorted(name for name in may_not_call if may_call is None or name in may_call)
+    if excluded_callees:
+        excluded_regex = "|".join(map(re.escape, excluded_callees))
+        callee_regex = rf"(?!({excluded_regex})\.){callee_regex}"
+    # In a namespace, an event's identifier starts with a label for it, as in `_shop.payments.settled`.
     namespace = get_namespace(service)
-    own_prefix_regex = re.escape(qualify_event(event="", namespace=namespace))
-    readable_prefix_regex = build_namespace_regex(namespace, shared_events) if shared_events else own_prefix_regex
-    publish_regex = own_prefix_regex + _events_regex(may_publish, _NAME_WILDCARDS)
-    subscribe_regex = readable_prefix_regex + _events_regex(may_subscribe, _BINDING_WILDCARDS)
-    logged_event_regex = own_prefix_regex + _events_regex(logged_events, _NAME_WILDCARDS)
+    own_namespace_regex = re.escape(qualify_event(event="", namespace=namespace))
+    readable_namespace_regex = build_namespace_regex(namespace, shared_events) if shared_events else own_namespace_regex
+    publish_regex = own_namespace_regex + _events_regex(may_publish, _NAME_WILDCARDS)
+    subscribe_regex = readable_namespace_regex + _events_regex(may_subscribe, _BINDING_WILDCARDS)
+    logged_event_regex = own_namespace_regex + _events_regex(logged_events, _NAME_WILDCARDS)
     bind_regex = f"({subscribe_regex}|{logged_event_regex})" if logged_events else subscribe_regex
 
     own_queue_regex = rf"meshq\.{service_name}\."
-    event_log_regex = rf"meshq\.log\.{logged_event_regex}\.{_MAJOR_VERSION_REGEX}$" if logged_events else ""
-    readable_event_regex = readable_prefix_regex + _events_regex(may_subscribe, _NAME_WILDCARDS)
+    own_log_regex = rf"meshq\.log\.{logged_event_regex}\.{_MAJOR_VERSION_REGEX}$" if logged_events else ""
+    readable_event_regex = readable_namespace_regex + _events_regex(may_subscribe, _NAME_WILDCARDS)
     readable_log_regex = rf"meshq\.log\.{readable_event_regex}\.{_MAJOR_VERSION_REGEX}$"
-    external_read_regexes = _escape_names(
+    external_read_regexes = _exact_name_regexes(
         resource.queue or resource.exchange or resource.stream for resource in external_sources
     )
-    external_write_regexes = _escape_names(resource.exchange or "amq.default" for resource in external_destinations)
+    # Publishing to a queue by name goes through the default exchange.
+    external_write_regexes = _exact_name_regexes(
+        resource.exchange or "amq.default" for resource in external_destinations
+    )
     topics = _mesh_topic_permissions(
         service_name,
         callees=callee_regex,
@@ -158,17 +164,17 @@ def build_permissions(
     topics += _external_topic_permissions(external_sources, external_destinations)
     return UserPermissions(
         service=service_name,
-        configure=_prefix_match_regex(own_queue_regex, event_log_regex),
+        configure=_prefix_match_regex(own_queue_regex, own_log_regex),
         write=_prefix_match_regex(
             own_queue_regex,
-            event_log_regex,
+            own_log_regex,
             r"meshq\.(calls|events|replies|dead|delay)$",
             r"amq\.default$" if replies_externally else "",
             *external_write_regexes,
         ),
         read=_prefix_match_regex(
             own_queue_regex,
-            event_log_regex,
+            own_log_regex,
             readable_log_regex,
             r"meshq\.(calls|events|replies|dead|return)$",
             *external_read_regexes,
@@ -226,7 +232,7 @@ def _whole_match_regex(expressions: Sequence[str]) -> str:
     return f"^({'|'.join(expressions)})$" if expressions else MATCH_NOTHING_REGEX
 
 
-def _escape_names(names: Iterable[str]) -> list[str]:
+def _exact_name_regexes(names: Iterable[str]) -> list[str]:
     return [f"{re.escape(name)}$" for name in dict.fromkeys(names)]
 
 
@@ -343,7 +349,10 @@ _LEASE_AND_OFFSET_PREFIXES = (
     "leader:{depths",
     "offset:{attempts",
 )
-"""The starts of the store keys that continue with the name of one of a service's queues."""
+"""The starts of the store keys that continue with the name of one of a service's queues.
+
+Each brace opens a Redis Cluster hash tag, which is closed later in the key.
+"""
 
 
 def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tuple[str, ...]:

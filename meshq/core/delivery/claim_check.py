@@ -56,7 +56,7 @@ class BlobKey(NamedTuple):
         return is_addressed and self.writer in (sender, OPERATOR_NAME)
 
 
-def make_call_key(caller: str, secret: bytes, callee: str, call_id: str) -> BlobKey:
-    """Return the key of a call's body. Every instance of the caller can compute it, to delete a cancelled call's body."""
-    token = blake2b(b"blob " + call_id.encode(), digest_size=16, key=secret).hexdigest()
-    return BlobKey(caller, BlobKind.CALL, callee, call_id, token)
+def make_job_blob_key(caller: str, secret: bytes, callee: str, job_id: str) -> BlobKey:
+    """Return the key of a job's body. Every instance of the caller can compute it, to delete a cancelled job's body."""
+    token = blake2b(b"blob " + job_id.encode(), digest_size=16, key=secret).hexdigest()
+    return BlobKey(caller, BlobKind.CALL, callee, job_id, token)

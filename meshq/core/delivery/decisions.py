@@ -129,7 +129,7 @@ def decide_after_rejection(request: Request, problem: Problem) -> DurableDecisio
     """Decide what happens to a durable message that the sidecar has not passed to the app."""
     if problem.code is Code.UNAVAILABLE:
         return RetryAfterDelay(request, DEFERRAL_SECONDS)
-    if problem.code is Code.RESPONSE_NOT_STORED:
+    if problem.code is Code.RESPONSE_NOT_STORED:  # a duplicate of a message that the app has already completed
         return Completion(problem)
     return SendToDeadLetters(problem.code.value, problem.detail)
 
@@ -249,7 +249,8 @@ def decide_after_durable(
         )
         too_large_problem = Problem(Code.TOO_LARGE, f"{outcome.detail}; {RESULT_LIMITS_HINT}")
         return Completion(too_large_problem) if isinstance(decision, Completion) else decision
-    if shared_failure and not request.crash_count and retry_policy.attempts > 1:
+    is_first_shared_failure = shared_failure and request.crash_count == 0
+    if is_first_shared_failure and retry_policy.attempts > 1:
         return RetryAfterDelay(replace(request, crash_count=1), _backoff_seconds(request, retry_policy, jitter))
     if request.counted_attempts >= retry_policy.attempts:
         return SendToDeadLetters(
@@ -276,17 +277,19 @@ def _decide_after_response(
             dead_letters.REJECTED, f"the app rejected the message with status {response.status}", response
         )
     retry = replace(request, attempt=request.attempt + 1, retry_state=get_retry_state(response) or request.retry_state)
-    delay = _get_retry_after(response, now_ms)
+    requested_delay = _get_retry_after(response, now_ms)
     if is_deferral(request, response, now_ms) and not request.mirrored:
         durable = request.durable
         retry = replace(retry, selector_misses=0).with_delivery(
             deferrals=durable.deferrals + 1, first_deferred_ms=durable.first_deferred_ms or now_ms
         )
-        return RetryAfterDelay(retry, delay or 1, is_deferral=True)
+        return RetryAfterDelay(retry, requested_delay or 1, is_deferral=True)
     if request.counted_attempts >= retry_policy.attempts:
         detail = f"the app returned {response.status} on the last of {request.attempt} attempts"
         return SendToDeadLetters(dead_letters.ATTEMPTS_EXHAUSTED, detail, response)
-    return RetryAfterDelay(retry, _backoff_seconds(request, retry_policy, jitter) if delay is None else delay)
+    if requested_delay is not None:
+        return RetryAfterDelay(retry, requested_delay)
+    return RetryAfterDelay(retry, _backoff_seconds(request, retry_policy, jitter))
 
 
 MAX_DEFERRED_MS = 24 * 3600 * 1000

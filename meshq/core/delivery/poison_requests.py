@@ -24,9 +24,9 @@ MAX_SUSPECT_REQUESTS = 1000
 class _SuspectRequest:
     crash_count: int = 0
     blame_score: float = 0.0
-    response_count_at_crash: int = -1
-    """The total number of app responses at the time when this request last crashed the app."""
-    block_seconds: float = INITIAL_BLOCK_SECONDS
+    response_count_at_crash: int | None = None
+    """The total number of app responses when this request last crashed the app; None before the first crash."""
+    next_block_seconds: float = INITIAL_BLOCK_SECONDS
     blocked_until: float = 0.0
     """When the latest block ends; 0 if the request was never blocked."""
     last_crash_at: float = 0.0
@@ -36,8 +36,8 @@ class PoisonRequestDetector:
     """Detects and blocks poison requests: requests that always crash an app that serves others normally.
 
     A URL that crashes its app, requested once a second, would take down one instance after another. So a request that
-    has crashed the app twice is blocked, and admitted again after a pause. If the app responds to no request at all,
-    the app itself is broken, and nothing is blocked.
+    has crashed the app twice on its own, or up to eight times among other requests, is blocked, and admitted again
+    after a pause. If the app responds to no request at all, the app itself is broken, and nothing is blocked.
 
     A crash is a connection that ends without a response because the app has died. `now` is monotonic time in seconds.
     """
@@ -45,8 +45,8 @@ class PoisonRequestDetector:
     def __init__(self) -> None:
         self._suspect_requests: OrderedDict[Hashable, _SuspectRequest] = OrderedDict()
         self._response_count = 0
-        self._response_count_at_last_crash = -1
-        """The total number of app responses at the time of the most recent crash; -1 before the first."""
+        self._response_count_at_last_crash: int | None = None
+        """The total number of app responses at the time of the most recent crash; None before the first."""
 
     def has_recent_crash(self, now: float) -> bool:
         """Drop the suspects whose last crash is older than `SUSPECT_TTL_SECONDS`, and return whether any remain."""
@@ -90,8 +90,8 @@ class PoisonRequestDetector:
                 suspect.response_count_at_crash = self._response_count
                 suspect.blame_score += max(1 / in_flight, MIN_BLAME_PER_CRASH)
             if suspect.blame_score >= BLOCK_SCORE_THRESHOLD:
-                suspect.blocked_until = now + suspect.block_seconds
-                suspect.block_seconds = min(2 * suspect.block_seconds, MAX_BLOCK_SECONDS)
+                suspect.blocked_until = now + suspect.next_block_seconds
+                suspect.next_block_seconds = min(2 * suspect.next_block_seconds, MAX_BLOCK_SECONDS)
         while len(self._suspect_requests) > MAX_SUSPECT_REQUESTS:
             self._suspect_requests.popitem(last=False)
         block_ends = [suspect.blocked_until for suspect in self._find_suspects(request) if suspect.blocked_until]
@@ -104,7 +104,8 @@ class PoisonRequestDetector:
         """
         for suspect in self._find_suspects(request):
             is_poison = suspect.blame_score >= BLOCK_SCORE_THRESHOLD
-            if is_poison and (now < suspect.blocked_until or request.crash_count):
+            has_crashed_elsewhere = request.crash_count > 0
+            if is_poison and (now < suspect.blocked_until or has_crashed_elsewhere):
                 return (
                     f"this {request.method} crashed the app all {suspect.crash_count} times that it was delivered, "
                     "while other requests succeed; "

@@ -1,7 +1,7 @@
 """Results of jobs, as wire records for the calling service and as HTTP responses for its app.
 
-A result may arrive days later, at another instance, after the store has expired the call. So the call id itself proves
-that this service made the call: it ends with a MAC over the called service and the callback path, which only the
+A result may arrive days later, at another instance, after the store has expired the job. So the job id itself proves
+that this service sent the job: it ends with a MAC over the called service and the callback path, which only the
 calling service can compute. No other source of these two values is trusted.
 """
 
@@ -32,7 +32,7 @@ _ERROR_CODES_BY_REASON = {
 
 
 def encode_failed_result(request: Request, decision: SendToDeadLetters, served_by: str) -> bytes:
-    """Encode the result of a dead-lettered call, with the app's last response if there was one."""
+    """Encode the result of a dead-lettered job, with the app's last response if there was one."""
     problem = Problem(_ERROR_CODES_BY_REASON.get(decision.reason, Code.BAD_GATEWAY), decision.detail, retryable=False)
     return encode_result(request, decision.response or problem, served_by, decision.reason)
 
@@ -40,7 +40,7 @@ def encode_failed_result(request: Request, decision: SendToDeadLetters, served_b
 def encode_result(
     request: Request, response: HttpResponse | Problem, served_by: str, reason: str = "", blob: BlobRef | None = None
 ) -> bytes:
-    """Encode a call's result as a wire record.
+    """Encode a job's result as a wire record.
 
     `reason` is the dead-letter reason, or "" if there is none. `blob` is the response's body, if that was stored.
     """
@@ -80,13 +80,13 @@ def _join_trace_list(request: Request, header_name: bytes) -> str:
 
 
 CANCELLED_REASON = "cancelled"
-"""The failure reason of a cancelled call. Other reasons are in `protocol.dead_letters`."""
+"""The failure reason of a cancelled job. Other reasons are in `protocol.dead_letters`."""
 CANCELLED_PROBLEM = Problem(Code.UNAVAILABLE, "the job was cancelled", retryable=False)
 
 
-def make_cancelled_result(call_id: str) -> ErrorReply:
-    """Return the result of a cancelled call that no instance has received."""
-    return replace(ErrorReply.from_problem(call_id, CANCELLED_PROBLEM), failure_reason=CANCELLED_REASON)
+def make_cancelled_result(job_id: str) -> ErrorReply:
+    """Return the result of a cancelled job that no instance has received."""
+    return replace(ErrorReply.from_problem(job_id, CANCELLED_PROBLEM), failure_reason=CANCELLED_REASON)
 
 
 _CONTENT_HEADERS = (b"content-type", b"content-encoding")
@@ -118,7 +118,7 @@ def as_callback_request(message: Response | ErrorReply, callee: str, accepted_ms
     headers += [(name, value.encode()) for name, value in trace_headers.items() if value]
     # Every delivery has the same id, so that the app can detect duplicates. A failure has another id, because a
     # dead-letter replay may still succeed.
-    # The job's id is truncated so that the result stays within the 64 characters of a message id.
+    # The job's id is truncated so that the callback's id stays within the 64 characters of a message id.
     callback_id = f"{message.id[:55]}-{'failed' if message.failure_reason else 'callback'}"
     blob = get_result_blob(message)
     may_recur = bool(message.failure_reason)  # a replayed job may fail again in the same way
@@ -144,12 +144,12 @@ def get_serving_service(message: Response | ErrorReply) -> str:
 
 
 NONCE_LENGTH = 32
-"""The number of characters that precede the MAC in a call id."""
+"""The number of characters that precede the MAC in a job id."""
 MAC_BYTES = 8
-"""The length of the MAC in a call id. Forging one would take 2^63 broker messages on average."""
+"""The length of the MAC in a job id. Forging one would take 2^63 broker messages on average."""
 
 
-def make_call_id(secret: bytes, nonce: str, callee: str, callback: bytes) -> str:
+def make_job_id(secret: bytes, nonce: str, callee: str, callback: bytes) -> str:
     """Create the id of a job: a nonce followed by a MAC.
 
     Args:
@@ -161,10 +161,10 @@ def make_call_id(secret: bytes, nonce: str, callee: str, callback: bytes) -> str
     return nonce + _compute_mac(secret, nonce, callee, callback)
 
 
-def verify_call_id(secret: bytes, call_id: str, callee: str, callback: bytes) -> bool:
-    """Return whether `make_call_id` created `call_id` with this secret, callee and callback."""
-    expected_mac = _compute_mac(secret, call_id[:NONCE_LENGTH], callee, callback)
-    return compare_digest(call_id[NONCE_LENGTH:].encode(), expected_mac.encode())
+def verify_job_id(secret: bytes, job_id: str, callee: str, callback: bytes) -> bool:
+    """Return whether `make_job_id` created `job_id` with this secret, callee and callback."""
+    expected_mac = _compute_mac(secret, job_id[:NONCE_LENGTH], callee, callback)
+    return compare_digest(job_id[NONCE_LENGTH:].encode(), expected_mac.encode())
 
 
 def _compute_mac(secret: bytes, nonce: str, callee: str, callback: bytes) -> str:

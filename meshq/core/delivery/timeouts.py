@@ -38,13 +38,17 @@ class AppTimeouts:
     Args:
         default: The timeout of a path that no prefix matches, in seconds (MESHQ_APP_TIMEOUT); None if it is unset.
         by_prefix: Path prefix to timeout in seconds (MESHQ_PATH_TIMEOUTS).
+
+    Attributes:
+        default: The `default` argument, or `DEFAULT_APP_TIMEOUT_SECONDS` if that is None.
+        longest: The largest of `default` and the prefixes' timeouts.
     """
 
     def __init__(self, default: float | None, by_prefix: Mapping[str, float] | None = None) -> None:
-        self._configured = default
+        self._configured_default = default
         self.default = default or DEFAULT_APP_TIMEOUT_SECONDS
         prefixes = {prefix.rstrip("/").encode() + b"/": seconds for prefix, seconds in (by_prefix or {}).items()}
-        self._prefixes = sorted(prefixes.items(), reverse=True)  # so that /a/b/ is tried before /a/
+        self._prefix_timeouts = sorted(prefixes.items(), reverse=True)  # so that /a/b/ is tried before /a/
         self.longest = max([self.default, *prefixes.values()])
 
     def find(self, target: bytes, if_unset: float = DEFAULT_APP_TIMEOUT_SECONDS) -> float:
@@ -52,9 +56,9 @@ class AppTimeouts:
 
         `if_unset` applies if no prefix matches and MESHQ_APP_TIMEOUT is unset.
         """
-        if self._prefixes:
+        if self._prefix_timeouts:
             path = target.partition(b"?")[0] + b"/"
-            for prefix, seconds in self._prefixes:
+            for prefix, seconds in self._prefix_timeouts:
                 if path.startswith(prefix):
                     return seconds
-        return self._configured or if_unset
+        return self._configured_default or if_unset

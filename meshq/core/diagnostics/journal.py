@@ -89,8 +89,7 @@ class AttemptEntry(Struct, frozen=True, gc=False):
     """The app's status or a `FailureKind.label`; None if the app was not called."""
     decision: type
     """The class of the decision made after the attempt, such as `RetryAfterDelay`: a key of `DECISION_NAMES`."""
-    delay: int
-    """Seconds until the next attempt."""
+    retry_delay_seconds: int
 
 
 class StreamEntry(NamedTuple):
@@ -107,6 +106,7 @@ class EventEntry(NamedTuple):
     id: str
     at: float
     kind: str
+    """What happened, such as `spooled`, `dead` or `replayed`."""
     topic: str
     detail: str
 
@@ -139,7 +139,7 @@ def matches_id(message_id: str, id_or_prefix: str) -> bool:
 
 
 JournalListener = Callable[[SendEntry | AttemptEntry, Request | None, HttpResponse | RequestFailure | None], None]
-"""Called with each new entry and, for an attempt, also with the request and its outcome."""
+"""Called with each new send or attempt entry and, for an attempt, also with the request and its outcome."""
 
 
 MeshTimeConverter = Callable[[float], int]
@@ -176,12 +176,10 @@ class Journal:
         path: bytes,
         delay: int | None,
     ) -> None:
-        """Record a sent message. The arguments are the fields of `SendEntry`.
-
-        The send counts as failed if `code` is a 4xx or 5xx status or a mesh error code. One string comparison with "4"
-        covers both, because letters sort after digits.
-        """
-        entries = self._successful_calls if code < "4" and delay is None else self._durable_or_failed_sends
+        """Record a sent message. The arguments are the fields of `SendEntry`."""
+        is_request_reply = delay is None
+        has_succeeded = code < "4"  # a status below 400; the other codes are words, which sort after all digits
+        entries = self._successful_calls if is_request_reply and has_succeeded else self._durable_or_failed_sends
         entry = SendEntry(
             id=message_id,
             started_at=started_at,
@@ -227,7 +225,7 @@ class Journal:
             replays=request.replays,
             code=code,
             decision=decision_type,
-            delay=decision.delay_seconds if isinstance(decision, RetryAfterDelay) else 0,
+            retry_delay_seconds=decision.delay_seconds if isinstance(decision, RetryAfterDelay) else 0,
         )
         entries.append(entry)
         if self.listeners:
@@ -248,7 +246,7 @@ class Journal:
         self._events.append(EventEntry(message_id, at, kind, topic, detail))
 
     def find_steps(self, message_id: str, now: float, now_ms: int) -> Iterator[dict[str, Any]]:
-        """Return the entries of a message as JSON objects, with times in Unix milliseconds.
+        """Return a message's *steps*: its entries as JSON objects, with times in Unix milliseconds.
 
         Args:
             message_id: A message id or a prefix of one (see `matches_id`).
@@ -309,6 +307,7 @@ def _send_as_json(send: SendEntry, to_mesh_ms: MeshTimeConverter) -> dict[str, A
 
 
 def _attempt_as_json(attempt: AttemptEntry, to_mesh_ms: MeshTimeConverter) -> dict[str, Any]:
+    is_retried = attempt.decision is RetryAfterDelay
     return {
         "id": attempt.id,
         "step": "tried",
@@ -319,7 +318,7 @@ def _attempt_as_json(attempt: AttemptEntry, to_mesh_ms: MeshTimeConverter) -> di
         "replays": attempt.replays,
         "code": attempt.code,
         "decision": DECISION_NAMES[attempt.decision],
-        "retryAt": to_mesh_ms(attempt.ended_at + attempt.delay) if attempt.decision is RetryAfterDelay else None,
+        "retryAt": to_mesh_ms(attempt.ended_at + attempt.retry_delay_seconds) if is_retried else None,
         "sentAt": attempt.sent_ms,
         "fetchedAt": to_mesh_ms(attempt.fetched_at),
     }

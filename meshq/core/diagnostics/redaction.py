@@ -17,11 +17,15 @@ _SECRET_NAME_PATTERN = (
 )
 _SECRET_NAME_REGEX = re.compile(_SECRET_NAME_PATTERN, re.IGNORECASE)
 _SECRET_ASSIGNMENT = re.compile(
-    rf"""(?<![\w.-])(?=[\w.-]*?(?:{_SECRET_NAME_PATTERN}))([\w.-]++(?:"""
+    rf"(?<![\w.-])(?=[\w.-]*?(?:{_SECRET_NAME_PATTERN}))"  # at the start of a word that contains a secret name
+    r"([\w.-]++(?:"  # group 1, which is kept: that word, and one of these three separators
     r"""["']?+\s*+[:=>]++\s*+["']?+"""  # password=…
     r"""|["']?+\s*+[,&;]?+\s*+["']?+value["']?+\s*+[:=]\s*+["']?+"""  # name="password" value=…
     r"""|["'][^\S\n]*+\n\s*+"""  # name="password" and, after an empty line, its part of a form
-    r"""))(?:(?<=")[^"\n]++|(?<=')[^'\n]++|(?<=>)[^<]++|[^\s"'&;,<]++)""",
+    r"))"
+    r"""(?:(?<=")[^"\n]++|(?<=')[^'\n]++"""  # the secret: up to its closing quote,
+    r"|(?<=>)[^<]++"  # or up to the next XML tag,
+    r"""|[^\s"'&;,<]++)""",  # or up to the next delimiter
     re.IGNORECASE,
 )
 """Matches credentials outside JSON: in forms, XML, multipart bodies and configuration files.
@@ -30,8 +34,8 @@ The pattern scans each word once and never backtracks (`++`). Otherwise a body o
 for minutes.
 """
 _SECRET_XML_ELEMENT = re.compile(
-    rf"""(<(?=[\w.:-]*?(?:{_SECRET_NAME_PATTERN}))[^<>]*+(?<!/)>\s*+)"""
-    r"""(?:<!\[CDATA\[[\s\S]*?(?:\]\]>|\Z)|[^<]++)""",
+    rf"""(<(?=[\w.:-]*?(?:{_SECRET_NAME_PATTERN}))[^<>]*+(?<!/)>\s*+)"""  # group 1, which is kept: the opening tag
+    r"""(?:<!\[CDATA\[[\s\S]*?(?:\]\]>|\Z)|[^<]++)""",  # the secret: a CDATA section, or plain text
     re.IGNORECASE,
 )
 """Matches the text of an XML element whose name suggests a secret, such as `<token>`, with any attributes."""

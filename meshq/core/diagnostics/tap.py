@@ -77,7 +77,7 @@ class TapFilter(NamedTuple):
             return False
         if not self.name:
             return True
-        name, _, major = bare_topic.rpartition(".v")
+        name, _, major = bare_topic.rpartition(".v")  # as in `orders.v2`
         if name != self.name:
             return False
         if self.selector is None:
@@ -133,8 +133,9 @@ class TappedMessage(NamedTuple):
     caller: str
     event: str
     query: bytes
-    payloads: tuple[Payload, ...]
-    """The payloads of the request and of its response, if any. Empty unless the filter sets `include_payload`."""
+    request_payload: Payload | None = None
+    """None unless the filter sets `include_payload`, and the handling instance reports the message."""
+    response_payload: Payload | None = None
 
 
 class Tap:
@@ -157,7 +158,8 @@ class Tap:
         self, entry: SendEntry | AttemptEntry, request: Request | None, outcome: HttpResponse | RequestFailure | None
     ) -> None:
         """Capture a journal entry if it matches. `request` is None if the sender reports the message."""
-        if request is None and str(entry.code).isdigit():
+        is_send_with_http_status = request is None and str(entry.code).isdigit()
+        if is_send_with_http_status:
             return  # the instance that responded reports it
         is_returned = isinstance(entry, AttemptEntry) and DECISION_NAMES[entry.decision] in ("retry", "requeued")
         if is_returned and entry.code is None:
@@ -183,9 +185,13 @@ class Tap:
                 caller="",
                 event="" if request_line else entry.topic,  # only a published event has no request line
                 query=b"",
-                payloads=(),
             )
-        payloads = _capture_payloads(request, outcome) if self.filter.include_payload else ()
+        request_payload = None
+        response_payload = None
+        if self.filter.include_payload:
+            request_payload = _capture_request(request)
+            if isinstance(outcome, HttpResponse):
+                response_payload = _capture_response(outcome, is_durable=request.is_durable)
         caller = request.verified_caller or request.caller
         query = request.target.partition(b"?")[2]
         return TappedMessage(
@@ -194,7 +200,8 @@ class Tap:
             caller=caller,
             event=request.event,
             query=query,
-            payloads=payloads,
+            request_payload=request_payload,
+            response_payload=response_payload,
         )
 
     def poll(self, now: float) -> tuple[list[TappedMessage], int]:
@@ -207,16 +214,16 @@ class Tap:
         return messages, dropped_count
 
 
-def _capture_payloads(request: Request, outcome: HttpResponse | RequestFailure | None) -> tuple[Payload, ...]:
-    if request.blob is None:
-        request_payload = _make_payload(request.headers, request.body)
-    else:
-        request_payload = Payload(request.headers, body=None, size=request.blob.size, is_stored=True)
-    if not isinstance(outcome, HttpResponse):
-        return (request_payload,)
-    if outcome.stream is not None and request.is_durable:
-        return request_payload, Payload(outcome.headers, body=None, size=outcome.stream.read_bytes, is_stored=True)
-    return request_payload, _make_payload(outcome.headers, outcome.body)
+def _capture_request(request: Request) -> Payload:
+    if request.blob is not None:
+        return Payload(request.headers, body=None, size=request.blob.size, is_stored=True)
+    return _make_payload(request.headers, request.body)
+
+
+def _capture_response(response: HttpResponse, *, is_durable: bool) -> Payload:
+    if response.stream is not None and is_durable:
+        return Payload(response.headers, body=None, size=response.stream.read_bytes, is_stored=True)
+    return _make_payload(response.headers, response.body)
 
 
 def _make_payload(headers: Headers, body: bytes | None) -> Payload:
@@ -253,10 +260,12 @@ def tapped_message_as_json(message: TappedMessage, to_mesh_ms: MeshTimeConverter
             "decision": DECISION_NAMES[entry.decision],
             "waitedSeconds": max(0.0, round(wait_seconds, 6)),
         }
-    if message.payloads:
-        request, *responses = map(_payload_as_json, message.payloads)
-        query = redact_text(message.query.decode("latin-1")) or None
-        result["payload"] = {"query": query, "request": request, "response": responses[0] if responses else None}
+    if message.request_payload is not None:
+        result["payload"] = {
+            "query": redact_text(message.query.decode("latin-1")) or None,
+            "request": _payload_as_json(message.request_payload),
+            "response": None if message.response_payload is None else _payload_as_json(message.response_payload),
+        }
     return result
 
 

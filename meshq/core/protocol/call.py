@@ -113,7 +113,8 @@ class Call(Struct, frozen=True, kw_only=True):
     @property
     def idempotency_key(self) -> bytes | None:
         """The `Idempotency-Key` header, unless the call is captured, in which case only the app interprets it."""
-        return get_header(self.headers, b"idempotency-key") if self.address.port is None else None
+        is_captured = self.address.port is not None
+        return None if is_captured else get_header(self.headers, b"idempotency-key")
 
 
 def without_headers_and_body(call: Call) -> Call:
@@ -229,7 +230,7 @@ def parse_call(
     if control_headers:
         call = _apply_control_headers(call, control_headers)
     if control_headers or b"prefer" in inspected_headers:
-        job = _parse_job_options([] if transparent else headers, control_headers, request.headers)
+        job = _parse_job_options(control_headers, request.headers, ignore_prefer=transparent)
         call = replace(call, durable=job)
     return _apply_grpc_options(call) if request.protocol == GRPC else call
 
@@ -265,12 +266,13 @@ def _apply_control_headers(call: Call, control_headers: dict[bytes, bytes]) -> C
 
 
 def _parse_job_options(
-    headers: Headers, control_headers: dict[bytes, bytes], raw_headers: Headers
+    control_headers: dict[bytes, bytes], raw_headers: Headers, *, ignore_prefer: bool
 ) -> JobOptions | None:
+    """Return the options of a job, or None for a request-reply call. Only `raw_headers` keeps repeated headers."""
     preferences = parse_async_header(control_headers)
-    if preferences is None:
-        preferences = parse_prefer(_join_header_values(headers, b"prefer"))
-    if preferences.respond_async:
+    if preferences is None and not ignore_prefer:
+        preferences = parse_prefer(_join_header_values(raw_headers, b"prefer"))
+    if preferences is not None and preferences.respond_async:
         return JobOptions(
             delay_seconds=parse_delay_header(control_headers),
             callback=parse_callback_header(control_headers),

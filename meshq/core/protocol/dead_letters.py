@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from meshq.core.names import OPERATOR_NAME, format_topic, get_namespace
+from meshq.core.names import OPERATOR_NAME, format_topic, get_namespace, parse_topic
 from meshq.core.protocol import topology
 from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.message import (
@@ -163,14 +163,15 @@ def parse_dead_letter(
     reply_to: str,
     headers: Mapping[str, Any],
 ) -> DeadLetterEntry:
-    """Parse a message from the dead-letter queue `stored_in`. A malformed message raises no error."""
+    """Parse a message from the dead-letter queue `stored_in`. A malformed message raises no error.
+
+    The arguments after `stored_in` are the message's AMQP properties. `user` is `user_id`, which the broker verifies.
+    """
     records, decode_error = _decode_records(body, content_type)
     only_record = records[0] if len(records) == 1 else None
     if isinstance(only_record, DeadLetter):
         entry = _entry_from_record(only_record, stored_in, reply_to)
-        service = stored_in.split(".")[1]
-        # Only a service with a namespace is known to have its own broker user. Other services may share a user.
-        return entry._replace(is_foreign=bool(get_namespace(service)) and user not in (service, OPERATOR_NAME))
+        return entry._replace(is_foreign=_is_foreign_publisher(user, stored_in))
     entry_id = _choose_entry_id(message_id, records, body)
     entry = DeadLetterEntry(
         id=entry_id,
@@ -188,6 +189,12 @@ def parse_dead_letter(
     if stored_in == topology.LOST_QUEUE:
         return _complete_unroutable_entry(entry, headers)
     return _complete_from_x_death(entry, headers)
+
+
+def _is_foreign_publisher(user: str, dead_letter_queue: str) -> bool:
+    _prefix, service, *_ = dead_letter_queue.split(".")  # as in `meshq.orders.v2.dead`
+    has_own_broker_user = get_namespace(service) != ""  # services without a namespace may share a user
+    return has_own_broker_user and user not in (service, OPERATOR_NAME)
 
 
 def _decode_records(body: bytes, content_type: str) -> tuple[tuple[Record, ...], str]:
@@ -259,12 +266,13 @@ def _complete_from_x_death(entry: DeadLetterEntry, headers: Mapping[str, Any]) -
         detail = f"dead-lettered by the broker: {broker_reason}"
     entry = entry._replace(reason=reason, detail=detail, at_ms=_get_death_time_ms(latest_death), queue=queue)
     request = entry.request
-    service = (entry.topic or "").rpartition(".v")[0]
     if request is None:
         return entry
+    service = "" if entry.topic is None else parse_topic(entry.topic)[0]
     # Retries are published by the service itself, and carry the original sender in `verified_caller`.
-    sender = request.verified_caller if entry.sender == service else ""
-    return entry._replace(attempts=request.attempt, sender=sender or entry.sender)
+    if entry.sender == service and request.verified_caller:
+        entry = entry._replace(sender=request.verified_caller)
+    return entry._replace(attempts=request.attempt)
 
 
 def _complete_unroutable_entry(entry: DeadLetterEntry, headers: Mapping[str, Any]) -> DeadLetterEntry:
@@ -279,7 +287,7 @@ def _complete_unroutable_entry(entry: DeadLetterEntry, headers: Mapping[str, Any
     else:
         detail = "the destination queue no longer existed"
     request = entry.request
-    attempts = None if request is None else request.attempt - 1
+    attempts = None if request is None else request.attempt - 1  # the attempt that was due never started
     return entry._replace(
         topic=event or _get_queue_topic(queue),
         reason=QUEUE_GONE,

@@ -124,6 +124,7 @@ def route_lookup_routing_key(service: str) -> str:
 
 
 def work_queue(topic: str) -> str:
+    """Return the name of the queue for a topic's jobs that have no ordering key."""
     return f"meshq.{topic}.work"
 
 
@@ -132,6 +133,7 @@ def work_routing_key(topic: str) -> str:
 
 
 def key_queue(topic: str, partition: int) -> str:
+    """Return the name of one partition queue for a topic's jobs that have an ordering key."""
     return f"meshq.{topic}.key.{partition}"
 
 
@@ -305,20 +307,20 @@ def parse_queue_name(queue: str) -> QueueName | None:
     if queue.startswith(f"{DELAY_EXCHANGE}."):
         return QueueName(topic=None, kind="delay")
     if queue.startswith("meshq.log."):
-        return _validate_queue_name(queue.removeprefix("meshq.log."), "log")
+        return _name_if_valid_topic(queue.removeprefix("meshq.log."), "log")
     if _SUBSCRIPTION_QUEUE_REGEX.fullmatch(queue):
         return QueueName(topic=None, kind="event")
     match = _TOPIC_QUEUE_REGEX.fullmatch(queue)
     if match is not None:
         kind = match["rest"].partition(".")[0]
-        return _validate_queue_name(match["topic"], "event" if kind == "on" else kind)
+        return _name_if_valid_topic(match["topic"], "event" if kind == "on" else kind)
     _, _, rest = queue.removeprefix(NAME_PREFIX).partition(".")
     if rest == "results":
         return QueueName(topic=None, kind="results")
     return QueueName(topic=None, kind="reply") if rest.startswith("reply.") else None
 
 
-def _validate_queue_name(topic: str, kind: str) -> QueueName | None:
+def _name_if_valid_topic(topic: str, kind: str) -> QueueName | None:
     """Return the `QueueName` for a topic and kind, or None if the topic is invalid.
 
     Invalid topics can occur because a service may declare any queue named `meshq.<service>.*`.
@@ -388,7 +390,8 @@ def parse_subscription_name(queue: str) -> tuple[str, str] | None:
 def is_broadcast_queue(queue: str) -> bool:
     """Return whether this is an instance's `broadcast` queue, such as `meshq.orders.v2.on.audit.<instance>`."""
     name = parse_queue_name(queue)
-    return name is not None and name.topic is not None and name.kind == "event" and queue.count(".") == 5
+    is_subscription_of_one_topic = name is not None and name.topic is not None and name.kind == "event"
+    return is_subscription_of_one_topic and queue.count(".") == 5
 
 
 def parse_delay_destination(key: str) -> str | None:
@@ -400,7 +403,10 @@ def parse_delay_destination(key: str) -> str | None:
 def parse_job_service(queue: str) -> str | None:
     """Return the service whose jobs `queue` holds, or None if it is another kind of queue."""
     name = parse_queue_name(queue)
-    return queue.split(".")[1] if name is not None and name.kind in ("work", "key") else None
+    if name is None or name.kind not in ("work", "key"):
+        return None
+    _prefix, service, *_ = queue.split(".")
+    return service
 
 
 def resolve_destination(key: str) -> str:
@@ -414,4 +420,5 @@ def delayed_event_topic(destination: str) -> str | None:
     """Return the topic in a destination such as `event.payments.settled.v1.0`, or None if it is a queue."""
     if not destination.startswith("event."):
         return None
-    return destination.removeprefix("event.").rpartition(".")[0] or None
+    topic, _, _partition = destination.removeprefix("event.").rpartition(".")
+    return topic or None

@@ -4,6 +4,8 @@ A subscription has one set of queues, whichever major versions declare it, so th
 sidecar computes from the registry snapshot which of those queues its version consumes. Sidecars with different
 snapshots may disagree for a moment. That skews the split, but cannot duplicate or lose an event.
 
+A version is *selected* if `EventRoutes` gives it a weight. The subscription's mode decides how the weights apply:
+
 - `shared` and `replay`: every selected version consumes the subscription queue, and forwards the other versions' share
   to their version queues. The primary version (highest weight) also consumes the version queues of versions that are
   not selected, so that their events are not stranded.
@@ -76,27 +78,34 @@ class EventRoutes:
         parsed_name = topology.parse_subscription_queue(queue)
         if parsed_name is None or not self._service.majors:
             return {}
-        declared_queue = queue if parsed_name.major is None else parsed_name.base_name
+        is_version_queue = parsed_name.major is not None
+        declared_queue = parsed_name.base_name if is_version_queue else queue
         declarations = self._declarations_by_queue.get(declared_queue, ())
         declaring_majors = frozenset(declaration.major for declaration in declarations)
         if not declaring_majors:
             declaring_majors = frozenset(self._service.majors)
         weights = self._get_weights(declaring_majors, self._stopped_majors)
         if parsed_name.partition is not None:
-            # Each sidecar detects stopped versions by itself. If that moved the partitions of running versions too, two
-            # sidecars could leave a partition to each other forever.
-            picker = WeightedPicker(self._get_weights(declaring_majors, stopped_majors=frozenset()))
-            owner_major = picker.pick_by_draw(_get_partition_draw(parsed_name.partition))
-            return {owner_major if owner_major in weights else primary_major(weights): 1}
+            return {self._get_partition_owner(parsed_name.partition, declaring_majors, weights): 1}
         if parsed_name.major is not None and parsed_name.major in weights:  # a selected version's own queue
             return {parsed_name.major: 1}
-        if parsed_name.major is None and all(declaration.has_traffic_split for declaration in declarations):
+        if not is_version_queue and all(declaration.has_traffic_split for declaration in declarations):
             return weights
         return {primary_major(weights): 1}
 
     def absent_consumers(self, queue: str) -> set[int]:
         """Return the major versions that are assigned to consume the queue, but have no instance."""
         return self.consumers(queue).keys() - self._majors_with_instances
+
+    def _get_partition_owner(self, partition: int, declaring_majors: frozenset[int], weights: Weights) -> int:
+        """Assign a partition as if no version had stopped, and to the primary version if that owner has no weight.
+
+        Each sidecar detects stopped versions by itself. If that moved the partitions of running versions too, two
+        sidecars could leave a partition to each other forever.
+        """
+        picker = WeightedPicker(self._get_weights(declaring_majors, stopped_majors=frozenset()))
+        owner_major = picker.pick_by_draw(_get_partition_draw(partition))
+        return owner_major if owner_major in weights else primary_major(weights)
 
     def _get_weights(self, declaring_majors: frozenset[int], stopped_majors: frozenset[int]) -> Weights:
         key = (declaring_majors, stopped_majors)
@@ -121,8 +130,9 @@ class EventRoutes:
             if instance.state not in UNAVAILABLE_STATES
             for major in instance.majors
         }
-        inactive_majors = stopped_majors.union(serving_major_by_major) - self._majors_with_instances
-        running_majors = declaring_majors - inactive_majors
+        replaced_majors = serving_major_by_major.keys() - self._majors_with_instances
+        still_stopped_majors = stopped_majors - self._majors_with_instances
+        running_majors = declaring_majors - replaced_majors - still_stopped_majors
 
         policy_weights = {
             major: weight for major, weight in policy.weights.items() if weight and major in declaring_majors
@@ -202,6 +212,9 @@ class EventSplitter:
     Each event adds every version's weight to its credit, and goes to a version whose credit is positive. That keeps
     each version's count close to its exact share. The choice among those versions is random, so that a periodic pattern
     in the events cannot line up with it.
+
+    The chosen version pays the sum of all weights. With weights 3 and 1, the first event raises the credits to (3, 1).
+    If the second version gets it, they become (3, -3), and the next three events go to the first version.
 
     Args:
         queue: The subscription queue.

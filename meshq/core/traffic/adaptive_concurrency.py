@@ -8,6 +8,9 @@ that rate, in half the message timeout.
 By this rule alone, an app whose messages all take longer than that would never receive more than one at a time. So
 whenever a message takes no longer under concurrency than alone, the limit grows by one, as in TCP slow start (RFC 5681,
 section 3.1), until a message times out.
+
+For example, with a timeout of 60 s, an app that needs 2 s per message gets a limit of 30 / 2 = 15. For an app that
+needs 40 s, that rule gives less than 1, so its limit is the *proven concurrency* that slow start has reached.
 """
 
 from math import ceil, inf
@@ -65,29 +68,29 @@ class AdaptiveConcurrencyLimit:
             self.limit = int(self._proven_concurrency)
         self._in_flight += 1
 
-    def on_finish(self, in_flight: int, seconds: float | None) -> None:
+    def on_finish(self, concurrency_at_start: int, seconds: float | None) -> None:
         """Update the limit after a message has finished.
 
         Args:
-            in_flight: The number of messages in flight when this one started, including itself.
+            concurrency_at_start: The number of messages in flight when this one started, including itself.
             seconds: The message's processing time, or None if it timed out.
         """
         self._in_flight -= 1
         timed_out = seconds is None
-        seconds = self._timeout if seconds is None else seconds
-        self._seconds_per_message = _update_average(self._seconds_per_message, seconds / in_flight)
-        if in_flight == 1:
-            self._baseline_seconds = _update_average(self._baseline_seconds, seconds)
+        latency = self._timeout if seconds is None else seconds
+        self._seconds_per_message = _update_average(self._seconds_per_message, latency / concurrency_at_start)
+        if concurrency_at_start == 1:
+            self._baseline_seconds = _update_average(self._baseline_seconds, latency)
         baseline_seconds = self._seconds_per_message if self._baseline_seconds is None else self._baseline_seconds
 
-        is_uncontended = seconds <= UNCONTENDED_LATENCY_FACTOR * baseline_seconds
+        is_uncontended = latency <= UNCONTENDED_LATENCY_FACTOR * baseline_seconds
         # A faster app could work through `max_concurrency` messages in time even one by one, so its latency need not
         # prove any parallelism.
-        is_slow = seconds * self._max_concurrency > self._target_seconds
+        is_slow = latency * self._max_concurrency > self._target_seconds
         if timed_out:
-            self._lower_proven_concurrency(in_flight, baseline_seconds)
+            self._lower_proven_concurrency(concurrency_at_start, baseline_seconds)
         elif is_uncontended and is_slow:
-            self._raise_proven_concurrency(in_flight)
+            self._raise_proven_concurrency(concurrency_at_start)
 
         throughput_limit = self._target_seconds / self._seconds_per_message if self._seconds_per_message > 0 else inf
         if throughput_limit >= self._max_concurrency:
@@ -95,15 +98,15 @@ class AdaptiveConcurrencyLimit:
         else:
             self.limit = int(max(self._proven_concurrency, throughput_limit))
 
-    def _lower_proven_concurrency(self, in_flight: int, baseline_seconds: float) -> None:
-        if in_flight > 1:  # a message that times out alone shows no overload
-            # `in_flight` messages' worth of work took at least the timeout, which bounds the app's parallelism.
-            reduced_concurrency = min(in_flight - 1, ceil(in_flight * baseline_seconds / self._timeout))
-            self._proven_concurrency = min(self._proven_concurrency, reduced_concurrency)
+    def _lower_proven_concurrency(self, concurrency_at_start: int, baseline_seconds: float) -> None:
+        if concurrency_at_start > 1:  # a message that times out alone shows no overload
+            # That many messages' worth of work took at least the timeout, which bounds the app's parallelism.
+            max_parallelism = ceil(concurrency_at_start * baseline_seconds / self._timeout)
+            self._proven_concurrency = min(self._proven_concurrency, concurrency_at_start - 1, max_parallelism)
             self._overload_threshold = self._proven_concurrency
 
-    def _raise_proven_concurrency(self, in_flight: int) -> None:
-        is_slow_start = in_flight > 1 and self._proven_concurrency < self._overload_threshold
+    def _raise_proven_concurrency(self, concurrency_at_start: int) -> None:
+        is_slow_start = concurrency_at_start > 1 and self._proven_concurrency < self._overload_threshold
         step = 1.0 if is_slow_start else ADDITIVE_INCREASE_STEP
         self._proven_concurrency = min(self._proven_concurrency + step, self._max_concurrency)
 

@@ -81,13 +81,13 @@ def find_mesh_only_reason(snapshot: Snapshot, port: ServicePort, caller: Capture
     if port.is_strict or caller.is_strict:
         return "strict"
     policy = snapshot.get_policy(port.service)
-    has_allow = policy.allow is not None or port.mesh_only == "allow"
+    has_allow_list = policy.allow is not None or port.mesh_only == "allow"
     # A port behind a NetworkPolicy is captured only if its service has an allow list. If the registry has lost that
     # list, the port is marked `ingress-policy`, but must still fail closed.
-    is_captured = port.may_use_mesh or (port.reason == "ingress-policy" and has_allow)
+    is_captured = port.may_use_mesh or (port.reason == "ingress-policy" and has_allow_list)
     if caller.reason or not is_captured or not port.service:
         return ""  # the mesh's rules do not apply
-    if has_allow:
+    if has_allow_list:
         return "allow"
     if caller.callees is not None and port.service not in (caller.service, *caller.callees):
         return "access"
@@ -105,7 +105,7 @@ def find_reach(snapshot: Snapshot, port: ServicePort, is_silent: Callable[[Insta
 
     `is_silent` returns whether an instance has stopped responding to this caller.
     """
-    states: dict[str, InstanceState] = {}
+    responding_pods: dict[str, InstanceState] = {}
     for instance in snapshot.get_instances(port.service):
         if instance.state is InstanceState.DOWN or not port.selects(instance.id, instance.metadata):
             continue
@@ -115,12 +115,14 @@ def find_reach(snapshot: Snapshot, port: ServicePort, is_silent: Callable[[Insta
             return Reach.READY
         if instance.state is InstanceState.PAUSED and instance.id not in port.unready:
             return Reach.READY
-        states[instance.id] = instance.state
-    has_unlisted_pod = any(state is InstanceState.READY and pod not in port.unready for pod, state in states.items())
-    has_unresponsive_pod = not port.ready.issubset(states)
+        responding_pods[instance.id] = instance.state
+    has_unlisted_pod = any(
+        state is InstanceState.READY and pod not in port.unready for pod, state in responding_pods.items()
+    )
+    has_unresponsive_pod = not port.ready.issubset(responding_pods)
     if snapshot.stale or has_unlisted_pod or has_unresponsive_pod:
         return Reach.UNREACHABLE
-    draining = {pod for pod, state in states.items() if state is InstanceState.DRAINING}
+    draining = {pod for pod, state in responding_pods.items() if state is InstanceState.DRAINING}
     is_draining = bool(draining) and port.ready <= draining
     return Reach.DRAINING if is_draining else Reach.NONE
 
@@ -149,7 +151,7 @@ def choose_path(
         is_new: Whether the request has neither waited nor been refused by its original destination.
     """
     may_pass_through = not destination.mesh_only
-    if destination.obstacle and destination.mesh_only == "allow":
+    if destination.obstacle and destination.mesh_only == "allow":  # the table may not reflect the allow list yet
         return Decision(Path.WAIT)
     if destination.obstacle:
         return Decision(Path.PASSTHROUGH if may_pass_through else Path.FAIL, destination.obstacle)

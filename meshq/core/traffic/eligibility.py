@@ -29,8 +29,12 @@ _GOLDEN_RATIO_STEP = 0x9E3779B97F4A7C15
 
 def get_side(split: Sequence[Subset], instance: Instance) -> int:
     """Return the instance's side. It is `HEAVIER` without a split, and if it matches both subsets or neither."""
-    matches = [subset.matches(instance.version, instance.metadata) for subset in order_by_weight(split)]
-    return LIGHTER if matches == [False, True] else HEAVIER
+    if not split:
+        return HEAVIER
+    heavier, lighter = order_by_weight(split)
+    if heavier.matches(instance.version, instance.metadata):
+        return HEAVIER
+    return LIGHTER if lighter.matches(instance.version, instance.metadata) else HEAVIER
 
 
 def order_by_weight(split: Sequence[Subset]) -> Sequence[Subset]:
@@ -96,16 +100,21 @@ class Eligibility:
     ) -> None:
         self._port = port
         self._may_pass_through = may_pass_through
+        self.split = split
+        endpoints = ready
         if port is not None:
             selected = [instance for instance in ready if port.selects(instance.id, instance.metadata)]
             selected_sides = {get_side(split, instance) for instance in selected}
-            if len(selected) < len(ready) and selected_sides != {HEAVIER, LIGHTER}:
-                split = ()
-            ready = [instance for instance in selected if self._is_endpoint(port, instance)]
-        self.split = split
-        # Without a split, all instances and all the weight are on the heavier side.
-        self._weights = [subset.weight for subset in order_by_weight(split)] if split else [1, 0]
-        self._ready_sides = {get_side(split, instance) for instance in ready}
+            singles_out_one_side = len(selected) < len(ready) and selected_sides != {HEAVIER, LIGHTER}
+            if singles_out_one_side:
+                self.split = ()
+            endpoints = [instance for instance in selected if self._is_endpoint(port, instance)]
+        if self.split:
+            heavier, lighter = order_by_weight(self.split)
+            self._weights = {HEAVIER: heavier.weight, LIGHTER: lighter.weight}
+        else:
+            self._weights = {HEAVIER: 1, LIGHTER: 0}
+        self._ready_sides = {get_side(self.split, instance) for instance in endpoints}
 
     def may_take(self, instance: Instance, selector: Selector | None, side: int) -> bool:
         """Return whether a ready instance may take a message with this exact or range selector, or for this side."""

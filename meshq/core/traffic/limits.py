@@ -62,32 +62,39 @@ def _shrink_record(record: Record, size: int, max_bytes: int) -> Record:
                 baggage=record.baggage,
             )
         case DeadLetter():
-            with suppress(DecodeError):
-                smaller_body = _without_unwrapped_bodies(record.body)
-                if len(smaller_body) < len(record.body):
-                    return replace(record, body=smaller_body)
-            original_size = len(record.body)
-            detail = f"{record.detail} (truncated from {original_size} bytes: {_describe_limit(max_bytes)})"
-            excess_bytes = size - max_bytes + MESSAGE_GROWTH_MARGIN_BYTES
-            body = _truncate_message(record.body, original_size - excess_bytes)
-            return replace(record, detail=detail, body=body, original_size=original_size)
+            return _shrink_dead_letter(record, size, max_bytes)
         case _:
             return record
 
 
-def _without_unwrapped_bodies(body: bytes) -> bytes:
+def _shrink_dead_letter(dead_letter: DeadLetter, size: int, max_bytes: int) -> DeadLetter:
+    """Shrink the failed message inside a dead letter of `size` bytes: without loss if possible, else by truncation."""
+    failed_message = dead_letter.body
+    original_size = len(failed_message)
+    with suppress(DecodeError):
+        smaller_message = _without_unwrapped_bodies(failed_message)
+        if len(smaller_message) < original_size:
+            return replace(dead_letter, body=smaller_message)
+    detail = f"{dead_letter.detail} (truncated from {original_size} bytes: {_describe_limit(max_bytes)})"
+    excess_bytes = size - max_bytes + MESSAGE_GROWTH_MARGIN_BYTES
+    truncated_message = _truncate_message(failed_message, original_size - excess_bytes)
+    return replace(dead_letter, detail=detail, body=truncated_message, original_size=original_size)
+
+
+def _without_unwrapped_bodies(message: bytes) -> bytes:
     """Shrink a message by dropping each HTTP body that was extracted from a native AMQP body.
 
     The native AMQP body is kept, so the sidecar can extract the HTTP body again.
     """
-    return b"".join([encode(item.with_native_body() if isinstance(item, Request) else item) for item in decode(body)])
+    records = [record.with_native_body() if isinstance(record, Request) else record for record in decode(message)]
+    return b"".join(map(encode, records))
 
 
 def _truncate_message(message: bytes, max_bytes: int) -> bytes:
     """Truncate a message to `max_bytes`, keeping it a valid record if possible."""
     try:
         (record,) = decode(message)
-    except ValueError:
+    except ValueError:  # the message is undecodable, or is a batch
         record = None
     if isinstance(record, Request | Response) and record.body:
         body_budget = max_bytes - (len(message) - len(record.body))

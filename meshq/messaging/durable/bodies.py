@@ -6,7 +6,7 @@ if the message is certain not to be delivered. See docs/internals/claim-check.md
 
 from msgspec.structs import replace
 
-from meshq.core.delivery.claim_check import MIRRORED_SUFFIX, BlobKey, BlobKind, make_call_key
+from meshq.core.delivery.claim_check import MIRRORED_SUFFIX, BlobKey, BlobKind, make_job_blob_key
 from meshq.core.errors import ProblemError
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.limits import fits_broker_limit
@@ -57,7 +57,7 @@ class StoreLargeBody:
         """Return the object's key, whose last part is a secret token."""
         if message.request.event:
             return self._claim_check.make_key(BlobKind.EVENT, message.topic, message.request.id)
-        key = make_call_key(self._sender.service, self._sender.broker.secret, message.service, message.request.id)
+        key = make_job_blob_key(self._sender.service, self._sender.broker.secret, message.service, message.request.id)
         # Submissions with the same idempotency key share a job ID. Each gets its own object, so that deleting one body
         # does not affect the others.
         if message.request.durable.submission:

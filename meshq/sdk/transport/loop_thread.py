@@ -17,7 +17,6 @@ from asyncio import AbstractEventLoop
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
 from contextvars import Context, copy_context
-from types import SimpleNamespace
 from typing import Any, TypeVar
 from weakref import WeakSet, finalize
 
@@ -186,8 +185,15 @@ def _stop_loop(loop: AbstractEventLoop) -> None:
     asyncio.run_coroutine_threadsafe(stop(), loop)
 
 
-_process_state = SimpleNamespace(is_exiting=False)
-atexit.register(setattr, _process_state, "is_exiting", True)
+class _ProcessState:
+    is_exiting = False
+
+    def on_exit(self) -> None:
+        self.is_exiting = True
+
+
+_process_state = _ProcessState()
+atexit.register(_process_state.on_exit)
 _loop_threads: WeakSet[LoopThread] = WeakSet()
 
 

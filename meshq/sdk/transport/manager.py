@@ -186,7 +186,7 @@ class Transport:
         self._address = address
         self._connection_factory = connection_factory
         self._connection: SidecarConnection | None = None
-        self._previous_connection: SidecarConnection | None = None
+        self._draining_connection: SidecarConnection | None = None
         """The connection that `_connection` replaced. It stays open because a draining sidecar may still respond on it.
         """
         self._connect_lock = asyncio.Lock()
@@ -210,7 +210,7 @@ class Transport:
 
         Otherwise the child would keep them open, and the sidecar would not notice when the parent closes them.
         """
-        for connection in (self._previous_connection, self._connection):
+        for connection in (self._draining_connection, self._connection):
             if connection is None:
                 continue
             for descriptor in connection.descriptors:
@@ -263,9 +263,9 @@ class Transport:
 
     async def _reconnect(self) -> None:
         if self._connection is not None:
-            if self._previous_connection is not None:
-                await self._previous_connection.close()
-            self._previous_connection = self._connection
+            if self._draining_connection is not None:
+                await self._draining_connection.close()
+            self._draining_connection = self._connection
             self._connection = None
         loop = asyncio.get_running_loop()
         started_at = loop.time()
@@ -295,8 +295,8 @@ class Transport:
         """Close the connections. Calls that are waiting for a sidecar fail with `MeshError` (`unavailable`)."""
         self._closing_event.set()
         async with self._connect_lock:
-            connections = (self._previous_connection, self._connection)
-            self._previous_connection = None
+            connections = (self._draining_connection, self._connection)
+            self._draining_connection = None
             self._connection = None
         for connection in connections:
             if connection is not None:

@@ -22,7 +22,7 @@ from meshq.runtime.tasks import TimeLimit
 CHUNK_BYTES = 256 * 1024
 """How much is read from a file at a time. It is large enough that handing each read to a thread costs little."""
 _END = object()
-"""Returned by `_read_next` when an iterator is exhausted."""
+"""Returned by `_source_reader` when an iterator is exhausted."""
 
 
 def is_upload_source(value: Any) -> bool:
@@ -46,11 +46,11 @@ class Upload:
 
     def __init__(self, source: Any, length: int | None = None) -> None:
         self.source = source
-        self.read_chunk: Callable[[], Awaitable[bytes]] = self._read_source
+        self.read_chunk: Callable[[], Awaitable[bytes]] = self._read_chunk_from_source
         self.error: Exception | None = None
-        self._length = _measure(source) if length is None else length
-        self._is_exhausted = isinstance(source, bytes)
-        self._buffered_chunks: deque[bytes] = deque([source] if self._is_exhausted else [])
+        self._length = _get_remaining_bytes(source) if length is None else length
+        self._is_source_exhausted = isinstance(source, bytes)
+        self._buffered_chunks: deque[bytes] = deque([source] if isinstance(source, bytes) else [])
         self._stream: BodyStream | None = None
         self._fill_task: asyncio.Task[None] | None = None
         """Keeps the task alive, because the event loop holds only a weak reference to it."""
@@ -76,7 +76,8 @@ class Upload:
         # A small body goes in one message, which can be retried and needs no object store. The exception is a
         # request-reply body of unknown length, which may be produced slowly or depend on the response.
         if self._length is None:
-            may_buffer = not request.accepts_stream  # request-reply calls set it, unlike jobs and events
+            is_request_reply = request.accepts_stream  # jobs and events accept no streamed response
+            may_buffer = not is_request_reply
         else:
             may_buffer = self._length <= max_body
         body = await self._read_whole(max_body) if may_buffer else None
@@ -87,11 +88,11 @@ class Upload:
     async def _read_whole(self, max_bytes: int) -> bytes | None:
         """Return the body, or None if it exceeds `max_bytes`. The chunks that were read stay buffered."""
         size = sum(map(len, self._buffered_chunks))
-        while size <= max_bytes and not self._is_exhausted:
+        while size <= max_bytes and not self._is_source_exhausted:
             chunk = await self.read_chunk()
             self._buffered_chunks.append(chunk)
             size += len(chunk)
-            self._is_exhausted = not chunk
+            self._is_source_exhausted = not chunk
         return b"".join(self._buffered_chunks) if size <= max_bytes else None
 
     async def _send_as_stream(
@@ -114,7 +115,7 @@ class Upload:
                 if cancel_scope is not None:
                     cancel_scope.reschedule(0)  # cancels the request
 
-        def stop(_: object = None) -> None:
+        def stop_filling(_: object = None) -> None:
             stream.abort("the call has ended")
             task.cancel()  # it may be waiting for the source
 
@@ -124,16 +125,16 @@ class Upload:
             async with TimeLimit(seconds=None) as cancel_scope:
                 response = await send(request._replace(stream=stream))
         except BaseException as error:
-            stop()
+            stop_filling()
             if self.error is not None and isinstance(error, Exception):
                 raise self.error from self.error.__cause__
             raise
         finally:
             cancel_scope = None
         if response.stream is None:
-            stop()
+            stop_filling()
         else:
-            response.stream.add_done_callback(stop)
+            response.stream.add_done_callback(stop_filling)
         if self.error is not None:
             if response.stream is not None:
                 response.stream.cancel()
@@ -143,11 +144,12 @@ class Upload:
     async def _iterate(self) -> AsyncIterator[bytes]:
         while self._buffered_chunks:
             yield self._buffered_chunks.popleft()
-        while not self._is_exhausted and (chunk := await self.read_chunk()):
+        while not self._is_source_exhausted and (chunk := await self.read_chunk()):
             yield chunk
 
     @cached_property
-    def _read_next(self) -> Callable[[], Awaitable[Any]]:
+    def _source_reader(self) -> Callable[[], Awaitable[Any]]:
+        """An async function that returns the source's next item, whatever the kind of source."""
         source = self.source
         if hasattr(source, "read"):
             if inspect.iscoroutinefunction(source.read):
@@ -159,8 +161,8 @@ class Upload:
         # In a thread, because an iterator may block, for example on a download that needs this event loop.
         return partial(asyncio.to_thread, next, source, _END)
 
-    async def _read_source(self) -> bytes:
-        while (chunk := await self._read_next()) is not _END:
+    async def _read_chunk_from_source(self) -> bytes:
+        while (chunk := await self._source_reader()) is not _END:
             if not isinstance(chunk, bytes | bytearray | memoryview):
                 raise TypeError(
                     f"a streamed body must consist of bytes, not {type(chunk).__name__}: open files in binary mode, "
@@ -172,7 +174,7 @@ class Upload:
         return b""
 
 
-def _measure(source: Any) -> int | None:
+def _get_remaining_bytes(source: Any) -> int | None:
     """Return the number of bytes that are left in `source`, or None if that is unknown."""
     if isinstance(source, bytes):
         return len(source)

@@ -22,7 +22,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from meshq.core.blobs import BlobRef
-from meshq.core.delivery.claim_check import make_call_key
+from meshq.core.delivery.claim_check import make_job_blob_key
 from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.results import CANCELLED_PROBLEM, CANCELLED_REASON, as_result_response, get_result_blob
 from meshq.core.errors import Code, Problem
@@ -338,7 +338,7 @@ class RequestsApi:
         if outcome is CancelOutcome.REQUESTED:
             return json_response({"id": call_id, "status": "pending", "cancelRequested": True}, 202)
         if self._claim_check.is_enabled:  # the call may have a stored body
-            self._claim_check.delete_soon(str(make_call_key(self._service, self._secret, callee, call_id)))
+            self._claim_check.delete_soon(str(make_job_blob_key(self._service, self._secret, callee, call_id)))
         return HttpResponse(204, headers=[])
 
     async def _flush(self) -> bool:

@@ -21,7 +21,7 @@ from meshq.core.delivery.results import (
     as_result_response,
     get_result_blob,
     get_serving_service,
-    verify_call_id,
+    verify_job_id,
 )
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.message import ErrorReply, Request, Response
@@ -73,7 +73,7 @@ class ResultWriter:
         is_relayed = user_id in (OPERATOR_NAME, self._service)
         is_from_callee = self._context.verifies_callers and not is_relayed
         callee = user_id if is_from_callee else get_serving_service(result)
-        is_authentic = verify_call_id(self._context.broker.secret, result.id, callee, result.callback)
+        is_authentic = verify_job_id(self._context.broker.secret, result.id, callee, result.callback)
         stored = await self._write_with_retries(result, callee, is_authentic)
         if stored is None:
             logger.warning(

@@ -16,7 +16,7 @@ from meshq.control.dead_letters.views import (
     shorten_id,
     summary_row,
 )
-from meshq.core.delivery.results import make_call_id
+from meshq.core.delivery.results import make_job_id
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import DeadLetterEntry
 from meshq.core.protocol.message import Request, Response
@@ -182,7 +182,7 @@ def test_filter_reports_missing_and_ambiguous_ids() -> None:
 
 
 def test_durable_call_ids_are_shortened_and_match_by_prefix() -> None:
-    message_id = make_call_id(b"secret", bytes(range(16)).hex(), "orders", b"")
+    message_id = make_job_id(b"secret", bytes(range(16)).hex(), "orders", b"")
     assert shorten_id(message_id) == "000102030405"
     assert DeadLetterFilter(frozenset(["0001"])).find_missing_ids([message_id]) == []
 

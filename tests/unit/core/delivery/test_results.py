@@ -103,10 +103,10 @@ def test_dead_letter_reason_determines_result_error_code_if_app_never_responded(
 
 
 def test_call_id_is_valid_only_for_its_secret_service_and_callback() -> None:
-    call_id = results.make_call_id(b"secret", bytes(range(16)).hex(), "orders", b"/done")
-    assert results.verify_call_id(b"secret", call_id, "orders", b"/done")
-    assert not results.verify_call_id(b"other", call_id, "orders", b"/done")
-    assert not results.verify_call_id(b"secret", call_id, "billing", b"/done")
-    assert not results.verify_call_id(b"secret", call_id, "orders", b"")
+    call_id = results.make_job_id(b"secret", bytes(range(16)).hex(), "orders", b"/done")
+    assert results.verify_job_id(b"secret", call_id, "orders", b"/done")
+    assert not results.verify_job_id(b"other", call_id, "orders", b"/done")
+    assert not results.verify_job_id(b"secret", call_id, "billing", b"/done")
+    assert not results.verify_job_id(b"secret", call_id, "orders", b"")
     for forged in ("", call_id[:32], call_id[:-1] + "x", "f" + call_id[1:]):
-        assert not results.verify_call_id(b"secret", forged, "orders", b"/done")
+        assert not results.verify_job_id(b"secret", forged, "orders", b"/done")

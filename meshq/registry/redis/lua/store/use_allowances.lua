@@ -9,7 +9,7 @@
 
 -- The positions of the fields of a stored bucket, and of one of its permits.
 local NEXT_START = 1
-local FREE_TURN = 2
+local SCHEDULE_END = 2
 local RETURNED = 3
 local SPACING = 4
 local DURATION = 5
@@ -22,8 +22,8 @@ local EARLY_MS = 1000
 local TOLERANCE_MS = 500
 local ASSUMED_DURATION_MS = 200
 local MAX_SPACING_MS = 5000
-local UNUSED_TURNS_MS = 30000
-local UNUSED_IDLE_TURNS_MS = 2000
+local BUSY_SCHEDULE_TIMEOUT_MS = 30000
+local IDLE_SCHEDULE_TIMEOUT_MS = 2000
 local WAIT_WHEN_FULL_MS = 60000
 local MAX_REMOVALS = 100
 local now = now_ms()
@@ -54,7 +54,7 @@ local function load(hash, allowance)
 end
 
 local function save(hash, index, entry)
-  local idle_at = math.max(entry.bucket[NEXT_START], entry.bucket[FREE_TURN])
+  local idle_at = math.max(entry.bucket[NEXT_START], entry.bucket[SCHEDULE_END])
   for _, times in pairs(entry.bucket[PERMITS]) do
     idle_at = math.max(idle_at, times[EXPIRES])
   end
@@ -81,13 +81,14 @@ local function schedule(entries, turn_name, turn_at)
       bucket[RETURNED] = now
     end
     local is_idle = entry.count == 0 and bucket[NEXT_START] + EARLY_MS < now
-    local is_unused = now - bucket[RETURNED] > (is_idle and UNUSED_IDLE_TURNS_MS or UNUSED_TURNS_MS) + 2 * bucket[SPACING]
-    if bucket[FREE_TURN] <= now or is_unused or 4 * spacing < bucket[SPACING] then
-      bucket[FREE_TURN] = now
+    local timeout = is_idle and IDLE_SCHEDULE_TIMEOUT_MS or BUSY_SCHEDULE_TIMEOUT_MS
+    local is_unused = now - bucket[RETURNED] > timeout + 2 * bucket[SPACING]
+    if bucket[SCHEDULE_END] <= now or is_unused or 4 * spacing < bucket[SPACING] then
+      bucket[SCHEDULE_END] = now
       bucket[RETURNED] = now
       bucket[SPACING] = 0
     end
-    if now + EARLY_MS < own_turn and own_turn <= bucket[FREE_TURN] then
+    if now + EARLY_MS < own_turn and own_turn <= bucket[SCHEDULE_END] then
       return {turn_name, turn_at}
     end
     local is_free = entry.count < entry.concurrency
@@ -100,7 +101,7 @@ local function schedule(entries, turn_name, turn_at)
       is_free = bucket[NEXT_START] - tolerance <= now
       earliest = bucket[NEXT_START]
     end
-    local at = math.max(bucket[FREE_TURN], earliest)
+    local at = math.max(bucket[SCHEDULE_END], earliest)
     if not is_free and (not latest or at > latest_at) then
       latest = entry
       latest_at = at
@@ -108,7 +109,7 @@ local function schedule(entries, turn_name, turn_at)
     end
   end
   if latest then
-    latest.bucket[FREE_TURN] = latest_at + latest_spacing
+    latest.bucket[SCHEDULE_END] = latest_at + latest_spacing
     latest.bucket[SPACING] = math.max(latest.bucket[SPACING], latest_spacing)
     return {latest.name, math.ceil(latest_at)}
   end
