@@ -111,7 +111,7 @@ def build_mesh(
         clock=clock,
         metrics=PrometheusMetrics(),
         list_queues=list_queues,
-        scaler=scaling_sampler,
+        scaling_sampler=scaling_sampler,
         send_request=send_admin_request,
         blob_store=blob_store,
         store=store,

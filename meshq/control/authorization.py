@@ -25,7 +25,7 @@ class ApiAccessRules:
     """The access checks of one control API. Each `check_*` method raises `ProblemError` to reject a request."""
 
     domain: str
-    beyond_loopback: bool = False
+    is_remotely_reachable: bool = False
     """Whether other machines can reach the API."""
     hosts: frozenset[str] = frozenset()
     """Host names that are accepted in addition to localhost."""
@@ -49,7 +49,7 @@ class ApiAccessRules:
                 raise problem_error(
                     Code.DENIED, "a valid token is required: send the operator token (MESHQ_API_TOKEN) in Meshq-Token"
                 )
-        elif self.beyond_loopback:
+        elif self.is_remotely_reachable:
             raise problem_error(
                 Code.DENIED,
                 "this control API listens on a non-loopback address without MESHQ_API_TOKEN, so it rejects all "
@@ -102,7 +102,7 @@ class ApiAccessRules:
         name = bare_host(host)
         if name in self.hosts:
             return True
-        if self.beyond_loopback and name is not None and is_ip_address(name):
+        if self.is_remotely_reachable and name is not None and is_ip_address(name):
             return True  # DNS rebinding puts the attacker's name in Host, never an address
         return classify_host(host, self.domain) is HostKind.LOCAL
 
@@ -133,5 +133,5 @@ def _is_csrf_safe(request: HttpRequest) -> bool:
     a CORS preflight, which the API rejects.
     """
     content_type = (get_header(request.headers, b"content-type") or b"").partition(b";")[0].strip().lower()
-    is_put = request.method == b"PUT" and content_type.endswith((b"json", b"yaml"))
-    return is_put or get_header(request.headers, b"meshq-api") == b"1"
+    is_document_put = request.method == b"PUT" and content_type.endswith((b"json", b"yaml"))
+    return is_document_put or get_header(request.headers, b"meshq-api") == b"1"

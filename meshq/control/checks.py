@@ -26,7 +26,7 @@ from meshq.core.units import pluralize
 
 DESTRUCTIVE_POLICY_KEYS = {"expires": "deletes queues", "message-ttl": "deletes messages"}
 """RabbitMQ policy keys that cause data loss, mapped to their effect."""
-EXPECTED_REASONS = (
+NORMAL_UNCAPTURED_REASONS = (
     "opted-out",
     "headless",
     "no-selector",
@@ -351,7 +351,7 @@ def check_mesh(overview: Overview) -> Iterator[Finding]:
     """Yield the problems that the dashboard shows, as findings. One that is in its grace period is a warning."""
     mesh_problems = sorted(problems.find_problems(overview), key=lambda problem: problem.severity)
     for problem in mesh_problems:
-        is_critical = problem.severity == problems.CRITICAL and problem.name in overview["problems"]
+        is_critical = problem.severity == problems.CRITICAL and _has_outlasted_grace_period(problem.name, overview)
         status = CheckStatus.FAILED if is_critical else CheckStatus.WARNING
         yield Finding(status, problem.summary.removesuffix("."), f"{problem.detail} {problem.remedy}".strip())
     missing_data = problems.find_missing_data(overview)
@@ -359,6 +359,10 @@ def check_mesh(overview: Overview) -> Iterator[Finding]:
         yield _unchecked(value, "it has not been reported yet: try again in a few seconds")
     if not (mesh_problems or missing_data):
         yield ok_finding(f"no problems detected in {get_mesh_size(overview).description}")
+
+
+def _has_outlasted_grace_period(problem_name: str, overview: Overview) -> bool:
+    return problem_name in overview["problems"]
 
 
 def check_capture(overview: Overview) -> Iterator[Finding]:
@@ -379,24 +383,26 @@ def check_capture(overview: Overview) -> Iterator[Finding]:
 
 def _check_capture_record(name: str, record: Mapping[str, Any]) -> Finding:
     """Return the finding for a Service port or, if the record has no `port`, for a calling service."""
+    is_service_port = bool(record["port"])
     state = record["state"]
     detail = record["detail"] or ""
-    mesh_only = record["failsClosed"]
+    fail_closed_reason = record["failsClosed"]
     if state == "failing":
-        direction = "to" if record["port"] else "from"
-        hint = f"the mesh cannot carry them ({detail}), and they fail closed ({mesh_only})"
+        direction = "to" if is_service_port else "from"
+        hint = f"the mesh cannot carry them ({detail}), and they fail closed ({fail_closed_reason})"
         return Finding(CheckStatus.FAILED, f"the captured calls {direction} {name} fail", hint)
-    message = f"{name} is {state}" if record["port"] else f"the calls from {name} are {state}"
-    if mesh_only:
-        verb = "fails" if record["port"] else "fail"
-        message += f", and {verb} closed: {mesh_only}"
+    message = f"{name} is {state}" if is_service_port else f"the calls from {name} are {state}"
+    if fail_closed_reason:
+        verb = "fails" if is_service_port else "fail"
+        message += f", and {verb} closed: {fail_closed_reason}"
     if state == "captured":
         return ok_finding(message)
-    if record["reason"] in EXPECTED_REASONS:
+    if record["reason"] in NORMAL_UNCAPTURED_REASONS:
         return ok_finding(f"{message}: {detail}")
-    if record["port"] and record["reason"] in ("opaque", "not-http"):
+    if is_service_port and record["reason"] in ("opaque", "not-http"):
         patch = json.dumps({"spec": {"ports": [{"port": record["port"], "appProtocol": "http"}]}})
-        command = ["kubectl", "-n", record["namespace"], "patch", "service", name.partition(".")[0], "-p", patch]
+        service, _, _ = name.partition(".")
+        command = ["kubectl", "-n", record["namespace"], "patch", "service", service, "-p", patch]
         return Finding(CheckStatus.WARNING, message, f"{detail}, and otherwise to tcp", shlex.join(command))
     return Finding(CheckStatus.WARNING, message, detail)
 

@@ -52,7 +52,7 @@ def select_orphans(all_queues: Sequence[QueueStats], snapshot: Snapshot) -> list
     # Consumers of dead-letter and results queues do not indicate an unregistered service: operators read dead letters,
     # and a client-only app may have just stopped.
     consumed_queue = next(
-        (stats.queue for stats, name in orphans if stats.consumers and name.kind not in ("dead", "results")), ""
+        (stats.queue for stats, name in orphans if stats.consumers and name.kind not in ("dead", "results")), None
     )
     if consumed_queue or (orphans and not snapshot.services):
         reason = f"has no entry for the service that consumes {consumed_queue}" if consumed_queue else "has no services"
@@ -61,15 +61,16 @@ def select_orphans(all_queues: Sequence[QueueStats], snapshot: Snapshot) -> list
             "belong to this broker's mesh"
         )
     # Keep the results queue of a client-only app. The app leaves the registry when it stops, but results of its calls
-    # may still arrive.
-    # Only a service that serves calls has a call queue.
-    served_services = {
-        parse_topic(name.topic)[0] for _, name in parsed_queues if name.kind == "call" and name.topic is not None
-    }
+    # may still arrive. Unlike a service that serves calls, it has no call queue.
+    serving_services = set[str]()
+    for _, name in parsed_queues:
+        if name.kind == "call" and name.topic is not None:
+            service, _ = parse_topic(name.topic)
+            serving_services.add(service)
     return [
         stats
         for stats, name in orphans
-        if name.kind != "results" or parse_results_service(stats.queue) in served_services
+        if name.kind != "results" or parse_results_service(stats.queue) in serving_services
     ]
 
 
@@ -101,21 +102,21 @@ async def delete_orphans(retirer: VersionRetirer, queues: Sequence[str], *, forc
 def _orphan_row(stats: QueueStats, force: bool) -> dict[str, Any]:
     name = parse_queue_name(stats.queue)
     assert name is not None
-    detail = ""
+    keep_reason = ""
     if stats.ready is None:
-        detail = "it may have messages"
+        keep_reason = "it may have messages"
     elif message_count := stats.ready + (stats.in_flight or 0):
-        detail = f"it has {pluralize(message_count, 'message')}"
+        keep_reason = f"it has {pluralize(message_count, 'message')}"
     elif stats.consumers:
-        detail = f"it has {pluralize(stats.consumers, 'consumer')}"
+        keep_reason = f"it has {pluralize(stats.consumers, 'consumer')}"
     elif name.kind == "event" and not force:
-        detail = "it is a subscription, and its service may just be scaled to zero: --force deletes it"
+        keep_reason = "it is a subscription, and its service may just be scaled to zero: --force deletes it"
     return {
         "queue": stats.queue,
         "topic": name.topic,
         **queue_namespace_as_field(name, stats.queue),
         "kind": name.kind,
         "ready": stats.ready,
-        "outcome": "kept" if detail else "deleted",
-        "detail": detail,
+        "outcome": "kept" if keep_reason else "deleted",
+        "detail": keep_reason,
     }

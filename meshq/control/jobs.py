@@ -61,8 +61,8 @@ class JobAdmin:
         jobs, notices = await self._list_jobs(query._replace(limit=query.limit + 1), now_ms)
         page = jobs[: query.limit]
         # Resolving a stale job can change its state, so apply the filters again, without the cursor.
-        query = query._replace(before="")
-        rows = [describe_job(job, now_ms) for job in await self._resolve_stale(page) if query.matches(job, now_ms)]
+        filters = query._replace(before="")
+        rows = [describe_job(job, now_ms) for job in await self._resolve_stale(page) if filters.matches(job, now_ms)]
         if stale_count := sum("stale" in row for row in rows):
             notices.append(
                 f"The state of {pluralize(stale_count, 'stale job')} is unconfirmed: the instance that held such a job "
@@ -151,7 +151,7 @@ class JobAdmin:
             raise problem_error(
                 Code.BAD_REQUEST, f"the id prefix {id_or_prefix} matches several jobs: use a longer prefix"
             )
-        return jobs[0] if jobs[0].record.is_finished else await self._apply_result(jobs[0])
+        return jobs[0] if jobs[0].record.is_finished else await self._with_stored_result(jobs[0])
 
     async def cancel(self, id_or_prefix: str) -> Job | None:
         """Cancel a job and its unfinished descendants.
@@ -166,8 +166,11 @@ class JobAdmin:
         """
         job = await self.find(id_or_prefix)
         store = self.get_store()
-        outcome = CancelOutcome.CANCELLED if job.record.state == JobState.CANCELLED else CancelOutcome.FINISHED
-        if not job.record.is_finished:
+        if job.record.state == JobState.CANCELLED:
+            outcome = CancelOutcome.CANCELLED
+        elif job.record.is_finished:
+            outcome = CancelOutcome.FINISHED
+        else:
             outcome = await cancel_job(store, job.service, job.caller, job.id, CANCELLED_BY_OPERATOR)
         unfinished = [child for _, child in await self._list_descendants(job) if not child.record.is_finished]
         await cancel_jobs(store, unfinished, CANCELLED_BY_OPERATOR)
@@ -181,11 +184,11 @@ class JobAdmin:
     async def _resolve_stale(self, jobs: Sequence[Job]) -> list[Job]:
         now_ms = self.clock.mesh_ms()
         stale_jobs = [job for job in jobs if job.record.is_stale(now_ms)][:MAX_RESULT_LOOKUPS]
-        updated_jobs = await asyncio.gather(*map(self._apply_result, stale_jobs))
+        updated_jobs = await asyncio.gather(*map(self._with_stored_result, stale_jobs))
         resolved = {(job.id, job.service, job.caller): job for job in updated_jobs}
         return [resolved.get((job.id, job.service, job.caller), job) for job in jobs]
 
-    async def _apply_result(self, job: Job) -> Job:
+    async def _with_stored_result(self, job: Job) -> Job:
         """Return the job as finished if its caller has stored a result, and otherwise unchanged. Nothing is written.
 
         The record can lag behind the result, because an instance can stop before its last update is written.
@@ -200,10 +203,15 @@ class JobAdmin:
         # The failure of a job that was reopened, for example by a replay, may be that of an earlier run.
         if not isinstance(result, Response | ErrorReply) or (result.failure_reason and job.record.is_reopened):
             return job
-        state_by_failure_reason = {"": JobState.SUCCEEDED, CANCELLED_REASON: JobState.CANCELLED}
+        if not result.failure_reason:
+            state = JobState.SUCCEEDED
+        elif result.failure_reason == CANCELLED_REASON:
+            state = JobState.CANCELLED
+        else:
+            state = JobState.FAILED
         record = replace(
             job.record,
-            state=state_by_failure_reason.get(result.failure_reason, JobState.FAILED),
+            state=state,
             lease_until_ms=0,
             status=result.status if isinstance(result, Response) else 0,
             reason=result.failure_reason,

@@ -78,7 +78,7 @@ class ControlledMesh:
         clock: The time source.
         metrics: Receives the metrics of the calls and events that the operator sends.
         list_queues: Lists the broker's queues with their statistics, or None if that is not possible.
-        scaler: Computes scaling decisions. None without a registry or queue statistics.
+        scaling_sampler: Computes scaling decisions. None without a registry or queue statistics.
         send_request: Sends a request to a sidecar's admin port.
         blob_store: Holds the bodies of large jobs and events, or None if none is configured. `close` closes it.
         store: Holds the job history, or None if none is configured. `close` closes it. It is not opened, because it
@@ -92,12 +92,12 @@ class ControlledMesh:
         clock: Clock,
         metrics: Metrics,
         list_queues: ListQueues | None,
-        scaler: OnDemandSampler | None,
+        scaling_sampler: OnDemandSampler | None,
         send_request: AdminRequestSender,
         blob_store: BlobStore | None = None,
         store: Store | None = None,
     ) -> None:
-        self.scaler = scaler
+        self.scaling_sampler = scaling_sampler
         self.clock = clock
         self._broker = broker
         self._registry = registry
@@ -197,14 +197,14 @@ class ControlledMesh:
             reporter = report_all_queues(self._list_queues, self._registry, lambda: self.registry_cache.snapshot)
             self._tasks.start(reporter, "report queue depths")
 
-    def start_sweeping(self, store: Store) -> None:
-        """Periodically delete the operator's expired message bodies. `store` keeps the results of earlier sweeps."""
+    def start_sweeping(self, sweep_state: Store) -> None:
+        """Periodically delete the operator's expired message bodies. `sweep_state` keeps earlier sweeps' results."""
         if self._broker is not None and self._claim_check.is_enabled:
             sweeper = BlobSweeper(
                 service=SERVICE,
                 blob_store=self._claim_check.store,
                 get_queue_stats=self._broker.stats,
-                store=store,
+                store=sweep_state,
                 clock=self.clock,
                 get_snapshot=lambda: self.registry_cache.snapshot,
             )
@@ -213,8 +213,8 @@ class ControlledMesh:
     async def close(self) -> None:
         await self._tasks.close()
         await self._claim_check.close()
-        if self.scaler is not None:
-            await self.scaler.close()
+        if self.scaling_sampler is not None:
+            await self.scaling_sampler.close()
         if self._broker is not None:
             await self._broker.close()
         if self._sender is not None and self._sender.tracer is not None:
@@ -346,6 +346,7 @@ class ControlledMesh:
             response = await responses.get()
         except asyncio.CancelledError:
             abandon_call()
+            # A response may have arrived just before the cancellation, and its stream would never be read.
             stream = None if responses.empty() else responses.get_nowait().stream
             if stream is not None:
                 stream.cancel()
@@ -477,4 +478,4 @@ def _remove_location_header(response: HttpResponse) -> HttpResponse:
     # A response with Meshq-Served-By comes from the app, and keeps its headers.
     if response.status != 202 or get_header(response.headers, b"meshq-served-by") is not None:
         return response
-    return response._replace(headers=[pair for pair in response.headers if pair[0] != b"Location"])
+    return response._replace(headers=[(name, value) for name, value in response.headers if name != b"Location"])

@@ -172,19 +172,7 @@ def _estimate_sidecar_failure_rate(
     reports omit messages that never reached the app, so the larger of the two failure rates is used.
     """
     publish_rates = {item["name"]: _get_rate(item, "publish") for item in all_queues}
-    subscription_name = default_subscription_name(ExternalSource(queue=queue["name"]))
-    service_by_queue = {}
-    for queue_name in publish_rates:
-        if subscription := parse_subscription_name(queue_name):
-            owner, name = subscription
-            if name == subscription_name:
-                service_by_queue[queue_name] = owner
-    topics = {
-        version["topic"]
-        for service in service_by_queue.values()
-        for version in services.get(format_service(service), {}).get("versions", ())
-        if version["topic"]
-    }
+    service_by_queue = _find_subscription_queues(queue["name"], publish_rates)
     # Exclude per-version queues: their messages were forwarded from another version and did not fail.
     retry_queues = [
         item
@@ -193,9 +181,31 @@ def _estimate_sidecar_failure_rate(
     ]
     dead_letter_queues = [item for item in publish_rates if _get_dead_letter_owner(item) in service_by_queue.values()]
     retried_or_dead_lettered_rate = sum(publish_rates[item] for item in (*retry_queues, *dead_letter_queues))
-    versions = [version for service in services.values() for version in service["versions"]]
-    reported_failure_rate = sum(version["failedRate"] or 0.0 for version in versions if version["topic"] in topics)
+    reported_failure_rate = _sum_reported_failure_rates(service_by_queue.values(), services)
     return float(max(retried_or_dead_lettered_rate, reported_failure_rate))
+
+
+def _find_subscription_queues(external_queue: str, queue_names: Iterable[str]) -> dict[str, str]:
+    """Map each queue that meshq has created for a subscription to `external_queue` to the subscribing service."""
+    subscription_name = default_subscription_name(ExternalSource(queue=external_queue))
+    service_by_queue = {}
+    for queue_name in queue_names:
+        if subscription := parse_subscription_name(queue_name):
+            service, name = subscription
+            if name == subscription_name:
+                service_by_queue[queue_name] = service
+    return service_by_queue
+
+
+def _sum_reported_failure_rates(subscribers: Iterable[str], services: Mapping[str, Any]) -> float:
+    topics = {
+        version["topic"]
+        for subscriber in subscribers
+        for version in services.get(format_service(subscriber), {}).get("versions", ())
+        if version["topic"]
+    }
+    versions = [version for service in services.values() for version in service["versions"]]
+    return float(sum(version["failedRate"] or 0.0 for version in versions if version["topic"] in topics))
 
 
 def _get_dead_letter_owner(queue: str) -> str | None:

@@ -35,22 +35,33 @@ def list_purgeable_queues(service: ServiceRecord, majors: Sequence[int]) -> dict
 
     The queue of a subscription that another major version also declares is omitted.
     """
-    queues: dict[str, bool] = {}
+    has_single_consumer: dict[str, bool] = {}
     for major in majors:
         topic = names.topic_name(service.name, major)
         work_queue = topology.work_queue(topic)
-        queues |= dict.fromkeys((topology.call_queue(topic), work_queue, topology.split_queue(work_queue)), False)
-        queues |= {topology.key_queue(topic, partition): True for partition in range(topology.PARTITION_COUNT)}
+        has_single_consumer |= dict.fromkeys(
+            (topology.call_queue(topic), work_queue, topology.split_queue(work_queue)), False
+        )
+        has_single_consumer |= {
+            topology.key_queue(topic, partition): True for partition in range(topology.PARTITION_COUNT)
+        }
     other_majors = service.majors.keys() - majors
-    shared = {
-        queue for item in service.subscriptions if item.major in other_majors for queue in item.queues(service.name)
+    shared_queues = {
+        queue
+        for subscription in service.subscriptions
+        if subscription.major in other_majors
+        for queue in subscription.queues(service.name)
     }
-    for item in service.subscriptions:
-        is_serial = item.mode in (SubscriptionMode.ORDERED, SubscriptionMode.EXCLUSIVE)
-        if item.major in majors:
-            queues |= {queue: is_serial for queue in item.queues(service.name) if queue not in shared}
-        queues |= dict.fromkeys(item.forwarded_queues(service.name, majors), False)
-    return queues
+    for subscription in service.subscriptions:
+        is_ordered_or_exclusive = subscription.mode in (SubscriptionMode.ORDERED, SubscriptionMode.EXCLUSIVE)
+        if subscription.major in majors:
+            has_single_consumer |= {
+                queue: is_ordered_or_exclusive
+                for queue in subscription.queues(service.name)
+                if queue not in shared_queues
+            }
+        has_single_consumer |= dict.fromkeys(subscription.forwarded_queues(service.name, majors), False)
+    return has_single_consumer
 
 
 @dataclass(slots=True)
@@ -67,21 +78,21 @@ class Purge:
     claim_check: ClaimCheck
     clock: Clock
     started_ms: int
-    _removed: dict[str, int] = field(default_factory=dict)
+    _removed_by_queue: dict[str, int] = field(default_factory=dict)
     _errors: list[str] = field(default_factory=list)
 
-    async def run(self, queues: dict[str, bool], *, dry_run: bool) -> dict[str, Any]:
+    async def run(self, has_single_consumer_by_queue: dict[str, bool], *, dry_run: bool) -> dict[str, Any]:
         """Purge the result of `list_purgeable_queues`, and return the fields of the control API's response.
 
         A dry run reads only the queue statistics. A failure is reported in `errors`, next to the partial result.
         """
         deadline = self.clock.monotonic() + BUDGET_SECONDS
         counts = {}
-        for stats in await self.broker.stats(list(queues)):
-            if count := self._count(stats, has_single_consumer=queues[stats.queue]):
+        for stats in await self.broker.stats(list(has_single_consumer_by_queue)):
+            if count := self._count_purgeable(stats, has_single_consumer_by_queue[stats.queue]):
                 counts[stats.queue] = count
         if dry_run:
-            self._removed = counts
+            self._removed_by_queue = counts
         else:
             try:
                 for queue, count in counts.items():
@@ -89,14 +100,14 @@ class Purge:
             except (BrokerUnavailableError, StoreUnavailableError, TimeoutError) as error:
                 self._errors.append(f"the purge stopped early: {error}. Run it again to remove the remaining messages")
             finally:
-                logger.info("operator: purged the queues of %s (messages=%s)", self.service, self._removed)
+                logger.info("operator: purged the queues of %s (messages=%s)", self.service, self._removed_by_queue)
         return {
-            "messages": sum(self._removed.values()),
-            "queues": [{"queue": queue, "messages": count} for queue, count in self._removed.items()],
+            "messages": sum(self._removed_by_queue.values()),
+            "queues": [{"queue": queue, "messages": count} for queue, count in self._removed_by_queue.items()],
             "errors": self._errors,
         }
 
-    def _count(self, stats: QueueStats, has_single_consumer: bool) -> int:
+    def _count_purgeable(self, stats: QueueStats, has_single_consumer: bool) -> int:
         """Return the number of messages to remove from a queue. If it cannot be purged, record why and return 0."""
         if stats.ready is None:
             self._errors.append(f"cannot purge {stats.queue}, which did not respond: try again")
@@ -111,10 +122,11 @@ class Purge:
         return 0
 
     async def _purge_queue(self, queue: str, count: int, deadline: float) -> None:
-        while count > 0:
+        remaining_count = count
+        while remaining_count > 0:
             if self.clock.monotonic() >= deadline:
                 raise TimeoutError(f"it reached its time limit of {BUDGET_SECONDS:g} s")
-            requested_count = min(count, BATCH_MESSAGES)
+            requested_count = min(remaining_count, BATCH_MESSAGES)
             batch = await self.broker.browse(queue, requested_count)
             try:
                 removed_count = await self._remove(queue, batch.deliveries)
@@ -126,25 +138,25 @@ class Purge:
             has_newer_messages = removed_count < len(batch.deliveries)
             if not removed_count or has_newer_messages or not batch.remaining:
                 return
-            count -= removed_count
+            remaining_count -= removed_count
 
     async def _remove(self, queue: str, deliveries: Sequence[Delivery]) -> int:
         """Remove the messages that were sent before the purge began, and return their number."""
         old_deliveries = []
-        calls = list[Request]()
+        genuine_requests = list[Request]()
         for delivery in deliveries:
             requests = list(_decode_requests(delivery))
             if all(request.durable.accepted_ms <= self.started_ms for request in requests if request.is_durable):
                 old_deliveries.append(delivery)
-                calls += (request for request in requests if self._is_genuine(request, delivery))
-        await record_purged(self.store, self.service, calls)
+                genuine_requests += (request for request in requests if self._is_genuine(request, delivery))
+        await record_purged(self.store, self.service, genuine_requests)
         for delivery in old_deliveries:
             if not delivery.can_settle:
                 raise BrokerUnavailableError("the connection to the broker was lost")
             delivery.ack()
-            self._removed[queue] = self._removed.get(queue, 0) + 1
-        for call in calls:
-            await self._delete_body(call)
+            self._removed_by_queue[queue] = self._removed_by_queue.get(queue, 0) + 1
+        for request in genuine_requests:
+            await self._delete_body(request)
         return len(old_deliveries)
 
     def _is_genuine(self, request: Request, delivery: Delivery) -> bool:

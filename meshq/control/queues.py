@@ -100,26 +100,29 @@ def add_unqueued_calls(all_stats: Iterable[QueueStats], reports: Iterable[Instan
     Calls that wait in the caller's sidecar count as ready, and calls in progress that the broker does not track count
     as in flight. Calls that went straight to an instance (the fast path) are added to the rates.
     """
-    waiting_counts = Counter[str]()
-    reported = defaultdict[str, list[InboundStats]](list)
+    waiting_by_queue = Counter[str]()
+    inbound_by_queue = defaultdict[str, list[InboundStats]](list)
     for entry in reports:
         for topic, outbound_stats in entry.report.outbound_stats.items():
-            waiting_counts[topology.call_queue(topic)] += outbound_stats.waiting_calls
+            waiting_by_queue[topology.call_queue(topic)] += outbound_stats.waiting_calls
         for topic, inbound_stats in entry.report.inbound_stats.items():
-            if topic.rpartition(".v")[0] == entry.service:
-                reported[topology.call_queue(topic)].append(inbound_stats)
+            if names.get_topic_service(topic) == entry.service:
+                inbound_by_queue[topology.call_queue(topic)].append(inbound_stats)
 
-    def add(stats: QueueStats) -> QueueStats:
-        count = sum(inbound.uncounted_in_flight for inbound in reported[stats.queue])
-        rate = sum(inbound.fast_path_rate for inbound in reported[stats.queue])
+    def add_reported_calls(stats: QueueStats) -> QueueStats:
+        uncounted_in_flight = sum(inbound.uncounted_in_flight for inbound in inbound_by_queue[stats.queue])
+        fast_path_rate = sum(inbound.fast_path_rate for inbound in inbound_by_queue[stats.queue])
         return stats._replace(
-            ready=None if stats.ready is None else stats.ready + waiting_counts[stats.queue],
-            in_flight=None if stats.in_flight is None else stats.in_flight + count,
-            in_rate=(stats.in_rate or 0.0) + rate if rate else stats.in_rate,
-            out_rate=(stats.out_rate or 0.0) + rate if rate else stats.out_rate,
+            ready=None if stats.ready is None else stats.ready + waiting_by_queue[stats.queue],
+            in_flight=None if stats.in_flight is None else stats.in_flight + uncounted_in_flight,
+            in_rate=(stats.in_rate or 0.0) + fast_path_rate if fast_path_rate else stats.in_rate,
+            out_rate=(stats.out_rate or 0.0) + fast_path_rate if fast_path_rate else stats.out_rate,
         )
 
-    return [add(stats) if stats.queue in reported or stats.queue in waiting_counts else stats for stats in all_stats]
+    return [
+        add_reported_calls(stats) if stats.queue in inbound_by_queue or stats.queue in waiting_by_queue else stats
+        for stats in all_stats
+    ]
 
 
 def add_admission_reasons(
@@ -139,14 +142,23 @@ def add_admission_reasons(
             for major in instance.majors:
                 statuses_by_topic[names.topic_name(service.name, major)].add(status)
     for row in rows:
-        statuses = statuses_by_topic[row["topic"]]  # None stands for an instance without a limit
-        limits = {status for status in statuses if status and (row["kind"] != "call" or status.affects_calls)}
-        if row["consumers"] == 0:  # explained only if every instance has a reason to stop consuming
-            is_explained = limits == statuses and all(status.can_stop_consumers for status in limits)
-        else:
-            is_explained = bool(row["ready"])
-        if limits and is_explained and row["kind"] in WORK_QUEUE_KINDS:
-            row["limitedBy"] = sorted({status.reason for status in limits})
+        if row["kind"] not in WORK_QUEUE_KINDS:
+            continue
+        if reasons := _find_admission_reasons(row, statuses_by_topic[row["topic"]]):
+            row["limitedBy"] = reasons
+
+
+def _find_admission_reasons(row: Mapping[str, Any], statuses: set[AdmissionStatus | None]) -> list[str]:
+    """Return the reasons for a queue's backlog or missing consumer. In `statuses`, None is an unrestricted instance."""
+    relevant_statuses = {status for status in statuses if status}
+    if row["kind"] == "call":
+        relevant_statuses = {status for status in relevant_statuses if status.affects_calls}
+    if row["consumers"] == 0:
+        is_every_instance_restricted = relevant_statuses == statuses
+        is_explained = is_every_instance_restricted and all(status.can_stop_consumers for status in relevant_statuses)
+    else:
+        is_explained = bool(row["ready"])
+    return sorted({status.reason for status in relevant_statuses}) if is_explained else []
 
 
 def _classify_queue(queue: str, snapshot: Snapshot) -> QueueName | None:

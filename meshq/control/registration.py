@@ -36,6 +36,7 @@ class RegistrationResult(NamedTuple):
     instance: Instance
     """The instance, with its state as other clients see it (see `visible_state`)."""
     now_ms: int
+    """The registry's time at the registration or heartbeat."""
     created: bool
 
 
@@ -98,10 +99,10 @@ async def _renew_lease(
             )
         # Write the state only if it may differ from the one last reported. The snapshot has a derived state: `suspect`
         # implies that `ready` was reported, and `paused` hides the reported state.
-        reported_state = (
+        previous_state = (
             InstanceState.READY if existing_instance.state is InstanceState.SUSPECT else existing_instance.state
         )
-        if reported_state is not requested_instance.state or reported_state is InstanceState.PAUSED:
+        if previous_state is not requested_instance.state or previous_state is InstanceState.PAUSED:
             await registry.set_state(
                 requested_instance.service, requested_instance.id, generation, requested_instance.state
             )
@@ -148,7 +149,7 @@ def _can_renew(existing_instance: Instance, requested_instance: Instance) -> boo
 
 
 def _check_no_sidecar(existing_instance: Instance) -> None:
-    if existing_instance.majors:
+    if existing_instance.majors:  # only a sidecar serves major versions
         raise ConflictError(
             f"{format_service(existing_instance.service)}/{existing_instance.id} is registered by a sidecar: "
             "give this container another id, such as its host name"

@@ -67,8 +67,7 @@ class SingleFlight:
         """The sequence number of the most recently started request."""
         self._last_finished_sequence = 0
         """The sequence number of the most recent request that has succeeded or failed. A cancelled one has not."""
-        self._error = ""
-        """The error message of the last request, or "" if it succeeded."""
+        self._last_error: str | None = None
 
     async def run(self, is_needed: Callable[[], bool]) -> None:
         """Perform the request, coalescing concurrent calls. A call shares only a request that starts after it.
@@ -81,18 +80,18 @@ class SingleFlight:
         sequence_at_entry = self._last_started_sequence
         async with self._lock:
             if self._last_finished_sequence > sequence_at_entry:  # another caller made the request meanwhile
-                if self._error:
-                    raise RegistryUnavailableError(self._error)
+                if self._last_error:
+                    raise RegistryUnavailableError(self._last_error)
             elif is_needed():
                 self._last_started_sequence += 1
                 try:
                     await self._request()
                 except RegistryUnavailableError as error:
                     self._last_finished_sequence = self._last_started_sequence
-                    self._error = str(error) or "the registry is unavailable"
+                    self._last_error = str(error) or "the registry is unavailable"
                     raise
                 self._last_finished_sequence = self._last_started_sequence
-                self._error = ""
+                self._last_error = None
 
 
 class RegistryCache:
@@ -113,9 +112,9 @@ class RegistryCache:
         self._recovery = SnapshotRecovery()
         """Tracks the polled snapshots to detect data that the registry has lost."""
         self._tasks = BackgroundTasks()
-        self._available = asyncio.Event()
-        self._unavailable = asyncio.Event()
-        """The opposite of `_available`, so that a task can wait for either result of a poll. Both start cleared."""
+        self._last_poll_succeeded = asyncio.Event()
+        self._last_poll_failed = asyncio.Event()
+        """There are two events, so that a task can wait for either result. Neither is set before the first poll."""
 
     def start_polling(self, sender: Sender | None = None) -> None:
         """Start polling the registry in the background, even while there are no API requests.
@@ -126,7 +125,9 @@ class RegistryCache:
         if self._registry is not None:
             self._tasks.start(self._poll(self._registry), "poll the registry")
         if sender is not None:
-            responder = reply_to_lookups(sender, lambda: self._recovery.snapshot, self._available, self._unavailable)
+            responder = reply_to_lookups(
+                sender, lambda: self._recovery.snapshot, self._last_poll_succeeded, self._last_poll_failed
+            )
             self._tasks.start(responder, "reply to route lookups")
 
     async def _poll(self, registry: Registry) -> None:
@@ -136,8 +137,8 @@ class RegistryCache:
         while True:
             try:
                 await self._refresh(revision=None)
-                self._unavailable.clear()
-                self._available.set()
+                self._last_poll_failed.clear()
+                self._last_poll_succeeded.set()
                 recovery.on_snapshot(self.snapshot, clock())
                 await restorer.restore(recovery.lost_data)
                 await asyncio.sleep(MIN_POLL_INTERVAL_SECONDS)
@@ -145,8 +146,8 @@ class RegistryCache:
                     recovery.snapshot.revision, POLL_INTERVAL_SECONDS - MIN_POLL_INTERVAL_SECONDS
                 )
             except RegistryUnavailableError:
-                self._available.clear()
-                self._unavailable.set()
+                self._last_poll_succeeded.clear()
+                self._last_poll_failed.set()
                 if self.snapshot is not EMPTY_SNAPSHOT:
                     self.snapshot = replace(self.snapshot, stale=True)
                 await asyncio.sleep(RETRY_INTERVAL_SECONDS)

@@ -58,7 +58,7 @@ class Retirement:
 
     version: ServiceMajor
     retired: bool
-    reasons: list[Obstacle]
+    obstacles: list[Obstacle]
     """The obstacles that prevent retirement or, after a forced retirement, the obstacles that were overridden."""
     queues: list[str]
     """The queues that are deleted with the version."""
@@ -99,7 +99,7 @@ class VersionRetirer:
         live_stats = await self._require_broker().stats([stats.queue for stats in version_queues + forwarding_queues])
         callers = await self.registry_cache.registry.get_callers(version.service)
         since_ms = _estimate_registry_time_ms(snapshot, self.clock) - min_idle_ms
-        reasons = [
+        obstacles = [
             *find_instance_obstacles(version.major, service),
             *find_caller_obstacles(version.major, callers, since_ms),
             *find_queue_obstacles(version_queues, live_stats),
@@ -109,13 +109,9 @@ class VersionRetirer:
         queues = [stats.queue for stats in version_queues] + _select_results_queue(version, service, all_queues)
         # A forwarding queue holds one version's share of a subscription's events. Those of a remaining version may have
         # been checked above, but only this version's are deleted.
-        queues += [
-            stats.queue
-            for stats in forwarding_queues
-            if stats.queue.removesuffix(".split").endswith(f".v{version.major}")
-        ]
+        queues += [stats.queue for stats in forwarding_queues if _is_forwarding_queue_of(stats.queue, version.major)]
         return Retirement(
-            version, retired=False, reasons=reasons, queues=queues, warning=format_delay_warning(all_queues)
+            version, retired=False, obstacles=obstacles, queues=queues, warning=format_delay_warning(all_queues)
         )
 
     async def _end_pauses(self, retired_version: ServiceMajor) -> None:
@@ -123,7 +119,8 @@ class VersionRetirer:
         snapshot = await self.registry_cache.fetch()
         service = retired_version.service
         for selector in select_pauses(snapshot.pauses.get(service, ())):
-            if service not in snapshot.services or selector.partition(".")[0] == str(retired_version.major):
+            paused_major, _, _ = selector.partition(".")  # the selector is "2", "2.4.3", or "" for the whole service
+            if service not in snapshot.services or paused_major == str(retired_version.major):
                 await self.registry_cache.registry.resume_service(service, selector)
 
     async def retire(
@@ -137,25 +134,27 @@ class VersionRetirer:
             force: Override the obstacles that are `forcible`.
         """
         preview = await self.preview(version, min_idle_ms)
-        is_overridden = force and all(reason.forcible for reason in preview.reasons)
-        if preview.reasons and not is_overridden:
+        is_overridden = force and all(obstacle.forcible for obstacle in preview.obstacles)
+        if preview.obstacles and not is_overridden:
             return preview
-        is_unused = await self.registry_cache.registry.retire(version.service, version.major)
-        if not is_unused:
+        was_removed = await self.registry_cache.registry.retire(version.service, version.major)
+        if not was_removed:
             new_obstacle = Obstacle("instances", version.topic, "an instance has registered meanwhile")
-            return Retirement(version, retired=False, reasons=[*preview.reasons, new_obstacle], queues=preview.queues)
+            return Retirement(
+                version, retired=False, obstacles=[*preview.obstacles, new_obstacle], queues=preview.queues
+            )
         await self._end_pauses(version)
-        undeleted_queues = [
+        deletion_obstacles = [
             Obstacle("messages", name, reason) for name, reason in (await self.delete_queues(preview.queues)).items()
         ]
         # Without subscriptions to report, `sync_subscriptions` only reads.
         for subscription in await self.registry_cache.registry.sync_subscriptions(version.service):
-            if subscription.major == version.major and not undeleted_queues:
+            if subscription.major == version.major and not deletion_obstacles:
                 await self.registry_cache.registry.remove_subscription(version.service, subscription)
         return Retirement(
             version,
-            retired=not undeleted_queues,
-            reasons=[*preview.reasons, *undeleted_queues],
+            retired=not deletion_obstacles,
+            obstacles=[*preview.obstacles, *deletion_obstacles],
             queues=preview.queues,
             warning=preview.warning,
         )
@@ -175,7 +174,7 @@ class VersionRetirer:
             `NOT_DELETED_MESSAGE` or `DELETION_UNKNOWN_MESSAGE` for each queue that remains, by queue name.
         """
         await self._require_broker().undeclare(Topology(queues=tuple(QueueSpec(name, arguments=()) for name in queues)))
-        queues_to_verify = [name for name in queues if not _is_shared_queue(name)]
+        queues_to_verify = [name for name in queues if not _may_have_other_consumers(name)]
         for _ in range(MAX_DELETION_POLLS - 1):
             undeleted_queues = await self._find_undeleted_queues(queues_to_verify)
             if DELETION_UNKNOWN_MESSAGE not in undeleted_queues.values():
@@ -209,11 +208,16 @@ class VersionRetirer:
         return broker
 
 
-def _is_shared_queue(queue: str) -> bool:
+def _is_forwarding_queue_of(queue: str, major: int) -> bool:
+    """Return whether the name is `<subscription queue>.v<major>`, or that of its companion for a traffic split."""
+    return queue.removesuffix(".split").endswith(f".v{major}")
+
+
+def _may_have_other_consumers(queue: str) -> bool:
     """Return whether instances of other versions may still consume the queue."""
     subscription_queue = parse_subscription_queue(queue)
     if subscription_queue is not None:
-        return subscription_queue.major is not None
+        return subscription_queue.major is not None  # only a forwarding queue has a major version
     return queue.endswith(".results")
 
 

@@ -58,16 +58,18 @@ def select_subscription_queues(
         name = parse_subscription_queue(stats.queue)
         if name is None or name.service != service.name:
             continue
-        declared_queue = stats.queue if name.major is None else name.base_name
+        is_forwarding_queue = name.major is not None
+        declared_queue = name.base_name if is_forwarding_queue else stats.queue
         if not remaining_majors or declared_queue in retired_queues:
             selected.append(stats)
     return sorted(selected, key=lambda stats: stats.queue)
 
 
 def select_forwarding_queues(major: int, service: ServiceRecord, all_queues: Sequence[QueueStats]) -> list[QueueStats]:
-    """Return the per-version subscription queues that will have no consumer once `major` is retired.
+    """Return the forwarding queues that will have no consumer once `major` is retired.
 
-    These are the queues of `major`. If at most one major version remains, they also include that version's queues.
+    These are the queues of `major`. If at most one major version remains, they also include that version's queues,
+    because a single version needs no forwarding.
     """
     parsed_queues = ((stats, parse_subscription_queue(stats.queue)) for stats in all_queues)
     remaining_majors = service.majors.keys() - {major}
@@ -82,7 +84,7 @@ def select_forwarding_queues(major: int, service: ServiceRecord, all_queues: Seq
 def find_forwarding_obstacles(
     listed_stats: Sequence[QueueStats], live_stats: Sequence[QueueStats]
 ) -> Iterator[Obstacle]:
-    """Yield an obstacle for each per-version subscription queue that may hold events.
+    """Yield an obstacle for each forwarding queue that may hold events.
 
     A consumer of such a queue is not an obstacle, because it deletes the queue itself once the version is retired.
     """
@@ -137,7 +139,7 @@ def find_queue_obstacles(listed_stats: Sequence[QueueStats], live_stats: Sequenc
         live_stats: Current statistics, which lack the in-flight count.
     """
     live_by_queue = {stats.queue: stats for stats in live_stats}
-    usage_by_subscription: dict[str, list[int]] = {}  # messages plus consumers, for each of its queues
+    is_used_by_subscription: dict[str, bool] = {}
     for stats in listed_stats:
         name = parse_queue_name(stats.queue)
         if name is None:
@@ -155,16 +157,18 @@ def find_queue_obstacles(listed_stats: Sequence[QueueStats], live_stats: Sequenc
             message_count += stats.in_flight or 0
         if (owner_and_name := parse_subscription_name(stats.queue)) is not None:
             _, subscription = owner_and_name
-            usage_by_subscription.setdefault(subscription, []).append(message_count + consumers)
+            is_used_by_subscription.setdefault(subscription, False)
+            if message_count or consumers:
+                is_used_by_subscription[subscription] = True
         if message_count and name.kind == "dead":
             yield Obstacle("deadLetters", stats.queue, f"{pluralize(message_count, 'dead letter')} in {stats.queue}")
         elif message_count:
             yield Obstacle("messages", stats.queue, f"{pluralize(message_count, 'message')} in {stats.queue}")
         elif consumers:
             yield Obstacle("instances", stats.queue, f"{pluralize(consumers, 'consumer')} of {stats.queue}")
-    for subscription, usage_counts in usage_by_subscription.items():
+    for subscription, is_used in is_used_by_subscription.items():
         detail = f"subscription {subscription} exists: unsubscribe, or its events accumulate without a consumer"
-        yield Obstacle("subscriptions", subscription, detail, forcible=not any(usage_counts))
+        yield Obstacle("subscriptions", subscription, detail, forcible=not is_used)
 
 
 def format_delay_warning(all_queues: Sequence[QueueStats]) -> str:

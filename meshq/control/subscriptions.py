@@ -37,8 +37,8 @@ ORPHANED = "orphaned"
 """The state of a subscription that no instance declares, although its service is running."""
 
 
-class SubscriptionState(NamedTuple):
-    """The combined registry and broker state of one subscription.
+class SubscriptionInfo(NamedTuple):
+    """One subscription's registry records, joined with the statistics of its queues.
 
     Attributes:
         records: One entry for each major version that declares it. Empty if the registry has lost them.
@@ -84,7 +84,7 @@ class SubscriptionAdmin:
 
     async def list_rows(self, service: str | None) -> list[dict[str, Any]]:
         """Return the JSON rows of `meshq subscriptions`, sorted by event. If `service` is None, list all services."""
-        rows = [_subscription_row(subscription) for subscription in await self._load_states(service)]
+        rows = [_subscription_row(subscription) for subscription in await self._load_subscriptions(service)]
         return sorted(rows, key=lambda row: (row["event"] is None, row["event"] or "", row["service"], row["name"]))
 
     async def preview_removal(self, service: str, name: str) -> dict[str, Any]:
@@ -126,8 +126,8 @@ class SubscriptionAdmin:
                 await self.registry_cache.registry.remove_subscription(service, record)
         return {**names.service_as_fields(service), "name": name, "queues": queue_names, "dropped": dropped_count}
 
-    async def _find_unused_subscriptions(self, service: str, name: str) -> list[SubscriptionState]:
-        subscriptions = await self._load_states(service)
+    async def _find_unused_subscriptions(self, service: str, name: str) -> list[SubscriptionInfo]:
+        subscriptions = await self._load_subscriptions(service)
         matches = [subscription for subscription in subscriptions if subscription.name == name]
         if not matches:
             suggestion = suggest_name(name, (subscription.name for subscription in subscriptions))
@@ -140,7 +140,7 @@ class SubscriptionAdmin:
             )
         return unused_subscriptions
 
-    async def _load_states(self, service: str | None) -> list[SubscriptionState]:
+    async def _load_subscriptions(self, service: str | None) -> list[SubscriptionInfo]:
         """Join the registry's records with the broker's queues, for one service or (if None) for all.
 
         A subscription is included even if only one of the two sources has it.
@@ -157,27 +157,33 @@ class SubscriptionAdmin:
         else:
             services = [service]
         with translate_registry_errors():
-            records = dict(zip(services, await self.registry_cache.registry.list_subscriptions(services), strict=True))
+            records_by_service = dict(
+                zip(services, await self.registry_cache.registry.list_subscriptions(services), strict=True)
+            )
         records_by_key: defaultdict[_SubscriptionKey, list[SubscriptionRecord]] = defaultdict(list)
         queue_names = {
             queue
             for queue in [*listed_stats_by_queue, *get_subscription_queues(snapshot)]
-            if _subscription_key(queue).service in records
+            if _subscription_key(queue).service in records_by_service
         }
-        for owner, service_records in records.items():
+        for owner, service_records in records_by_service.items():
             for record in sorted(service_records, key=lambda item: item.major):
                 queues = record.declaration.queues(owner)
-                key = _subscription_key(queues[0]) if queues else _SubscriptionKey(owner, record.subscription.name)
+                if queues:
+                    key = _subscription_key(queues[0])  # all of them have the same key
+                else:  # a broadcast subscription, whose queues belong to the instances
+                    key = _SubscriptionKey(owner, record.subscription.name)
                 records_by_key[key].append(record)
                 queue_names.update(queues)
         stats_by_key: defaultdict[_SubscriptionKey, list[QueueStats]] = defaultdict(list)
         for stats in await self._fetch_stats(queue_names, listed_stats_by_queue):
             stats_by_key[_subscription_key(stats.queue)].append(stats)
         keys = sorted(records_by_key.keys() | stats_by_key.keys())
-        return [_build_state(key, records_by_key[key], stats_by_key[key], snapshot) for key in keys]
+        return [_build_info(key, records_by_key[key], stats_by_key[key], snapshot) for key in keys]
 
     async def _fetch_stats(self, queues: set[str], listed_stats: Mapping[str, QueueStats]) -> list[QueueStats]:
-        # The listing is a few seconds old, so a queue without consumers is checked again.
+        # The listing is a few seconds old, so a queue without consumers is checked again. A broadcast queue cannot
+        # be, because it is exclusive to its instance's connection.
         reliable_stats = {
             queue: stats
             for queue, stats in listed_stats.items()
@@ -222,15 +228,15 @@ def _subscription_key(queue: str) -> _SubscriptionKey:
     return _SubscriptionKey(service, name)
 
 
-def _build_state(
+def _build_info(
     key: _SubscriptionKey, records: Sequence[SubscriptionRecord], stats: Sequence[QueueStats], snapshot: Snapshot
-) -> SubscriptionState:
+) -> SubscriptionInfo:
     if key.base_queue_name:
         shares = _compute_shares(key, snapshot)
     else:  # every version gets all events of a broadcast subscription
         shares = {record.major: 1.0 for record in records}
     state = _classify_state(key.service, shares, records, _count_consumers(stats), snapshot)
-    return SubscriptionState(
+    return SubscriptionInfo(
         service=key.service, name=key.name, records=records, shares=shares, queues=stats, state=state
     )
 
@@ -282,7 +288,7 @@ def _format_events(subscription: Subscription, service: str) -> str:
     return f"{namespace}/{subscription.events}" if is_foreign else str(subscription.events)
 
 
-def _subscription_row(subscription: SubscriptionState) -> dict[str, Any]:
+def _subscription_row(subscription: SubscriptionInfo) -> dict[str, Any]:
     declaring_majors = {record.major for record in subscription.records}
     majors = sorted(declaring_majors.union(subscription.shares))
     primary_major = max(majors, key=lambda major: (subscription.shares.get(major, 0.0), major), default=None)

@@ -70,7 +70,7 @@ class TapCollector:
         self._registry_cache = registry_cache
         self._clock = clock
         self._secret = secrets.token_bytes(32)
-        self._token_expiry_ms_by_service: dict[str, int] = {}
+        self._permit_expiry_ms_by_service: dict[str, int] = {}
         """Maps each service to the mesh time until which its sidecars accept this collector's tap token."""
 
     async def poll(self, query: Mapping[str, str]) -> dict[str, Any]:
@@ -93,11 +93,13 @@ class TapCollector:
         def rank(instance: Instance) -> tuple[bool, bool, str]:
             """Put the tapped namespace and service first. The id keeps the sample of the other instances stable."""
             name, namespace = split_namespace(instance.service)
-            return tap_filter.namespace not in ("", namespace), name != tap_filter.name, instance.id
+            is_other_namespace = tap_filter.namespace not in ("", namespace)
+            is_other_service = name != tap_filter.name
+            return is_other_namespace, is_other_service, instance.id
 
         instances = sorted(get_queryable_instances(snapshot), key=rank)
         queried_instances = instances[:MAX_TAPPED_INSTANCES]
-        await self._renew_tap_tokens({instance.service for instance in queried_instances})
+        await self._renew_permits({instance.service for instance in queried_instances})
         responses = await query_sidecars(
             self._send_request, queried_instances, f"/tap?{urlencode(query)}", self._token_header
         )
@@ -117,7 +119,7 @@ class TapCollector:
             messages = [
                 message for message in messages if message["to"] or message.get("namespace") == tap_filter.namespace
             ]
-        messages.sort(key=lambda message: message["at"] + 1000 * message["seconds"])
+        messages.sort(key=_get_completion_ms)
         return {
             "messages": [{**message, "at": format_unix_ms(message["at"])} for message in messages],
             "omitted": omitted_count,
@@ -126,24 +128,28 @@ class TapCollector:
             "notQueried": len(instances) - len(queried_instances),
         }
 
-    async def _renew_tap_tokens(self, services: Iterable[str]) -> None:
+    async def _renew_permits(self, services: Iterable[str]) -> None:
         now = self._clock.mesh_ms()
         services_to_renew = sorted(
-            name for name in services if self._token_expiry_ms_by_service.get(name, 0) < now + TAP_TOKEN_TTL_MS // 2
+            name for name in services if self._permit_expiry_ms_by_service.get(name, 0) < now + TAP_TOKEN_TTL_MS // 2
         )
         if services_to_renew:
             expires_at_ms = now + TAP_TOKEN_TTL_MS
-            token_grants = [
+            permits = [
                 make_tap_authorization(name, self._derive_token(name), expires_at_ms) for name in services_to_renew
             ]
-            await self._registry_cache.registry.broadcast(BroadcastChannel.TAP_PERMITS, token_grants)
-            self._token_expiry_ms_by_service |= dict.fromkeys(services_to_renew, expires_at_ms)
+            await self._registry_cache.registry.broadcast(BroadcastChannel.TAP_PERMITS, permits)
+            self._permit_expiry_ms_by_service |= dict.fromkeys(services_to_renew, expires_at_ms)
 
     def _derive_token(self, service: str) -> str:
         return hmac.new(self._secret, service.encode(), "sha256").hexdigest()
 
     def _token_header(self, instance: Instance) -> Headers:
         return [(b"Meshq-Token", self._derive_token(instance.service).encode())]
+
+
+def _get_completion_ms(message: Mapping[str, Any]) -> float:
+    return float(message["at"] + 1000 * message["seconds"])
 
 
 def _is_valid_response(response: Any) -> bool:

@@ -31,12 +31,12 @@ from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import Clock, StoreUnavailableError
 
 
-class JournalSteps(NamedTuple):
+class _SearchResult(NamedTuple):
     """The journal entries of one message, collected from all instances."""
 
     steps: list[Step]
-    unresponsive_instances: list[str]
-    """The instances that did not respond. `TraceCollector` adds Redis and the broker if they fail too."""
+    unresponsive_sources: list[str]
+    """The instances and servers that did not respond, so that the trace may be incomplete."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,23 +69,24 @@ class TraceCollector:
                 Code.BAD_REQUEST, f"{message_id[:80]!r} is not a valid message id (see the Meshq-Message-Id header)"
             )
         job = None
-        unresponsive = []
+        is_history_unavailable = False
         try:
             job = await self.find_job(message_id)
             message_id = job.id
         except NotFoundError:
-            pass
+            pass  # it may be a call or an event
         except (StoreUnavailableError, UnavailableError):
-            unresponsive.append("Redis (job history)")
-        journal_steps = await self._collect_steps(message_id)
-        journal_steps.unresponsive_instances.extend(unresponsive)
+            is_history_unavailable = True
+        search = await self._collect_steps(message_id)
+        if is_history_unavailable:
+            search.unresponsive_sources.append("Redis (job history)")
         has_succeeded = job is not None and job.record.state == JobState.SUCCEEDED
-        dead_letters = [] if has_succeeded else await self._find_dead_letters(message_id, journal_steps)
-        full_id = _resolve_id(message_id, journal_steps, dead_letters) if job is None else job.id
+        dead_letters = [] if has_succeeded else await self._find_dead_letters(message_id, search)
+        full_id = _resolve_id(message_id, search, dead_letters) if job is None else job.id
         # A prefix that is too short for the journals can still have matched a dead letter.
         if len(message_id) < MIN_ID_PREFIX_LENGTH < len(full_id):
-            journal_steps = await self._collect_steps(full_id)
-        steps = [step for step in journal_steps.steps if _strip_callback_suffix(step["id"]) == full_id]
+            search = await self._collect_steps(full_id)
+        steps = [step for step in search.steps if _strip_callback_suffix(step["id"]) == full_id]
         dead_letters = [
             dead_letter for dead_letter in dead_letters if _strip_callback_suffix(dead_letter["id"]) == full_id
         ]
@@ -97,15 +98,15 @@ class TraceCollector:
         trace = build_trace(
             message_id=full_id, steps=steps, dead_letters=dead_letters, queues=queues, now_ms=now_ms, job=job
         )
-        return {**trace, "unresponsive": journal_steps.unresponsive_instances}
+        return {**trace, "unresponsive": search.unresponsive_sources}
 
-    async def _collect_steps(self, message_id: str) -> JournalSteps:
+    async def _collect_steps(self, message_id: str) -> _SearchResult:
         """Collect the message's steps from the journals of this process and of all sidecars."""
         local_steps = self.journal.find_steps(message_id, self.clock.monotonic(), self.clock.mesh_ms())
         steps: list[Step] = [{**step, "by": SERVICE} for step in local_steps]
         instances = get_queryable_instances(await self.get_snapshot())
         responses = await query_sidecars(self.send_request, instances, f"/trace/{message_id}")
-        unresponsive_instances = []
+        unresponsive_sources = []
         for instance_name in map(format_instance_name, instances):
             response = responses.get(instance_name)
             if isinstance(response, list) and all(isinstance(step, dict) for step in response):
@@ -115,19 +116,19 @@ class TraceCollector:
                     if _is_valid_step(step) and matches_id(step["id"], message_id)
                 ]
             else:
-                unresponsive_instances.append(instance_name)
-        return JournalSteps(steps, sorted(unresponsive_instances))
+                unresponsive_sources.append(instance_name)
+        return _SearchResult(steps, sorted(unresponsive_sources))
 
-    async def _find_dead_letters(self, message_id: str, journal_steps: JournalSteps) -> list[dict[str, Any]]:
+    async def _find_dead_letters(self, message_id: str, search: _SearchResult) -> list[dict[str, Any]]:
         """Return the message's dead letters, searching only the topics that can have any.
 
-        If the broker is unavailable, it is added to `journal_steps.unresponsive_instances`.
+        If the broker is unavailable, it is added to `search.unresponsive_sources`.
         """
-        sent_steps = [step for step in journal_steps.steps if step["step"] == "sent"]
+        sent_steps = [step for step in search.steps if step["step"] == "sent"]
         if sent_steps and not any(step["durable"] for step in sent_steps):
-            return []
+            return []  # it is a request-reply call
         attempts = sorted(
-            (step for step in journal_steps.steps if step["step"] in ("tried", "dead")), key=lambda step: step["at"]
+            (step for step in search.steps if step["step"] in ("tried", "dead")), key=lambda step: step["at"]
         )
         last_decisions = {step["topic"]: step.get("decision") for step in attempts}
         topics = [topic for topic, decision in last_decisions.items() if decision not in ("done", "responded")]
@@ -140,7 +141,7 @@ class TraceCollector:
                 listing = await self.get_dead_letters().list_details(topic, selection, full_body=False)
                 rows += listing.rows
             except UnavailableError:
-                journal_steps.unresponsive_instances.append("the broker (dead letters)")
+                search.unresponsive_sources.append("the broker (dead letters)")
                 break
             except ProblemError as error:
                 if error.problem.code not in NO_DEAD_LETTER_QUEUE_CODES:
@@ -212,13 +213,13 @@ def _strip_callback_suffix(message_id: str) -> str:
     return message_id.removesuffix("-callback").removesuffix("-failed")
 
 
-def _resolve_id(id_or_prefix: str, journal_steps: JournalSteps, dead_letters: Rows) -> str:
+def _resolve_id(id_or_prefix: str, search: _SearchResult, dead_letters: Rows) -> str:
     """Return the full ID of the one message that the steps and dead letters are about."""
-    candidate_ids = {_strip_callback_suffix(entry["id"]) for entry in (*journal_steps.steps, *dead_letters)}
+    candidate_ids = {_strip_callback_suffix(entry["id"]) for entry in (*search.steps, *dead_letters)}
     if id_or_prefix in candidate_ids:
         return id_or_prefix
     if not candidate_ids:
-        raise NotFoundError(_format_not_found(id_or_prefix, journal_steps.unresponsive_instances))
+        raise NotFoundError(_format_not_found(id_or_prefix, search.unresponsive_sources))
     if len(candidate_ids) > 1:
         raise problem_error(
             Code.BAD_REQUEST, f"the id prefix {id_or_prefix} matches several messages: use a longer prefix"
@@ -226,13 +227,13 @@ def _resolve_id(id_or_prefix: str, journal_steps: JournalSteps, dead_letters: Ro
     return candidate_ids.pop()
 
 
-def _format_not_found(message_id: str, unresponsive_instances: list[str]) -> str:
+def _format_not_found(message_id: str, unresponsive_sources: list[str]) -> str:
     text = (
         f"message {message_id} not found: a sidecar keeps only its last few thousand messages, and neither the job "
         "history nor a dead letter has this id"
     )
     if len(message_id) < MIN_ID_PREFIX_LENGTH:
         text += f"; an id prefix needs at least {MIN_ID_PREFIX_LENGTH} characters"
-    if unresponsive_instances:
-        text += f"; no response from {abbreviate_list(unresponsive_instances)}"
+    if unresponsive_sources:
+        text += f"; no response from {abbreviate_list(unresponsive_sources)}"
     return text

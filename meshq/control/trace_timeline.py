@@ -30,7 +30,7 @@ Step = dict[str, Any]
 Rows = Sequence[Mapping[str, Any]]
 
 
-_HISTORY_STEPS = (
+_PAST_STEP_KINDS = (
     "sent",
     "accepted",
     "spooled",
@@ -63,6 +63,13 @@ class _Outcome(NamedTuple):
     text: str
 
 
+class _Enqueue(NamedTuple):
+    """When a message entered a queue, and how often it had been replayed by then."""
+
+    replays: int
+    at_ms: int
+
+
 class _TraceData(NamedTuple):
     id: str
     steps: Sequence[Step]
@@ -74,8 +81,8 @@ class _TraceData(NamedTuple):
     job: Job | None
 
     @property
-    def history(self) -> list[Step]:
-        return sorted((step for step in self.steps if step["step"] in _HISTORY_STEPS), key=_step_sort_key)
+    def past_steps(self) -> list[Step]:
+        return sorted((step for step in self.steps if step["step"] in _PAST_STEP_KINDS), key=_step_sort_key)
 
     @property
     def sent_step(self) -> Step | None:
@@ -101,7 +108,7 @@ def build_trace(
     """
     data = _TraceData(id=message_id, steps=steps, dead_letters=dead_letters, queues=queues, now_ms=now_ms, job=job)
     sent_step = data.sent_step
-    history = [*data.history, *_derive_job_steps(data)]
+    past_steps = [*data.past_steps, *_derive_job_steps(data)]
     outcomes = sorted(_derive_outcomes(data), key=lambda outcome: _STATES_BY_URGENCY.index(outcome.state))
     request = None
     topic = next((step["topic"] for step in steps if step.get("topic")), None)
@@ -123,7 +130,7 @@ def build_trace(
         "summary": "; ".join(dict.fromkeys(outcome.text for outcome in outcomes)),
         "steps": [
             _step_as_json(step, message_id)
-            for step in sorted([*history, *_derive_queue_waits(history, message_id)], key=_step_sort_key)
+            for step in sorted([*past_steps, *_derive_queue_waits(past_steps, message_id)], key=_step_sort_key)
         ],
     }
 
@@ -133,7 +140,7 @@ def _step_sort_key(step: Step) -> tuple[bool, int, int]:
 
     The `sent` step always sorts first, because the sender's clock may be ahead of the receiver's.
     """
-    return step["step"] != "sent", step["at"], _HISTORY_STEPS.index(step["step"])
+    return step["step"] != "sent", step["at"], _PAST_STEP_KINDS.index(step["step"])
 
 
 def _step_as_json(step: Step, message_id: str) -> dict[str, Any]:
@@ -152,7 +159,7 @@ def _derive_job_steps(data: _TraceData) -> Iterable[Step]:
     record = data.job.record
     step = {"id": data.id, "step": "job"}
     service = format_service(data.job.service)
-    attempts = [entry for entry in data.history if entry["step"] == "tried" and entry["id"] == data.id]
+    attempts = [entry for entry in data.past_steps if entry["step"] == "tried" and entry["id"] == data.id]
     if data.sent_step is None:
         yield step | {"at": record.created_ms, "by": format_service(data.job.caller), "step": "accepted"}
     journaled_attempts = {(entry["attempt"], entry["replays"]) for entry in attempts}
@@ -180,31 +187,37 @@ def _describe_job_end(job: Job) -> str:
     return f"the job {job.record.state}" + (f" ({details})" if details else "")
 
 
-def _derive_queue_waits(history: Iterable[Step], message_id: str) -> Iterable[Step]:
+def _derive_queue_waits(past_steps: Iterable[Step], message_id: str) -> Iterable[Step]:
     """Yield a `waited` step for each period from entering a queue until delivery to the app.
 
     Time spent in a dead-letter queue does not count.
     """
-    # Maps each topic to the message's replay count and the time at which it last re-entered that topic's queue.
-    last_enqueue_by_topic: dict[str, tuple[int, int]] = {}
-    for step in history:
+    last_enqueue_by_topic: dict[str, _Enqueue] = {}
+    for step in past_steps:
         if step["step"] == "replayed":
             last_enqueue_by_topic = {
-                topic: (replays + 1, step["at"]) for topic, (replays, _) in last_enqueue_by_topic.items()
+                topic: _Enqueue(last.replays + 1, step["at"]) for topic, last in last_enqueue_by_topic.items()
             }
         if step["step"] != "tried" or step["id"] != message_id:
             continue
         topic = step["topic"]
-        replays = step["replays"]
-        first_enqueued_ms = step["sentAt"] if step["sentAt"] and not replays else step["fetchedAt"]
-        previous_replays, started_ms = last_enqueue_by_topic.get(topic, (replays, first_enqueued_ms))
-        if previous_replays != replays:  # no journal has the time of the replay
-            started_ms = step["fetchedAt"]
-        started_ms = min(started_ms, step["at"])
+        started_ms = min(_estimate_enqueued_ms(step, last_enqueue_by_topic.get(topic)), step["at"])
         seconds = (step["at"] - started_ms) / 1000
         yield {"id": message_id, "step": "waited", "at": started_ms, "seconds": seconds, "by": "", "topic": topic}
         # An attempt may fail within its first millisecond; the next wait must still sort after it.
-        last_enqueue_by_topic[topic] = replays, max(step["at"] + 1, int(step["at"] + 1000 * step["seconds"]))
+        attempt_ended_ms = max(step["at"] + 1, int(step["at"] + 1000 * step["seconds"]))
+        last_enqueue_by_topic[topic] = _Enqueue(step["replays"], attempt_ended_ms)
+
+
+def _estimate_enqueued_ms(attempt: Step, last_enqueue: _Enqueue | None) -> int:
+    """Return when the message entered the queue for this attempt. `last_enqueue` is None for the first known one."""
+    if last_enqueue is not None and last_enqueue.replays == attempt["replays"]:
+        enqueued_ms = last_enqueue.at_ms
+    elif last_enqueue is None and attempt["sentAt"] and not attempt["replays"]:
+        enqueued_ms = attempt["sentAt"]
+    else:  # no journal has the time of the send or the replay
+        enqueued_ms = attempt["fetchedAt"]
+    return enqueued_ms
 
 
 _NEXT_ACTION_SUFFIXES = {
@@ -287,16 +300,16 @@ def _describe_callback(step: Step) -> str:
 def _derive_outcomes(data: _TraceData) -> list[_Outcome]:
     """Return the message's outcome at each service. The list is never empty."""
     last_steps: dict[str, Step] = {}
-    for step in data.history:
+    for step in data.past_steps:
         if step["step"] in ("tried", "dead", "repeated", "left") and step["id"] == data.id:
             last_steps[step["topic"]] = step
     in_flight_steps = {step["topic"]: step for step in data.steps if step["step"] in ("at-app", "fetched")}
     if data.job is not None and not (in_flight_steps or data.dead_letters):
-        # The history is written in the background, so a journal can show the end of a job first.
-        has_later_step = not data.job.record.is_finished and any(
+        # The job history is written in the background, so a journal can show the end of a job first.
+        is_journal_ahead = not data.job.record.is_finished and any(
             step.get("decision") == "done" or step["step"] in ("repeated", "left") for step in last_steps.values()
         )
-        if not has_later_step:
+        if not is_journal_ahead:
             return [_outcome_from_job(data.job, data)]
     interruption = _outcome_from_interruption(data)
     if interruption is not None and not in_flight_steps:
@@ -315,13 +328,13 @@ def _derive_outcomes(data: _TraceData) -> list[_Outcome]:
 def _outcome_from_interruption(data: _TraceData) -> _Outcome | None:
     """Return the outcome of a call that was cancelled or whose stream broke, otherwise None."""
     sent_step = data.sent_step
-    history = data.history
+    past_steps = data.past_steps
     if sent_step is not None and sent_step["code"] == "withdrawn":
         return _Outcome("cancelled", _describe_send(sent_step))
-    for step in history:
+    for step in past_steps:
         if step.get("outcome") == "aborted":
             return _Outcome("failed", f"the stream was aborted: {step['detail']}")
-    if any(step.get("outcome") == "cancelled" or step.get("decision") == "cancelled" for step in history):
+    if any(step.get("outcome") == "cancelled" or step.get("decision") == "cancelled" for step in past_steps):
         if sent_step is not None and not (sent_step["code"].isdigit() or sent_step["code"] == "client-closed"):
             return _Outcome("failed", _describe_send(sent_step))  # a timeout cancels the call too
         return _Outcome("cancelled", "it was cancelled before its response was complete")

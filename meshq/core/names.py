@@ -294,6 +294,12 @@ def topic_name(service: str, major: int) -> str:
     return f"{service}.v{major}"
 
 
+def get_topic_service(topic: str) -> str:
+    """Return `orders` for `orders.v2`. Unlike `parse_topic`, it does not validate: text without `.v` gives ""."""
+    service, _, _ = topic.rpartition(".v")
+    return service
+
+
 def format_topic(topic: str) -> str:
     """Return a topic as users read and type it: `orders.v2` gives `orders@2`. Other text is returned unchanged.
 

@@ -284,7 +284,7 @@ class Runner:
             fallback_policy=lambda topic: policies_by_topic.get(topic.name),
             initially_zero={app.topic for app in apps if app.policy.min == 0},
         )
-        backends.mesh.scaler = OnDemandSampler(self._sampler, self._clock, already_running=True)
+        backends.mesh.scaling_sampler = OnDemandSampler(self._sampler, self._clock, already_running=True)
         self._scaler = ReplicaScaler(apps, self._replicas, self._sampler, self._output)
         self._scaler.start()
         self._tasks.start(self._sampler.run(), "compute the scaling signals")

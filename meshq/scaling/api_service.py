@@ -45,11 +45,15 @@ class AggregatedApi:
     def __init__(self, cluster: KubernetesClient, service: str, clock: Clock) -> None:
         self._cluster = cluster
         self._namespace, _, self._name = service.partition("/")
-        self._issue_certificate = SelfManagedCertificate(cluster, self._namespace, self._name, self._publish, clock)
-        self._certificate = ServingCertificate(self._refresh)
-        self._changed = asyncio.Event()
+        self._issue_certificate = SelfManagedCertificate(
+            cluster, self._namespace, self._name, self._set_ca_bundle, clock
+        )
+        self._certificate = ServingCertificate(self._load_credentials)
+        self._api_service_changed = asyncio.Event()
         self._api_services = ObjectCache(
-            cluster, f"{_API_SERVICES_PATH}?fieldSelector=metadata.name%3D{API_SERVICE}", lambda _: self._changed.set()
+            cluster,
+            f"{_API_SERVICES_PATH}?fieldSelector=metadata.name%3D{API_SERVICE}",
+            lambda _: self._api_service_changed.set(),
         )
         self._client_ca = ""
         self._allowed_names: list[str] = []
@@ -65,8 +69,8 @@ class AggregatedApi:
             group.create_task(self._api_services.run())
             group.create_task(self._certificate.run())
             while True:
-                await self._changed.wait()
-                self._changed.clear()
+                await self._api_service_changed.wait()
+                self._api_service_changed.clear()
                 with suppress(KubernetesApiError, OSError):  # the periodic reload retries, and logs the error
                     await self._certificate.reload()
 
@@ -82,7 +86,7 @@ class AggregatedApi:
 
         return restricted_app
 
-    async def _refresh(self) -> PemPair:
+    async def _load_credentials(self) -> PemPair:
         """Return the serving certificate and its key. Also reload the CA and the names that authenticate clients."""
         pem = await self._issue_certificate()
         settings = (await self._cluster.send("GET", _AUTHENTICATION_PATH)).get("data", {})
@@ -98,9 +102,9 @@ class AggregatedApi:
             self._client_ca = client_ca
         return pem
 
-    async def _publish(self, ca_pem: bytes) -> None:
+    async def _set_ca_bundle(self, ca_pem: bytes) -> None:
         """Set the APIService's CA bundle and owner, unless it is missing or belongs to another server such as KEDA."""
-        api_service = self._api_services.objects.get(("", API_SERVICE))
+        api_service = self._api_services.objects.get(("", API_SERVICE))  # cluster-scoped, so it has no namespace
         if api_service is None:
             return
         metadata = api_service["metadata"]

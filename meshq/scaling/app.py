@@ -67,8 +67,8 @@ class SignalsSettings:
     scales_mesh_services: bool
     """Whether this server also scales the workloads of every MeshService that has a `scale` block."""
     tls: ServerTlsFiles | None
-    """TLS files for the gRPC server, and for the External Metrics API unless `service` is set."""
-    service: str
+    """TLS files for the gRPC server, and for the External Metrics API unless `own_service` is set."""
+    own_service: str
     """This server's Kubernetes Service as `namespace/name`.
 
     If set, the server manages the certificate and the APIService of the External Metrics API itself.
@@ -93,13 +93,13 @@ def read_settings(environment: Mapping[str, str]) -> SignalsSettings:
     if service and _SERVICE_PATTERN.fullmatch(service) is None:
         errors.append(SettingError("MESHQ_SIGNALS_SERVICE", f"{service[:80]!r} is not of the form namespace/name"))
     return SignalsSettings(
-        server=servers.load_server_settings(environment, errors),
+        server=servers.load_server_settings(environment, errors),  # raises if there are any errors
         management_url=environment.get("MESHQ_MANAGEMENT_URL", ""),
         prometheus_urls=environment.get("MESHQ_PROMETHEUS_URLS", ""),
         targets=targets,
         scales_mesh_services=scales_mesh_services,
         tls=tls,
-        service=service,
+        own_service=service,
     )
 
 
@@ -161,16 +161,16 @@ class SignalsServer:
     ) -> None:
         server = settings.server
         errors = list[SettingError]()
-        tls = tls_files(environment)
-        self._tls_credentials = None
+        client_tls = tls_files(environment)
+        self._server_tls = None
         with collect_errors(errors, "MESHQ_REGISTRY_URL"):
-            self._registry = backends.create_registry(server.registry_url, server.mesh, clock, tls)
-            self._store = backends.create_store(server.registry_url, server.mesh, clock, tls)
+            self._registry = backends.create_registry(server.registry_url, server.mesh, clock, client_tls)
+            self._store = backends.create_store(server.registry_url, server.mesh, clock, client_tls)
         with collect_errors(errors, "MESHQ_BROKER_URL"):
-            list_queues, get_stats_error = _create_stats_source(settings, clock, tls)
+            list_queues, get_stats_error = _create_stats_source(settings, clock, client_tls)
         if settings.tls is not None:
             with collect_errors(errors, "MESHQ_SIGNALS_CERT"):
-                self._tls_credentials = load_server_files(settings.tls)
+                self._server_tls = load_server_files(settings.tls)
         if errors:
             raise InvalidSettingsError(errors)
         self.background_tasks: list[asyncio.Task[None]] = []
@@ -228,19 +228,19 @@ class SignalsServer:
         self._exit_stack.push_async_callback(keda_server.close)
         self._exit_stack.push_async_callback(http_server.close, SHUTDOWN_TIMEOUT_SECONDS)
         with _reporting_bind_error("--grpc-port", ports.grpc):
-            grpc_port = await keda_server.start(host, ports.grpc, self._tls_credentials)
+            grpc_port = await keda_server.start(host, ports.grpc, self._server_tls)
         with _reporting_bind_error("--http-port", ports.http):
             http_port = await http_server.listen(host, ports.http, app)
-        if self._settings.service:
+        if self._settings.own_service:
             cluster = self._connect_kubernetes("MESHQ_SIGNALS_SERVICE")
             from meshq.scaling.api_service import AggregatedApi
 
-            aggregated_api = AggregatedApi(cluster, self._settings.service, self._clock)
+            aggregated_api = AggregatedApi(cluster, self._settings.own_service, self._clock)
             self._start_task(aggregated_api.run(), "manage the APIService")
             app = aggregated_api.restrict(app)
             context = aggregated_api.context
-        elif self._tls_credentials is not None:
-            context = self._tls_credentials.context
+        elif self._server_tls is not None:
+            context = self._server_tls.context
         else:
             return SignalsPorts(grpc_port, http_port, https=0)
         with _reporting_bind_error("--https-port", ports.https):
@@ -275,7 +275,8 @@ class SignalsServer:
 
 def get_topic_instances(snapshot: Snapshot, topic: str) -> Sequence[Instance]:
     """Return the instances of a topic, or of all major versions if `topic` is the name of a service."""
-    service = snapshot.services.get(topic.partition(".")[0])
+    service_name, _, _ = topic.partition(".")
+    service = snapshot.services.get(service_name)
     if service is None:
         return []
     if topic == service.name:

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple
 
-from meshq.core.names import format_service, get_namespace
+from meshq.core.names import format_service, get_namespace, get_topic_service
 from meshq.core.protocol.topology import (
     is_broadcast_queue,
     is_call_queue,
@@ -58,14 +58,75 @@ class SharedQueueCounts(NamedTuple):
 UNKNOWN_COUNTS = SharedQueueCounts(waiting=None, in_flight=None, dequeued=None)
 
 
+class QueueIndex:
+    """The broker's queue statistics, grouped by the kind of consumer."""
+
+    def __init__(self, queues: Iterable[QueueStats], subscription_stats: Iterable[AttributedStats]) -> None:
+        self.shared_by_topic: dict[str, list[QueueStats]] = defaultdict(list)
+        self.per_instance_by_topic: dict[str, list[QueueStats]] = defaultdict(list)
+        self.results_by_service: dict[str, QueueStats] = {}
+        self.others_by_name: dict[str, QueueStats] = {}
+        """Event logs, and queues and streams outside the mesh."""
+        for stats in queues:
+            self._add(stats)
+        for topic, stats in subscription_stats:
+            self.shared_by_topic[topic].append(stats)
+
+    def _add(self, stats: QueueStats) -> None:
+        name = parse_queue_name(stats.queue)
+        if service := parse_results_service(stats.queue):
+            self.results_by_service[service] = stats
+        elif name is None or name.kind == "log":
+            self.others_by_name[stats.queue] = stats
+        elif name.topic is not None and name.kind in SHARED_QUEUE_KINDS:
+            if is_broadcast_queue(stats.queue):
+                self.per_instance_by_topic[name.topic].append(stats)
+            else:
+                self.shared_by_topic[name.topic].append(stats)
+
+
+class ReportIndex:
+    """The contents of the load reports, which each sidecar writes to the registry, by the topic that they concern."""
+
+    def __init__(self, reports: ReportsByInstance, snapshot: Snapshot) -> None:
+        self._snapshot = snapshot
+        self.waiting_service_by_topic: dict[str, str] = {}
+        """Maps a topic to a service that is waiting for an instance of that topic before it starts."""
+        self.call_stats_by_topic: dict[str, dict[str, OutboundStats]] = defaultdict(dict)
+        """Request-reply call statistics by target topic and calling instance."""
+        self.spooled_count_by_topic: Counter[str] = Counter()
+        """By target topic, the messages that senders have spooled: stored on disk until the broker accepts them."""
+        self.inbound_stats_by_topic: dict[str, dict[str, InboundStats]] = defaultdict(dict)
+        """The statistics of handled messages by topic and instance, including draining instances."""
+        for (service, instance_id), report in reports.items():
+            self._add_report(service, instance_id, report)
+
+    def _add_report(self, service: str, instance_id: str, report: LoadReport) -> None:
+        def may_call(topic: str) -> bool:
+            """A report must not scale another namespace's service whose `allow` list rejects the reporter."""
+            callee, _, _ = topic.partition(".")
+            policy = self._snapshot.get_policy(callee)
+            return get_namespace(topic) == get_namespace(service) or policy.is_allowed(service)
+
+        self.waiting_service_by_topic |= dict.fromkeys(filter(may_call, report.awaited_topics), service)
+        self.spooled_count_by_topic.update({topic: n for topic, n in report.spooled_counts.items() if may_call(topic)})
+        # The inner keys include the topic, so that they stay unique when the statistics of several topics are merged.
+        for topic_name, counts in report.outbound_stats.items():
+            if may_call(topic_name):
+                self.call_stats_by_topic[topic_name][f"{service}/{instance_id} {topic_name}"] = counts
+        for topic_name, stats in report.inbound_stats.items():
+            if get_topic_service(topic_name) == service:
+                self.inbound_stats_by_topic[topic_name][f"{instance_id} {topic_name}"] = stats
+
+
 class MeshStats:
-    """The queue statistics and load reports of one sample, indexed by topic and service.
+    """The queue statistics and load reports of one sample.
 
     Args:
         queues: Statistics of all broker queues; None if the broker did not respond.
         reports: The instances' load reports; None if the registry did not respond.
         subscription_stats: Statistics of the durable subscription queues, attributed to topics.
-        snapshot: Provides the route policies and the capture tables.
+        snapshot: Provides the route policies, and the Kubernetes Service ports (capture tables).
     """
 
     def __init__(
@@ -75,61 +136,14 @@ class MeshStats:
         subscription_stats: Iterable[AttributedStats] = (),
         snapshot: Snapshot = EMPTY_SNAPSHOT,
     ) -> None:
+        self.has_queue_stats = queues is not None
+        self.queues = QueueIndex(queues or (), subscription_stats)
         self.reports = reports
+        self.report_index = ReportIndex(reports or {}, snapshot)
         self.snapshot = snapshot
         ports = [port for table in snapshot.capture_tables.values() for port in table.ports]
         self.public_services = {port.service for port in ports if port.is_public}
         """The services that clients outside the cluster can reach."""
-        self.has_queue_stats = queues is not None
-        self.shared_queues: dict[str, list[QueueStats]] = defaultdict(list)
-        """Queues that all replicas consume, by topic."""
-        self.instance_queues: dict[str, list[QueueStats]] = defaultdict(list)
-        """Queues that belong to a single instance, by topic."""
-        self.result_queues: dict[str, QueueStats] = {}
-        """The results queue of each service."""
-        self.waiting_service_by_topic: dict[str, str] = {}
-        """Maps a topic to a service that is waiting for an instance of that topic before it starts."""
-        self.other_queues: dict[str, QueueStats] = {}
-        """Statistics of event logs and of queues and streams outside the mesh, by queue name."""
-        self.call_stats_by_topic: dict[str, dict[str, OutboundStats]] = defaultdict(dict)
-        """Request-reply call statistics by target topic and calling instance."""
-        self.spooled_count_by_topic: Counter[str] = Counter()
-        """By target topic, the messages that senders have spooled: stored on disk until the broker accepts them."""
-        self.inbound_stats_by_topic: dict[str, dict[str, InboundStats]] = defaultdict(dict)
-        """The statistics of handled messages by topic and instance, including draining instances."""
-        for queue in queues or ():
-            self._add_queue(queue)
-        for topic_name, queue in subscription_stats:
-            self.shared_queues[topic_name].append(queue)
-        for (service, instance_id), report in (reports or {}).items():
-            self._add_report(service, instance_id, report)
-
-    def _add_report(self, service: str, instance_id: str, report: LoadReport) -> None:
-        def may_call(topic: str) -> bool:
-            """A report must not scale another namespace's service whose `allow` list rejects the reporter."""
-            policy = self.snapshot.get_policy(topic.partition(".")[0])
-            return get_namespace(topic) == get_namespace(service) or policy.is_allowed(service)
-
-        self.waiting_service_by_topic |= dict.fromkeys(filter(may_call, report.awaited_topics), service)
-        self.spooled_count_by_topic.update({topic: n for topic, n in report.spooled_counts.items() if may_call(topic)})
-        for topic_name, counts in report.outbound_stats.items():
-            if may_call(topic_name):
-                self.call_stats_by_topic[topic_name][f"{service}/{instance_id} {topic_name}"] = counts
-        for topic_name, stats in report.inbound_stats.items():
-            if topic_name.rpartition(".v")[0] == service:
-                self.inbound_stats_by_topic[topic_name][f"{instance_id} {topic_name}"] = stats
-
-    def _add_queue(self, queue: QueueStats) -> None:
-        name = parse_queue_name(queue.queue)
-        if service := parse_results_service(queue.queue):
-            self.result_queues[service] = queue
-        elif name is None or name.kind == "log":
-            self.other_queues[queue.queue] = queue
-        elif name.topic is not None and name.kind in SHARED_QUEUE_KINDS:
-            if is_broadcast_queue(queue.queue):
-                self.instance_queues[name.topic].append(queue)
-            else:
-                self.shared_queues[name.topic].append(queue)
 
 
 def count_shared_messages(
@@ -146,21 +160,23 @@ def count_shared_messages(
     """
     if not mesh_stats.has_queue_stats:
         return UNKNOWN_COUNTS
-    queues = [queue for name in workload.served_topics for queue in mesh_stats.shared_queues.get(name, ())]
+    queues = [queue for name in workload.served_topics for queue in mesh_stats.queues.shared_by_topic.get(name, ())]
     if not queues and any(instance.state is InstanceState.READY for instance in workload.instances):
         return UNKNOWN_COUNTS
-    queues += [mesh_stats.other_queues[name] for name in external_queues if name in mesh_stats.other_queues]
+    queues += [
+        mesh_stats.queues.others_by_name[name] for name in external_queues if name in mesh_stats.queues.others_by_name
+    ]
     # The load reports have two counts that the broker lacks: calls in progress that are not unacknowledged deliveries,
     # and calls that wait in the caller's sidecar because only some instances may take them.
     uncounted_in_flight = sum(
         stats.uncounted_in_flight
         for name in workload.served_topics
-        for stats in mesh_stats.inbound_stats_by_topic[name].values()
+        for stats in mesh_stats.report_index.inbound_stats_by_topic[name].values()
     )
     at_callers = sum(
         stats.waiting_calls
         for name in workload.served_topics
-        for stats in mesh_stats.call_stats_by_topic[name].values()
+        for stats in mesh_stats.report_index.call_stats_by_topic[name].values()
     )
     ready = _sum_if_known([queue.ready for queue in queues])
     in_flight = _sum_if_known([queue.in_flight for queue in queues])
@@ -193,10 +209,10 @@ def describe_other_work(workload: Workload, mesh_stats: MeshStats, external_queu
     if not mesh_stats.has_queue_stats or mesh_stats.reports is None:
         return None
     for name in workload.served_topics:
-        if service := mesh_stats.waiting_service_by_topic.get(name):
+        if service := mesh_stats.report_index.waiting_service_by_topic.get(name):
             return f"{format_service(service, get_namespace(name))} is waiting for it to start"
     queued_work = _describe_queued_work(workload, mesh_stats)
-    if queued_work != NO_OTHER_WORK:
+    if queued_work is None or queued_work != NO_OTHER_WORK:
         return queued_work
     if any(instance.load.in_flight for instance in workload.instances):
         return "its instances have messages in flight"
@@ -213,16 +229,20 @@ def describe_other_work(workload: Workload, mesh_stats: MeshStats, external_queu
 def _describe_queued_work(workload: Workload, mesh_stats: MeshStats) -> str | None:
     """Describe the messages outside the shared queues. Returns the same values as `describe_other_work`."""
     queues_by_description = {
-        "events are waiting for individual instances": mesh_stats.instance_queues.get(workload.name, [])
+        "events are waiting for individual instances": mesh_stats.queues.per_instance_by_topic.get(workload.name, [])
     }
-    if workload.is_primary and workload.service in mesh_stats.result_queues:
-        queues_by_description["results of its calls are waiting"] = [mesh_stats.result_queues[workload.service]]
+    if workload.is_primary and workload.service in mesh_stats.queues.results_by_service:
+        queues_by_description["results of its calls are waiting"] = [
+            mesh_stats.queues.results_by_service[workload.service]
+        ]
     for description, queues in queues_by_description.items():
         count = _sum_if_known([queue.ready for queue in queues] + [queue.in_flight for queue in queues])
+        if count is None:
+            return None
         if count != 0:
-            return None if count is None else description
+            return description
     for log_queue, copied_count in _iter_replay_progress(workload, mesh_stats):
-        log = mesh_stats.other_queues.get(log_queue)
+        log = mesh_stats.queues.others_by_name.get(log_queue)
         if log is not None and log.ready != copied_count:
             return None if log.ready is None else f"{log_queue} has events that were not replayed"
     return NO_OTHER_WORK
@@ -243,7 +263,7 @@ def _iter_replay_progress(workload: Workload, mesh_stats: MeshStats) -> Iterable
     Removed subscriptions are skipped, because they have no queue.
     """
     reports = mesh_stats.reports or {}
-    for queue in mesh_stats.shared_queues.get(workload.name, ()):
+    for queue in mesh_stats.queues.shared_by_topic.get(workload.name, ()):
         # A subscription's progress is stored like an instance's report, with `:<queue>` as the instance ID.
         if (report := reports.get((workload.service, f":{queue.queue}"))) is not None:
             yield from report.replay_progress.items()

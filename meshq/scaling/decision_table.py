@@ -23,11 +23,14 @@ MAX_PAST_DECISIONS = 30
 
 
 @dataclass(slots=True)
-class _TopicState:
+class _Row:
+    """The latest decision for one workload, with its inputs and history."""
+
     workload: Workload
     policy: ScalingPolicy
     sample: Sample
     at_ms: int
+    """Mesh time of `decision`."""
     history: ScalingHistory
     decision: Decision = INITIAL_DECISION
     past_decisions: deque[DecisionRecord] = field(default_factory=lambda: deque(maxlen=MAX_PAST_DECISIONS))
@@ -49,8 +52,8 @@ class DecisionTable:
     def __init__(self, get_policy: Callable[[Workload], ScalingPolicy], initially_zero: Collection[str] = ()) -> None:
         self._get_policy = get_policy
         self._initially_zero_topics = initially_zero
-        self._rows: dict[str, _TopicState] = {}
-        self._rows_by_served_topic: dict[str, list[_TopicState]] = {}
+        self._rows: dict[str, _Row] = {}
+        self._rows_by_served_topic: dict[str, list[_Row]] = {}
         """For each topic, the rows of the workloads that consume its messages."""
 
     def get_startup_seconds(self, topic: str) -> float | None:
@@ -69,7 +72,7 @@ class DecisionTable:
                 history = EMPTY_HISTORY
                 if workload.name in self._initially_zero_topics:
                     history = ScalingHistory(desired_replicas=0)
-                row = _TopicState(workload, policy, sample, at_ms, history)
+                row = _Row(workload, policy, sample, at_ms, history)
             row.workload = workload
             row.policy = policy
             row.sample = sample
@@ -161,7 +164,7 @@ class DecisionTable:
         return [_to_signal(row) for row in rows if service in (None, row.workload.service)]
 
 
-def _to_signal(row: _TopicState) -> ScalingSignal:
+def _to_signal(row: _Row) -> ScalingSignal:
     workload = row.workload
     return ScalingSignal(
         service=workload.service,

@@ -7,7 +7,7 @@ the next pass, without affecting other workloads.
 
 The targets come from MeshServices (see `meshq.scaling.mesh_services`) and from MESHQ_SIGNALS_DIRECT, which lists
 Deployments and their topics: `shop/orders-v2=orders@2,shop/billing=billing@1`. Each service is in the namespace of its
-Deployment.
+Deployment. A topic is one major version of a service, and its signal holds the latest scaling decision for it.
 """
 
 import asyncio
@@ -126,6 +126,7 @@ class DirectScaler:
         self._cluster = cluster
         self._explicit_targets = targets
         self._targets = {target.description: target for target in targets}
+        """All workloads to scale. Here and below, the key is a text such as `Deployment shop/orders`."""
         self._drain_tracker = drains
         self._last_replicas: dict[str, int] = {}
         """The replica count of each workload after the last reconciliation pass."""
@@ -148,7 +149,7 @@ class DirectScaler:
         return self._outcomes.get(target.description)
 
     async def run(self) -> None:
-        """Reconcile every 5 s, and immediately after each new decision, until cancelled."""
+        """Reconcile every `SAMPLE_INTERVAL_SECONDS`, and immediately after each new decision, until cancelled."""
         unsubscribe = self._signals.on_change(self._on_change)
         try:
             while True:
@@ -196,7 +197,7 @@ class DirectScaler:
         logger.log(logging.WARNING if is_problem else logging.INFO, "%s", outcome.message)
 
     def _on_change(self, topic: str) -> None:
-        service = topic.partition(".")[0]  # a target can follow a whole service instead of one major version
+        service, _, _ = topic.partition(".")  # a target can follow a whole service instead of one major version
         self._changed_topics |= {topic, service}
         self._change_event.set()
 
@@ -205,10 +206,10 @@ class DirectScaler:
         signal = self._signals.get_signal(target.topic)
         if signal is not None and signal.decision.desired is not None:
             desired_replicas = round_up(signal.decision.desired * target.share)
-            stale = signal.decision.stale
+            may_only_scale_up = signal.decision.stale
         elif signal is None and needs_first_start(self._signals, target.topic, only_from_zero=True):
             desired_replicas = 1
-            stale = True  # so that it only scales up
+            may_only_scale_up = True
         else:
             return None
         scale = await self._cluster.get_scale(target)
@@ -225,7 +226,7 @@ class DirectScaler:
             logger.warning(
                 "%s was scaled externally from %d to %d replicas", target.description, expected_replicas, scale.replicas
             )
-        if not stale or desired_replicas > scale.replicas:
+        if not may_only_scale_up or desired_replicas > scale.replicas:
             await self._scale_to(target, scale, desired_replicas)
         topic = format_topic(target.topic)
         if signal is None:
@@ -256,7 +257,7 @@ class DirectScaler:
         # A StatefulSet always deletes its last pod, whichever has drained. That pod drains when it is terminated.
         if target.kind == "StatefulSet":
             return plan_without_drain(desired_replicas)
-        pod_instances = self._drain_tracker.get_pod_instances(target.topic)
+        pod_instances = self._drain_tracker.refresh_pod_instances(target.topic)
         if desired_replicas >= scale.replicas and not any(instance.draining for instance in pod_instances):
             return plan_without_drain(desired_replicas)
         if not scale.selector:  # it would match every pod in the namespace

@@ -1,7 +1,8 @@
 """Drains instances before direct mode deletes their pods, and detects when a drain is complete.
 
 In direct mode, meshq scales a Deployment itself. Its reconciliation pass reads the drain states with
-`get_pod_instances`, and then calls `start_drain` for surplus instances, which finish their messages and take no more.
+`refresh_pod_instances`, and then calls `start_drain` for surplus instances. They finish their messages and take no
+more.
 """
 
 import logging
@@ -27,26 +28,28 @@ period the sidecar injector has extended.
 class _DrainProgress:
     started_at: float
     """Time at which the drain was requested, or the instance was first seen draining."""
-    first_heartbeat_ms: int | None = None
+    baseline_heartbeat_ms: int | None = None
     """The timestamp of the instance's most recent heartbeat at the moment when it was first seen draining."""
     is_timeout_logged: bool = False
     """Whether the warning that this drain timed out has already been logged."""
 
-    def advance(self, instance: Instance, now: float) -> bool:
-        """Record the instance's latest state, and return whether the drain has finished or timed out.
+    def has_ended(self, instance: Instance, now: float) -> bool:
+        """Return whether the drain has timed out, or a heartbeat sent during it reports no messages in flight."""
+        if self._has_timed_out(now):
+            return True
+        if self.baseline_heartbeat_ms is None:  # the instance has not begun to drain
+            return False
+        return instance.last_seen_ms > self.baseline_heartbeat_ms and not instance.load.in_flight
 
-        It has finished when a heartbeat newer than `first_heartbeat_ms` reports no messages in flight.
-        """
+    def _has_timed_out(self, now: float) -> bool:
+        return now - self.started_at >= DRAIN_TIMEOUT_SECONDS
+
+    def observe(self, instance: Instance, now: float) -> None:
+        """Record when the instance begins to drain, and warn once if the drain times out."""
+        if self.baseline_heartbeat_ms is None and instance.state is InstanceState.DRAINING:
+            self.baseline_heartbeat_ms = instance.last_seen_ms
         in_flight = instance.load.in_flight
-        if self.first_heartbeat_ms is None and instance.state is InstanceState.DRAINING:
-            self.first_heartbeat_ms = instance.last_seen_ms
-        if now - self.started_at < DRAIN_TIMEOUT_SECONDS:
-            return (
-                self.first_heartbeat_ms is not None
-                and instance.last_seen_ms > self.first_heartbeat_ms
-                and not in_flight
-            )
-        if in_flight and not self.is_timeout_logged:
+        if self._has_timed_out(now) and in_flight and not self.is_timeout_logged:
             self.is_timeout_logged = True
             logger.warning(
                 "drain of instance %s timed out with %d messages in flight after %g min; "
@@ -55,7 +58,6 @@ class _DrainProgress:
                 in_flight,
                 DRAIN_TIMEOUT_SECONDS / 60,
             )
-        return True
 
 
 @dataclass(slots=True)
@@ -78,7 +80,7 @@ class DrainTracker:
     _drains: dict[str, dict[tuple[str, int], _DrainProgress]] = field(default_factory=dict)
     """Drain progress by topic and (instance ID, registration generation)."""
 
-    def get_pod_instances(self, topic: str) -> list[PodInstance]:
+    def refresh_pod_instances(self, topic: str) -> list[PodInstance]:
         """Update the drains of a topic (one major version of a service), and return its instances with their states.
 
         This starts tracking drains that were requested elsewhere, and forgets those of instances that are gone.
@@ -93,13 +95,13 @@ class DrainTracker:
             key = instance.id, instance.generation
             if key in previous_drains or instance.commands.drain or instance.state is InstanceState.DRAINING:
                 drains[key] = previous_drains.get(key) or _DrainProgress(now)
-            host = instance.address.rpartition(":")[0].strip("[]")
-            is_drained = key in drains and drains[key].advance(instance, now)
+                drains[key].observe(instance, now)
+            is_drained = key in drains and drains[key].has_ended(instance, now)
             pod_instances.append(
                 PodInstance(
                     service=instance.service,
                     id=instance.id,
-                    host=host,
+                    host=_strip_port(instance.address),
                     in_flight=instance.load.in_flight,
                     draining=key in drains,
                     drained=is_drained,
@@ -114,3 +116,9 @@ class DrainTracker:
             for instance in self.get_instances(topic):
                 if instance.id == pod_instance.id:
                     self._drains[topic][instance.id, instance.generation] = _DrainProgress(now)
+
+
+def _strip_port(address: str) -> str:
+    """Return the host of `10.0.0.7:8080` or `[fd00::7]:8080`."""
+    host, _, _ = address.rpartition(":")
+    return host.strip("[]")

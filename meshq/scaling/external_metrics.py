@@ -155,10 +155,13 @@ def get_metric_values(
         raise StatusError(400, f"labelSelector: {error}") from error
     items = []
     for signal in signals.list_signals():
-        service = split_namespace(signal.service)[0]
-        topic = split_namespace(signal.topic)[0]
+        service, _ = split_namespace(signal.service)
+        topic, _ = split_namespace(signal.topic)
         metric_labels = dict(zip(LABELS, (service, str(signal.major), topic), strict=True))
-        if matches_selector(selector, metric_labels) and resolve_topic(signals, service, namespace) == signal.service:
+        if not matches_selector(selector, metric_labels):
+            continue
+        is_in_namespace = resolve_topic(signals, service, namespace) == signal.service
+        if is_in_namespace:
             value = get_gauge_values(signal).get(GAUGE_BY_METRIC_NAME[metric])
             if value is None:
                 raise StatusError(503, f"{metric} is unknown for {describe_unknown_value(signals, signal)}")
@@ -195,8 +198,8 @@ def _get_required_labels(selector: Sequence[LabelRequirement]) -> dict[str, str]
     return labels
 
 
-def _topic_from_labels(required_labels: Mapping[str, str]) -> str:
-    """Return the topic or service name that the labels identify, or "" if no scaling signal can have those labels."""
+def _topic_from_labels(required_labels: Mapping[str, str]) -> str | None:
+    """Return the topic or service that the labels identify, or None if no scaling signal can have those labels."""
     try:
         if "topic" in required_labels:
             service, major = parse_topic(required_labels["topic"])
@@ -206,13 +209,13 @@ def _topic_from_labels(required_labels: Mapping[str, str]) -> str:
         elif required_labels.keys() == {"service"}:
             return validate_service_name(required_labels["service"])
         else:
-            return ""
+            return None
         name = topic_name(validate_service_name(service), major)
     except InvalidNameError:
-        return ""
+        return None
     signal_labels = dict(zip(LABELS, (service, str(major), name), strict=True))
     is_consistent = all(signal_labels.get(key) == value for key, value in required_labels.items())
-    return name if is_consistent else ""
+    return name if is_consistent else None
 
 
 def format_quantity(value: float) -> str:

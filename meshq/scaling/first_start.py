@@ -25,7 +25,7 @@ def needs_first_start(signals: SignalSource, topic: str, *, only_from_zero: bool
         only_from_zero: True if the caller only ever scales up from zero. The replica is then requested without first
             waiting for running instances to register again.
     """
-    available_seconds = signals.registry_available_for
+    available_seconds = signals.registry_available_seconds
     if available_seconds is None:
         return False
     # A registry that has just become available may have lost its data, and instances need time to register again.

@@ -39,7 +39,7 @@ def create_app(
         "default": {"description": "An error", "content": {"application/problem+json": {}}}
     }
     is_ready = False
-    ready_at = clock.monotonic() + MAX_UNREADY_SECONDS
+    statistics_deadline = clock.monotonic() + MAX_UNREADY_SECONDS
 
     @router.get("/v1/scale", responses=error_responses)
     async def list_decisions() -> list[ScaleStatus]:
@@ -79,7 +79,7 @@ def create_app(
         nonlocal is_ready
         if not is_ready:
             has_statistics = not signals.error or bool(signals.list_signals())
-            is_ready = has_statistics or clock.monotonic() >= ready_at
+            is_ready = has_statistics or clock.monotonic() >= statistics_deadline
         response.status_code = 200 if is_ready else 503
         checks = {"statistics": signals.error or "ok"}
         return Readiness(ready=is_ready, checks=checks, leading=signals.is_leader, leader=signals.leader or None)

@@ -51,7 +51,8 @@ class Trigger(NamedTuple):
     """
 
     @property
-    def topic(self) -> str:
+    def signal_name(self) -> str:
+        """The name under which the latest scaling decision (the signal) is served: `orders` or `orders.v2`."""
         return self.service if self.major is None else topic_name(self.service, self.major)
 
 
@@ -145,10 +146,10 @@ class KedaScaler:
         Raises:
             ProblemError: The count is stale or unknown (`unavailable`).
         """
-        trigger = self._resolve(parse_trigger(metadata), namespace)
-        signal = self._signals.get_signal(trigger.topic)
+        trigger = self._add_namespace(parse_trigger(metadata), namespace)
+        signal = self._signals.get_signal(trigger.signal_name)
         if signal is None:
-            if needs_first_start(self._signals, trigger.topic):
+            if needs_first_start(self._signals, trigger.signal_name):
                 return 1
             raise problem_error(
                 Code.UNAVAILABLE, describe_missing_signal(self._signals, trigger.service, trigger.major)
@@ -166,27 +167,28 @@ class KedaScaler:
         bare_trigger = parse_trigger(metadata)
         last_sent_is_active: bool | None = None
         while not self._closing:
-            trigger = self._resolve(bare_trigger, namespace)  # each time, because the service may have registered
+            trigger = self._add_namespace(bare_trigger, namespace)  # each time, because the service may have registered
             # Get the event before reading the signal, so that a change in between is not missed.
             change_event = self._change_events.setdefault(trigger.service, asyncio.Event())
-            signal = self._signals.get_signal(trigger.topic)
+            signal = self._signals.get_signal(trigger.signal_name)
             if signal is not None:
                 is_active = _is_active(signal)
                 must_send = is_active != last_sent_is_active or _is_awaiting_first_replica(signal)
                 if is_active is not None and must_send:
                     last_sent_is_active = is_active
                     yield is_active
-            elif needs_first_start(self._signals, trigger.topic, only_from_zero=True):
+            elif needs_first_start(self._signals, trigger.signal_name, only_from_zero=True):
                 last_sent_is_active = True
                 yield True
             # A topic without a signal reports no changes, so it is polled.
             await wait_for_event(change_event, SAMPLE_INTERVAL_SECONDS if signal is None else None)
 
-    def _resolve(self, trigger: Trigger, namespace: str) -> Trigger:
+    def _add_namespace(self, trigger: Trigger, namespace: str) -> Trigger:
         return trigger._replace(service=resolve_topic(self._signals, trigger.service, namespace))
 
-    def _on_change(self, topic_name: str) -> None:
-        if change_event := self._change_events.pop(topic_name.partition(".")[0], None):
+    def _on_change(self, topic: str) -> None:
+        service, _, _ = topic.partition(".")
+        if change_event := self._change_events.pop(service, None):
             change_event.set()
 
 

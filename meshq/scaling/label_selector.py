@@ -12,7 +12,7 @@ _REQUIREMENT_PATTERN = re.compile(
     rf"""
     \s*
     (?:
-        (?P<absent>!) \s* (?P<missing>{_LABEL_KEY_REGEX})                    # !key
+        ! \s* (?P<absent_key>{_LABEL_KEY_REGEX})                             # !key
       | (?P<key>{_LABEL_KEY_REGEX})                                          # key
         (?:
             \s* (?P<compare>==|!=|=) \s* (?P<value>{_LABEL_VALUE_REGEX})     # key=value
@@ -72,8 +72,8 @@ def parse_label_selector(text: str) -> tuple[LabelRequirement, ...]:
 
 
 def _parse_requirement(match: "re.Match[str]") -> LabelRequirement:
-    if match["absent"]:
-        return LabelRequirement(match["missing"], values=None, negated=True)
+    if match["absent_key"]:
+        return LabelRequirement(match["absent_key"], values=None, negated=True)
     if match["set"]:
         allowed_values = frozenset(value.strip() for value in match["values"].split(","))
         if invalid_values := [value for value in allowed_values if _VALUE_PATTERN.fullmatch(value) is None]:

@@ -21,7 +21,7 @@ SCALE_TO_ZERO_ENABLED_VERSION = (1, 37)
 
 _LABEL_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
 _SERVICE_PATTERN = re.compile(r"[a-z]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
-_ADDRESS_PATTERN = re.compile(r"([a-z0-9.-]{1,253}|\[[0-9a-f:.]+\]):([0-9]{1,5})", re.ASCII)
+_ADDRESS_PATTERN = re.compile(r"([a-z0-9.-]{1,253}|\[[0-9a-f:.]+\]):(?P<port>[0-9]{1,5})", re.ASCII)
 _KUBERNETES_VERSION_PATTERN = re.compile(r"v?(1)\.([0-9]{1,3})(\..*)?", re.ASCII)
 _YAML_KEYWORDS = frozenset(["y", "n", "yes", "no", "on", "off", "true", "false", "null"])
 _OMIT_REPLICAS_NOTE = (
@@ -101,10 +101,12 @@ class ManifestOptions:
     @property
     def server(self) -> ObjectRef:
         """The Service named by the scaler address, or `DEFAULT_SERVER` if the address is an IP address."""
-        name, _, domain = self.scaler_address.rpartition(":")[0].partition(".")
+        host, _, _ = self.scaler_address.rpartition(":")
+        name, _, domain = host.partition(".")
         if not _SERVICE_PATTERN.fullmatch(name):
             return DEFAULT_SERVER
-        namespace = domain.partition(".")[0] or self.namespace
+        namespace_in_host, _, _ = domain.partition(".")
+        namespace = namespace_in_host or self.namespace
         if not namespace:
             raise ManifestOptionError("--address", f"add the namespace of {name}, as in {name}.meshq:{GRPC_PORT}")
         return ObjectRef(name, namespace)
@@ -143,7 +145,7 @@ def _validate(options: ManifestOptions, kind: str) -> None:
                 option, f"{name[:80]!r} is not a Kubernetes name: use up to 63 letters a-z, digits and hyphens"
             )
     address = _ADDRESS_PATTERN.fullmatch(options.scaler_address)
-    if address is None or not 0 < int(address[2]) < 65536:
+    if address is None or not 0 < int(address["port"]) < 65536:
         raise ManifestOptionError(
             "--address", f"{options.scaler_address[:80]!r} is not a host and port such as meshq-signals.meshq:3591"
         )

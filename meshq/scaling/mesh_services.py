@@ -80,12 +80,12 @@ class MeshServiceScaling:
                 await asyncio.sleep(MIN_INTERVAL_SECONDS)
 
     async def _reconcile(self) -> None:
-        scaled = [key for key, item in self._mesh_services.objects.items() if _asks_for_scaling(item)]
-        errors = await self._refresh_workloads({namespace for namespace, _ in scaled})
+        scaled_services = [key for key, item in self._mesh_services.objects.items() if _asks_for_scaling(item)]
+        errors = await self._refresh_workloads({namespace for namespace, _ in scaled_services})
         targets = []
         statuses = {}
-        for namespace, service in scaled:
-            service_targets, service_outcomes = self._select(namespace, service)
+        for namespace, service in scaled_services:
+            service_targets, service_outcomes = self._choose_targets(namespace, service)
             targets += service_targets
             outcomes = [errors[namespace]] if namespace in errors else service_outcomes
             statuses[namespace, service] = _build_status(outcomes, service_targets)
@@ -109,7 +109,7 @@ class MeshServiceScaling:
                 errors[namespace] = Outcome(ScalingState.FAILED, message)
         return errors
 
-    def _select(self, namespace: str, service: str) -> tuple[list[ScaleTarget], list[Outcome]]:
+    def _choose_targets(self, namespace: str, service: str) -> tuple[list[ScaleTarget], list[Outcome]]:
         """Return those of a service's workloads that can be scaled, and the outcomes to report.
 
         meshq computes one replica count per major version (topic). Two workloads can share that count only if the route
@@ -129,6 +129,7 @@ class MeshServiceScaling:
         targets = []
         outcomes = []
         split = snapshot.get_policy(service_id).split
+        # A side is an index into `order_by_weight(split)`. Without a split, all workloads are on the same side.
         sides = {target: get_side(split, instance) for target, instance in workloads.items()}
         for target, side in sides.items():
             same_topic = [other for other in workloads if other.topic == target.topic]
@@ -154,16 +155,16 @@ class MeshServiceScaling:
         """Return the namespace's workloads whose pods get a sidecar, by service name. Raises KubernetesApiError."""
         path = f"/api/v1/namespaces/{namespace}"
         injects_all = _has_inject_label(await self._cluster.send("GET", path))
-        select = limit_total(MAX_WORKLOAD_BYTES)
-        services, _ = await self._cluster.list_objects(f"{path}/services", select)
+        enforce_size_limit = limit_total(MAX_WORKLOAD_BYTES)
+        kubernetes_services, _ = await self._cluster.list_objects(f"{path}/services", enforce_size_limit)
         resources: dict[Workload, KubeObject] = {}
         for kind in SCALABLE_KINDS:
-            listed, _ = await self._cluster.list_objects(get_workloads_path(kind, namespace), select)
+            listed, _ = await self._cluster.list_objects(get_workloads_path(kind, namespace), enforce_size_limit)
             resources |= {Workload(kind, resource["metadata"]["name"]): resource for resource in listed}
-        found = defaultdict[str, dict[ScaleTarget, Instance]](dict)
+        workloads_by_service = defaultdict[str, dict[ScaleTarget, Instance]](dict)
         for workload, template in _get_templates(resources).items():
             is_meshed = injects_all or is_injected(template) or _has_inject_label(template)
-            identity = identify_service(workload, template, services) if is_meshed else None
+            identity = identify_service(workload, template, kubernetes_services) if is_meshed else None
             if identity:
                 service, version = identity
                 labels = template.get("metadata", {}).get("labels") or {}
@@ -172,15 +173,17 @@ class MeshServiceScaling:
                 instance = Instance(
                     service, id="", version=version, majors=(), state=InstanceState.STARTING, metadata=labels
                 )
-                found[service][ScaleTarget(namespace, workload.name, topic, workload.kind)] = instance
+                workloads_by_service[service][ScaleTarget(namespace, workload.name, topic, workload.kind)] = instance
             await asyncio.sleep(0)  # a large namespace must not delay the servers
-        for service, instances in found.items():
-            target, *others = instances
+        for service, instance_by_target in workloads_by_service.items():
+            target, *others = instance_by_target
             # During a rollout to the next major version, most of the load may still be on the previous one.
             # A service's only workload then follows the decision for the whole service, which covers both versions.
             if not others and _is_rolling_out(resources[Workload(target.kind, target.name)]):
-                found[service] = {target._replace(topic=qualify(service, namespace)): instances[target]}
-        return dict(found)
+                workloads_by_service[service] = {
+                    target._replace(topic=qualify(service, namespace)): instance_by_target[target]
+                }
+        return dict(workloads_by_service)
 
     async def _set_status(self, namespace: str, service: str, status: Mapping[str, Any] | None) -> None:
         path = f"{_API_PATH}/namespaces/{namespace}/meshservices/{service}/status"
@@ -202,6 +205,7 @@ async def list_scaled_workloads(cluster: ObjectSource) -> list[ScaleTarget]:
 def _get_scaled_workloads(mesh_service: KubeObject) -> list[ScaleTarget]:
     namespace = mesh_service["metadata"]["namespace"]
     workloads = mesh_service.get("status", {}).get("scaling", {}).get("workloads", ())
+    # The status does not record the topics.
     return [ScaleTarget(namespace, workload["name"], topic="", kind=workload["kind"]) for workload in workloads]
 
 

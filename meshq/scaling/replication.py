@@ -21,8 +21,8 @@ logger = logging.getLogger(__name__)
 MAX_INHERITED_AGE_SECONDS = 600.0
 """A new replica ignores broadcast decisions that are older than this."""
 
-DesiredReplicas = Mapping[str, Annotated[int, msgspec.Meta(ge=0)]]
-"""Desired replicas by topic."""
+DesiredPodCounts = Mapping[str, Annotated[int, msgspec.Meta(ge=0)]]
+"""The desired number of pods by topic, which is one major version of a service."""
 
 
 class DecisionBroadcast(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,7 +32,7 @@ class DecisionBroadcast(msgspec.Struct, frozen=True, kw_only=True):
     """Mesh time at which the sender began sampling."""
     sender: str
     at_ms: int
-    desired_by_topic: DesiredReplicas
+    desired_by_topic: DesiredPodCounts
 
     @property
     def seniority_rank(self) -> tuple[int, str]:
@@ -61,8 +61,8 @@ class DecisionReplicator:
         """The last broadcast from another replica."""
         self._last_broadcast_at = 0.0
         """Local monotonic time at which `_last_broadcast` was published."""
-        self._stream_position = ""
-        """The position from which to read the next broadcasts; "" before the first read."""
+        self._stream_position: str | None = None
+        """The position from which to read the next broadcasts; None before the first read."""
 
     def on_sample(self) -> None:
         """Record that a sample is being taken.
@@ -82,14 +82,14 @@ class DecisionReplicator:
         if broadcast is None or self._sampling_since_ms is None:
             return None
         if self._sampling_since_ms == self._last_sample_ms:  # this is the first sample
-            is_recent = self._clock.mesh_ms() - broadcast.at_ms <= MAX_INHERITED_AGE_SECONDS * 1000
-            return broadcast if is_recent else None
-        is_fresh = self._clock.monotonic() - self._last_broadcast_at <= STALE_AFTER_SECONDS
-        is_senior = broadcast.seniority_rank <= (self._sampling_since_ms, self._name)
-        return broadcast if is_fresh and is_senior else None
+            can_inherit = self._clock.mesh_ms() - broadcast.at_ms <= MAX_INHERITED_AGE_SECONDS * 1000
+            return broadcast if can_inherit else None
+        is_sender_alive = self._clock.monotonic() - self._last_broadcast_at <= STALE_AFTER_SECONDS
+        is_sender_older = broadcast.seniority_rank <= (self._sampling_since_ms, self._name)
+        return broadcast if is_sender_alive and is_sender_older else None
 
-    async def publish(self, desired_by_topic: DesiredReplicas) -> None:
-        """Broadcast the desired replica counts, unless this autoscaler replica is using another replica's decisions."""
+    async def publish(self, desired_by_topic: DesiredPodCounts) -> None:
+        """Broadcast the decisions, unless this replica is using another replica's decisions."""
         if not self._should_publish or self._sampling_since_ms is None or self.followed_broadcast is not None:
             return
         broadcast = DecisionBroadcast(

@@ -1,8 +1,9 @@
 """Builds one sample per topic from queue statistics, the registry snapshot and load reports, without I/O.
 
-A topic is one major version of a service, and a `Sample` is the scaling algorithm's input for it. The broker provides
-the queue depths and the dequeue counts. Load reports, which each sidecar writes to the registry, provide the service
-times and these corrections to the broker's counts:
+A workload is one major version of a service, and its topic is its name. A `Sample` is the scaling algorithm's input.
+
+The broker provides the queue depths and the dequeue counts. Load reports, which each sidecar writes to the registry,
+provide the service times and these corrections to the broker's counts:
 
 - Fast-path calls go straight to an instance, so no queue counts them.
 - Expired calls leave a queue without being acknowledged.
@@ -40,7 +41,7 @@ class Observation(NamedTuple):
     reports: Sequence[InstanceReport] | None
 
 
-class _LimitedReading(NamedTuple):
+class _ThrottlingReading(NamedTuple):
     """One sample's counts for a service that has job limits."""
 
     depth: int
@@ -56,29 +57,36 @@ class _ReportTime(NamedTuple):
 
 
 @dataclass(slots=True)
-class _WorkloadTotals:
-    """The running totals of one topic's counters, summed over all instances that report on that topic."""
+class _ReportedTotals:
+    """The running totals of the counters in one workload's load reports, summed over all instances."""
 
     busy_seconds: CounterSum = field(default_factory=CounterSum)
     busy_squares: CounterSum = field(default_factory=CounterSum)
     stream_seconds: CounterSum = field(default_factory=CounterSum)
-    handled_counter: CounterSum = field(default_factory=CounterSum)
-    failed_counter: CounterSum = field(default_factory=CounterSum)
-    expired_counter: CounterSum = field(default_factory=CounterSum)
-    fast_path_counter: CounterSum = field(default_factory=CounterSum)
+    handled: CounterSum = field(default_factory=CounterSum)
+    failed: CounterSum = field(default_factory=CounterSum)
+    expired: CounterSum = field(default_factory=CounterSum)
+    fast_path: CounterSum = field(default_factory=CounterSum)
+    requeued: CounterSum = field(default_factory=CounterSum)
+    throttled: CounterSum = field(default_factory=CounterSum)
+
+
+@dataclass(slots=True)
+class _WorkloadState:
+    """The data of one workload that is carried from one sample to the next."""
+
+    reported: _ReportedTotals = field(default_factory=_ReportedTotals)
     uncounted_in_flight: int = 0
     """The calls that apps are processing now, and that the broker does not count as in flight."""
-    requeued_counter: CounterSum = field(default_factory=CounterSum)
     dequeue_counter: DequeueCounter = field(default_factory=DequeueCounter)
     distribution: QueueDistribution = field(default_factory=QueueDistribution)
     external_queues: frozenset[str] = frozenset()
-    """The non-meshq queues that the topic's instances last reported consuming."""
+    """The non-meshq queues that the instances last reported consuming."""
     counted_queues: list[str] = field(default_factory=list)
     """The subset of `external_queues` that have broker statistics and are therefore included in the counts."""
     queues_changed: bool = False
     """Whether `counted_queues` has changed since the last sample in which all message counts were known."""
-    throttled_counter: CounterSum = field(default_factory=CounterSum)
-    limited_readings: deque[_LimitedReading] = field(default_factory=lambda: deque(maxlen=REPORT_LAG_SAMPLES))
+    throttling_readings: deque[_ThrottlingReading] = field(default_factory=lambda: deque(maxlen=REPORT_LAG_SAMPLES))
     """The latest readings. Empty unless the service has job limits."""
 
 
@@ -89,7 +97,7 @@ class SampleBuilder:
     """
 
     def __init__(self) -> None:
-        self._totals: dict[str, _WorkloadTotals] = defaultdict(_WorkloadTotals)
+        self._state_by_topic: dict[str, _WorkloadState] = defaultdict(_WorkloadState)
         self.subscriptions = SubscriptionBacklogs()
         self._snapshot = EMPTY_SNAPSHOT
         self._report_times: dict[tuple[str, str], _ReportTime] = {}
@@ -116,8 +124,8 @@ class SampleBuilder:
             )
             for workload in workloads
         }
-        for removed_topic in self._totals.keys() - samples.keys():
-            del self._totals[removed_topic]
+        for removed_topic in self._state_by_topic.keys() - samples.keys():
+            del self._state_by_topic[removed_topic]
         return samples
 
     def _assign_external_queues(
@@ -130,12 +138,12 @@ class SampleBuilder:
         owners: dict[tuple[str, str], str] = {}
         # Later workloads overwrite earlier ones, so the preferred owner is sorted last.
         for workload in sorted(workloads, key=lambda item: (item.is_primary, bool(item.instances), item.major)):
-            totals = self._totals[workload.name]
+            state = self._state_by_topic[workload.name]
             if instance_reports := _get_instance_reports(workload, mesh_stats.reports or {}):
-                totals.external_queues = frozenset(
+                state.external_queues = frozenset(
                     name for report in instance_reports.values() for name in report.external_queues
                 )
-            owners |= {(workload.service, name): workload.name for name in totals.external_queues}
+            owners |= {(workload.service, name): workload.name for name in state.external_queues}
         queues_by_topic: dict[str, list[str]] = defaultdict(list)
         for (_, queue), owner in sorted(owners.items()):
             queues_by_topic[owner].append(queue)
@@ -164,13 +172,15 @@ class SampleBuilder:
         external_queues: Sequence[str],
     ) -> Sample:
         """Start with a sample in which nothing is known, and add the data of each source that responded."""
-        totals = self._totals[workload.name]
+        state = self._state_by_topic[workload.name]
+        # A heartbeat's `capacity` stands in for `slots` (concurrent messages per instance) until load reports give it.
+        heartbeat_slots = [instance.load.capacity for instance in workload.instances]
         sample = Sample(
             at=observation.at,
-            slots=_mean_of_known([instance.load.capacity for instance in workload.instances]),
+            slots=_mean_of_known(heartbeat_slots),
             startup_seconds=startup_seconds,
             other_work=describe_other_work(workload, mesh_stats, external_queues),
-            queues_changed=totals.queues_changed,
+            queues_changed=state.queues_changed,
             starting={instance.state for instance in workload.instances} == {InstanceState.STARTING},
         )
         if observation.snapshot is not None:
@@ -182,16 +192,16 @@ class SampleBuilder:
         if mesh_stats.has_queue_stats:
             sample = self._add_queue_counts(sample, workload, external_queues, mesh_stats)
         if self._snapshot.get_policy(workload.service).limits:
-            return _exclude_throttled_jobs(sample, totals)
-        if totals.limited_readings:  # the limits were just removed, so the counts are no longer comparable
-            totals.limited_readings.clear()
+            return _exclude_throttled_jobs(sample, state)
+        if state.throttling_readings:  # the limits were just removed, so the counts are no longer comparable
+            state.throttling_readings.clear()
             return replace(sample, queues_changed=True)
         return sample
 
     def _add_load_reports(
         self, sample: Sample, workload: Workload, instance_reports: Mapping[str, LoadReport], mesh_stats: MeshStats
     ) -> Sample:
-        totals = self._totals[workload.name]
+        state = self._state_by_topic[workload.name]
         inbound_stats = {
             f"{instance_id} {name}": report.inbound_stats.get(name, InboundStats())
             for instance_id, report in instance_reports.items()
@@ -204,14 +214,14 @@ class SampleBuilder:
             sample,
             reported_at=self._get_oldest_report_time(workload, instance_reports, sample.at),
             slots=_mean_of_known([report.slots for report in reports]) or sample.slots,
-            busy_seconds=totals.busy_seconds.total,
-            busy_squares=totals.busy_squares.total,
-            handled=totals.handled_counter.total,
-            failed=totals.failed_counter.total,
-            spooled=sum(mesh_stats.spooled_count_by_topic[name] for name in workload.served_topics),
+            busy_seconds=state.reported.busy_seconds.total,
+            busy_squares=state.reported.busy_squares.total,
+            handled=state.reported.handled.total,
+            failed=state.reported.failed.total,
+            spooled=sum(mesh_stats.report_index.spooled_count_by_topic[name] for name in workload.served_topics),
             open_streams=sum(stats.open_streams for stats in inbound_stats.values()),
             unacked_streams=sum(stats.unacked_streams for stats in inbound_stats.values()),
-            stream_seconds=totals.stream_seconds.total,
+            stream_seconds=state.reported.stream_seconds.total,
             max_open=_mean_of_known([report.max_open for report in reports]),
             admission_reasons=frozenset(limit.reason for limit in admission_limits if limit),
         )
@@ -220,12 +230,12 @@ class SampleBuilder:
         self, sample: Sample, workload: Workload, external_queues: Sequence[str], mesh_stats: MeshStats
     ) -> Sample:
         """Add the broker's counts. The load reports must be added first, because they correct these counts."""
-        totals = self._totals[workload.name]
-        has_all_stats = self._update_counted_queues(totals, external_queues, mesh_stats)
-        counts = count_shared_messages(workload, mesh_stats, totals.counted_queues)
-        dequeued_count = self._count_dequeued(totals, counts, sample) if has_all_stats else None
+        state = self._state_by_topic[workload.name]
+        has_all_stats = self._update_counted_queues(state, external_queues, mesh_stats)
+        counts = count_shared_messages(workload, mesh_stats, state.counted_queues)
+        dequeued_count = self._count_dequeued(state, counts, sample) if has_all_stats else None
         depth = (counts.waiting or 0) + (counts.in_flight or 0)
-        serial_queues, parallel_share = totals.distribution.update(
+        single_consumer_queues, parallel_share = state.distribution.update(
             depth, counts.dequeued, counts.single_consumer_depths
         )
         oldest_call_seconds = None
@@ -233,16 +243,16 @@ class SampleBuilder:
             callers = _get_caller_stats(workload, mesh_stats).values()
             oldest_call_seconds = max((caller.oldest_pending_seconds for caller in callers), default=None)
         # The algorithm skips samples with unknown counts, so the flag stays set until a complete sample carries it.
-        queues_changed = totals.queues_changed
+        queues_changed = state.queues_changed
         if None not in (dequeued_count, counts.waiting, counts.in_flight):
-            totals.queues_changed = False
+            state.queues_changed = False
         return replace(
             sample,
             counted_at=sample.at,
             waiting=counts.waiting,
             in_flight=counts.in_flight,
             dequeued=dequeued_count,
-            serial_queues=serial_queues,
+            single_consumer_queues=single_consumer_queues,
             parallel_share=parallel_share,
             age_is_upper_bound=counts.waiting_calls > 0,
             oldest_call_seconds=oldest_call_seconds,
@@ -250,61 +260,66 @@ class SampleBuilder:
         )
 
     def _update_counted_queues(
-        self, totals: _WorkloadTotals, external_queues: Sequence[str], mesh_stats: MeshStats
+        self, state: _WorkloadState, external_queues: Sequence[str], mesh_stats: MeshStats
     ) -> bool:
         """Select the external queues to count, and return whether the broker has statistics for all of them.
 
         A queue without statistics (its node may be down) is omitted, so that other work can still add replicas. The
         sample's `dequeued` is then unknown, which prevents scaling down.
         """
-        queues = [mesh_stats.other_queues[name] for name in external_queues if name in mesh_stats.other_queues]
+        queues = [
+            mesh_stats.queues.others_by_name[name]
+            for name in external_queues
+            if name in mesh_stats.queues.others_by_name
+        ]
         queues_with_stats = [queue.queue for queue in queues if None not in (queue.ready, queue.in_flight)]
-        if queues_with_stats != totals.counted_queues:
+        if queues_with_stats != state.counted_queues:
             # Restart the count: the past deliveries of these queues are not this service's work.
-            totals.counted_queues = queues_with_stats
-            totals.dequeue_counter = DequeueCounter()
-            totals.queues_changed = True
+            state.counted_queues = queues_with_stats
+            state.dequeue_counter = DequeueCounter()
+            state.queues_changed = True
         return len(queues_with_stats) == len(queues)
 
     def _update_totals(
         self, workload: Workload, inbound_stats: Mapping[str, InboundStats], mesh_stats: MeshStats
     ) -> None:
-        totals = self._totals[workload.name]
-        totals.busy_seconds.add({key: stats.busy_seconds for key, stats in inbound_stats.items()})
-        totals.busy_squares.add({key: stats.busy_squares for key, stats in inbound_stats.items()})
-        totals.stream_seconds.add({key: stats.stream_seconds for key, stats in inbound_stats.items()})
-        totals.handled_counter.add({key: float(stats.handled) for key, stats in inbound_stats.items()})
-        totals.failed_counter.add({key: float(stats.failed) for key, stats in inbound_stats.items()})
-        totals.throttled_counter.add({key: float(stats.throttled) for key, stats in inbound_stats.items()})
+        state = self._state_by_topic[workload.name]
+        state.reported.busy_seconds.add({key: stats.busy_seconds for key, stats in inbound_stats.items()})
+        state.reported.busy_squares.add({key: stats.busy_squares for key, stats in inbound_stats.items()})
+        state.reported.stream_seconds.add({key: stats.stream_seconds for key, stats in inbound_stats.items()})
+        state.reported.handled.add({key: float(stats.handled) for key, stats in inbound_stats.items()})
+        state.reported.failed.add({key: float(stats.failed) for key, stats in inbound_stats.items()})
+        state.reported.throttled.add({key: float(stats.throttled) for key, stats in inbound_stats.items()})
 
         callers = _get_caller_stats(workload, mesh_stats)
-        totals.expired_counter.add({key: float(stats.expired) for key, stats in callers.items()})
+        state.reported.expired.add({key: float(stats.expired) for key, stats in callers.items()})
 
         # These totals correct the broker's counts, so they include draining instances, as the broker does.
         all_stats = {
             key: stats
             for name in workload.served_topics
-            for key, stats in mesh_stats.inbound_stats_by_topic[name].items()
+            for key, stats in mesh_stats.report_index.inbound_stats_by_topic[name].items()
         }
-        totals.requeued_counter.add({key: float(stats.requeued) for key, stats in all_stats.items()})
-        totals.fast_path_counter.add({key: float(stats.fast_path_calls) for key, stats in all_stats.items()})
-        totals.uncounted_in_flight = sum(stats.uncounted_in_flight for stats in all_stats.values())
+        state.reported.requeued.add({key: float(stats.requeued) for key, stats in all_stats.items()})
+        state.reported.fast_path.add({key: float(stats.fast_path_calls) for key, stats in all_stats.items()})
+        state.uncounted_in_flight = sum(stats.uncounted_in_flight for stats in all_stats.values())
 
-    def _count_dequeued(self, totals: _WorkloadTotals, counts: SharedQueueCounts, sample: Sample) -> float | None:
+    def _count_dequeued(self, state: _WorkloadState, counts: SharedQueueCounts, sample: Sample) -> float | None:
         """Return the cumulative number of dequeued messages: those acknowledged, minus requeued, plus expired calls.
 
         Expired and fast-path calls are added because they are never acknowledged, and a call counts only once it has
         finished. Returns None until their count is known, because adding them later would look like a burst of traffic.
         """
-        fast_path_count = totals.fast_path_counter.total - totals.uncounted_in_flight
-        handled_from_queues = None if sample.handled is None else sample.handled - fast_path_count
-        dequeued_count = totals.dequeue_counter.update(sample.at, counts.dequeued, handled_from_queues)
-        if dequeued_count is None or not totals.expired_counter.has_readings:
+        # The counters already include the calls in `uncounted_in_flight`, although those have not finished.
+        finished_call_correction = state.reported.fast_path.total - state.uncounted_in_flight
+        handled_from_queues = None if sample.handled is None else sample.handled - finished_call_correction
+        dequeued_count = state.dequeue_counter.update(sample.at, counts.dequeued, handled_from_queues)
+        if dequeued_count is None or not state.reported.expired.has_readings:
             return None
         are_reports_stale = sample.reported_at is None or sample.at - sample.reported_at > STALE_AFTER_SECONDS
-        if are_reports_stale and totals.fast_path_counter.total:
+        if are_reports_stale and state.reported.fast_path.total:
             return None
-        return dequeued_count + fast_path_count + totals.expired_counter.total - totals.requeued_counter.total
+        return dequeued_count + finished_call_correction + state.reported.expired.total - state.reported.requeued.total
 
     def _get_oldest_report_time(
         self, workload: Workload, instance_reports: Mapping[str, LoadReport], at: float
@@ -320,32 +335,36 @@ class SampleBuilder:
         )
 
 
-def _exclude_throttled_jobs(sample: Sample, totals: _WorkloadTotals) -> Sample:
+def _exclude_throttled_jobs(sample: Sample, state: _WorkloadState) -> Sample:
     """Count only the work that the service's limits would let more replicas do.
 
     Throttled jobs wait in the delay queues, but each passes through the service's queue first. Only the instances know
     how many of the queued jobs they defer, so a backlog counts once their reports have had time to show that.
+
+    For example, the last depths were 100, 80 and 120, while 10 jobs were handled and 30 throttled. A backlog of 80 has
+    lasted, and a quarter of it is runnable, so 20 jobs count.
     """
     if sample.waiting is None or sample.in_flight is None:
         return sample
-    readings = totals.limited_readings
-    is_first = not totals.limited_readings
+    readings = state.throttling_readings
+    were_limits_just_set = not state.throttling_readings
     depth = sample.waiting + sample.in_flight_without_streams
-    readings.append(_LimitedReading(depth, totals.throttled_counter.total, totals.handled_counter.total))
+    readings.append(_ThrottlingReading(depth, state.reported.throttled.total, state.reported.handled.total))
     throttled = readings[-1].throttled_total - readings[0].throttled_total
     handled = readings[-1].handled_total - readings[0].handled_total
     runnable_share = handled / (handled + throttled) if throttled else 1
     lasting_depth = min(reading.depth for reading in readings) if len(readings) == REPORT_LAG_SAMPLES else 0
-    count = ceil(lasting_depth * runnable_share)
+    runnable_count = ceil(lasting_depth * runnable_share)
     if depth:
-        count = max(1, count)  # even deferring a job takes an instance
-    in_flight = min(count, sample.in_flight_without_streams)
+        runnable_count = max(1, runnable_count)  # even deferring a job takes an instance
+    in_flight = min(runnable_count, sample.in_flight_without_streams)
+    in_flight_streams = sample.in_flight - sample.in_flight_without_streams
     return replace(
         sample,
-        waiting=count - in_flight,
-        in_flight=in_flight + sample.in_flight - sample.in_flight_without_streams,
-        dequeued=None if sample.handled is None else sample.handled + totals.expired_counter.total,
-        queues_changed=sample.queues_changed or is_first,
+        waiting=runnable_count - in_flight,
+        in_flight=in_flight + in_flight_streams,
+        dequeued=None if sample.handled is None else sample.handled + state.reported.expired.total,
+        queues_changed=sample.queues_changed or were_limits_just_set,
     )
 
 
@@ -356,7 +375,9 @@ def _get_instance_reports(workload: Workload, reports: Mapping[tuple[str, str], 
 
 def _get_caller_stats(workload: Workload, mesh_stats: MeshStats) -> dict[str, OutboundStats]:
     return {
-        key: stats for name in workload.served_topics for key, stats in mesh_stats.call_stats_by_topic[name].items()
+        key: stats
+        for name in workload.served_topics
+        for key, stats in mesh_stats.report_index.call_stats_by_topic[name].items()
     }
 
 

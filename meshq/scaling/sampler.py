@@ -1,13 +1,13 @@
 """The autoscaler's evaluation loop: samples the broker and the registry, and computes each topic's replica count.
 
 A topic is one major version of a service. Its latest decision is served as a scaling signal. `Sampler.run` has three
-loops: the periodic evaluation, one that receives activations, and one that receives other replicas' decisions.
+loops: the periodic evaluation, one that receives activations, and one that receives its peers' decisions.
 
 If a server does not respond, its statistics are unknown, never 0. An activation (a message to a topic that has no
 replicas) takes effect without waiting for the next sample.
 
-Each replica of the server samples independently, and replication.py keeps their decisions consistent. Only the leader
-scales Deployments.
+Several `meshq signals` processes (peers) can run. Each samples independently, and replication.py keeps their decisions
+consistent. Only the leader scales Deployments.
 """
 
 import asyncio
@@ -57,14 +57,14 @@ class Sampler:
     clock: Clock
     interval: float = SAMPLE_INTERVAL_SECONDS
     """Time between evaluations, in seconds."""
-    fallback_policy: Callable[[Workload], ScalingPolicy | None] = lambda topic: None
+    fallback_policy: Callable[[Workload], ScalingPolicy | None] = lambda workload: None
     """Returns the scaling policy for a workload whose route policy has no `scale` section, or None for the default."""
     election: LeaderElection | None = None
-    """The leader election; None if there is only one replica."""
+    """The leader election; None if there are no peers."""
     get_stats_error: Callable[[], str] = lambda: ""
     """Returns why the broker's statistics are incomplete, or an empty string if they appear complete."""
     publishes_decisions: bool = True
-    """Whether this autoscaler replica broadcasts its decisions, so that other replicas can adopt them."""
+    """Whether this process broadcasts its decisions, so that its peers can adopt them."""
     initially_zero: Collection[str] = ()
     """Topics whose decisions start from zero replicas, however many instances are running."""
 
@@ -105,7 +105,7 @@ class Sampler:
         return "; ".join(distinct_errors)
 
     @property
-    def registry_available_for(self) -> float | None:
+    def registry_available_seconds(self) -> float | None:
         since = self._registry_available_since
         return None if since is None else self.clock.monotonic() - since
 
@@ -119,6 +119,7 @@ class Sampler:
 
     @property
     def snapshot(self) -> Snapshot:
+        """The last snapshot of the registry, with any lost data filled in. It is kept while the registry is down."""
         return self._recovery.snapshot
 
     def on_change(self, callback: Callable[[str], None]) -> Callable[[], None]:
@@ -141,7 +142,7 @@ class Sampler:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._evaluation_loop())
             group.create_task(self._follow_activations())
-            group.create_task(self._follow_decisions())
+            group.create_task(self._follow_peer_decisions())
 
     async def _evaluation_loop(self) -> None:
         next_evaluation_at = self.clock.monotonic()
@@ -158,7 +159,7 @@ class Sampler:
             self._query("queues", self.list_queues),
             self._query("registry", self.registry.snapshot),
             self._query("reports", self.registry.get_reports),
-            self._poll_broadcasts(),
+            self._poll_peer_decisions(),
         )
         if snapshot is None:
             self._registry_available_since = None
@@ -168,7 +169,7 @@ class Sampler:
                 self._registry_available_since = self.clock.monotonic()
         self._compute_decisions(queues, snapshot, reports)
         if (broadcast := self._replicator.followed_broadcast) is not None:
-            # Adopt them before any await, so that no client sees this replica's own decisions.
+            # Adopt them before any await, so that no client sees this process's own decisions.
             self._decision_table.adopt(broadcast.desired_by_topic)
         else:
             await run_with_timeout(
@@ -186,6 +187,7 @@ class Sampler:
     def _compute_decisions(
         self, queues: Sequence[QueueStats] | None, snapshot: Snapshot | None, reports: Sequence[InstanceReport] | None
     ) -> None:
+        """Update the decision table. An argument is None if its query failed."""
         workloads = list_workloads(self.snapshot)
         recovered_snapshot = None if snapshot is None else self.snapshot
         observation = Observation(self.clock.monotonic(), queues, recovered_snapshot, reports)
@@ -205,7 +207,7 @@ class Sampler:
             if service.current is None:
                 continue
             desired_replicas = self._decision_table.get_desired_replicas(names.topic_name(name, service.current.major))
-            record = self._scale_to_zero_tracker.get_record_update(service, desired_replicas, now)
+            record = self._scale_to_zero_tracker.observe(service, desired_replicas, now)
             if record is not None:
                 with suppress(RegistryUnavailableError):  # retried in the next evaluation
                     await self.registry.put_current_version(name, record)
@@ -224,11 +226,11 @@ class Sampler:
         self._errors.pop(source, None)
         return result
 
-    async def _poll_broadcasts(self) -> None:
+    async def _poll_peer_decisions(self) -> None:
         with suppress(RegistryUnavailableError):
             await run_with_timeout(self._replicator.receive(timeout=0), QUERY_TIMEOUT_SECONDS)
 
-    async def _follow_decisions(self) -> None:
+    async def _follow_peer_decisions(self) -> None:
         while True:
             try:
                 received = await self._replicator.receive(LONG_POLL_TIMEOUT_SECONDS)

@@ -20,12 +20,10 @@ class ScaleToZeroTracker:
     """
 
     def __init__(self) -> None:
-        self._activated_at: dict[str, float] = {}
+        self._waiting_since_by_service: dict[str, float] = {}
         """For each service, the monotonic time since which its current major version has waited for a replica."""
 
-    def get_record_update(
-        self, service: ServiceRecord, desired_replicas: int | None, now: float
-    ) -> CurrentVersionRecord | None:
+    def observe(self, service: ServiceRecord, desired_replicas: int | None, now: float) -> CurrentVersionRecord | None:
         """Return the updated record to write to the registry, or None if the stored one is correct.
 
         Call this in every evaluation, because it also starts and resets the activation timeout.
@@ -40,15 +38,17 @@ class ScaleToZeroTracker:
             return None
         has_instances = bool(service.get_instances(current_version.major))
         if has_instances or not desired_replicas:
-            self._activated_at.pop(service.name, None)
-        if not desired_replicas:  # mark it before the last replica stops, if another major version could become current
-            scaled_to_zero = current_version.scaled_to_zero or not has_instances or len(service.majors) > 1
+            self._waiting_since_by_service.pop(service.name, None)
+        if not desired_replicas:
+            has_other_majors = len(service.majors) > 1
+            # With other major versions, set the flag before the last replica stops, so that none can become current.
+            scaled_to_zero = current_version.scaled_to_zero or not has_instances or has_other_majors
         elif has_instances:
             scaled_to_zero = False
         else:  # a replica is desired, but has not registered yet
-            elapsed = now - self._activated_at.setdefault(service.name, now)
-            has_ready_instances = any(instance.state is InstanceState.READY for instance in service.instances)
-            should_fail_over = has_ready_instances and elapsed >= ACTIVATION_TIMEOUT_SECONDS
+            elapsed = now - self._waiting_since_by_service.setdefault(service.name, now)
+            is_other_version_ready = any(instance.state is InstanceState.READY for instance in service.instances)
+            should_fail_over = is_other_version_ready and elapsed >= ACTIVATION_TIMEOUT_SECONDS
             scaled_to_zero = current_version.scaled_to_zero and not should_fail_over
         if scaled_to_zero == current_version.scaled_to_zero:
             return None

@@ -65,7 +65,7 @@ class SignalSource(Protocol):
         """The reason why statistics are unavailable and how to fix it; empty if there is no error."""
 
     @property
-    def registry_available_for(self) -> float | None:
+    def registry_available_seconds(self) -> float | None:
         """How long the registry has been continuously available, in seconds; None if its last query failed."""
 
     @property

@@ -7,19 +7,24 @@ All major versions of a service share a subscription's base queue, but each vers
 queue's counts are therefore divided by the versions' traffic weights. An instance that receives an event from another
 version's share forwards it to that version's own queue, the version queue, and the event must not be counted twice.
 
+For example, v1 and v2 have equal weights, and 100 events leave the base queue between two samples. Each version's share
+is 50. If v2's version queue has grown by 10 in that time, v2 has consumed only 40. The other 10 count when that queue
+shrinks again.
+
 A stopped version is one that did not start although events were waiting for it. Other versions can take over its share.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from meshq.core import names
 from meshq.core.protocol import topology
 from meshq.core.protocol.topology import SubscriptionQueue
 from meshq.core.registry.instances import Snapshot
-from meshq.core.scaling.counters import COUNTER_TTL_SECONDS, CounterSet
+from meshq.core.scaling.counters import COUNTER_TTL_SECONDS, CounterIncrease, CounterSet
 from meshq.core.scaling.model import round_up
-from meshq.core.subscriptions.routing import EventRoutes, StoppedVersions, Weights
+from meshq.core.subscriptions.routing import EventRoutes, StoppedVersions
 from meshq.interfaces import QueueStats
 
 ABANDONED_AFTER_SAMPLES = 2
@@ -29,8 +34,17 @@ A sample counts only if the subscribing version is consuming its other queues at
 because an app may subscribe shortly after it starts.
 """
 
-AttributedStats = tuple[str, QueueStats]
-"""A topic, and the share of a subscription queue's statistics that is attributed to that topic."""
+
+class AttributedStats(NamedTuple):
+    """One topic's share of the statistics of a subscription queue."""
+
+    topic: str
+    stats: QueueStats
+
+
+class _SampledQueue(NamedTuple):
+    parsed_name: SubscriptionQueue
+    stats: QueueStats
 
 
 class SubscriptionBacklogs:
@@ -38,18 +52,14 @@ class SubscriptionBacklogs:
 
     def __init__(self) -> None:
         self._stopped_versions_by_service: dict[str, StoppedVersions] = defaultdict(StoppedVersions)
-        """The stopped major versions of each service."""
         self._samples_without_consumer: Counter[tuple[str, str]] = Counter()
         """The number of consecutive samples in which a queue had no consumer, by (topic, queue).
 
         The count is retained while the topic has no replicas.
         """
-        self._counters: dict[str, CounterSet] = defaultdict(CounterSet)
-        """The dequeue counter of each queue."""
-        self._depths: dict[str, int] = {}
-        """The depth of each queue at its last sample."""
-        self._sampled_at: dict[str, float] = {}
-        """The monotonic time of each queue's last sample."""
+        self._dequeue_counter_by_queue: dict[str, CounterSet] = defaultdict(CounterSet)
+        self._last_depth_by_queue: dict[str, int] = {}
+        self._sampled_at_by_queue: dict[str, float] = {}
         self._consumed_totals: dict[tuple[str, str], float] = {}
         """Cumulative consumed events by (topic, queue).
 
@@ -62,21 +72,20 @@ class SubscriptionBacklogs:
 
         `now` is monotonic time, in seconds.
         """
-        queues_by_service: dict[str, dict[str, tuple[SubscriptionQueue, QueueStats]]] = defaultdict(dict)
+        queues_by_service: dict[str, dict[str, _SampledQueue]] = defaultdict(dict)
+        depth_by_queue: dict[str, int] = {}
         for stats in queues:
-            if (subscription_queue := topology.parse_subscription_queue(stats.queue)) is not None:
-                queues_by_service[subscription_queue.service][stats.queue] = subscription_queue, stats
+            if (parsed_name := topology.parse_subscription_queue(stats.queue)) is not None:
+                queues_by_service[parsed_name.service][stats.queue] = _SampledQueue(parsed_name, stats)
+                depth_by_queue[stats.queue] = (stats.ready or 0) + (stats.in_flight or 0)
+        depth_changes = self._record_depths(depth_by_queue)
+
         attributed_stats: list[AttributedStats] = []
         for service, service_queues in queues_by_service.items():
             if service in snapshot.services:
-                routes = self._update_routes(snapshot, service, [stats for _, stats in service_queues.values()], now)
-                for subscription_queue, stats in service_queues.values():
-                    attributed_stats += self._split_by_major(subscription_queue, stats, routes, service_queues, now)
-        self._depths |= {
-            queue: _depth(stats)
-            for service_queues in queues_by_service.values()
-            for queue, (_, stats) in service_queues.items()
-        }
+                routes = self._update_routes(snapshot, service, [queue.stats for queue in service_queues.values()], now)
+                for queue in service_queues.values():
+                    attributed_stats += self._attribute_queue(queue, routes, depth_changes, now)
         self._forget_deleted_queues({(topic, stats.queue) for topic, stats in attributed_stats}, now)
         return self._drop_abandoned(attributed_stats, _find_consuming_topics(queues))
 
@@ -90,7 +99,7 @@ class SubscriptionBacklogs:
             elif stats.consumers == 0 and topic in consuming_topics:
                 self._samples_without_consumer[topic, stats.queue] += 1
         return [
-            (topic, stats)
+            AttributedStats(topic, stats)
             for topic, stats in attributed_stats
             if self._samples_without_consumer[topic, stats.queue] < ABANDONED_AFTER_SAMPLES
         ]
@@ -107,7 +116,7 @@ class SubscriptionBacklogs:
         service = snapshot.services[subscription_queue.service]
         policy = snapshot.get_policy(service.name)
         stopped_versions = self._stopped_versions_by_service[service.name].majors
-        majors = set(EventRoutes(service, policy, ()).consumers(queue))
+        majors = set(EventRoutes(service, policy, stopped_majors=()).consumers(queue))
         majors.update(EventRoutes(service, policy, stopped_versions).consumers(queue))
         topics = (names.topic_name(service.name, major) for major in sorted(majors))
         return [topic for topic in topics if self._samples_without_consumer[topic, queue] < ABANDONED_AFTER_SAMPLES]
@@ -122,58 +131,72 @@ class SubscriptionBacklogs:
         stopped_versions.update(service, awaited_majors, now)
         return EventRoutes(service, policy, stopped_versions.majors)
 
-    def _split_by_major(
-        self,
-        subscription_queue: SubscriptionQueue,
-        stats: QueueStats,
-        routes: EventRoutes,
-        service_queues: dict[str, tuple[SubscriptionQueue, QueueStats]],
-        now: float,
-    ) -> Iterator[AttributedStats]:
-        """Add the events consumed from one queue to each consuming topic's total, and yield each topic's share."""
-        weights: Weights = routes.consumers(stats.queue)
-        counters = None if stats.dequeued_total is None else {stats.queue: stats.dequeued_total}
-        dequeue_delta = self._counters[stats.queue].update(now, counters)
-        is_total_known = stats.dequeued_total is not None and (dequeue_delta is None or dequeue_delta.is_exact)
-        # Events that leave a version queue are already in the base queue's total if that version consumes both.
-        is_counted_in_base_queue = subscription_queue.major in routes.consumers(subscription_queue.base_name)
+    def _record_depths(self, depth_by_queue: Mapping[str, int]) -> dict[str, int]:
+        """Return the change of each queue's depth since its last sample: negative if it has shrunk, 0 if it is new."""
+        changes = {
+            queue: depth - self._last_depth_by_queue.get(queue, depth) for queue, depth in depth_by_queue.items()
+        }
+        self._last_depth_by_queue.update(depth_by_queue)
+        return changes
+
+    def _record_dequeued(self, stats: QueueStats, now: float) -> CounterIncrease:
+        """Return how many events have left a queue since its last sample."""
+        if stats.dequeued_total is None:  # the broker did not report it
+            return CounterIncrease(amount=0.0, is_exact=False)
+        increase = self._dequeue_counter_by_queue[stats.queue].update(now, {stats.queue: stats.dequeued_total})
+        if increase is None:  # the queue's first sample only sets the baseline
+            return CounterIncrease(amount=0.0, is_exact=True)
+        return increase
+
+    def _attribute_queue(
+        self, queue: _SampledQueue, routes: EventRoutes, depth_changes: Mapping[str, int], now: float
+    ) -> list[AttributedStats]:
+        """Add the events consumed from one queue to each consuming topic's total, and return each topic's share."""
+        parsed_name, stats = queue
+        dequeued = self._record_dequeued(stats, now)
+        if _is_counted_through_base_queue(parsed_name, routes):
+            dequeued = dequeued._replace(amount=0.0)
+
+        weights = routes.consumers(stats.queue)
+        attributed_stats = []
         for major, weight in weights.items():
-            topic = names.topic_name(subscription_queue.service, major)
+            topic = names.topic_name(parsed_name.service, major)
             share = weight / sum(weights.values())
-            consumed_count = 0.0 if dequeue_delta is None or is_counted_in_base_queue else share * dequeue_delta.amount
-            # Events that were forwarded to another queue count as consumed only when they leave that queue.
-            version_queue = topology.version_queue(stats.queue, major)
-            for queue in service_queues.keys() & {version_queue, topology.split_queue(version_queue)}:
-                _, forwarded_stats = service_queues[queue]
-                depth = _depth(forwarded_stats)
-                consumed_count -= depth - self._depths.get(queue, depth)
-            total = self._consumed_totals.get((topic, stats.queue), 0.0) + max(0.0, consumed_count)
-            self._consumed_totals[topic, stats.queue] = total
+            forwarded_backlog_change = _get_forwarded_backlog_change(stats.queue, major, depth_changes)
+            consumed_count = max(0.0, share * dequeued.amount - forwarded_backlog_change)
+            consumed_total = self._consumed_totals.get((topic, stats.queue), 0.0) + consumed_count
+            self._consumed_totals[topic, stats.queue] = consumed_total
             topic_stats = stats._replace(
                 ready=None if stats.ready is None else round_up(share * stats.ready),
                 in_flight=None if stats.in_flight is None else round_up(share * stats.in_flight),
-                dequeued_total=total if is_total_known else None,
+                dequeued_total=consumed_total if dequeued.is_exact else None,
             )
-            yield topic, topic_stats
+            attributed_stats.append(AttributedStats(topic, topic_stats))
+        return attributed_stats
 
-    def _forget_deleted_queues(self, assigned_queues: set[tuple[str, str]], now: float) -> None:
+    def _forget_deleted_queues(self, topic_queue_pairs: set[tuple[str, str]], now: float) -> None:
         """Drop the state of queues that have been absent for `COUNTER_TTL_SECONDS`.
 
         A queue can be missing from a few samples without being deleted, for example while its node restarts.
         """
-        self._sampled_at |= {queue: now for _, queue in assigned_queues}
-        self._sampled_at = {queue: at for queue, at in self._sampled_at.items() if now - at <= COUNTER_TTL_SECONDS}
-        known_queues = self._sampled_at.keys()
-        self._depths = {queue: depth for queue, depth in self._depths.items() if queue in known_queues}
+        sampled_queues = {queue for _, queue in topic_queue_pairs}
+        self._sampled_at_by_queue |= dict.fromkeys(sampled_queues, now)
+        self._sampled_at_by_queue = {
+            queue: at for queue, at in self._sampled_at_by_queue.items() if now - at <= COUNTER_TTL_SECONDS
+        }
+        known_queues = self._sampled_at_by_queue.keys()
+        self._last_depth_by_queue = {
+            queue: depth for queue, depth in self._last_depth_by_queue.items() if queue in known_queues
+        }
         self._consumed_totals = {
             (topic, queue): total for (topic, queue), total in self._consumed_totals.items() if queue in known_queues
         }
-        for topic, queue in self._samples_without_consumer.keys() - assigned_queues:
-            is_assigned_elsewhere = self._sampled_at.get(queue) == now
-            if is_assigned_elsewhere or queue not in known_queues:
+        for topic, queue in self._samples_without_consumer.keys() - topic_queue_pairs:
+            has_moved_to_other_topic = self._sampled_at_by_queue.get(queue) == now
+            if has_moved_to_other_topic or queue not in known_queues:
                 del self._samples_without_consumer[topic, queue]
-        for queue in self._counters.keys() - known_queues:
-            del self._counters[queue]
+        for queue in self._dequeue_counter_by_queue.keys() - known_queues:
+            del self._dequeue_counter_by_queue[queue]
 
 
 def _find_consuming_topics(queues: Sequence[QueueStats]) -> set[str]:
@@ -193,5 +216,13 @@ def _find_consuming_topics(queues: Sequence[QueueStats]) -> set[str]:
     return consuming_topics - full_topics
 
 
-def _depth(stats: QueueStats) -> int:
-    return (stats.ready or 0) + (stats.in_flight or 0)
+def _is_counted_through_base_queue(queue: SubscriptionQueue, routes: EventRoutes) -> bool:
+    """Return whether this is a version queue whose events are part of that version's share of the base queue."""
+    return queue.major is not None and queue.major in routes.consumers(queue.base_name)
+
+
+def _get_forwarded_backlog_change(base_queue: str, major: int, depth_changes: Mapping[str, int]) -> int:
+    """Return the change in the number of events that were forwarded to a version, and that it has not consumed yet."""
+    version_queue = topology.version_queue(base_queue, major)
+    canary_queue = topology.split_queue(version_queue)  # used while traffic is split within the version
+    return depth_changes.get(version_queue, 0) + depth_changes.get(canary_queue, 0)

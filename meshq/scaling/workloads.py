@@ -212,7 +212,7 @@ def _merge_samples(version_samples: Sequence[Sample], counters: Mapping[str, Any
             (sample.startup_seconds for sample in version_samples if sample.startup_seconds is not None), default=None
         ),
         other_work=_merge_other_work([sample.other_work for sample in version_samples]),
-        serial_queues=sum(sample.serial_queues for sample in version_samples),
+        single_consumer_queues=sum(sample.single_consumer_queues for sample in version_samples),
         parallel_share=min(sample.parallel_share for sample in version_samples),
         age_is_upper_bound=any(sample.age_is_upper_bound for sample in version_samples),
         oldest_call_seconds=_combine_if_known(max, (sample.oldest_call_seconds for sample in samples_with_backlog)),

@@ -133,19 +133,23 @@ async def _fetch_pause_status(mesh: ControlledMesh, address: str) -> dict[str, A
     service, selector, major, release = parse_service_or_release(address)
     snapshot = await mesh.registry_cache.fetch()
     pauses = snapshot.pauses.get(service, ())
-    # This record is never stored. It only provides `covers`, which selects the instances of the address.
-    scope = ServicePause(selector=selector, pause=None, updated_ms=0)
+    applicable_pauses = select_pauses(pauses, None if major is None else [major], release)
+    record = snapshot.services.get(service, ServiceRecord(service, majors={}))
     return {
         "address": address,
-        "pauses": views.service_pauses_as_json(
-            service, select_pauses(pauses, None if major is None else [major], release)
-        ),
+        "pauses": views.service_pauses_as_json(service, applicable_pauses),
         "instances": [
             views.instance_as_json(instance, pauses)
-            for instance in snapshot.services.get(service, ServiceRecord(service, majors={})).instances
-            if instance.state is InstanceState.PAUSED and scope.covers(instance.majors, instance.version)
+            for instance in record.instances
+            if instance.state is InstanceState.PAUSED and _matches_pause_selector(instance, selector)
         ],
     }
+
+
+def _matches_pause_selector(instance: Instance, selector: str) -> bool:
+    """Return whether a pause with this selector (the text after the address's `@`) would apply to the instance."""
+    hypothetical_pause = ServicePause(selector=selector, pause=None, updated_ms=0)
+    return hypothetical_pause.covers(instance.majors, instance.version)
 
 
 @change_router.post("/v1/instances/{instance}/pause", response_model=models.Instance, responses=error_responses(404))

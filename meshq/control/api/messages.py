@@ -42,16 +42,16 @@ async def call(request: Request, mesh: Mesh) -> Response:
     # An HTTP/1.0 client could not tell a truncated stream from a complete one.
     raw_request = get_raw_request(request)._replace(accepts_stream=request.scope.get("http_version") == "1.1")
     address, target, prefix = split_path(raw_request.target)
-    response = asyncio.get_running_loop().create_task(mesh.call(raw_request, address, target, prefix))
-    disconnect = asyncio.get_running_loop().create_task(wait_for_disconnect(request.receive))
+    call_task = asyncio.get_running_loop().create_task(mesh.call(raw_request, address, target, prefix))
+    disconnect_task = asyncio.get_running_loop().create_task(wait_for_disconnect(request.receive))
     try:
-        await asyncio.wait((response, disconnect), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((call_task, disconnect_task), return_when=asyncio.FIRST_COMPLETED)
     finally:
-        disconnect.cancel()
-        is_abandoned = response.cancel()  # False if the call has already finished
+        disconnect_task.cancel()
+        is_abandoned = call_task.cancel()  # False if the call has already finished
     if is_abandoned:
         return Response(status_code=499)  # never sent; nginx logs this status for a client that has disconnected
-    return to_response(response.result(), is_head=raw_request.method == b"HEAD")
+    return to_response(call_task.result(), is_head=raw_request.method == b"HEAD")
 
 
 # An empty list matches every method, which OpenAPI cannot express, so the routes after it only document this one.

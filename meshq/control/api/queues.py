@@ -30,7 +30,14 @@ from meshq.control.mesh import ControlledMesh
 from meshq.control.retire import DEFAULT_IDLE_MS, Retirement, ServiceMajor
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import problem_response
-from meshq.core.names import format_service, format_topic, namespace_as_field, parse_event, service_as_fields
+from meshq.core.names import (
+    format_service,
+    format_topic,
+    get_topic_service,
+    namespace_as_field,
+    parse_event,
+    service_as_fields,
+)
 from meshq.core.protocol.call import parse_call_address
 from meshq.http.apis import to_response
 from meshq.policies.model import StrictModel
@@ -52,7 +59,7 @@ async def list_queues(
     """
     rows = await mesh.get_queue_rows(include_all)
     if service is not None:
-        rows = [row for row in rows if (row["topic"] or "").rpartition(".v")[0] == service]
+        rows = [row for row in rows if get_topic_service(row["topic"] or "") == service]
     _mark_incomplete(mesh, response)
     return paging.paginate(rows, "topic", "queue")
 
@@ -85,7 +92,8 @@ async def list_subscriptions(mesh: Mesh, paging: Paging, response: Response, ser
 
 def _mark_incomplete(mesh: ControlledMesh, response: Response) -> None:
     if reason := mesh.queue_listing_warning:
-        response.headers["Meshq-Incomplete"] = " ".join(reason.split()).encode("ascii", "replace").decode()
+        single_line = " ".join(reason.split())
+        response.headers["Meshq-Incomplete"] = single_line.encode("ascii", "replace").decode()
 
 
 @read_router.get(SUBSCRIPTION_PATH, response_model=models.SubscriptionRemoval, responses=error_responses(404, 409))
@@ -190,7 +198,7 @@ async def retire_version(address: MajorVersion, mesh: Mesh, options: RetireOptio
     outcome = await mesh.retirer.retire(_parse_major_version(address), idle_ms, force=bool(options.force))
     if outcome.retired:
         return _retirement_as_json(outcome)
-    reasons = "; ".join(reason.detail for reason in outcome.reasons)
+    reasons = "; ".join(obstacle.detail for obstacle in outcome.obstacles)
     detail = f"{format_topic(outcome.version.topic)} is not retired: {reasons}"
     return to_response(problem_response(409, "Still in use", detail, **_retirement_as_json(outcome)))
 
@@ -201,8 +209,8 @@ def _retirement_as_json(outcome: Retirement) -> dict[str, Any]:
         "version": str(outcome.version.major),
         "topic": outcome.version.topic,
         "retired": outcome.retired,
-        "retirable": outcome.retired or not outcome.reasons,
-        "reasons": [reason._asdict() for reason in outcome.reasons],
+        "retirable": outcome.retired or not outcome.obstacles,
+        "reasons": [obstacle._asdict() for obstacle in outcome.obstacles],
         "queues": outcome.queues,
         "warning": outcome.warning,
     }

@@ -156,7 +156,7 @@ async def register_instance(
         service,
         instance,
         body.version,
-        majors=(),
+        majors=(),  # without a sidecar, it consumes the queues of no major version
         state=InstanceState(body.state or "ready"),
         address=address,
         metadata=body.metadata or {},

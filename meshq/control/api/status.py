@@ -54,10 +54,10 @@ async def explain_scaling_decisions(service: ServiceName, mesh: Mesh, paging: Pa
 
 
 async def _get_scaling_decisions(mesh: ControlledMesh, service: str | None) -> list[dict[str, Any]]:
-    if mesh.scaler is None:
+    if mesh.scaling_sampler is None:
         raise UnavailableError("scaling needs the broker and the registry: set MESHQ_BROKER_URL and MESHQ_REGISTRY_URL")
     try:
-        return await mesh.scaler.get_rows(service)
+        return await mesh.scaling_sampler.get_rows(service)
     except OSError as error:
         raise UnavailableError(str(error)) from error
 

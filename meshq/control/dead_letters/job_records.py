@@ -65,15 +65,15 @@ class DeadLetterJobs:
         if self.store and callee and job and letter.stored_in == topology.LOST_QUEUE:
             await record_purged(self.store, callee, [job])
 
-    def _find_job(self, letter: DeadLetterEntry, records: Sequence[Record]) -> Request | None:
-        """Return the job in `records`, unless its sender may have claimed another caller's name.
+    def _find_job(self, letter: DeadLetterEntry, messages: Sequence[Record]) -> Request | None:
+        """Return the job in the decoded `messages`, unless its sender may have claimed another caller's name.
 
         The sender writes `job.caller`, whereas the broker authenticates `letter.sender`. Without comparing them, a
         service could have the operator reopen or cancel another caller's job.
         """
-        if letter.request is None:
+        if letter.request is None:  # it does not hold exactly one request
             return None
-        job = records[0]
+        job = messages[0]
         if not isinstance(job, Request) or not job.is_job or not re.fullmatch(SERVICE_ID_PATTERN, job.caller):
             return None
         sender = letter.sender

@@ -60,7 +60,7 @@ A replay normally stops earlier, after `REPLAY_BUDGET_SECONDS`.
 """
 
 RowBuilder = Callable[[DeadLetterEntry], dict[str, Any]]
-ChangeAction = Callable[[Sequence[Delivery]], Awaitable[list[dict[str, Any]]]]
+ApplyChange = Callable[[Sequence[Delivery]], Awaitable[list[dict[str, Any]]]]
 
 
 class DeadLetterListing(NamedTuple):
@@ -85,8 +85,8 @@ class TopicQueues(NamedTuple):
     """The names of the queues that can hold a topic's dead letters."""
 
     names: list[str]
-    unknown_topic: str = ""
-    """The requested topic if it has no dead-letter queue, otherwise "".
+    unknown_topic: str | None = None
+    """The requested topic, if it has no dead-letter queue.
 
     The queue of unroutable messages (`LOST_QUEUE`) may still hold messages for such a topic.
     """
@@ -123,10 +123,10 @@ class DeadLetterManager:
         self._get_snapshot = get_snapshot
         self._list_queues = list_queues
         self._publish = publish
-        self._is_operator = broker.user == names.OPERATOR_NAME
+        self._has_operator_user = broker.user == names.OPERATOR_NAME
         """Whether this process has the operator's broker user. If so, the services have their own users too."""
-        self._bodies = DeadLetterBodies(claim_check or ClaimCheck(), is_trusted=self._is_operator)
-        self._jobs = DeadLetterJobs(store, verifies_senders=self._is_operator)
+        self._bodies = DeadLetterBodies(claim_check or ClaimCheck(), has_operator_user=self._has_operator_user)
+        self._jobs = DeadLetterJobs(store, verifies_senders=self._has_operator_user)
         self._lock = asyncio.Lock()
 
     async def list_summaries(self, topic: str | None, selection: DeadLetterFilter) -> DeadLetterListing:
@@ -219,7 +219,9 @@ class DeadLetterManager:
         target_route = None if target_address is None else await self._resolve_route(target_address)
 
         def plan(dead_letter: DeadLetterEntry) -> ReplayMessage | ReplaySkipped:
-            return plan_replay(dead_letter, target_route, self._clock.mesh_ms(), force, is_operator=self._is_operator)
+            return plan_replay(
+                dead_letter, target_route, self._clock.mesh_ms(), force, has_operator_user=self._has_operator_user
+            )
 
         return await self._republish(topic, selection, plan, dry_run, force)
 
@@ -251,10 +253,10 @@ class DeadLetterManager:
         return await self._apply_change(topic, selection, replayer.replay)
 
     async def drop(self, topic: str | None, selection: DeadLetterFilter, *, dry_run: bool = False) -> ChangeResult:
-        async def drop(deliveries: Sequence[Delivery]) -> list[dict[str, Any]]:
+        async def drop_all(deliveries: Sequence[Delivery]) -> list[dict[str, Any]]:
             return [await self._drop_delivery(delivery, dry_run) for delivery in deliveries]
 
-        return await self._apply_change(topic, selection, drop)
+        return await self._apply_change(topic, selection, drop_all)
 
     async def _drop_delivery(self, delivery: Delivery, dry_run: bool) -> dict[str, Any]:
         dead_letter = decode_delivery(delivery)
@@ -269,7 +271,7 @@ class DeadLetterManager:
             await self._bodies.delete(dead_letter)
         return outcome_row(dead_letter, "dropped")
 
-    async def _apply_change(self, topic: str | None, selection: DeadLetterFilter, action: ChangeAction) -> ChangeResult:
+    async def _apply_change(self, topic: str | None, selection: DeadLetterFilter, action: ApplyChange) -> ChangeResult:
         """Apply `action` to the selected dead letters. If the broker fails midway, return the partial result."""
         outcomes: list[dict[str, Any]] = []
         remaining_count = 0

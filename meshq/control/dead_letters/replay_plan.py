@@ -13,6 +13,9 @@ where it may not publish itself.
 A service also trusts the callbacks and results that the operator publishes to its results queue. They are therefore
 replayed only if the dead letter shows where they came from.
 
+A dead letter names two queues: `queue` is where the message was going, and `stored_in` is the dead-letter queue that
+holds it now. Its owner is the service to which `stored_in` belongs.
+
 A native AMQP message can also be returned: the original message is published to the external queue that it came from.
 """
 
@@ -66,7 +69,12 @@ class ReplaySkipped(NamedTuple):
 
 
 def plan_replay(
-    dead_letter: DeadLetterEntry, target_route: Route | None, now_ms: int, force: bool, *, is_operator: bool = True
+    dead_letter: DeadLetterEntry,
+    target_route: Route | None,
+    now_ms: int,
+    force: bool,
+    *,
+    has_operator_user: bool = True,
 ) -> ReplayMessage | ReplaySkipped:
     """Decide how to replay a dead letter.
 
@@ -75,8 +83,8 @@ def plan_replay(
         target_route: The route to another address, or None for the message's original queue.
         now_ms: The current mesh time, in Unix milliseconds.
         force: Replay even if the message has reached `MAX_REPLAYS` or names a queue of another topic.
-        is_operator: Whether the operator's broker user publishes the replay, so that services trust it. It does not
-            if all services share one user, and no dead letter then shows which of them sent it.
+        has_operator_user: Whether the operator's broker user publishes the replay, so that services trust it. It does
+            not if all services share one user, and no dead letter then shows which of them sent it.
     """
     if dead_letter.truncated:
         return ReplaySkipped(
@@ -91,7 +99,7 @@ def plan_replay(
     # Services trust a replay, so it must not turn a forgery into an authenticated message. There are two kinds: a dead
     # letter that another broker user wrote (`is_foreign`), and a request that falsely names the operator as its caller.
     claims_operator = dead_letter.sender != OPERATOR_NAME and any(each.caller == OPERATOR_NAME for each in requests)
-    if is_operator and (dead_letter.is_foreign or (claims_operator and not force)):
+    if has_operator_user and (dead_letter.is_foreign or (claims_operator and not force)):
         return ReplaySkipped("cannot replay: its sender may be forged. You can show or drop it")
     if requests and len(requests) == len(dead_letter.records):
         return _plan_request_replay(dead_letter, requests, target_route, now_ms, force)
@@ -102,7 +110,7 @@ def plan_replay(
         )
     if target_route is not None:
         return ReplaySkipped("the message is a reply, which can only go to the service that made the call: omit --to")
-    return _plan_reply_replay(dead_letter, replies, force, is_operator)
+    return _plan_reply_replay(dead_letter, replies, force, has_operator_user)
 
 
 def _plan_request_replay(
@@ -248,28 +256,31 @@ def _subscription_destination(queue: str) -> _Destination:
         queue = subscription_queue.base_name  # the route policy selects the version again
     # Only the delay queues can route to a single subscription. The delay must not be zero: if the subscription's queue
     # is deleted just now, only the x-death header of the last delay queue records the intended destination.
-    return _Destination(topology.DELAY_EXCHANGE, topology.delay_routing_key(1, queue), queue)
+    return _Destination(topology.DELAY_EXCHANGE, topology.delay_routing_key(seconds=1, destination=queue), queue)
 
 
 def _find_destination(dead_letter: DeadLetterEntry, force: bool) -> _Destination | ReplaySkipped:
+    """Return the route back to the queue that the message was addressed to."""
+    may_go_anywhere = force or dead_letter.stored_in == topology.LOST_QUEUE
     # A message that was addressed to the events exchange has `event.<routing key>` in place of a queue name.
-    event = dead_letter.queue.removeprefix("event.") if dead_letter.queue.startswith("event.") else None
+    if dead_letter.queue.startswith("event."):
+        if not may_go_anywhere:
+            return _skip_unrelated_queue(dead_letter)
+        return _Destination(topology.EVENTS_EXCHANGE, dead_letter.queue.removeprefix("event."), dead_letter.queue)
+
     parsed_queue = parse_queue_name(dead_letter.queue)
-    if event is None and (parsed_queue is None or parsed_queue.kind not in ("call", "work", "key", "event")):
+    if parsed_queue is None or parsed_queue.kind not in ("call", "work", "key", "event"):
         return ReplaySkipped(
             f"its queue ({dead_letter.queue or 'unknown'}) is not a valid replay target: specify an address with --to"
         )
-    if parsed_queue is not None and parsed_queue.kind == "event":  # a subscription belongs to all major versions
-        is_same_owner = _has_same_owner(dead_letter.stored_in, dead_letter.queue)
-    else:
-        is_same_owner = parsed_queue is not None and parsed_queue.topic == dead_letter.topic
-    if not (is_same_owner or force or dead_letter.stored_in == topology.LOST_QUEUE):
-        return _skip_foreign_queue(dead_letter)
-    if event is not None:
-        return _Destination(topology.EVENTS_EXCHANGE, event, dead_letter.queue)
-    assert parsed_queue is not None
-    if parsed_queue.kind == "event":
+
+    if parsed_queue.kind == "event":  # a subscription, which belongs to all major versions of its service
+        if not (may_go_anywhere or _has_same_owner(dead_letter.stored_in, dead_letter.queue)):
+            return _skip_unrelated_queue(dead_letter)
         return _subscription_destination(dead_letter.queue)
+
+    if not (may_go_anywhere or parsed_queue.topic == dead_letter.topic):
+        return _skip_unrelated_queue(dead_letter)
     assert parsed_queue.topic is not None
     partition_index = parse_partition(dead_letter.queue)
     if partition_index is not None:
@@ -278,7 +289,7 @@ def _find_destination(dead_letter: DeadLetterEntry, force: bool) -> _Destination
     return _work_destination(parsed_queue.topic)
 
 
-def _skip_foreign_queue(dead_letter: DeadLetterEntry) -> ReplaySkipped:
+def _skip_unrelated_queue(dead_letter: DeadLetterEntry) -> ReplaySkipped:
     return ReplaySkipped(
         f"it names the queue {dead_letter.queue}, which does not belong to {format_topic(str(dead_letter.topic))}: "
         "use --force to send it there with your permissions, or --to for another address"
@@ -286,7 +297,7 @@ def _skip_foreign_queue(dead_letter: DeadLetterEntry) -> ReplaySkipped:
 
 
 def _plan_reply_replay(
-    dead_letter: DeadLetterEntry, replies: list[Response | ErrorReply], force: bool, is_operator: bool
+    dead_letter: DeadLetterEntry, replies: list[Response | ErrorReply], force: bool, has_operator_user: bool
 ) -> ReplayMessage | ReplaySkipped:
     """Plan the replay of job results to the caller's results queue.
 
@@ -296,14 +307,14 @@ def _plan_reply_replay(
     if service is None:
         return ReplaySkipped(f"it is a reply, but its queue ({dead_letter.queue or 'unknown'}) is not a results queue")
     owner = _get_owner(dead_letter)
-    is_foreign = owner not in (None, service)
-    if is_foreign and not force:
-        return _skip_foreign_queue(dead_letter)
+    is_for_other_service = owner not in (None, service)
+    if is_for_other_service and not force:
+        return _skip_unrelated_queue(dead_letter)
     # A result that could not be sent, or is addressed to another service, comes from the dead-letter queue's owner. Any
     # other result has an authenticated sender.
-    publisher = owner if is_foreign or dead_letter.reason == UNSENDABLE else dead_letter.sender
-    if is_operator and any(get_serving_service(reply) != publisher for reply in replies):
-        if is_foreign:  # --force was given for the foreign queue, so it does not also approve a forged name
+    publisher = owner if is_for_other_service or dead_letter.reason == UNSENDABLE else dead_letter.sender
+    if has_operator_user and any(get_serving_service(reply) != publisher for reply in replies):
+        if is_for_other_service:  # --force was given for the queue, so it does not also approve a forged name
             return ReplaySkipped(
                 f"cannot replay: {format_service(str(owner))} dead-lettered a result in the name of another service"
             )

@@ -68,7 +68,7 @@ class DeadLetterReplayer:
         """
         deadline = self.clock.monotonic() + REPLAY_BUDGET_SECONDS
         rows: list[dict[str, Any]] = []
-        stop_reason = ""
+        stop_reason: str | None = None
         for start in range(0, len(deliveries), MAX_UNCONFIRMED_REPLAYS):
             delivery_batch = deliveries[start : start + MAX_UNCONFIRMED_REPLAYS]
             if stop_reason:
@@ -79,8 +79,8 @@ class DeadLetterReplayer:
                 continue
             plans = [await self._prepare_body(plan, deadline) for plan in await self._build_plans(delivery_batch)]
             async with self._bind_fanout_exchanges(plans):
-                outcomes = await asyncio.gather(*map(self._publish, plans))
-                for plan, publish_outcome in zip(plans, outcomes, strict=True):
+                publish_outcomes = await asyncio.gather(*map(self._publish, plans))
+                for plan, publish_outcome in zip(plans, publish_outcomes, strict=True):
                     if isinstance(publish_outcome, Problem):
                         stop_reason = publish_outcome.detail
                     rows.append(_settle_replay(plan, publish_outcome))
@@ -168,6 +168,7 @@ class DeadLetterReplayer:
             reply_to=action.reply_to,
         )
         if action.encoded_properties is not None:
+            # A native AMQP message is returned with its original properties, instead of those that meshq sets.
             publication = replace(publication, native_properties={}, encoded_properties=action.encoded_properties)
         try:
             acceptance = await self.publish(publication)
@@ -216,7 +217,7 @@ def _settle_replay(plan: _ReplayPlan, publish_outcome: Acceptance | Problem | No
             return outcome_row(dead_letter, "skipped", publish_outcome.detail, action.queue)
         case Acceptance.UNROUTABLE:
             return outcome_row(dead_letter, "skipped", f"its queue {action.queue} does not exist", action.queue)
-        case None:
+        case None:  # a dry run
             return outcome_row(dead_letter, outcome, action.note, action.queue)
     if not plan.delivery.can_settle:
         detail = f"{outcome}, but the connection was lost before it could be removed from the dead-letter queue"

@@ -28,23 +28,23 @@ class DeadLetterBodies:
 
     Attributes:
         claim_check: Provides the object store.
-        is_trusted: Whether the operator's broker user is `meshq-control`, so that receivers believe the senders that
-            it records.
+        has_operator_user: Whether this process connects as the broker user `meshq-control`. Only then do receivers
+            accept the original sender that a replay names (`verified_caller`).
     """
 
     claim_check: ClaimCheck
-    is_trusted: bool
+    has_operator_user: bool
 
     async def prepare_replay(
         self, dead_letter: DeadLetterEntry, replay: ReplayMessage, *, force: bool, dry_run: bool
     ) -> ReplayMessage | ReplaySkipped:
         """Give the replay a copy of the stored body, if its receiver would refuse the original."""
-        ref = None if dead_letter.request is None else dead_letter.request.blob
-        if ref is None or replay.kind != KIND_REPLAY:
+        blob = None if dead_letter.request is None else dead_letter.request.blob
+        if blob is None or replay.kind != KIND_REPLAY:
             return replay
         (request,) = decode(replay.body)
         assert isinstance(request, Request)
-        key = BlobKey.parse(ref.key)
+        key = BlobKey.parse(blob.key)
         kind = BlobKind.EVENT if request.event else BlobKind.CALL
         recipient = request.event or get_queue_service(replay.queue)
         sender = self._predict_accepted_sender(dead_letter, request, key)
@@ -52,48 +52,56 @@ class DeadLetterBodies:
             return replay
         if not (force or self._is_genuine(dead_letter, key)):
             return ReplaySkipped(
-                f"it refers to the stored body {ref.key}, which may belong to another message: "
+                f"it refers to the stored body {blob.key}, which may belong to another message: "
                 "use --force to replay it with your permissions"
             )
         try:
-            store = self.claim_check.store
+            store = self.claim_check.store  # raises if none is configured, which a dry run must report too
             if dry_run:
                 return replay
             copy_key = self.claim_check.make_key(kind, recipient, request.id)
-            copy = await store.put(str(copy_key), await store.open(ref))
+            copy = await store.put(str(copy_key), await store.open(blob))
         except (BlobError, StreamAbortedError, ValueError) as error:
             return ReplaySkipped(f"cannot copy its stored body for the receiver: {error}")
         return replay._replace(body=encode(request.with_delivery(blob=copy)), has_copied_body=True)
 
     async def delete(self, dead_letter: DeadLetterEntry) -> None:
         """Delete the stored body of a call whose dead letter was removed. Events and results may still be needed."""
-        ref = None if dead_letter.request is None else dead_letter.request.blob
-        if ref is not None:
-            key = BlobKey.parse(ref.key)
+        blob = None if dead_letter.request is None else dead_letter.request.blob
+        if blob is not None:
+            key = BlobKey.parse(blob.key)
             if key.kind == BlobKind.CALL and self._is_genuine(dead_letter, key):
-                await self.claim_check.delete(ref.key)
+                await self.claim_check.delete(blob.key)
 
     def _predict_accepted_sender(self, dead_letter: DeadLetterEntry, request: Request, key: BlobKey) -> str:
         """Return the sender that the replay's receiver will compare with the key's writer, or "" if it accepts none."""
-        if self.is_trusted:
+        if self.has_operator_user:
             return request.verified_caller
         if dead_letter.sender == key.writer:  # services have their own broker users, so the receiver needs proof
             return ""
         return key.writer  # all services share one broker user, so the receiver accepts the sender's claim
 
     def _is_genuine(self, dead_letter: DeadLetterEntry, key: BlobKey) -> bool:
-        """Return whether the body belongs to this message, and the service that wrote the dead letter may read it."""
+        """Return whether the body belongs to this message, and the dead letter's publisher may read it."""
         request = dead_letter.request
         assert request is not None
-        if dead_letter.stored_in == topology.LOST_QUEUE:  # its publisher is the sender, or a receiver that retried it
-            owner = dead_letter.sender if self.is_trusted else key.recipient
-            sender = request.verified_caller or dead_letter.sender
+        is_unroutable = dead_letter.stored_in == topology.LOST_QUEUE
+
+        if not self.has_operator_user:  # senders are not verified, so the message's own claim has to do
+            original_sender = request.caller
+        elif is_unroutable:  # a receiver may have published it as a retry, and has then recorded the sender
+            original_sender = request.verified_caller or dead_letter.sender
         else:
-            owner = get_queue_service(dead_letter.stored_in)
-            sender = dead_letter.sender
-        if not self.is_trusted:
-            sender = request.caller
-        is_from_sender = key.writer in (sender, OPERATOR_NAME)
+            original_sender = dead_letter.sender
+
+        if not is_unroutable:
+            publisher = get_queue_service(dead_letter.stored_in)
+        elif self.has_operator_user:
+            publisher = dead_letter.sender
+        else:
+            publisher = key.recipient
+
+        is_from_sender = key.writer in (original_sender, OPERATOR_NAME)
         is_for_message = request.id.lower().startswith(key.message_id)  # the id of a callback extends that of its call
-        may_owner_read = key.kind == BlobKind.EVENT or owner in (key.writer, key.recipient)
-        return dead_letter.reason != BODY_DENIED and is_from_sender and is_for_message and may_owner_read
+        may_publisher_read = key.kind == BlobKind.EVENT or publisher in (key.writer, key.recipient)
+        return dead_letter.reason != BODY_DENIED and is_from_sender and is_for_message and may_publisher_read

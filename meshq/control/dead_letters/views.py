@@ -193,8 +193,9 @@ def _get_path(dead_letter: DeadLetterEntry) -> str | None:
     request = dead_letter.request
     if request is None:
         return delayed_event_topic(dead_letter.queue)
-    # Only the sidecar knows the path of a subscription.
-    path = request.target if request.target != b"/" or not request.event else request.event.encode()
+    # An event usually has no path of its own, because the receiving sidecar takes it from the subscription.
+    is_event_without_path = bool(request.event) and request.target == b"/"
+    path = request.event.encode() if is_event_without_path else request.target
     return path.decode("latin-1")
 
 

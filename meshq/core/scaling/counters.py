@@ -33,7 +33,7 @@ class _Counter:
     """The counter's highest value before it decreased, or None if it has not decreased.
 
     If the counter returns to this value, the decrease was probably an incomplete reading, and the rise has already been
-    counted.
+    counted. For example, the readings 100, 40, 105, 110 yield only the last increase, 5.
     """
 
     def update(self, now: float, value: float) -> float | None:
@@ -74,20 +74,25 @@ class CounterSet:
             return None
         previous_at = self._updated_at
         self._updated_at = now
-        # The increase is exact only if no known counter has disappeared or reappeared since the last reading.
-        is_exact = all(
-            (name in values) == (counter.updated_at == previous_at) for name, counter in self._counters.items()
-        )
-        increases = [
-            self._counters.setdefault(name, _Counter(now)).update(now, value) for name, value in values.items()
-        ]
+        previous_names = {name for name, counter in self._counters.items() if counter.updated_at == previous_at}
+        absent_names = self._counters.keys() - previous_names
+        has_disappeared_counter = not previous_names.issubset(values)
+        has_reappeared_counter = not absent_names.isdisjoint(values)
+        is_exact = not (has_disappeared_counter or has_reappeared_counter)
+        increases = []
+        for name, value in values.items():
+            counter = self._counters.setdefault(name, _Counter(now))
+            increase = counter.update(now, value)
+            if increase is None:
+                is_exact = False
+            else:
+                increases.append(increase)
         self._counters = {
             name: counter for name, counter in self._counters.items() if now - counter.updated_at <= COUNTER_TTL_SECONDS
         }
         if previous_at is None:
             return None
-        amount = sum(increase for increase in increases if increase is not None)
-        return CounterIncrease(amount, is_exact=is_exact and None not in increases)
+        return CounterIncrease(sum(increases), is_exact)
 
 
 MAX_MISSED_READINGS = 200
@@ -162,7 +167,7 @@ class DequeueCounter:
         if self._uses_instance_counts:  # the instances have already counted this interval
             self._uses_instance_counts = False
             return None
-        if increase is None:
+        if increase is None:  # the first reading only sets the baseline
             return self._total
         self._total += increase.amount
         return self._total if increase.is_exact else None
@@ -210,4 +215,5 @@ class QueueDistribution:
             queue: count + dequeued_by_queue.get(queue, 0.0) for queue, count in single_consumer_depths.items()
         }
         parallel_share = (total - sum(single_consumer_counts.values())) / total if total else 1.0
-        return sum(count > 0 for count in single_consumer_counts.values()), max(0.0, parallel_share)
+        busy_queue_count = sum(count > 0 for count in single_consumer_counts.values())
+        return busy_queue_count, max(0.0, parallel_share)

@@ -130,10 +130,10 @@ def plan_scaling(
     instances_by_pod = _group_instances_by_pod(live_pods, instances)
     if not any(instances_by_pod.values()):
         return plan_without_drain(desired_replicas)
-    registered = {name: pod_instances for name, pod_instances in instances_by_pod.items() if pod_instances}
+    registered_pods = {name: pod_instances for name, pod_instances in instances_by_pod.items() if pod_instances}
     drained_pod_names = set()
     draining_pod_names = set()
-    for name, pod_instances in registered.items():
+    for name, pod_instances in registered_pods.items():
         if all(instance.drained for instance in pod_instances):
             drained_pod_names.add(name)
         elif all(instance.draining for instance in pod_instances):
@@ -141,6 +141,7 @@ def plan_scaling(
 
     active_pods = [pod for pod in live_pods if pod.name not in drained_pod_names | draining_pod_names]
     active_pods = _sort_least_busy_first(active_pods, instances_by_pod)
+    # Just after a scale-down, more pods can exist than the replica count. The ReplicaSet deletes those by itself.
     active_count = min(current_replicas - len(draining_pod_names), len(active_pods))
     surplus_count = max(0, active_count - desired_replicas)
     retained_pods = active_pods[surplus_count:]
@@ -148,9 +149,9 @@ def plan_scaling(
     deletable_pod_names = set(drained_pod_names)
     instances_to_drain = []
     for pod in active_pods[:surplus_count]:
-        if pod.name in registered:
+        if pod.name in registered_pods:
             draining_pod_names.add(pod.name)
-            instances_to_drain += [instance for instance in registered[pod.name] if not instance.draining]
+            instances_to_drain += [instance for instance in registered_pods[pod.name] if not instance.draining]
         else:
             deletable_pod_names.add(pod.name)
     return ScalingSteps(
@@ -177,6 +178,9 @@ def _compute_replicas(
 
     New pods are started before any pod is deleted. The exception is unschedulable pods: they may need the node capacity
     that a deletion frees, so they are deleted too and requested again afterwards.
+
+    For example, 2 replicas are desired, 1 pod is draining and 1 is deletable. The result is 4 until 2 retained pods
+    exist and the ReplicaSet would choose the deletable pod, and then 3.
     """
     unschedulable_pod_names = {pod.name for pod in retained_pods if pod.unschedulable}
     if deletable_pod_names and unschedulable_pod_names:
@@ -207,7 +211,7 @@ def _compute_deletion_costs(
 
     A pod that has a negative cost but is no longer deletable is reset to 0.
     """
-    retained_ranks = {_deletion_rank(pod) for pod in live_pods if pod.name not in deletable_pod_names}
+    undeletable_ranks = {_deletion_rank(pod) for pod in live_pods if pod.name not in deletable_pod_names}
     costs: dict[str, int] = {}
     for pod in _sort_least_busy_first(live_pods, instances_by_pod):
         if pod.name not in deletable_pod_names:
@@ -216,7 +220,7 @@ def _compute_deletion_costs(
             continue
         cost = DELETABLE_POD_BASE_COST + _count_in_flight(instances_by_pod[pod.name])
         # A pod that is not ready needs a cost only to break a tie with a pod that must stay.
-        if pod.deletion_cost != cost and (pod.ready or _deletion_rank(pod) in retained_ranks):
+        if pod.deletion_cost != cost and (pod.ready or _deletion_rank(pod) in undeletable_ranks):
             costs[pod.name] = cost
     return costs
 
@@ -231,16 +235,16 @@ def _group_instances_by_pod(
     pods: Sequence[Pod], instances: Sequence[PodInstance]
 ) -> Mapping[str, Sequence[PodInstance]]:
     """Group instances by pod name, matching on the instance ID or else on an address unique to the pod."""
-    instances_by_name: dict[str, list[PodInstance]] = defaultdict(list)
+    instances_by_id_prefix: dict[str, list[PodInstance]] = defaultdict(list)
     instances_by_host: dict[str, list[PodInstance]] = defaultdict(list)
     for instance in instances:
-        instances_by_name[strip_instance_suffix(instance.id)].append(instance)
+        instances_by_id_prefix[strip_instance_suffix(instance.id)].append(instance)
         instances_by_host[instance.host].append(instance)
     address_counts = Counter(pod.address for pod in pods)
     instances_by_pod: dict[str, Sequence[PodInstance]] = {}
     for pod in pods:
         has_unique_address = pod.address != "" and address_counts[pod.address] == 1
-        matches = instances_by_name[pod.name] or instances_by_name[instance_prefix_for_pod(pod.name)]
+        matches = instances_by_id_prefix[pod.name] or instances_by_id_prefix[instance_prefix_for_pod(pod.name)]
         if not matches and has_unique_address:
             matches = instances_by_host[pod.address]
         instances_by_pod[pod.name] = matches
@@ -254,4 +258,5 @@ def instance_prefix_for_pod(pod: str) -> str:
 
 def strip_instance_suffix(instance: str) -> str:
     """Return an instance ID without its random suffix, for comparison with `instance_prefix_for_pod`."""
-    return instance[: -len(_SUFFIX_PLACEHOLDER) - 1]
+    suffix_length = len(f"-{_SUFFIX_PLACEHOLDER}")
+    return instance[:-suffix_length]

@@ -1,7 +1,10 @@
 """Input and output types of the autoscaling algorithm.
 
-The unit of scaling is a consumer group: one topic of a service, with all the queues that its instances share. Every
+The unit of scaling is a workload: one major version of a service, with the queues that its instances share. Every
 count has a timestamp, in seconds on a single monotonic clock. Unknown values are None, never 0.
+
+An instance (a replica) has two limits. A message occupies one of its `slots` until the app responds. It counts against
+`max_open` for longer if the response is streamed: until that stream ends.
 """
 
 import math
@@ -71,7 +74,7 @@ class ScalingPolicies:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The statistics of one consumer group at time `at`."""
+    """The statistics of one workload at time `at`."""
 
     at: float
     counted_at: float | None = None
@@ -107,7 +110,7 @@ class Sample:
     """The 90th percentile of the measured time from requesting a replica to its first message."""
     other_work: str | None = NO_OTHER_WORK
     """Why one instance is needed although no message is queued, or `NO_OTHER_WORK`; None if this is unknown."""
-    serial_queues: int = 0
+    single_consumer_queues: int = 0
     """Number of non-empty queues that only one replica consumes at a time."""
     parallel_share: float = 1.0
     """Fraction of all messages that are in queues which several replicas can consume in parallel."""

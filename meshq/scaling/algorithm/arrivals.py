@@ -58,20 +58,24 @@ def update_arrivals(arrivals: ArrivalHistory, sample: Sample) -> ArrivalHistory:
     dequeued_count = sample.dequeued - arrivals.dequeued_total
     if dequeued_count < 0 or sample.queues_changed:
         dequeued_count = 0.0
-        arrival_count = (arrivals.smoothed_rate or 0.0) * elapsed
+        balance = (arrivals.smoothed_rate or 0.0) * elapsed
     else:
-        arrival_count = dequeued_count + depth - arrivals.depth - arrivals.overcounted_arrivals
+        balance = dequeued_count + depth - arrivals.depth - arrivals.overcounted_arrivals
+
+    # The broker reads the depth and the dequeued count at different moments, so a sample can count a message in both.
+    # If 3 messages were counted twice and 1 arrives next, the balance is -2: no arrivals, and 2 to subtract later.
+    arrival_count = max(0.0, balance)
+    shortfall = max(0.0, -balance)
+    # Only recently dequeued messages can have been counted twice. Any larger shortfall is due to expired or deleted
+    # messages.
+    max_overcount = max(arrivals.overcounted_arrivals, arrivals.last_dequeued_increase + dequeued_count)
+
     start_index = bisect_left(arrivals.times, now - ARRIVAL_HISTORY_SECONDS)
     return ArrivalHistory(
         times=(*arrivals.times[start_index:], now),
-        totals=(*arrivals.totals[start_index:], arrivals.totals[-1] + max(0.0, arrival_count)),
-        # Only recently dequeued messages can have been counted twice. Any larger shortfall is due to expired or deleted
-        # messages.
-        overcounted_arrivals=min(
-            max(0.0, -arrival_count),
-            max(arrivals.overcounted_arrivals, arrivals.last_dequeued_increase + dequeued_count),
-        ),
-        smoothed_rate=_smooth_rate(arrivals.smoothed_rate, max(0.0, arrival_count) / elapsed, elapsed),
+        totals=(*arrivals.totals[start_index:], arrivals.totals[-1] + arrival_count),
+        overcounted_arrivals=min(shortfall, max_overcount),
+        smoothed_rate=_smooth_rate(arrivals.smoothed_rate, arrival_count / elapsed, elapsed),
         dequeued_total=sample.dequeued,
         depth=depth,
         last_dequeued_increase=dequeued_count,
@@ -135,10 +139,11 @@ def forecast_rate(arrivals: ArrivalHistory, horizon_seconds: float, target_wait:
     if z_score <= Z_SCORE_THRESHOLD:  # the difference may be noise
         return max(smoothed_rate, forecast_rising_rate(arrivals, now, horizon_seconds) or 0.0)
 
-    latest_window = min(MIN_RECENT_WINDOW_SECONDS, window)
-    latest_rate = _mean_rate(arrivals, now, latest_window)
-    if _z_score(latest_rate, recent_rate, latest_window) < -Z_SCORE_THRESHOLD:
-        return max(latest_rate, smoothed_rate)  # the burst is over, and its messages are already in the backlog
+    # The rate has risen. The tail (the last seconds of the recent window) shows whether it is still high.
+    tail_seconds = min(MIN_RECENT_WINDOW_SECONDS, window)
+    tail_rate = _mean_rate(arrivals, now, tail_seconds)
+    if _z_score(tail_rate, recent_rate, tail_seconds) < -Z_SCORE_THRESHOLD:
+        return max(tail_rate, smoothed_rate)  # the burst is over, and its messages are already in the backlog
     if target_wait >= LONG_WAIT_FACTOR * horizon_seconds or _is_repeat_of_earlier_burst(arrivals, now, window):
         # The queue can absorb this burst, so spread its messages over its duration plus part of the target wait.
         burst_seconds = window + horizon_seconds
@@ -163,8 +168,8 @@ def forecast_rising_rate(arrivals: ArrivalHistory, now: float, horizon_seconds: 
     previous_rate = _mean_rate(arrivals, last_sample_at - TREND_WINDOW_SECONDS, TREND_WINDOW_SECONDS)
     if _z_score(rate, previous_rate, TREND_WINDOW_SECONDS) < Z_SCORE_THRESHOLD:
         return None
-    latest_rate = _mean_rate(arrivals, last_sample_at, MIN_RECENT_WINDOW_SECONDS)
-    if _z_score(latest_rate, rate, MIN_RECENT_WINDOW_SECONDS) < -Z_SCORE_THRESHOLD:
+    tail_rate = _mean_rate(arrivals, last_sample_at, MIN_RECENT_WINDOW_SECONDS)
+    if _z_score(tail_rate, rate, MIN_RECENT_WINDOW_SECONDS) < -Z_SCORE_THRESHOLD:
         return None  # the rise has ended
     slope = (rate - previous_rate) / TREND_WINDOW_SECONDS
     # A window's mean rate is the rate at its midpoint, so the extrapolation starts there.

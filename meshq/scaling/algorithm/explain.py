@@ -7,7 +7,7 @@ from types import MappingProxyType
 
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 from meshq.core.traffic.admission import ORDINARY_REASONS, describe_reasons
-from meshq.scaling.algorithm.queueing_model import ConsumerGroupLoad, ReplicaEstimates
+from meshq.scaling.algorithm.queueing_model import MeasuredLoad, ReplicaEstimates
 
 INITIAL_DECISION = Decision(desired=None, reason="no statistics have been collected yet", stale=True)
 
@@ -60,7 +60,7 @@ def build_decision(
     limited_by: str,
     sample: Sample,
     policy: ScalingPolicy,
-    load: ConsumerGroupLoad | None,
+    load: MeasuredLoad | None,
     estimates: ReplicaEstimates,
     failure_ratio: float,
     stale: bool,
@@ -101,7 +101,7 @@ def build_decision(
 def _find_limiting_rule(replicas: int, required_replicas: int, sample: Sample, policy: ScalingPolicy) -> str:
     """Return the key in `_LIMIT_DESCRIPTIONS` of the bound that `replicas` has reached, or "" if there is none."""
     if required_replicas > replicas:
-        return "single" if sample.serial_queues and replicas < policy.max else "max"
+        return "single" if sample.single_consumer_queues and replicas < policy.max else "max"
     if required_replicas < replicas and replicas == policy.min:
         return "min"
     return ""
@@ -136,7 +136,7 @@ _LIMIT_DESCRIPTIONS = {
 }
 
 
-def _describe_demand(estimates: ReplicaEstimates, load: ConsumerGroupLoad | None, sample: Sample) -> str:
+def _describe_demand(estimates: ReplicaEstimates, load: MeasuredLoad | None, sample: Sample) -> str:
     """Describe the part of the load that requires the most replicas."""
     depth = (sample.waiting or 0) + (sample.in_flight or 0) + sample.spooled
     if sample.other_work and not depth and estimates.required_replicas <= 1:
@@ -170,11 +170,11 @@ def _describe_demand(estimates: ReplicaEstimates, load: ConsumerGroupLoad | None
     )
 
 
-def _format_waiting_messages(load: ConsumerGroupLoad) -> str:
+def _format_waiting_messages(load: MeasuredLoad) -> str:
     return "1 message is waiting" if round(load.waiting) == 1 else f"{load.waiting:.0f} messages are waiting"
 
 
-def _format_age(load: ConsumerGroupLoad) -> str:
+def _format_age(load: MeasuredLoad) -> str:
     # An age of 0 means that the messages are prefetched or spooled, where their age is not measured.
     age = f"about {max(1.0, load.oldest_age):.0f} s" if 0 < load.oldest_age < math.inf else "an unknown time"
     return f"{age} (target {load.target_wait:g} s)"

@@ -1,6 +1,6 @@
-"""The scaling state of one consumer group, carried from one sample to the next.
+"""The scaling state of one workload, carried from one sample to the next.
 
-A consumer group is the replicas of one major version of a service, with the queues that they share.
+A workload is the replicas of one major version of a service, with the queues that they share.
 `ScalingHistory` is immutable: each decision returns a new one.
 """
 
@@ -84,7 +84,7 @@ class ScaleUpTrial:
 
 @dataclass(frozen=True, slots=True)
 class ScalingHistory:
-    """Everything that the recommender retains about one consumer group. Times are monotonic seconds."""
+    """Everything that the recommender retains about one workload. Times are monotonic seconds."""
 
     last_sample: Sample | None = None
     """The last sample that included the broker's message counts."""
@@ -102,12 +102,12 @@ class ScalingHistory:
     desired_replicas: int | None = None
     """The replica count of the last decision."""
     scaled_down_at: float | None = None
-    flapped_at: float | None = None
+    reversed_scale_down_at: float | None = None
     """Time of the last scale-down that was followed by a scale-up within `FLAP_WINDOW_SECONDS`."""
     stabilization_factor: float = 1.0
     """Multiplier of the stabilization window. It grows each time a scale-down is reversed."""
     last_busy_at: float | None = None
-    """The last time at which the consumer group had messages or other work."""
+    """The last time at which the workload had messages or other work."""
     last_empty_at: float | None = None
     """The last time at which no message was waiting. Every waiting message was queued after it."""
     throughput: float | None = None

@@ -29,10 +29,11 @@ MAX_ERLANG_LOAD = 2000
 At such loads, queue waits are negligible and the formula is slow to compute.
 """
 BURST_WINDOWS_SECONDS = (5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 320.0)
+"""The burst durations that `replicas_for_past_bursts` searches the history for."""
 BURST_CAPACITY_MARGIN = 1.2
 
 
-class ConsumerGroupLoad(NamedTuple):
+class MeasuredLoad(NamedTuple):
     """The measured load of one service version and its scaling targets: the inputs of the queueing formulas."""
 
     arrival_rate: float
@@ -49,9 +50,8 @@ class ConsumerGroupLoad(NamedTuple):
     """Messages that are being processed."""
     oldest_age: float
     """Age of the oldest waiting message in seconds; infinite if it predates the arrival history."""
-    ready: float
-    """Replicas that are consuming messages."""
-    pending: float
+    ready_replicas: float
+    pending_replicas: float
     """Requested replicas that are not ready yet."""
     startup_seconds: float
     target_wait: float
@@ -78,7 +78,7 @@ class ReplicaEstimates(NamedTuple):
         return max(self)
 
 
-def replicas_for_arrival_rate(load: ConsumerGroupLoad) -> int:
+def replicas_for_arrival_rate(load: MeasuredLoad) -> int:
     """Return the replicas needed so that `quantile` of the arriving messages wait at most `target_wait`.
 
     With offered load a, service time S, its squared coefficient of variation v and target wait W, this finds the fewest
@@ -94,27 +94,27 @@ def replicas_for_arrival_rate(load: ConsumerGroupLoad) -> int:
     return round_up(_required_slots(offered_load, load) / load.slots)
 
 
-def _required_slots(offered_load: float, load: ConsumerGroupLoad) -> float:
+def _required_slots(offered_load: float, load: MeasuredLoad) -> float:
     min_slots = offered_load / MAX_UTILIZATION
     if offered_load > MAX_ERLANG_LOAD:
         return min_slots
     miss_probability = 1 - load.quantile
     variability_factor = 2 / (1 + load.variation)
     blocking_probability = 1.0  # Erlang B of 0 servers
-    slots = 0
+    total_slots = 0
     while True:
-        slots += 1
-        blocking_probability = offered_load * blocking_probability / (slots + offered_load * blocking_probability)
-        if slots < min_slots or slots <= offered_load:
+        total_slots += 1
+        blocking_probability = offered_load * blocking_probability / (total_slots + offered_load * blocking_probability)
+        if total_slots < min_slots or total_slots <= offered_load:
             continue
-        utilization = offered_load / slots
+        utilization = offered_load / total_slots
         wait_probability = blocking_probability / (1 - utilization + utilization * blocking_probability)
-        decay = (slots - offered_load) * variability_factor * load.target_wait / load.service_seconds
+        decay = (total_slots - offered_load) * variability_factor * load.target_wait / load.service_seconds
         if wait_probability * math.exp(-decay) <= miss_probability:
-            return float(slots)
+            return float(total_slots)
 
 
-def replicas_for_backlog(load: ConsumerGroupLoad) -> int:
+def replicas_for_backlog(load: MeasuredLoad) -> int:
     """Return the replicas needed to clear the excess backlog in time, or 0 if the backlog is acceptable.
 
     The backlog is projected to the time at which new replicas would be ready. By Little's law, a queue of `arrival_rate
@@ -127,7 +127,7 @@ def replicas_for_backlog(load: ConsumerGroupLoad) -> int:
     if load.service_seconds > load.startup_seconds:
         return _replicas_for_long_messages(load)
     # On average, a pending replica is ready for half of the next startup time.
-    expected_throughput = load.rate_per_replica * (load.ready + load.pending / 2)
+    expected_throughput = load.rate_per_replica * (load.ready_replicas + load.pending_replicas / 2)
     backlog = load.waiting + (load.arrival_rate - expected_throughput) * load.startup_seconds
     if load.oldest_age < load.target_wait:
         drain_seconds = max(load.startup_seconds, load.target_wait - load.oldest_age)
@@ -141,7 +141,7 @@ def replicas_for_backlog(load: ConsumerGroupLoad) -> int:
     return round_up((load.arrival_rate + excess_backlog / drain_seconds) / load.rate_per_replica)
 
 
-def _replicas_for_long_messages(load: ConsumerGroupLoad) -> int:
+def _replicas_for_long_messages(load: MeasuredLoad) -> int:
     """Return the replicas for a backlog whose service time exceeds the startup time.
 
     Rates are a poor guide in that case, so this counts one slot per message, minus the slots that free up in time.
@@ -151,10 +151,10 @@ def _replicas_for_long_messages(load: ConsumerGroupLoad) -> int:
     return round_up((load.in_flight + max(0.0, load.waiting - freed_slots)) / load.slots)
 
 
-def replicas_for_past_bursts(arrivals: ArrivalHistory, load: ConsumerGroupLoad, max_replicas: int) -> int:
+def replicas_for_past_bursts(arrivals: ArrivalHistory, load: MeasuredLoad, max_replicas: int) -> int:
     """Return how many replicas must stay running to meet the target wait in bursts like those in the history.
 
-    The model assumes that the group scales up to `max_replicas` one startup time after a burst begins. The result
+    The model assumes that the service scales up to `max_replicas` one startup time after a burst begins. The result
     includes `BURST_CAPACITY_MARGIN`, and is 0 if that scale-up alone would have been fast enough.
     """
     if not arrivals.totals:

@@ -16,6 +16,7 @@ benchmarks/scaling evaluates them on simulated traces.
 
 import math
 from dataclasses import replace
+from typing import NamedTuple
 
 from meshq.core.scaling.model import (
     DEFAULT_STARTUP_SECONDS,
@@ -30,7 +31,7 @@ from meshq.core.scaling.model import (
 from meshq.scaling.algorithm import explain, queueing_model
 from meshq.scaling.algorithm.arrivals import estimate_oldest_age, forecast_rate, forecast_rising_rate, update_arrivals
 from meshq.scaling.algorithm.history import ARRIVAL_HISTORY_SECONDS, Recommendation, ScalingHistory
-from meshq.scaling.algorithm.queueing_model import ConsumerGroupLoad, ReplicaEstimates
+from meshq.scaling.algorithm.queueing_model import MeasuredLoad, ReplicaEstimates
 from meshq.scaling.algorithm.saturation import update_scale_up_trial
 from meshq.scaling.algorithm.service_time import (
     compute_failure_ratio,
@@ -74,6 +75,14 @@ For comparison, KEDA's cooldownPeriod is 300 s, but it restarts only when one of
 a message.
 """
 IDLE_SERVICE_TIME_FACTOR = 10.0
+
+
+class _NextCount(NamedTuple):
+    """A replica count that the safety rules allow."""
+
+    replicas: int
+    limited_by: str = ""
+    """The rule that keeps it from the count that the load requires, if any (see `Decision.limited_by`)."""
 
 
 def activate(history: ScalingHistory, now: float, policy: ScalingPolicy) -> tuple[ScalingHistory, Decision]:
@@ -200,7 +209,7 @@ def get_startup_seconds(sample: Sample, policy: ScalingPolicy) -> float:
     return SAMPLE_INTERVAL_SECONDS + startup_seconds
 
 
-def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> ConsumerGroupLoad | None:
+def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> MeasuredLoad | None:
     """Return the inputs of the queueing formulas, or None if the service time or arrival rate is unknown."""
     startup_seconds = get_startup_seconds(sample, policy)
     rate = forecast_rate(history.arrivals, startup_seconds, policy.wait)
@@ -214,7 +223,7 @@ def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolic
     in_flight = min(float(sample.in_flight_without_streams), slots * max(1.0, ready_replicas))
     waiting_count = float(sample.waiting or 0) + sample.in_flight_without_streams - in_flight + sample.spooled
     age = _estimate_age(history, sample)
-    return ConsumerGroupLoad(
+    return MeasuredLoad(
         arrival_rate=rate,
         service_seconds=service_seconds,
         variation=estimate_variation(history.service_times),
@@ -222,8 +231,8 @@ def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolic
         waiting=waiting_count,
         in_flight=in_flight,
         oldest_age=math.inf if age is None else age,
-        ready=ready_replicas,
-        pending=max(0.0, current_replicas - ready_replicas),
+        ready_replicas=ready_replicas,
+        pending_replicas=max(0.0, current_replicas - ready_replicas),
         startup_seconds=max(SAMPLE_INTERVAL_SECONDS, startup_seconds),
         target_wait=policy.wait,
         quantile=policy.quantile,
@@ -257,7 +266,7 @@ def _initial_estimates(sample: Sample, current_replicas: int) -> ReplicaEstimate
 
 
 def _estimate_replicas(
-    load: ConsumerGroupLoad, history: ScalingHistory, sample: Sample, policy: ScalingPolicy
+    load: MeasuredLoad, history: ScalingHistory, sample: Sample, policy: ScalingPolicy
 ) -> ReplicaEstimates:
     replicas_for_arrivals = queueing_model.replicas_for_arrival_rate(load)
     replicas_for_backlog = queueing_model.replicas_for_backlog(load)
@@ -275,8 +284,8 @@ def _estimate_replicas(
 
 
 def _add_streams(
-    load: ConsumerGroupLoad, estimates: ReplicaEstimates, history: ScalingHistory, sample: Sample, policy: ScalingPolicy
-) -> tuple[ConsumerGroupLoad, ReplicaEstimates]:
+    load: MeasuredLoad, estimates: ReplicaEstimates, history: ScalingHistory, sample: Sample, policy: ScalingPolicy
+) -> tuple[MeasuredLoad, ReplicaEstimates]:
     """Raise the estimates if streamed responses require more replicas.
 
     A replica has two limits. A call counts against `slots` until its response headers are sent, and against `max_open`
@@ -286,23 +295,23 @@ def _add_streams(
     Returns the load of the limit that requires more replicas, which explains the decision, and the raised estimates.
     """
     stream_seconds = estimate_stream_seconds(history.service_times)
-    max_open = sample.max_open or sample.open_streams
+    max_open = sample.max_open or sample.open_streams  # if the limit is unknown, assume that one replica suffices
     has_streams = stream_seconds > 0 or sample.open_streams > 0
     if not has_streams or not max_open:
         return load, estimates
-    demand = load.waiting + load.in_flight + sample.open_streams
-    capacity = max_open * max(1.0, load.ready)
-    open_count = max(sample.open_streams, min(load.in_flight + sample.open_streams, capacity))
+    unfinished_count = load.waiting + load.in_flight + sample.open_streams
+    total_max_open = max_open * max(1.0, load.ready_replicas)
+    open_count = max(sample.open_streams, min(load.in_flight + sample.open_streams, total_max_open))
     open_load = load._replace(
         service_seconds=load.service_seconds + stream_seconds,
-        variation=1.0,
+        variation=1.0,  # it is not measured for streams, so assume an exponential distribution
         slots=max_open,
-        waiting=demand - open_count,
+        waiting=unfinished_count - open_count,
         in_flight=open_count,
         includes_streams=True,
     )
     # A stream can last for hours, so rate x duration can be far more than a burst of arrivals will ever occupy.
-    max_replicas = round_up(demand / max_open)
+    max_replicas = round_up(unfinished_count / max_open)
     uncapped = _estimate_replicas(open_load, history, sample, policy)
     open_estimates = ReplicaEstimates(
         for_arrivals=min(uncapped.for_arrivals, max_replicas),
@@ -346,17 +355,14 @@ def _clamp_replicas(replicas: int, policy: ScalingPolicy) -> int:
     return min(policy.max, max(policy.min, replicas))
 
 
-def _cap_for_serial_queues(replicas: int, sample: Sample) -> int:
+def _cap_to_usable_replicas(replicas: int, sample: Sample) -> int:
     """Leave out replicas that would have no work, because a single-consumer queue occupies only one."""
-    usable_replicas = math.ceil(sample.parallel_share * replicas) + sample.serial_queues
+    usable_replicas = math.ceil(sample.parallel_share * replicas) + sample.single_consumer_queues
     return min(replicas, max(usable_replicas, sample.replicas_for_open_streams))
 
 
 def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> tuple[ScalingHistory, Decision]:
-    """Estimate the required replicas, and move the replica count towards them as far as the safety rules allow.
-
-    `limited_by` names the rule that held the count back, and is "" if none did.
-    """
+    """Estimate the required replicas, and move the replica count towards them as far as the safety rules allow."""
     current_replicas = _get_current_replicas(history, sample)
     if current_replicas is None:
         return history, explain.build_unknown_decision(sample)
@@ -368,20 +374,21 @@ def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> t
     else:
         estimates = _estimate_replicas(load, history, sample, policy)
         limiting_load, estimates = _add_streams(load, estimates, history, sample, policy)
-    required_replicas = _clamp_replicas(_cap_for_serial_queues(estimates.required_replicas, sample), policy)
+    required_replicas = _clamp_replicas(_cap_to_usable_replicas(estimates.required_replicas, sample), policy)
 
     history = _expire_flap_penalty(history, sample)
     window = _get_stabilization_seconds(history, sample, policy)
     history = _record_recommendations(history, sample, policy, estimates, window)
 
     clamped_replicas = _clamp_replicas(current_replicas, policy)
+    exceeds_policy_max = clamped_replicas < current_replicas
     if required_replicas > current_replicas:
         replicas, limited_by = _scale_up(history, sample, current_replicas, required_replicas, estimates)
         replicas = max(replicas, clamped_replicas)
     elif not has_reports or sample.dequeued is None:
         replicas = clamped_replicas
         limited_by = "stale" if required_replicas < current_replicas else ""
-    elif clamped_replicas < current_replicas or required_replicas == current_replicas:
+    elif exceeds_policy_max or required_replicas == current_replicas:
         replicas = clamped_replicas
         limited_by = ""
     else:
@@ -426,9 +433,9 @@ def _record_recommendations(
     """Add the replica estimates to the scale-down stabilization windows. Backlog estimates use a shorter window."""
     backlog_window = min(window, max(BACKLOG_STABILIZATION_SECONDS, 2 * get_startup_seconds(sample, policy)))
     replicas_for_rate = _clamp_replicas(
-        _cap_for_serial_queues(max(estimates.for_arrivals, estimates.for_in_flight), sample), policy
+        _cap_to_usable_replicas(max(estimates.for_arrivals, estimates.for_in_flight), sample), policy
     )
-    replicas_for_backlog = _clamp_replicas(_cap_for_serial_queues(estimates.for_backlog, sample), policy)
+    replicas_for_backlog = _clamp_replicas(_cap_to_usable_replicas(estimates.for_backlog, sample), policy)
     return replace(
         history,
         rate_recommendations=_append_recommendation(history.rate_recommendations, sample.at, replicas_for_rate, window),
@@ -457,47 +464,47 @@ def _record_decision(history: ScalingHistory, sample: Sample, current_replicas: 
         history.scaled_down_at is not None and sample.at - history.scaled_down_at <= FLAP_WINDOW_SECONDS
     )
     is_reversal = replicas > current_replicas and within_flap_window
-    is_already_counted = history.flapped_at == history.scaled_down_at
+    is_already_counted = history.reversed_scale_down_at == history.scaled_down_at
     if not is_reversal or is_already_counted:
         return replace(history, desired_replicas=replicas)
     factor = min(MAX_STABILIZATION_FACTOR, history.stabilization_factor + 1.0)
-    return replace(history, desired_replicas=replicas, flapped_at=history.scaled_down_at, stabilization_factor=factor)
+    return replace(
+        history, desired_replicas=replicas, reversed_scale_down_at=history.scaled_down_at, stabilization_factor=factor
+    )
 
 
 def _expire_flap_penalty(history: ScalingHistory, sample: Sample) -> ScalingHistory:
-    if history.flapped_at is None or sample.at - history.flapped_at <= FLAP_RESET_SECONDS:
+    if history.reversed_scale_down_at is None or sample.at - history.reversed_scale_down_at <= FLAP_RESET_SECONDS:
         return history
-    return replace(history, flapped_at=None, stabilization_factor=1.0)
+    return replace(history, reversed_scale_down_at=None, stabilization_factor=1.0)
 
 
 def _scale_up(
     history: ScalingHistory, sample: Sample, current_replicas: int, required_replicas: int, estimates: ReplicaEstimates
-) -> tuple[int, str]:
-    """Return the next replica count, and the rule that keeps it below `required_replicas` or ""."""
+) -> _NextCount:
     if sample.at < history.saturated_until:
-        return current_replicas, "saturated"
+        return _NextCount(current_replicas, limited_by="saturated")
     is_urgent = current_replicas == 0 or max(estimates.for_backlog, estimates.for_in_flight) > current_replicas
     exceeds_tolerance = required_replicas - current_replicas >= SCALING_TOLERANCE * current_replicas
     if is_urgent or exceeds_tolerance:
-        return required_replicas, ""
-    return current_replicas, "stabilization"
+        return _NextCount(required_replicas)
+    return _NextCount(current_replicas, limited_by="stabilization")
 
 
 def _scale_down(
     history: ScalingHistory,
     sample: Sample,
     policy: ScalingPolicy,
-    load: ConsumerGroupLoad | None,
+    load: MeasuredLoad | None,
     current_replicas: int,
     required_replicas: int,
     window: float,
-) -> tuple[int, str]:
-    """Return the next replica count, and the rule that keeps it above `required_replicas` or ""."""
+) -> _NextCount:
     if _is_idle(history, sample, policy, 0.0 if load is None else load.service_seconds):
-        return required_replicas, ""
+        return _NextCount(required_replicas)
     covers_window = history.first_sample_at is not None and history.first_sample_at <= sample.at - window
     if not covers_window or history.arrivals.smoothed_rate is None:
-        return current_replicas, "stabilization"  # the history is still too short
+        return _NextCount(current_replicas, limited_by="stabilization")  # the history is still too short
     min_replicas, limited_by = _find_safe_minimum(
         history=history,
         sample=sample,
@@ -507,41 +514,43 @@ def _scale_down(
         required_replicas=required_replicas,
     )
     if min_replicas >= current_replicas:
-        return current_replicas, limited_by
+        return _NextCount(current_replicas, limited_by)
 
     # Approach the minimum in steps that are neither too small, too frequent nor too large.
     if current_replicas - min_replicas < SCALING_TOLERANCE * current_replicas:
-        return current_replicas, limited_by or "stabilization"
+        return _NextCount(current_replicas, limited_by or "stabilization")
     if sample.replicas is not None and sample.replicas > current_replicas:
-        return current_replicas, "stabilization"  # removed replicas still exist, or a rollout is in progress
+        # Removed replicas still exist, or a rollout is in progress.
+        return _NextCount(current_replicas, limited_by="stabilization")
     if history.scaled_down_at is not None and sample.at - history.scaled_down_at < SCALE_DOWN_INTERVAL_SECONDS:
-        return current_replicas, "stabilization"
+        return _NextCount(current_replicas, limited_by="stabilization")
     min_replicas_this_step = current_replicas - max(1, math.floor(MAX_SCALE_DOWN_FRACTION * current_replicas))
     if min_replicas_this_step > min_replicas:
-        return min_replicas_this_step, "stabilization"
-    return min_replicas, limited_by
+        return _NextCount(min_replicas_this_step, limited_by="stabilization")
+    return _NextCount(min_replicas, limited_by)
 
 
 def _find_safe_minimum(
     history: ScalingHistory,
     sample: Sample,
     policy: ScalingPolicy,
-    load: ConsumerGroupLoad | None,
+    load: MeasuredLoad | None,
     current_replicas: int,
     required_replicas: int,
-) -> tuple[int, str]:
-    """Return the fewest replicas that the recent load allows, and the rule that sets this minimum or ""."""
+) -> _NextCount:
+    """Return the fewest replicas that the recent load allows."""
     min_replicas = max(1, required_replicas)
     limited_by = "" if required_replicas else "not-idle"
+    # The first recommendation of each window is its maximum.
     max_recent_replicas = max(history.rate_recommendations[0].replicas, history.backlog_recommendations[0].replicas)
     if max_recent_replicas > min_replicas:
         min_replicas = max_recent_replicas
         limited_by = "stabilization"
     if load is not None and min_replicas < current_replicas:
-        replicas_for_bursts = _cap_for_serial_queues(
+        replicas_for_bursts = _cap_to_usable_replicas(
             min(policy.max, queueing_model.replicas_for_past_bursts(history.arrivals, load, policy.max)), sample
         )
         if replicas_for_bursts > min_replicas:
             min_replicas = replicas_for_bursts
             limited_by = "burst-memory"
-    return min_replicas, limited_by
+    return _NextCount(min_replicas, limited_by)

@@ -44,12 +44,18 @@ def update_scale_up_trial(history: ScalingHistory, sample: Sample) -> ScalingHis
     history = replace(history, throughput=throughput)
     if not sample.waiting or _is_limited_by_streams(sample):
         return replace(history, scale_up_trial=None, saturated_until=_NOT_SATURATED)
+    return _advance_trial(history, previous_sample, sample, throughput)
+
+
+def _advance_trial(
+    history: ScalingHistory, previous_sample: Sample, sample: Sample, throughput: float
+) -> ScalingHistory:
     ready_replicas = sample.ready or 0
     ready_replicas_before = previous_sample.ready or 0
     has_scaled_up = ready_replicas > ready_replicas_before
     trial = history.scale_up_trial
     if trial is None:
-        if has_scaled_up and ready_replicas_before > 0:
+        if has_scaled_up and ready_replicas_before > 0:  # a start from zero has no throughput to compare with
             return replace(history, scale_up_trial=ScaleUpTrial(sample.at, ready_replicas_before, throughput))
         return history
     if has_scaled_up:
@@ -63,8 +69,8 @@ def _is_limited_by_streams(sample: Sample) -> bool:
     Streams and messages share each replica's limit of `max_open` requests. Once that limit binds, throughput depends on
     when the streams end, and does not indicate a downstream bottleneck.
     """
-    spare_per_replica = (sample.max_open or math.inf) - (sample.slots or 1.0)
-    return sample.open_streams > max(0.0, spare_per_replica) * (sample.ready or 1)
+    harmless_streams_per_replica = (sample.max_open or math.inf) - (sample.slots or 1.0)
+    return sample.open_streams > max(0.0, harmless_streams_per_replica) * (sample.ready or 1)
 
 
 def _evaluate_scale_up_trial(

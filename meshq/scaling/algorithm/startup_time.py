@@ -17,7 +17,7 @@ STARTUP_TIMEOUT_SECONDS = 600.0
 
 
 class StartupTimeTracker:
-    """Measures how long the replicas of one consumer group take to become ready after being requested."""
+    """Measures how long the replicas of one workload take to become ready after being requested."""
 
     def __init__(self) -> None:
         self._request_times: deque[float] = deque()
@@ -26,15 +26,15 @@ class StartupTimeTracker:
         self._ready_replicas: int | None = None
 
     def record(self, now: float, desired_replicas: int | None, ready_replicas: int | None) -> None:
-        """Record the desired and ready replica counts at monotonic time `now`. The first call sets the baseline."""
-        if self._ready_replicas is None:
+        """Record the desired and ready replica counts at monotonic time `now`. None means unknown."""
+        if self._ready_replicas is None:  # there is no baseline yet
             self._ready_replicas = ready_replicas
             self._desired_replicas = max(desired_replicas or 0, ready_replicas or 0)
             return
         while self._request_times and now - self._request_times[0] > STARTUP_TIMEOUT_SECONDS:
             self._request_times.popleft()
         if ready_replicas is not None:
-            started_count = ready_replicas - self._ready_replicas
+            started_count = max(0, ready_replicas - self._ready_replicas)
             for _ in range(min(started_count, len(self._request_times))):
                 self._durations.append(now - self._request_times.popleft())
             self._ready_replicas = ready_replicas

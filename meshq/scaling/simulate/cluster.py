@@ -1,7 +1,7 @@
-"""A discrete-event simulation of a service that meshq scales in direct mode.
+"""A discrete-event simulation of a service that meshq scales itself, without KEDA or an HPA.
 
-Messages wait in one FIFO queue and are dispatched to the replica whose slot has been free the longest. A replica
-processes `slots` messages concurrently. A draining replica receives no new messages, and terminates once it has
+Messages wait in one FIFO queue and are dispatched to the pod whose slot has been free the longest. A pod
+processes `slots` messages concurrently. A draining pod receives no new messages, and terminates once it has
 reported that it is idle.
 """
 
@@ -19,11 +19,12 @@ STARTUP_TIME_SIGMA = 0.35
 """Standard deviation of the logarithm of the startup time, which is log-normally distributed."""
 MAX_STARTUP_SAMPLES = 50
 REQUIRED_IDLE_REPORTS = 2
-"""The number of load reports with nothing in flight after which a draining replica is removed.
+"""The number of load reports with nothing in flight after which a draining pod is removed.
 
-As in `meshq.scaling.direct`, two are needed because the first may predate the drain command.
+As in `meshq.scaling.drain_tracker`, two are needed because the first may predate the drain command.
 """
 
+# The states of a pod.
 STARTING, READY, DRAINING, TERMINATED = range(4)
 
 Message = tuple[float, ...]
@@ -34,33 +35,37 @@ _SERVICE_TIME = 1
 
 @dataclass(slots=True, eq=False)
 class SimulatedPod:
-    """The state of one simulated replica."""
+    """The state of one simulated pod."""
 
     created_at: float
     ready_at: float = math.inf
     in_flight: int = 0
     reported_in_flight: int = 0
-    """The value of `in_flight` in the replica's last load report."""
+    """The value of `in_flight` in the pod's last load report."""
     idle_report_count: int = 0
     state: int = STARTING
 
 
 class _Event(NamedTuple):
-    """A scheduled call of `handler(pod, message, scheduled_at, at)`. Events sort by time, and then by sequence."""
+    """A scheduled call of `handler(pod, message, started_at, ends_at)`. Events sort by time, and then by sequence.
 
-    at: float
+    An event ends an activity, such as a pod's startup or the processing of a message. `pod` or `message` is None if the
+    activity has none.
+    """
+
+    ends_at: float
     sequence: int
     handler: Callable[..., None]
     pod: Any
     message: Any
-    scheduled_at: float
+    started_at: float
 
 
 class SimulatedCluster:
-    """The queue and replicas of a simulated service.
+    """The queue and pods of a simulated service.
 
     Args:
-        trace: The messages to replay and the properties of the replicas.
+        trace: The messages to replay and the properties of the pods.
         seed: Seeds the random startup times.
     """
 
@@ -72,14 +77,14 @@ class SimulatedCluster:
         """A heap, with the next event first."""
         self._sequence = 0
         self._free_slots: deque[SimulatedPod] = deque()
-        """The replicas that can take a message, each listed once per free concurrency slot.
+        """The pods that can take a message, each listed once per free concurrency slot.
 
-        Entries for replicas that are no longer ready are skipped when messages are dispatched.
+        Entries for pods that are no longer ready are skipped when messages are dispatched.
         """
         self._terminating_pods: list[SimulatedPod] = []
         self.queue: deque[Message] = deque()
         self.pods: list[SimulatedPod] = []
-        """The starting and ready replicas, oldest first."""
+        """The starting and ready pods, oldest first."""
         self.desired = trace.replicas
         self.ready_replicas = 0
         self.in_flight = 0
@@ -87,7 +92,7 @@ class SimulatedCluster:
         self.busy_seconds = 0.0
         self.squared_service_seconds_sum = 0.0
         self.pod_seconds = 0.0
-        """Total lifetime of the terminated replicas."""
+        """Total lifetime of the terminated pods."""
         self.wait_times: list[float] = []
         """Time that each message waited before processing began, in seconds."""
         self.startup_times: deque[float] = deque(maxlen=MAX_STARTUP_SAMPLES)
@@ -104,7 +109,7 @@ class SimulatedCluster:
         index = self._next_arrival_index
         while True:
             arrival_at = arrivals[index][_ARRIVAL_TIME] if index < count else math.inf
-            event_at = events[0].at if events else math.inf
+            event_at = events[0].ends_at if events else math.inf
             if arrival_at > end and event_at > end:
                 break
             if arrival_at <= event_at:
@@ -113,7 +118,7 @@ class SimulatedCluster:
                 self._dispatch(arrival_at)
             else:
                 event = heappop(events)
-                event.handler(event.pod, event.message, event.scheduled_at, event.at)
+                event.handler(event.pod, event.message, event.started_at, event.ends_at)
         self._next_arrival_index = index
 
     def _dispatch(self, now: float) -> None:
@@ -132,10 +137,15 @@ class SimulatedCluster:
         return message[_SERVICE_TIME]
 
     def _schedule(
-        self, at: float, handler: Callable[..., None], pod: SimulatedPod | None, message: Message | None, now: float
+        self,
+        ends_at: float,
+        handler: Callable[..., None],
+        pod: SimulatedPod | None,
+        message: Message | None,
+        now: float,
     ) -> None:
         self._sequence += 1
-        heappush(self._events, _Event(at, self._sequence, handler, pod=pod, message=message, scheduled_at=now))
+        heappush(self._events, _Event(ends_at, self._sequence, handler, pod=pod, message=message, started_at=now))
 
     def _finish_message(self, pod: SimulatedPod, message: Message, started_at: float, now: float) -> None:
         duration = now - started_at
@@ -154,7 +164,8 @@ class SimulatedCluster:
 
     def scale(self, desired_replicas: int, now: float) -> None:
         self.desired = desired_replicas
-        self._create_pods(desired_replicas - len(self.pods), now)
+        missing_count = max(0, desired_replicas - len(self.pods))
+        self._create_pods(missing_count, now)
         surplus_count = max(0, len(self.pods) - desired_replicas)
         for pod in sorted(self.pods, key=self._deletion_rank)[:surplus_count]:
             self._terminate(pod, now)
@@ -167,13 +178,13 @@ class SimulatedCluster:
             self._schedule(now + startup_seconds, self._on_pod_started, pod, message=None, now=now)
 
     def _deletion_rank(self, pod: SimulatedPod) -> tuple[float, ...]:
-        """Return the sort key that determines which replicas are removed first in a scale-down.
+        """Return the sort key that determines which pods are removed first in a scale-down.
 
-        Replicas that are not ready go first, then the least busy, then the newest.
+        Pods that are not ready go first, then the least busy, then the newest.
         """
         return pod.state == READY, pod.reported_in_flight, -pod.ready_at, -pod.created_at
 
-    def _on_pod_started(self, pod: SimulatedPod, _: None, created_at: float, now: float) -> None:
+    def _on_pod_started(self, pod: SimulatedPod, _message: None, created_at: float, now: float) -> None:
         if pod.state == STARTING:
             self.startup_times.append(now - created_at)
             self._mark_ready(pod, now)
@@ -186,7 +197,7 @@ class SimulatedCluster:
         self._dispatch(now)
 
     def _terminate(self, pod: SimulatedPod, now: float) -> None:
-        """Start draining a ready replica, or remove one that is still starting."""
+        """Start draining a ready pod, or remove one that is still starting."""
         self.pods.remove(pod)
         self._terminating_pods.append(pod)
         if pod.state == READY:
@@ -201,7 +212,7 @@ class SimulatedCluster:
         self.pod_seconds += now - pod.created_at
 
     def report(self, now: float) -> None:
-        """Record each replica's load, and remove draining replicas after `REQUIRED_IDLE_REPORTS` idle reports."""
+        """Record each pod's load, and remove draining pods after `REQUIRED_IDLE_REPORTS` idle reports."""
         for pod in self.pods:
             pod.reported_in_flight = pod.in_flight
         for pod in [candidate for candidate in self._terminating_pods if not candidate.in_flight]:
@@ -215,7 +226,7 @@ class SimulatedCluster:
         # Waits are recorded on completion, so add those of the queued messages and then those of the running ones.
         self.wait_times += [now - message[_ARRIVAL_TIME] for message in self.queue]
         self.wait_times += [
-            event.scheduled_at - event.message[_ARRIVAL_TIME]
+            event.started_at - event.message[_ARRIVAL_TIME]
             for event in self._events
             if event.handler == self._finish_message and event.pod.state != TERMINATED
         ]

@@ -53,7 +53,7 @@ def make_signal_without_counts(service: str = "orders", major: int = 2) -> Scali
 class FakeSignals:
     def __init__(self, *signals: ScalingSignal) -> None:
         self.error = ""
-        self.registry_available_for: float | None = None
+        self.registry_available_seconds: float | None = None
         self.current = 2
         """The current major version, which a service name without a version refers to."""
         self.is_leader: bool | None = None

@@ -19,8 +19,8 @@ from tests.support.control import (
 from tests.support.harness import Harness
 
 TOKEN = {"Meshq-Token": "operators"}
-EXPOSED = ApiAccessRules("mesh", beyond_loopback=True, hosts=frozenset({"control.shop"}))
-EXPOSED_WITH_TOKEN = ApiAccessRules("mesh", beyond_loopback=True, operator_token="operators")
+EXPOSED = ApiAccessRules("mesh", is_remotely_reachable=True, hosts=frozenset({"control.shop"}))
+EXPOSED_WITH_TOKEN = ApiAccessRules("mesh", is_remotely_reachable=True, operator_token="operators")
 LOOPBACK_WITH_TOKEN = ApiAccessRules("mesh", operator_token="operators")
 
 READ_PATHS = ["/v1/services", "/v1/instances", "/v1/routes", "/v1/queues", "/v1/status", "/v1/retire/orders@1"]

@@ -294,7 +294,7 @@ async def test_retire_fails_if_queue_deletion_is_not_confirmed(
     monkeypatch.setattr(retire, "DELETION_POLL_INTERVAL_SECONDS", 0)
     outcome, _ = await retire_with_undeleting_broker(silent, [QUEUES[:1], *after])
     assert not outcome.retired
-    assert [(reason.kind, reason.name, reason.detail) for reason in outcome.reasons] == [
+    assert [(reason.kind, reason.name, reason.detail) for reason in outcome.obstacles] == [
         ("messages", QUEUES[0], detail)
     ]
 
@@ -304,7 +304,7 @@ async def test_retire_waits_until_the_management_api_stops_listing_deleted_queue
 ) -> None:
     monkeypatch.setattr(retire, "DELETION_POLL_INTERVAL_SECONDS", 0)
     outcome, lists = await retire_with_undeleting_broker(QUEUES, [QUEUES[:1], QUEUES[:1], QUEUES[:1], []])
-    assert (outcome.retired, outcome.reasons, lists) == (True, [], [[]])
+    assert (outcome.retired, outcome.obstacles, lists) == (True, [], [[]])
 
 
 @pytest.mark.parametrize(

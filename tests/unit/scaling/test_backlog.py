@@ -140,5 +140,9 @@ def test_report_from_another_namespace_counts_only_if_the_service_allows_the_cal
     snapshot = Snapshot(1, {}, policies={"orders_shop": Policy("orders_shop", allow=frozenset({"web_friend"}))})
     report = LoadReport(awaited_topics=(topic,), spooled_counts={topic: 9}, outbound_stats={topic: OutboundStats()})
     mesh = MeshStats([], {(reporter, "web-1"): report}, snapshot=snapshot)
-    indexes = (mesh.waiting_service_by_topic, mesh.spooled_count_by_topic, mesh.call_stats_by_topic)
+    indexes = (
+        mesh.report_index.waiting_service_by_topic,
+        mesh.report_index.spooled_count_by_topic,
+        mesh.report_index.call_stats_by_topic,
+    )
     assert [topic in index for index in indexes] == [counts] * 3

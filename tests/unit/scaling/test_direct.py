@@ -48,7 +48,7 @@ class FakeSignals:
         self.is_leader: bool | None = True
         self.leader = "this"
         self.error = ""
-        self.registry_available_for: float | None = None
+        self.registry_available_seconds: float | None = None
         self._callbacks: list[Callable[[str], None]] = []
 
     def decide(self, topic: str, desired: int | None, stale: bool = False) -> None:
@@ -123,7 +123,7 @@ class DirectScalerFixture:
     async def finish_draining(self, *pods: str) -> None:
         """Complete the drains of these pods, and let the scaler observe that."""
         self.start_draining(*pods)
-        self.drains.get_pod_instances("orders.v2")
+        self.drains.refresh_pod_instances("orders.v2")
         self.heartbeat(**{pod.replace("-", "_"): 0 for pod in pods})
 
     async def reconcile(self, desired: int | None, stale: bool = False) -> None:

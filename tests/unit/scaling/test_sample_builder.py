@@ -281,7 +281,7 @@ def test_sample_reports_single_consumer_queues_and_the_fraction_of_parallelizabl
 
     def distribution(*queues: QueueStats) -> tuple[int, float]:
         sample = driver.sample(queues)
-        return sample.serial_queues, sample.parallel_share
+        return sample.single_consumer_queues, sample.parallel_share
 
     ledger = topology.subscription_queue("orders", "ledger", "paid.v1")
     assert distribution(queue(CALL), queue(ledger, single_active_consumer=True)) == (0, 1.0), "the queues are empty"

@@ -78,22 +78,20 @@ def test_combined_queue_depth_is_unknown_if_it_is_unknown_for_one_major_version(
 def test_version_stays_marked_scaled_to_zero_until_a_replica_starts_or_scale_up_times_out() -> None:
     tracker, active = ScaleToZeroTracker(), CurrentVersionRecord(10, 1, "orders")
     idle = service(instance(1), instance(2, workload="orders-v2"), current=active)
-    scaled_to_zero = tracker.get_record_update(idle, 0, 100.0)
+    scaled_to_zero = tracker.observe(idle, 0, 100.0)
     assert scaled_to_zero == CurrentVersionRecord(11, 1, "orders", scaled_to_zero=True), (
         "recorded before the last replica stops"
     )
     gone = service(instance(2, workload="orders-v2"), current=scaled_to_zero)
-    assert tracker.get_record_update(gone, 0, 200.0) is None
-    assert tracker.get_record_update(gone, 1, 300.0) is None
-    assert tracker.get_record_update(gone, None, 310.0) is None
-    assert tracker.get_record_update(gone, 1, 300.0 + ACTIVATION_TIMEOUT_SECONDS) == CurrentVersionRecord(
-        12, 1, "orders"
-    )
+    assert tracker.observe(gone, 0, 200.0) is None
+    assert tracker.observe(gone, 1, 300.0) is None
+    assert tracker.observe(gone, None, 310.0) is None
+    assert tracker.observe(gone, 1, 300.0 + ACTIVATION_TIMEOUT_SECONDS) == CurrentVersionRecord(12, 1, "orders")
     back = service(instance(1, state=InstanceState.STARTING), current=scaled_to_zero)
-    assert tracker.get_record_update(back, 1, 400.0) == CurrentVersionRecord(12, 1, "orders")
+    assert tracker.observe(back, 1, 400.0) == CurrentVersionRecord(12, 1, "orders")
     alone = service(current=scaled_to_zero, majors=(1,))
-    assert tracker.get_record_update(alone, 1, 500.0) is None
-    assert tracker.get_record_update(alone, 1, 900.0) is None, "there is no other version"
+    assert tracker.observe(alone, 1, 500.0) is None
+    assert tracker.observe(alone, 1, 900.0) is None, "there is no other version"
 
 
 def test_rollout_to_next_major_version_keeps_replica_count() -> None:

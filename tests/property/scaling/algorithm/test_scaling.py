@@ -11,7 +11,7 @@ from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, Decision, Sample, 
 from meshq.scaling.algorithm.arrivals import estimate_oldest_age, update_arrivals
 from meshq.scaling.algorithm.history import ARRIVAL_HISTORY_SECONDS, EMPTY_HISTORY, ArrivalHistory, ScalingHistory
 from meshq.scaling.algorithm.queueing_model import (
-    ConsumerGroupLoad,
+    MeasuredLoad,
     ReplicaEstimates,
     replicas_for_arrival_rate,
     replicas_for_backlog,
@@ -22,7 +22,7 @@ from tests.support.scaling_group import IDLE_SAMPLE, NO_COUNTS, NO_REGISTRY, NO_
 # --- replica estimates ---
 
 loads = st.builds(
-    ConsumerGroupLoad,
+    MeasuredLoad,
     arrival_rate=st.sampled_from([0.0, 1e-9, 0.01, 0.5, 7.0, 300.0, 1e5]),
     service_seconds=st.sampled_from([1e-4, 0.003, 0.1, 2.0, 11.0, 90.0, 1e4]),
     variation=st.sampled_from([0.0, 0.5, 1.0, 10.0]),
@@ -30,8 +30,8 @@ loads = st.builds(
     waiting=st.sampled_from([0.0, 1.0, 40.0, 1e4, 1e8]),
     in_flight=st.sampled_from([0.0, 1.0, 50.0]),
     oldest_age=st.sampled_from([0.0, 3.0, 9.9, 10.0, 55.0, 1e5]),
-    ready=st.sampled_from([0.0, 1.0, 20.0, 10_000.0]),
-    pending=st.sampled_from([0.0, 3.0]),
+    ready_replicas=st.sampled_from([0.0, 1.0, 20.0, 10_000.0]),
+    pending_replicas=st.sampled_from([0.0, 3.0]),
     startup_seconds=st.sampled_from([SAMPLE_INTERVAL_SECONDS, 12.0, 100.0]),
     target_wait=st.sampled_from([0.001, 1.0, 10.0, 60.0, 86_400.0]),
     quantile=st.sampled_from([0.001, 0.5, 0.95, 0.9999]),
@@ -39,24 +39,24 @@ loads = st.builds(
 factors = st.sampled_from([1.0, 1.01, 1.5, 10.0, 1e4])
 
 
-def required_replicas(work: ConsumerGroupLoad) -> int:
+def required_replicas(work: MeasuredLoad) -> int:
     return ReplicaEstimates(replicas_for_arrival_rate(work), replicas_for_backlog(work), 0).required_replicas
 
 
 @given(loads, factors)
-def test_higher_arrival_rate_never_needs_fewer_replicas(work: ConsumerGroupLoad, times: float) -> None:
+def test_higher_arrival_rate_never_needs_fewer_replicas(work: MeasuredLoad, times: float) -> None:
     more = work._replace(arrival_rate=work.arrival_rate * times)
     assert replicas_for_arrival_rate(more) >= replicas_for_arrival_rate(work) >= 0
     assert required_replicas(more) >= required_replicas(work)
 
 
 @given(loads, factors)
-def test_larger_backlog_never_needs_fewer_replicas(work: ConsumerGroupLoad, times: float) -> None:
+def test_larger_backlog_never_needs_fewer_replicas(work: MeasuredLoad, times: float) -> None:
     assert replicas_for_backlog(work._replace(waiting=work.waiting * times)) >= replicas_for_backlog(work) >= 0
 
 
 @given(loads, factors)
-def test_longer_service_time_never_needs_fewer_replicas(work: ConsumerGroupLoad, times: float) -> None:
+def test_longer_service_time_never_needs_fewer_replicas(work: MeasuredLoad, times: float) -> None:
     longer = work._replace(service_seconds=work.service_seconds * times)
     assert replicas_for_arrival_rate(longer) >= replicas_for_arrival_rate(work)
     if (longer.service_seconds > work.startup_seconds) == (
@@ -66,9 +66,11 @@ def test_longer_service_time_never_needs_fewer_replicas(work: ConsumerGroupLoad,
 
 
 @given(loads)
-def test_adding_replicas_never_raises_the_replica_estimate_for_the_backlog(work: ConsumerGroupLoad) -> None:
-    assert replicas_for_backlog(work._replace(ready=work.ready + 5.0)) <= replicas_for_backlog(work)
-    assert replicas_for_backlog(work._replace(pending=work.pending + 5.0)) <= replicas_for_backlog(work)
+def test_adding_replicas_never_raises_the_replica_estimate_for_the_backlog(work: MeasuredLoad) -> None:
+    assert replicas_for_backlog(work._replace(ready_replicas=work.ready_replicas + 5.0)) <= replicas_for_backlog(work)
+    assert replicas_for_backlog(work._replace(pending_replicas=work.pending_replicas + 5.0)) <= replicas_for_backlog(
+        work
+    )
 
 
 # --- sequences of samples ---
@@ -166,7 +168,7 @@ class Scenario:
             handled=total(last.handled, dequeued),
             failed=total(last.failed, dequeued * step.fails),
             spooled=step.spooled,
-            serial_queues=int(step.single),
+            single_consumer_queues=int(step.single),
             parallel_share=0.0 if step.single else 1.0,
         )
         return self.feed(replace(self.sample, **step.overrides))
@@ -221,7 +223,7 @@ def test_missing_data_never_causes_scale_down(
     for step in scenario:
         group.apply_step(step)
     before = group.history.desired_replicas or 0
-    last = replace(group.sample, replicas=max(1, before), ready=max(1, before), serial_queues=False)
+    last = replace(group.sample, replicas=max(1, before), ready=max(1, before), single_consumer_queues=False)
     for number in (1, 2, 3):
         at = last.at + number * after
         known = {"at": at, "counted_at": at, "reported_at": at}

@@ -11,18 +11,16 @@ from meshq.scaling.algorithm.explain import (
     build_stale_decision,
     build_unknown_decision,
 )
-from meshq.scaling.algorithm.queueing_model import ConsumerGroupLoad, ReplicaEstimates
+from meshq.scaling.algorithm.queueing_model import MeasuredLoad, ReplicaEstimates
 from tests.support.scaling_group import IDLE_SAMPLE, NO_COUNTS, NO_REGISTRY, START_TIME, replace_sample
 
-LOAD = ConsumerGroupLoad(
-    arrival_rate=12.5, service_seconds=0.2, variation=1.0, slots=4.0, waiting=40.0, in_flight=3.0, oldest_age=2.25, ready=2.0, pending=0.0, startup_seconds=12.0,
+LOAD = MeasuredLoad(
+    arrival_rate=12.5, service_seconds=0.2, variation=1.0, slots=4.0, waiting=40.0, in_flight=3.0, oldest_age=2.25, ready_replicas=2.0, pending_replicas=0.0, startup_seconds=12.0,
     target_wait=10.0, quantile=0.95,
 )  # fmt: skip
 
 
-def build_reason(
-    needs: ReplicaEstimates, work: ConsumerGroupLoad | None = LOAD, limited_by: str = "", **sample: int
-) -> str:
+def build_reason(needs: ReplicaEstimates, work: MeasuredLoad | None = LOAD, limited_by: str = "", **sample: int) -> str:
     return build_decision(
         3, limited_by, replace_sample(IDLE_SAMPLE, **sample), ScalingPolicy(), work, needs, 0.0, False
     ).reason
@@ -46,7 +44,7 @@ def build_reason(
     ],
 )  # fmt: skip
 def test_scaling_reason_describes_largest_replica_estimate(
-    needs: ReplicaEstimates, work: ConsumerGroupLoad | None, reason: str
+    needs: ReplicaEstimates, work: MeasuredLoad | None, reason: str
 ) -> None:
     assert build_reason(needs, work) == reason
 
@@ -80,7 +78,7 @@ def test_limiting_rule_is_appended_to_reason() -> None:
 def test_scaling_decision_names_rule_that_limited_replica_count(
     number: int, needs: int, single: bool, limited_by: str
 ) -> None:
-    sample = replace_sample(IDLE_SAMPLE, serial_queues=int(single))
+    sample = replace_sample(IDLE_SAMPLE, single_consumer_queues=int(single))
     decision = build_decision(number, "", sample, ScalingPolicy(min=2), LOAD, ReplicaEstimates(needs, 0, 0), 0.0, False)
     assert decision.limited_by == limited_by
     assert bool(limited_by) == (";" in decision.reason)

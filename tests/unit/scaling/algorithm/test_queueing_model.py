@@ -11,15 +11,15 @@ from meshq.scaling.algorithm.queueing_model import (
     BURST_CAPACITY_MARGIN,
     MAX_ERLANG_LOAD,
     MAX_UTILIZATION,
-    ConsumerGroupLoad,
+    MeasuredLoad,
     ReplicaEstimates,
     replicas_for_arrival_rate,
     replicas_for_backlog,
     replicas_for_past_bursts,
 )
 
-LOAD = ConsumerGroupLoad(
-    arrival_rate=10.0, service_seconds=0.1, variation=1.0, slots=1.0, waiting=0.0, in_flight=0.0, oldest_age=0.0, ready=1.0, pending=0.0, startup_seconds=12.0,
+LOAD = MeasuredLoad(
+    arrival_rate=10.0, service_seconds=0.1, variation=1.0, slots=1.0, waiting=0.0, in_flight=0.0, oldest_age=0.0, ready_replicas=1.0, pending_replicas=0.0, startup_seconds=12.0,
     target_wait=10.0, quantile=0.95,
 )  # fmt: skip
 
@@ -102,12 +102,14 @@ def test_backlog_that_clears_within_half_the_target_wait_needs_no_extra_replicas
     """By Little's law, this is the queue length at which the mean wait is half of the target."""
     assert replicas_for_backlog(LOAD._replace(waiting=10 * 10.0 / 2)) == 0
     assert replicas_for_backlog(LOAD._replace(waiting=10 * 10.0 / 2 + 1)) == 2, "the steady state plus a small backlog"
-    assert replicas_for_backlog(LOAD._replace(waiting=0.0, ready=0.0)) == 0, "future arrivals are not a backlog"
+    assert replicas_for_backlog(LOAD._replace(waiting=0.0, ready_replicas=0.0)) == 0, (
+        "future arrivals are not a backlog"
+    )
 
 
 def test_backlog_estimate_gives_enough_replicas_to_empty_the_queue_within_the_target_wait() -> None:
     """1,000 messages of 0.1 s must be processed in the remaining 48 s of a 60 s target."""
-    work = LOAD._replace(arrival_rate=0.0, waiting=1000.0, ready=0.0, target_wait=60.0, oldest_age=12.0)
+    work = LOAD._replace(arrival_rate=0.0, waiting=1000.0, ready_replicas=0.0, target_wait=60.0, oldest_age=12.0)
     assert replicas_for_backlog(work) == math.ceil(1000 * 0.1 / 48)
     assert replicas_for_backlog(work._replace(oldest_age=40.0)) == math.ceil(1000 * 0.1 / 20)
     assert replicas_for_backlog(work._replace(oldest_age=55.0)) == math.ceil(1000 * 0.1 / 12), (
@@ -123,14 +125,14 @@ def test_backlog_estimate_gives_enough_replicas_to_empty_the_queue_within_the_ta
 
 def test_backlog_estimate_subtracts_throughput_of_ready_and_pending_replicas() -> None:
     """Ten ready replicas process 1,200 messages during one startup time; ten pending ones count for half."""
-    work = LOAD._replace(arrival_rate=0.0, waiting=1200.0, ready=10.0)
+    work = LOAD._replace(arrival_rate=0.0, waiting=1200.0, ready_replicas=10.0)
     assert replicas_for_backlog(work) == 0
-    assert replicas_for_backlog(work._replace(ready=9.0)) == math.ceil(120 / 12 / 10)
-    assert replicas_for_backlog(work._replace(ready=0.0, pending=10.0)) == math.ceil(600 / 12 / 10)
+    assert replicas_for_backlog(work._replace(ready_replicas=9.0)) == math.ceil(120 / 12 / 10)
+    assert replicas_for_backlog(work._replace(ready_replicas=0.0, pending_replicas=10.0)) == math.ceil(600 / 12 / 10)
 
 
 def test_replicas_needed_for_an_almost_overdue_backlog_grow_with_arrival_rate() -> None:
-    late = LOAD._replace(waiting=1000.0, ready=0.0, target_wait=60.0, oldest_age=55.0)
+    late = LOAD._replace(waiting=1000.0, ready_replicas=0.0, target_wait=60.0, oldest_age=55.0)
     needed = [replicas_for_backlog(late._replace(arrival_rate=rate)) for rate in (0.0, 10.0, 20.0, 40.0)]
     assert needed == [9, 9 + 1, 9 + 2, 9 + 4]
 

@@ -267,7 +267,7 @@ def test_desired_replicas_do_not_fall_below_policy_min() -> None:
 
 
 def test_single_consumer_queue_needs_only_one_replica() -> None:
-    group = busy_group(replicas=1, serial_queues=1, parallel_share=0.0)
+    group = busy_group(replicas=1, single_consumer_queues=1, parallel_share=0.0)
     assert desired_and_limit(group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=5000)) == (
         1,
         "single",
