@@ -31,13 +31,13 @@ from meshq.runtime.tasks import BackgroundTasks
 if TYPE_CHECKING:
     from obstore.store import S3Store
 
-READ_BYTES = 2**20
+MAX_RANGE_BYTES = 2**20
 """Objects are read in ranges of up to this size, so a slow reader holds neither a connection nor more memory."""
-FIRST_READ_BYTES = 16 * 2**10
+FIRST_RANGE_BYTES = 16 * 2**10
 """The ranges double from this size, so a client cannot occupy much memory with downloads that it does not read."""
-WRITE_BYTES = 256 * 2**10
+MIN_WRITE_BYTES = 256 * 2**10
 """Smaller chunks are joined, because each one costs a thread switch, and obstore keeps each one as an object."""
-PART_BYTES = 5 * 2**20
+MIN_PART_BYTES = 5 * 2**20
 """The smallest part of a multipart upload that S3 accepts."""
 MAX_PARTS = 10_000
 """S3's limit for one upload."""
@@ -79,7 +79,7 @@ class ObjectStore:
                 async for chunk in chunks:
                     digest.update(chunk)
                     buffer += chunk
-                    if len(buffer) >= WRITE_BYTES:
+                    if len(buffer) >= MIN_WRITE_BYTES:
                         yield bytes(buffer)
                         buffer.clear()
             except StreamAbortedError:
@@ -101,12 +101,12 @@ class ObjectStore:
 
         # A cancelled write could not clean up: obstore would leave the uploaded parts, and a thread would keep running.
         # Cancelling its stream makes it fail instead.
-        writing = self._tasks.start(write(), "object upload")
+        upload_task = self._tasks.start(write(), "object upload")
         try:
-            error = await asyncio.shield(writing)
+            error = await asyncio.shield(upload_task)
         except asyncio.CancelledError:
             stream.cancel()
-            await asyncio.wait([writing], timeout=ABORT_SECONDS)
+            await asyncio.wait([upload_task], timeout=ABORT_SECONDS)
             raise
         if error is not None:
             raise error
@@ -123,7 +123,7 @@ class ObjectStore:
         requested_at = get_time()
         async for chunk in chunks:
             lag_seconds = max(0.0, lag_seconds + get_time() - requested_at - len(chunk) / min_rate)
-            if lag_seconds > MAX_LAG_SECONDS and self._backend.waiting_count:
+            if lag_seconds > MAX_LAG_SECONDS and self._backend.waiting_upload_count:
                 raise StreamAbortedError(f"it arrived slower than {min_rate:.0f} bytes/s while other uploads waited")
             lag_seconds = min(lag_seconds, MAX_LAG_SECONDS)
             yield chunk
@@ -160,12 +160,13 @@ class ObjectStore:
     async def close(self) -> None:
         await self._tasks.close()
 
-    async def _read_verified(self, ref: BlobRef, chunk: bytes, size: int) -> AsyncGenerator[bytes, None]:
-        """Yield an object range by range, given its first range (`chunk`) and the `size` that the backend reported.
+    async def _read_verified(self, ref: BlobRef, first_chunk: bytes, size: int) -> AsyncGenerator[bytes, None]:
+        """Yield an object range by range, given its first range and the `size` that the backend reported.
 
         The last range is withheld until the size and the checksum match `ref`, so that a reader never receives a
         complete but corrupt body.
         """
+        chunk = first_chunk
         digest = hashlib.sha256(chunk)
         offset = len(chunk)
         while size == ref.size and chunk and offset < size:
@@ -180,7 +181,8 @@ class ObjectStore:
 
 
 def _get_range_bytes(offset: int) -> int:
-    return min(FIRST_READ_BYTES + offset, READ_BYTES)
+    """Return the size of the range at `offset`. Consecutive ranges have 16, 32, 64 KiB and so on."""
+    return min(FIRST_RANGE_BYTES + offset, MAX_RANGE_BYTES)
 
 
 def _validate_key(key: str) -> str:
@@ -198,8 +200,8 @@ def _missing_error(key: str, store: object) -> BlobMissingError:
 class _Directory:
     """Stores each object as a file. All I/O runs in threads, because the directory is usually on a network volume."""
 
-    waiting_count = 0
-    """The number of uploads that wait for a slot. A directory does not limit concurrent uploads."""
+    waiting_upload_count = 0
+    """A directory does not limit concurrent uploads."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -329,22 +331,22 @@ class _Bucket:
         self._name = f"s3://{location.bucket}/{self._prefix}"
         self._client: S3Store | None = None
         self._upload_slots = asyncio.Semaphore(MAX_S3_UPLOADS)
-        self._upload_count = 0
+        self._unfinished_upload_count = 0
 
     @property
-    def waiting_count(self) -> int:
-        return max(0, self._upload_count - MAX_S3_UPLOADS)
+    def waiting_upload_count(self) -> int:
+        return max(0, self._unfinished_upload_count - MAX_S3_UPLOADS)
 
     async def write(self, key: str, chunks: AsyncIterator[bytes], length: int | None) -> None:
-        part_bytes = max(PART_BYTES, (length or 0) // MAX_PARTS + 1)
-        self._upload_count += 1
+        part_bytes = max(MIN_PART_BYTES, (length or 0) // MAX_PARTS + 1)
+        self._unfinished_upload_count += 1
         try:
             async with self._upload_slots:
                 with self._translate_errors():
                     client = await self._get_client()
                     await client.put_async(key, chunks, chunk_size=part_bytes, max_concurrency=1)
         finally:
-            self._upload_count -= 1
+            self._unfinished_upload_count -= 1
 
     async def read(self, key: str, offset: int) -> tuple[bytes, int]:
         """Return one range of the object, and the object's size."""

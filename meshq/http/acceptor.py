@@ -112,7 +112,7 @@ class Acceptor:
     async def _perform_handshakes(self, client_socket: socket.socket) -> None:
         """Read the PROXY header and perform the TLS handshake. A failure closes only this connection."""
         try:
-            source_address = await self._read_proxy_header(client_socket) if self._expects_proxy_header else None
+            client_address = await self._read_proxy_header(client_socket) if self._expects_proxy_header else None
         except (OSError, ValueError) as error:
             log.debug("failed to read the PROXY header on port %d: %s", self.port, error)
             client_socket.close()
@@ -125,7 +125,7 @@ class Acceptor:
         detached_socket.setblocking(False)
         try:
             await self._loop.connect_accepted_socket(
-                lambda: self._protocol_factory(source_address),
+                lambda: self._protocol_factory(client_address),
                 detached_socket,
                 ssl=tls_context,
                 ssl_handshake_timeout=handshake_timeout,
@@ -137,11 +137,11 @@ class Acceptor:
         """Return the client's address, if the header has one, and attribute the handshake to it."""
         async with asyncio.timeout(self._get_timeout()):
             header = await read_header(client_socket)
-        source_address = parse_client_address(header)
-        if source_address is not None:
+        client_address = parse_client_address(header)
+        if client_address is not None:
             task = cast("asyncio.Task[None]", asyncio.current_task())
-            self._pending_handshakes.set_client_address(task, source_address)
-        return source_address
+            self._pending_handshakes.set_client_address(task, client_address)
+        return client_address
 
     def stop(self) -> None:
         """Stop accepting connections, leaving existing ones open. Idempotent."""

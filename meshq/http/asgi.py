@@ -60,7 +60,7 @@ class AsgiServer:
 
     def __init__(self, limits: Limits | None = None) -> None:
         self._server = Server(limits)
-        self._state = ServerState()
+        self._uvicorn_state = ServerState()
 
     async def listen(self, host: str, port: int, app: ASGIApp, tls: ssl.SSLContext | None = None) -> int:
         """Start serving `app` on an address, in addition to any earlier ones, and return the bound port.
@@ -91,16 +91,16 @@ class AsgiServer:
         return await self._server.listen_with_protocol(
             host,
             port,
-            lambda _: _AsgiConnection(self._server, config, self._state),
+            lambda _: _AsgiConnection(self._server, config, self._uvicorn_state),
             None if tls is None else lambda: tls,
         )
 
     async def close(self, timeout: float) -> None:
         """Stop listening, wait up to `timeout` seconds for running requests, and cancel the rest. Idempotent."""
         await self._server.close(timeout)
-        for task in self._state.tasks:
+        for task in self._uvicorn_state.tasks:
             task.cancel()
-        await asyncio.gather(*self._state.tasks, return_exceptions=True)
+        await asyncio.gather(*self._uvicorn_state.tasks, return_exceptions=True)
 
 
 class _RequestParser(h11.Connection):
@@ -178,14 +178,14 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         A half-close cannot be distinguished from a disconnect. If the application is waiting for an `http.disconnect`
         message, the connection is therefore closed.
         """
-        is_handling_request = not (self.is_evictable or self.cycle.more_body or self._awaits_disconnect)
+        is_handling_request = not (self._is_between_requests or self.cycle.more_body or self._awaits_disconnect)
         self._is_half_closed = is_handling_request and self.scheme == "http"  # TLS has no half-close
         return self._is_half_closed
 
     def on_response_complete(self) -> None:
         self._awaits_disconnect = False
         super().on_response_complete()
-        if self._is_half_closed and self.is_evictable:
+        if self._is_half_closed and self._is_between_requests:
             self.transport.close()
 
     def send_400_response(self, msg: str) -> None:
@@ -205,11 +205,11 @@ class _AsgiConnection(H11Protocol, HttpConnection):
             except MalformedRequestError as error:
                 await self._reject_and_linger(rejection_response(error.status, error.detail), receive, send)
                 return
-            messages: list[Message] = [{"type": "http.request", "body": request.body or b""}]
+            unread_messages: list[Message] = [{"type": "http.request", "body": request.body or b""}]
 
             async def receive_buffered_request() -> Message:
-                if messages:
-                    return messages.pop()
+                if unread_messages:
+                    return unread_messages.pop()
                 self._awaits_disconnect = True
                 if self._is_half_closed:
                     self.transport.close()
@@ -247,25 +247,27 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         if not more_body:
             await receive()  # consumes the empty body message, so that the next `receive` waits for a disconnect
         deadline = loop.time() + limits.body_grace_period
-        length = None if head.body_length == CHUNKED else head.body_length
-        while more_body and (length or len(body)) <= limits.max_body:
+        declared_length = None if head.body_length == CHUNKED else head.body_length
+        while more_body and (declared_length or len(body)) <= limits.max_body:
             message = await self._receive_body_part(receive, deadline)
             body += message["body"]
             more_body = message["more_body"]
             if len(body) > limits.max_body and not limits.max_stream_body:
                 raise MalformedRequestError(413, f"the request body is larger than {limits.max_body} bytes")
             if reservation is None and len(body) >= LARGE_BODY_BYTES:
-                reservation = await self._reserve_body_memory(limits.max_body if length is None else length)
+                reservation = await self._reserve_body_memory(
+                    limits.max_body if declared_length is None else declared_length
+                )
                 deadline = loop.time() + limits.body_grace_period
             # Each received byte extends the deadline, but never to more than one grace period from now.
             deadline = min(
                 deadline + len(message["body"]) / limits.min_body_bytes_per_second,
                 loop.time() + limits.body_grace_period,
             )
-        if (length or len(body)) <= limits.max_body:
+        if (declared_length or len(body)) <= limits.max_body:
             content = None if head.body_length is None else bytes(body)
             return _ReceivedRequest(HttpRequest(head.method, head.target, head.headers, content), reservation)
-        stream = BodyStream(length, expects_continue=head.expects_continue and not body)
+        stream = BodyStream(declared_length, expects_continue=head.expects_continue and not body)
         task = loop.create_task(self._fill_request_stream(stream, bytes(body), more_body, receive))
         request = HttpRequest(head.method, head.target, head.headers, body=None, stream=stream)
         return _ReceivedRequest(request, reservation, task)
@@ -280,11 +282,13 @@ class _AsgiConnection(H11Protocol, HttpConnection):
             raise ClientDisconnect
         return message
 
-    async def _fill_request_stream(self, stream: BodyStream, start: bytes, more_body: bool, receive: Receive) -> None:
-        """Write `start` and the rest of the body. The first `receive` sends 100 Continue, if the client expects it."""
+    async def _fill_request_stream(
+        self, stream: BodyStream, buffered_part: bytes, more_body: bool, receive: Receive
+    ) -> None:
+        """Write `buffered_part` and the rest of the body. The first `receive` sends 100 Continue if expected."""
 
         async def read_chunks(more_body: bool) -> AsyncIterator[bytes]:
-            yield start
+            yield buffered_part
             while more_body:
                 async with asyncio.timeout(self._limits.idle_timeout):
                     message = await receive()
@@ -327,9 +331,9 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         """Close the connection if the client is idle, or too slow to send a request head or to read a response."""
         unsent_bytes = self.transport.get_write_buffer_size()
         unparsed_data, _ = self.conn.trailing_data
-        is_reading_head = self.is_evictable and bool(unparsed_data)
+        is_reading_head = self._is_between_requests and bool(unparsed_data)
         # Any change in these values since the previous check counts as progress, and restarts the timeouts.
-        progress_marker = self.cycle, self.is_evictable, is_reading_head, unsent_bytes
+        progress_marker = self.cycle, self._is_between_requests, is_reading_head, unsent_bytes
         if progress_marker != self._last_progress_marker:
             self._last_progress_marker = progress_marker
             self._last_progress_at = now
@@ -348,16 +352,20 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         elif is_reading_head and stalled_seconds >= self._limits.header_timeout:
             detail = f"the request line and headers were still incomplete after {self._limits.header_timeout:g} s"
             self._reject(rejection_response(408, detail))
-        elif self.is_evictable and stalled_seconds >= self._limits.idle_timeout:
+        elif self._is_between_requests and stalled_seconds >= self._limits.idle_timeout:
             self.transport.close()
 
     @property
     def is_evictable(self) -> bool:
-        """Whether the connection is between requests: idle, or still receiving the next request's head."""
+        return self._is_between_requests
+
+    @property
+    def _is_between_requests(self) -> bool:
+        """Whether the connection is idle, or still receiving the next request's head."""
         return self.cycle is None or self.cycle.response_complete
 
     def count_slow_request_bytes(self, now: float) -> int:
-        return 0
+        return 0  # not measured, so `Limits.max_slow_request_bytes` does not apply
 
     def reject_slow_requests(self) -> None:
         self.abort()

@@ -111,8 +111,8 @@ class _PendingRequest(msgspec.Struct, kw_only=True, eq=False):
     uses_connection_auth: bool
     """Whether the request uses NTLM or Negotiate, which authenticate the whole connection."""
     timeout: float
-    """The time allowed without progress, in seconds."""
-    last_progress_at: float | None = None
+    """The time allowed without a response or stream activity, in seconds."""
+    last_stream_activity_at: float | None = None
     """The event loop's time at which a stream last moved data, or None if none has since the timer was set."""
     connection: "_ClientConnection | None" = None
     send_count: int = 0
@@ -176,10 +176,8 @@ class _PendingRequest(msgspec.Struct, kw_only=True, eq=False):
         if self.on_done is not None and self.request.stream is not None and self.request.stream.is_starved:
             # The app is waiting for more of the request body, so the delay is not its fault.
             self.timeout_timer = asyncio.get_running_loop().call_later(self.timeout, self.on_timeout)
-        elif self.last_progress_at is not None:
-            deadline = self.last_progress_at + self.timeout
-            self.last_progress_at = None
-            self.timeout_timer = asyncio.get_running_loop().call_at(deadline, self.on_timeout)
+        elif self.last_stream_activity_at is not None:
+            self.restart_timeout_from_activity()
         elif self.connection is None:
             self._abandon(
                 RequestFailure(FailureKind.CONNECTION_REFUSED, "the app did not accept the connection in time")
@@ -187,11 +185,17 @@ class _PendingRequest(msgspec.Struct, kw_only=True, eq=False):
         elif self.on_done is None:  # the streamed response is idle
             self.connection.abort(f"no data moved for {self.timeout:g} s")
         elif self.connection.reader.headers_complete and self.request.accepts_stream:
-            self.connection.start_streaming()
+            self.connection.advance_response_stream()
         elif self.connection.reader.headers_complete:
             self._abandon(RequestFailure(FailureKind.TIMEOUT, "the app did not finish its response in time"))
         else:
             self._abandon(RequestFailure(FailureKind.TIMEOUT, "the app did not respond in time"))
+
+    def restart_timeout_from_activity(self) -> None:
+        assert self.last_stream_activity_at is not None
+        deadline = self.last_stream_activity_at + self.timeout
+        self.last_stream_activity_at = None
+        self.timeout_timer = asyncio.get_running_loop().call_at(deadline, self.on_timeout)
 
     def _abandon(self, outcome: RequestFailure) -> None:
         """Fail the request and close its connection, so that a late response is not matched to the next request."""
@@ -217,7 +221,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
         """Whether the connection has already carried a response."""
         self._get_loop_time = asyncio.get_running_loop().time
         self.connected_at = self._get_loop_time()
-        self.response_count_at_connect = client.response_count
+        self.progress_count_at_connect = client.progress_count
         self._is_accepted: bool | None = None
         self._stream_writer: RequestStreamWriter | None = None
         self._stream_delay_timer: asyncio.TimerHandle | None = None
@@ -265,7 +269,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
             self._transport.writelines([pending_request.encoded_head, body])
         if stream is not None:
             self._stream_writer = RequestStreamWriter(
-                stream, self._transport, self._record_progress, self._on_request_body_broken
+                stream, self._transport, self._record_stream_activity, self._on_request_body_broken
             )
             self._stream_writer.on_head_sent()
 
@@ -319,19 +323,19 @@ class _ClientConnection(asyncio.BufferedProtocol):
         self._update_reservation()
         is_large = reader.buffered_bytes > HIGH_WATER_BYTES
         if reader.stream is not None or (is_large and self._client.must_stream_early(pending_request.request)):
-            self.start_streaming()
+            self.advance_response_stream()
         elif reader.headers_complete and not had_head and pending_request.request.accepts_stream:
             if reader.is_event_stream:
-                self.start_streaming()
+                self.advance_response_stream()
             else:
                 loop = asyncio.get_running_loop()
-                self._stream_delay_timer = loop.call_later(STREAM_DELAY_SECONDS, self.start_streaming)
+                self._stream_delay_timer = loop.call_later(STREAM_DELAY_SECONDS, self.advance_response_stream)
         if (writer := self._stream_writer) is not None:
             app_is_ready = reader.status == 101 or (reader.has_continue and not writer.is_tunnel)
             if app_is_ready:
                 writer.start()
 
-    def start_streaming(self) -> None:
+    def advance_response_stream(self) -> None:
         """Pass the response to its callback with a stream, and pause reading while that stream is full.
 
         This runs again after each read of a streamed response. Only the first call runs the callback.
@@ -341,8 +345,8 @@ class _ClientConnection(asyncio.BufferedProtocol):
             return
         response = self.reader.start_stream()
         assert response.stream is not None
-        self._client.response_count += 1
-        self._record_progress()
+        self._client.progress_count += 1
+        self._record_stream_activity()
         if (on_done := pending_request.on_done) is not None:
             pending_request.detach()
             pending_request.on_done = None
@@ -350,7 +354,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
             idle_timeout = pending_request.request.idle_timeout or self._client.stream_idle_timeout
             if idle_timeout is not None:
                 pending_request.timeout = idle_timeout
-                pending_request.on_timeout()  # sets the timer, because progress was just recorded
+                pending_request.restart_timeout_from_activity()
             self._update_reservation()
             self._client.budget.charge(response.stream)
             response.stream.on_writable = self._resume_reading
@@ -366,9 +370,9 @@ class _ClientConnection(asyncio.BufferedProtocol):
         if self.is_usable:
             self._transport.resume_reading()
 
-    def _record_progress(self) -> None:
+    def _record_stream_activity(self) -> None:
         if self._pending_request is not None:
-            self._pending_request.last_progress_at = self._get_loop_time()
+            self._pending_request.last_stream_activity_at = self._get_loop_time()
 
     def eof_received(self) -> None:
         if self._pending_request is None or not self.reader.has_started:
@@ -415,7 +419,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
     def _finish_request(self) -> None:
         stream = self.reader.stream
         if stream is not None:
-            self.start_streaming()  # the head and the end may have arrived together
+            self.advance_response_stream()  # the head and the end may have arrived together
         pending_request = self._take_request()
         if pending_request is None:
             return  # the stream's reader has cancelled it
@@ -531,7 +535,7 @@ class Client:
         self.awaits_cancelled = awaits_cancelled
         self._is_local = is_local
         self._port = port
-        self._open_connection = connect or HttpAddress(host, port).connect
+        self._create_connection = connect or HttpAddress(host, port).connect
         self._max_response_bytes = max_response
         self._max_header_bytes = max_header
         self._max_connections = max_connections
@@ -544,13 +548,13 @@ class Client:
         """Connections that are closing. They no longer count towards the limit."""
         self._sibling_client = sibling
         self._short_keepalive_until = 0.0
-        self.response_count = 0
+        self.progress_count = 0
         """The number of responses and pieces of streamed responses received, which shows that the app is running."""
         self.app_connection_limit: int | None = None
         """The number of connections that the app serves concurrently, including streams; None if it shows no limit."""
         self.on_limit_change: Callable[[], None] = noop
         """Called when `app_connection_limit` changes."""
-        self._is_limit_reached = False
+        self._was_app_limit_reached = False
         """Whether the connections in use have reached `app_connection_limit` since it was last raised."""
         self._limit_increase_delay = MIN_LIMIT_INCREASE_DELAY_SECONDS
         self._limit_increase_timer: asyncio.TimerHandle | None = None
@@ -606,7 +610,7 @@ class Client:
 
     def schedule_completion(self, pending_request: _PendingRequest, outcome: HttpResponse | RequestFailure) -> None:
         """Schedule the request's callback for the next event-loop iteration, and detach it from its connection."""
-        self.response_count += 1
+        self.progress_count += 1
         pending_request.detach()
         asyncio.get_running_loop().call_soon(pending_request.finish, outcome)
 
@@ -635,7 +639,7 @@ class Client:
         else:
             self.connect(pending_request)
         if self.app_connection_limit is not None and self._busy_connection_count >= self.app_connection_limit:
-            self._is_limit_reached = True
+            self._was_app_limit_reached = True
 
     @property
     def _busy_connection_count(self) -> int:
@@ -661,16 +665,16 @@ class Client:
             pending_request.fail(FailureKind.CANCELLED, "the HTTP client is closed")
             return
         self._connecting_requests.add(pending_request)
-        self._tasks.start(self._connect(pending_request), "connect to the app")
+        self._tasks.start(self._connect_and_send(pending_request), "connect to the app")
 
     def cancel_connect(self, pending_request: _PendingRequest) -> None:
         """Stop counting a request toward the connection limit, because it ended while still connecting."""
         self._connecting_requests.discard(pending_request)
 
-    async def _connect(self, pending_request: _PendingRequest) -> None:
+    async def _connect_and_send(self, pending_request: _PendingRequest) -> None:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
-                _, connection = await self._open_connection(
+                _, connection = await self._create_connection(
                     lambda: _ClientConnection(self, self._max_response_bytes, self._max_header_bytes)
                 )
             if connection.is_usable:
@@ -698,17 +702,14 @@ class Client:
             connection.send(pending_request)
             if self._backlog_check_timer is None and self._is_local:
                 self._backlog_check_timer = asyncio.get_running_loop().call_later(
-                    ACCEPT_CHECK_DELAY_SECONDS, self._check_listen_backlog, self.response_count
+                    ACCEPT_CHECK_DELAY_SECONDS, self._check_listen_backlog, self.progress_count
                 )
 
-    def _check_listen_backlog(self, response_count: int) -> None:
+    def _check_listen_backlog(self, progress_count_when_scheduled: int) -> None:
         """Check whether a connection is stuck in the app's listen backlog, and close idle connections if so.
 
         The backlog is a FIFO queue, so only the oldest unaccepted connection is checked. This takes one kernel query,
         regardless of how many connections are waiting.
-
-        Args:
-            response_count: The value of `self.response_count` when this check was scheduled.
         """
         loop = asyncio.get_running_loop()
         oldest_unaccepted = next(
@@ -717,17 +718,19 @@ class Client:
         if oldest_unaccepted is None:
             self._backlog_check_timer = None
             return
-        count_at_connect = oldest_unaccepted.response_count_at_connect
+        count_at_connect = oldest_unaccepted.progress_count_at_connect
         remaining_seconds = oldest_unaccepted.connected_at + ACCEPT_CHECK_DELAY_SECONDS - loop.time()
         if remaining_seconds > _ACCEPT_POLL_SECONDS:
             self._backlog_check_timer = loop.call_later(remaining_seconds, self._check_listen_backlog, count_at_connect)
             return
         self._backlog_check_timer = loop.call_later(
-            ACCEPT_CHECK_DELAY_SECONDS, self._check_listen_backlog, self.response_count
+            ACCEPT_CHECK_DELAY_SECONDS, self._check_listen_backlog, self.progress_count
         )
         # Distinguish a connection limit from a busy app: a busy app accepts all waiting connections right after its
         # current response, before it responds to later requests.
-        app_limits_connections = response_count > count_at_connect or self.response_count > count_at_connect + 1
+        app_limits_connections = (
+            progress_count_when_scheduled > count_at_connect or self.progress_count > count_at_connect + 1
+        )
         has_accepted_connections = oldest_unaccepted is not next(iter(self._open_connections))
         if self.app_connection_limit is None and app_limits_connections and has_accepted_connections:
             # The connections are counted before the idle ones close.
@@ -764,8 +767,8 @@ class Client:
             for connection in self._open_connections
         ):
             self._record_app_connection_limit(self._accepted_connection_count)
-        elif self._is_limit_reached or self._busy_connection_count >= self.app_connection_limit:
-            self._is_limit_reached = False
+        elif self._was_app_limit_reached or self._busy_connection_count >= self.app_connection_limit:
+            self._was_app_limit_reached = False
             self._set_app_connection_limit(2 * self.app_connection_limit)
             self._schedule_limit_increase(MIN_LIMIT_INCREASE_DELAY_SECONDS)
         else:
@@ -801,14 +804,14 @@ class Client:
         if not self._open_connections and not self._closing_connections:
             self._all_closed_event.set()
 
-    def return_to_pool(self, connection: _ClientConnection, idle_seconds: float | None, now: float) -> None:
+    def return_to_pool(self, connection: _ClientConnection, app_idle_timeout: float | None, now: float) -> None:
         """Pool an idle connection for the shorter of the client's and the app's keep-alive timeouts."""
         is_short_keepalive = now < self._short_keepalive_until
         if self._closed or (is_short_keepalive and now - connection.connected_at > ACCEPT_CHECK_DELAY_SECONDS):
             connection.close()
             return
         # Use only half of the app's idle timeout: its timer started earlier, and a request takes time to arrive.
-        idle_timeout = self._idle_timeout if idle_seconds is None else min(self._idle_timeout, idle_seconds / 2)
+        idle_timeout = self._idle_timeout if app_idle_timeout is None else min(self._idle_timeout, app_idle_timeout / 2)
         if is_short_keepalive:
             idle_timeout = min(idle_timeout, ACCEPT_CHECK_DELAY_SECONDS)
         connection.idle_deadline = now + idle_timeout

@@ -28,7 +28,7 @@ class ClientPool:
         self._create_client = create_client
         self._max_clients = max_clients
         self._clients: dict[Endpoint, HttpClient] = {}
-        self._open_counts = Counter[Endpoint]()
+        self._unfinished_counts = Counter[Endpoint]()
         """The number of unfinished requests and streams of each client."""
         self._tasks = BackgroundTasks()
 
@@ -43,7 +43,7 @@ class ClientPool:
         is_head = request.method == b"HEAD"
 
         def release(_: object = None) -> None:
-            self._open_counts[endpoint] -= 1
+            self._unfinished_counts[endpoint] -= 1
 
         def on_outcome(outcome: HttpResponse | RequestFailure) -> None:
             if isinstance(outcome, HttpResponse) and outcome.stream is not None:
@@ -58,7 +58,7 @@ class ClientPool:
 
         if endpoint not in self._clients:
             self._clients[endpoint] = self._create_client(*endpoint)
-        self._open_counts[endpoint] += 1
+        self._unfinished_counts[endpoint] += 1
         self._close_surplus_clients()
         return self._clients[endpoint].request(request, timeout, on_outcome)
 
@@ -66,9 +66,9 @@ class ClientPool:
         surplus_count = len(self._clients) - self._max_clients
         if surplus_count <= 0:
             return
-        unused_endpoints = [endpoint for endpoint, count in self._open_counts.items() if not count]
+        unused_endpoints = [endpoint for endpoint, count in self._unfinished_counts.items() if not count]
         for endpoint in unused_endpoints[:surplus_count]:
-            del self._open_counts[endpoint]
+            del self._unfinished_counts[endpoint]
             self._tasks.start(self._clients.pop(endpoint).close(), "close an unused HTTP client")
 
     async def close(self) -> None:

@@ -38,16 +38,16 @@ def to_grpc_response(response: HttpResponse, budget: MemoryBudget) -> HttpRespon
     # case identifies it: HTTP/2 header names are lowercase, so a relayed response cannot have `Meshq-Error`.
     if code and (b"Meshq-Error", code.encode("latin-1")) in response.headers:
         # Use Trailers-Only, because a client's retry policy no longer applies once it has received separate headers.
-        status = STATUS_BY_CODE.get(code, Status.INTERNAL).as_trailers(json.loads(response.body)["detail"])
+        status_trailers = STATUS_BY_CODE.get(code, Status.INTERNAL).as_trailers(json.loads(response.body)["detail"])
         mesh_headers = [header for header in response.headers if header[0].startswith(b"Meshq-")]
-        return HttpResponse(200, [CONTENT_TYPE, *status, *mesh_headers])
+        return HttpResponse(200, [CONTENT_TYPE, *status_trailers, *mesh_headers])
     if response.stream is not None and has_grpc_content_type(response.headers):
-        return response._replace(stream=_WholeMessages(response.stream, budget).body)
+        return response._replace(stream=_WholeMessageForwarder(response.stream, budget).output)
     return response
 
 
-class _WholeMessages:
-    """Forwards `source` to `body` message by message, and ends it with UNAVAILABLE if it breaks.
+class _WholeMessageForwarder:
+    """Forwards `source` to `output` message by message, and ends it with UNAVAILABLE if it breaks.
 
     A client that receives half a message reports INTERNAL, whatever the trailers say, and does not retry.
     """
@@ -57,54 +57,58 @@ class _WholeMessages:
         self._budget = budget
         self._reservation = MemoryReservation(budget, size=0)
         self._buffer = bytearray()
-        self._message_start = 0
-        """The offset of the latest message in `_buffer`. It is negative if a part of it has been forwarded."""
-        self._message_end = 0
-        """The offset at which the latest message ends. It lies beyond `_buffer` while that message is incomplete."""
-        self.body = BodyStream()
-        self.body.on_writable = self._forward
-        self.body.on_cancel = source.cancel
-        budget.charge(self.body)
+        # Offsets from the start of `source`. The latest message is the last one whose prefix has arrived.
+        self._buffer_start = 0
+        self._latest_message_start = 0
+        self._latest_message_end = 0
+        self.output = BodyStream()
+        self.output.on_writable = self._forward
+        self.output.on_cancel = source.cancel
+        budget.charge(self.output)
         source.start(self._forward)
 
     def _forward(self) -> None:
         source = self._source
-        body = self.body
-        if not body.is_writable:
+        output = self.output
+        if not output.is_writable:
             return
         self._buffer += source.read()
-        body.write(self._take_messages())
+        output.write(self._take_forwardable_bytes())
         if source.outcome is StreamOutcome.COMPLETED:
-            body.write(bytes(self._buffer))
-            body.end(source.trailers)
+            output.write(bytes(self._buffer))
+            output.end(source.trailers)
         elif source.outcome is not None:
-            status = Status.UNAVAILABLE.as_trailers(f"the stream broke: {source.error}")
-            body.end([*status, (b"meshq-error", Code.BAD_GATEWAY.encode())])
+            status_trailers = Status.UNAVAILABLE.as_trailers(f"the stream broke: {source.error}")
+            output.end([*status_trailers, (b"meshq-error", Code.BAD_GATEWAY.encode())])
 
-    def _take_messages(self) -> bytes:
+    def _take_forwardable_bytes(self) -> bytes:
         """Remove and return the buffered bytes that can be forwarded, which are normally the complete messages.
 
         An incomplete message is included if memory is short, or if its start has already been forwarded.
         """
         buffer = self._buffer
-        start = self._message_start
-        end = self._message_end
-        while end + MESSAGE_PREFIX_BYTES <= len(buffer):
-            start = end
+        buffer_start = self._buffer_start
+        buffer_end = buffer_start + len(buffer)
+        while self._latest_message_end + MESSAGE_PREFIX_BYTES <= buffer_end:
+            self._latest_message_start = self._latest_message_end
             # The prefix is a one-byte compression flag, followed by the length.
-            message_bytes = int.from_bytes(buffer[start + 1 : start + MESSAGE_PREFIX_BYTES])
-            end = start + MESSAGE_PREFIX_BYTES + message_bytes
+            prefix_index = self._latest_message_start - buffer_start
+            message_bytes = int.from_bytes(buffer[prefix_index + 1 : prefix_index + MESSAGE_PREFIX_BYTES])
+            self._latest_message_end += MESSAGE_PREFIX_BYTES + message_bytes
+
+        is_partly_forwarded = self._latest_message_start < buffer_start
         # Half of the budget stays free for the bodies of requests.
-        may_buffer = start >= 0 and self._budget.has_capacity(self._budget.max_bytes // 2)
-        if end <= len(buffer):  # the latest message is complete
-            size = end
-        elif may_buffer:
-            size = start
+        may_hold_back = not is_partly_forwarded and self._budget.has_capacity(self._budget.max_bytes // 2)
+        if self._latest_message_end <= buffer_end:  # the latest message is complete
+            forward_until = self._latest_message_end
+        elif may_hold_back:
+            forward_until = self._latest_message_start
         else:
-            size = len(buffer)
+            forward_until = buffer_end
+
+        size = forward_until - buffer_start
         data = bytes(buffer[:size])
         del buffer[:size]
-        self._message_start = start - size
-        self._message_end = end - size
+        self._buffer_start = forward_until
         self._reservation.resize(len(buffer))
         return data

@@ -95,9 +95,9 @@ MAX_POLL_SECONDS = 0.5
 
 class _ConnectionState(Enum):
     OPEN = auto()
-    LAST_REQUEST = auto()  # the last request was read; later bytes are discarded
+    FINISHING = auto()  # the last request was read; later bytes are discarded
     LINGERING = auto()  # the last response was written; waiting for the client to close
-    CLOSED = auto()
+    CLOSED = auto()  # closed, sending its last output, or passed to another protocol
 
 
 class _TimeoutPhase(Enum):
@@ -112,7 +112,7 @@ class _TimeoutPhase(Enum):
 # Module-level aliases for speed: on Python 3.11, looking up an Enum member takes seven times as long, and each request
 # needs about twenty lookups.
 _OPEN = _ConnectionState.OPEN
-_LAST_REQUEST = _ConnectionState.LAST_REQUEST
+_FINISHING = _ConnectionState.FINISHING
 _LINGERING = _ConnectionState.LINGERING
 _CLOSED = _ConnectionState.CLOSED
 _IDLE = _TimeoutPhase.IDLE
@@ -199,7 +199,6 @@ class Http1Connection(HttpConnection):
         "_context",
         "_deferred_exchange",
         "_exchanges",
-        "_has_discarded_input",
         "_has_received_eof",
         "_has_sent_continue",
         "_has_stream_event",
@@ -213,6 +212,8 @@ class Http1Connection(HttpConnection):
         "_last_read_progress_at",
         "_last_write_progress_at",
         "_limits",
+        "_min_write_buffer_bytes",
+        "_needs_lingering_close",
         "_output_buffers",
         "_phase_received_bytes",
         "_phase_started_at",
@@ -224,7 +225,6 @@ class Http1Connection(HttpConnection):
         "_state",
         "_timeout_phase",
         "_transport",
-        "_unsent_bytes",
         "_unsent_tls_chunks",
         "_write_paused",
         "client",
@@ -261,7 +261,7 @@ class Http1Connection(HttpConnection):
         self._has_websocket_request = False  # the connection's last request is a WebSocket handshake
         self._response_stream: BodyStream | None = None
         """The body of the first exchange's response, once its head has been written."""
-        self._has_discarded_input = False
+        self._needs_lingering_close = False
         """Whether the client sent, or may still send, input after its last request. Such input is discarded."""
         self._input_discarded_at = 0.0
         """Event-loop time at which input after the last request was most recently discarded."""
@@ -269,7 +269,7 @@ class Http1Connection(HttpConnection):
         self._timeout_phase = _IDLE
         self._phase_started_at = 0.0
         self._phase_received_bytes = 0  # bytes received since `_phase_started_at`
-        self._unsent_bytes = 0  # smallest size of the write buffer since it filled
+        self._min_write_buffer_bytes = 0  # smallest size of the write buffer since it filled
         self._last_read_progress_at = 0.0
         self._last_write_progress_at = 0.0
         self._kernel_unread_bytes = 0
@@ -309,7 +309,7 @@ class Http1Connection(HttpConnection):
     def data_received(self, data: bytes) -> None:
         self._phase_received_bytes += len(data)
         if self._state is not _OPEN:
-            self._has_discarded_input = True
+            self._needs_lingering_close = True
             self._input_discarded_at = self._server.now()
             return
         self._reader.feed(data)
@@ -341,7 +341,7 @@ class Http1Connection(HttpConnection):
             return False
         if self._is_tls:
             return False  # TLS cannot half-close, and the event loop would warn if this returned True
-        if self._state not in (_OPEN, _LAST_REQUEST) or not self._has_pending_requests():
+        if self._state not in (_OPEN, _FINISHING) or not self._has_pending_requests():
             return False
         # This looks like a half-close, but check again soon: a client's `close` sends its FIN just before it releases
         # the socket, and many clients call `shutdown` first.
@@ -437,7 +437,7 @@ class Http1Connection(HttpConnection):
     def _close_or_keep_reading(self, has_responded: bool, must_yield: bool) -> None:
         if self._state is _CLOSED:  # closing, or the connection belongs to another protocol now
             return
-        if self._state is _LAST_REQUEST and not self._exchanges and not self._unsent_tls_chunks:
+        if self._state is _FINISHING and not self._exchanges and not self._unsent_tls_chunks:
             self._close_or_linger()
         elif self._has_received_eof and not must_yield and not self._has_pending_requests():
             self._close()
@@ -527,7 +527,12 @@ class Http1Connection(HttpConnection):
     def _stream_slow_body(self, head: RequestHead) -> None:
         """Stream the body of `head` if it is still being buffered, unless the server itself is holding it up."""
         reader = self._reader
-        if reader.incomplete_head is not head or not reader.is_reading_body or self._read_paused or self._is_closed:
+        if (
+            reader.head_awaiting_body is not head
+            or not reader.is_buffering_body
+            or self._read_paused
+            or self._is_closed
+        ):
             return
         if (stream := self._context.offer_stream(head)) is not None:
             self._on_streamed_request(head, reader.start_stream(stream))
@@ -582,11 +587,11 @@ class Http1Connection(HttpConnection):
     def _stop_reading_requests(self, reason: str = "the response ended before the request body was complete") -> None:
         """Discard all further input. If a request is being streamed, abort its stream with `reason`."""
         if self._state is _OPEN:
-            self._state = _LAST_REQUEST
+            self._state = _FINISHING
         stream = self._reader.stream
         self._body_reservation = None
         if self._reader.discard() or stream is not None:
-            self._has_discarded_input = True
+            self._needs_lingering_close = True
         if stream is not None:
             call_logging_errors(partial(stream.abort, reason))
 
@@ -605,7 +610,7 @@ class Http1Connection(HttpConnection):
 
     def _reject(self, response: HttpResponse, reason: str = "the request was rejected") -> None:
         """Respond to the request that is being read, and close the connection. `reason` aborts its stream, if any."""
-        response = self._context.filter_rejection(self._reader.incomplete_head, response)
+        response = self._context.filter_rejection(self._reader.head_awaiting_body, response)
         if self._reader.stream is not None and self._deferred_exchange is None:  # the handler has the request
             if self._response_stream is not None:
                 self._close_after_stream(is_complete=False, reason=reason)
@@ -615,7 +620,7 @@ class Http1Connection(HttpConnection):
         self._exchanges.append(exchange)
         self._stop_reading_requests()
         self._deferred_exchange = None
-        self._has_discarded_input = True  # the rest of the rejected request may still arrive
+        self._needs_lingering_close = True  # the rest of the rejected request may still arrive
         exchange.respond(response)
 
     def _collect_responses(self) -> bool:
@@ -743,9 +748,9 @@ class Http1Connection(HttpConnection):
             transport.abort()
         else:
             set_reset_on_close(transport, is_enabled=False)
-            self._state = _LAST_REQUEST
+            self._state = _FINISHING
             if self._is_tls:  # the client waits for EOF, and TLS has no half-close
-                self._has_discarded_input = False
+                self._needs_lingering_close = False
             self._close_or_linger()
 
     def _write(self) -> None:
@@ -827,7 +832,7 @@ class Http1Connection(HttpConnection):
         # The two directions of a stream are independent. Discarding continues too, because the client may not read
         # before it has sent its whole body.
         is_blocked = self._write_paused and self._response_stream is None and self._reader.stream is None
-        must_pause = must_yield or is_buffer_full or is_blocked or self._reserve_body_memory_or_wait()
+        must_pause = must_yield or is_buffer_full or is_blocked or not self._try_reserve_body_memory()
         if must_pause and self._state is _OPEN:
             if not self._read_paused and not self._transport.is_closing():
                 self._read_paused = True
@@ -839,8 +844,8 @@ class Http1Connection(HttpConnection):
             self._last_read_progress_at = self._phase_started_at
             self._transport.resume_reading()
 
-    def _reserve_body_memory_or_wait(self) -> bool:
-        """Try to reserve memory for a large incoming body, and return True if reading must wait for the reservation.
+    def _try_reserve_body_memory(self) -> bool:
+        """Reserve memory for the incoming body if it is large. Return False if reading must wait for the reservation.
 
         The first `READ_AHEAD_BYTES` need no reservation, so a client cannot block others merely by declaring a large
         body.
@@ -852,16 +857,16 @@ class Http1Connection(HttpConnection):
             or self._body_reservation is not None
             or self._reader.received_body_bytes < READ_AHEAD_BYTES
         ):
-            return False
+            return True
         if body_budget.has_capacity(size, self.client):
             self._body_reservation = MemoryReservation(body_budget, size, self.client)
-            return False
+            return True
         if not self._awaits_memory:
             self._awaits_memory = True
             body_budget.call_when_available(
                 size, partial(call_soon_if_open, asyncio.get_running_loop(), self._on_memory_available), self.client
             )
-        return True
+        return False
 
     def _on_memory_available(self) -> None:
         self._awaits_memory = False
@@ -869,7 +874,7 @@ class Http1Connection(HttpConnection):
 
     def _close_or_linger(self) -> None:
         """Close the connection after its last response. If more input may arrive, discard that input first."""
-        if not self._has_discarded_input or self._has_received_eof or self._transport.is_closing():
+        if not self._needs_lingering_close or self._has_received_eof or self._transport.is_closing():
             self._close()
             return
         self._state = _LINGERING
@@ -912,7 +917,7 @@ class Http1Connection(HttpConnection):
             # A trusted client may pause, for example to produce the next part. The call's timeouts limit that.
             is_untrusted = not self._limits.trusts_clients
             phase = _BODY if is_uploading and is_untrusted and self._wants_request_body else _RESPONSE
-        elif self._reader.is_reading_body:
+        elif self._reader.is_buffering_body:
             phase = _BODY
         elif self._reader.buffered_bytes:
             phase = _HEAD
@@ -923,8 +928,8 @@ class Http1Connection(HttpConnection):
             self._phase_started_at = self._server.now()
             self._last_read_progress_at = self._phase_started_at
             self._phase_received_bytes = 0
-            head = self._reader.incomplete_head
-            if phase is _BODY and head is not None and self._reader.is_reading_body:
+            head = self._reader.head_awaiting_body
+            if phase is _BODY and head is not None and self._reader.is_buffering_body:
                 self._server.call_later(STREAM_DELAY_SECONDS, partial(self._stream_slow_body, head))
 
     def check_timeouts(self, now: float) -> None:
@@ -980,14 +985,14 @@ class Http1Connection(HttpConnection):
         self._phase_received_bytes = 0
 
     def _reset_write_timeout(self) -> None:
-        self._unsent_bytes = self._transport.get_write_buffer_size()
+        self._min_write_buffer_bytes = self._transport.get_write_buffer_size()
         self._last_write_progress_at = self._server.now()
 
     def _check_write_timeout(self, now: float) -> None:
         unsent_bytes = self._transport.get_write_buffer_size()
         kernel_unread_bytes = count_unread_bytes(self._transport.get_extra_info("socket"))
-        if unsent_bytes < self._unsent_bytes or kernel_unread_bytes != self._kernel_unread_bytes:
-            self._unsent_bytes = unsent_bytes
+        if unsent_bytes < self._min_write_buffer_bytes or kernel_unread_bytes != self._kernel_unread_bytes:
+            self._min_write_buffer_bytes = unsent_bytes
             self._kernel_unread_bytes = kernel_unread_bytes
             self._last_write_progress_at = now
             return
@@ -1000,7 +1005,7 @@ class Http1Connection(HttpConnection):
         # Evictable while waiting for a request head, and after the last response has been written.
         if self._state is _OPEN:
             return self._timeout_phase in (_IDLE, _HEAD)
-        return self._state is not _LAST_REQUEST
+        return self._state is not _FINISHING
 
     def count_unread_stream_bytes(self) -> int:
         # The write buffer may also hold the end of a stream that has finished.

@@ -122,28 +122,28 @@ class _Stream(BaseHttpExchange["Http2Connection"]):
 
     __slots__ = (
         "awaits_memory",
-        "body",
+        "body_bytes_before_period",
         "body_reservation",
-        "connection_bytes_at_check",
+        "connection_bytes_before_period",
         "declared_length",
         "download",
         "has_end_stream",
         "has_response",
+        "head_awaiting_body",
         "id",
-        "incomplete_head",
         "is_grpc",
         "is_receiving",
-        "last_check_at",
         "last_progress_at",
         "last_progress_bytes",
         "max_body_bytes",
         "opened_at",
+        "rate_period_started_at",
         "rejection_response",
+        "request_buffer",
         "response_reservation",
         "stalled_since",
-        "stream_bytes_at_check",
         "trailers",
-        "unsent_body",
+        "unsent_response_body",
         "upload",
         "upload_window_bytes",
     )
@@ -152,28 +152,28 @@ class _Stream(BaseHttpExchange["Http2Connection"]):
         self._connection = connection
         self.id = stream_id
         self.opened_at = opened_at
-        # Values at the last progress check: the time, the connection's received bytes, and the stream's progress.
-        self.last_check_at = opened_at
-        self.connection_bytes_at_check = connection_bytes
-        self.stream_bytes_at_check = 0
+        # The start of the period over which the upload rate is averaged, and the bytes received by then.
+        self.rate_period_started_at = opened_at
+        self.connection_bytes_before_period = connection_bytes
+        self.body_bytes_before_period = 0
         self.last_progress_bytes = 0  # the body bytes received
         self.last_progress_at = opened_at  # when the server began to wait for more of the body
         self.request = _PLACEHOLDER_REQUEST
-        self.incomplete_head: RequestHead | None = None  # kept while the body is being received
+        self.head_awaiting_body: RequestHead | None = None
         self.rejection_response: HttpResponse | None = None
         self.is_grpc = False
         self.is_receiving = True  # the request is incomplete and not rejected
         self.has_end_stream = False  # the client has sent END_STREAM
         self.declared_length: int | None = None  # Content-Length, CHUNKED if unknown, or None for no body
         self.max_body_bytes = 0
-        self.body = bytearray()
+        self.request_buffer = bytearray()
         self.body_reservation: MemoryReservation | None = None
         self.awaits_memory = False
-        self.upload: BodyStream | None = None  # the streamed request body; `body` holds the bytes not yet written to it
+        self.upload: BodyStream | None = None  # the streamed request body, which is fed from `request_buffer`
         self.upload_window_bytes = 0  # 0 until the handler starts to read the upload
         self.has_response = False  # the response headers have been sent
-        self.unsent_body: memoryview | bytes = b""  # the rest of the response body
-        self.trailers: Sequence[tuple[bytes, bytes]] = ()  # they follow `unsent_body`
+        self.unsent_response_body: memoryview | bytes = b""
+        self.trailers: Sequence[tuple[bytes, bytes]] = ()  # they follow `unsent_response_body`
         self.download: BodyStream | None = None  # the streamed response body
         self.stalled_since: float | None = None  # the first timeout check since the last DATA frame was sent
         self.response_reservation: MemoryReservation | None = None
@@ -194,11 +194,11 @@ class Http2Connection(HttpConnection):
 
     It implements `interfaces.UpgradedConnection`, and takes over the transport from an `Http1Connection`.
 
-    `is_local` means that the client is a sidecar's own app, which may call gRPC and needs no flood protection. The app
-    may open `Limits.max_connections` streams, because a gRPC channel sends all of its calls over one connection.
+    A sidecar's own app (`is_own_app`) may call gRPC and needs no flood protection. It may open
+    `Limits.max_connections` streams, because a gRPC channel sends all of its calls over one connection.
     """
 
-    def __init__(self, server: ConnectionOwner, context: ClientContext, is_local: bool = False) -> None:
+    def __init__(self, server: ConnectionOwner, context: ClientContext, is_own_app: bool = False) -> None:
         self.client = context.client_id
         self._server = server
         self._limits = server.limits
@@ -206,14 +206,14 @@ class Http2Connection(HttpConnection):
         self._on_connection_lost: Callable[[UpgradedConnection], None] = noop
         self._transport: asyncio.Transport = cast(asyncio.Transport, None)
         self._port = 0
-        self._is_local = is_local
-        self._max_streams = server.limits.max_connections if is_local else MAX_STREAMS
+        self._is_own_app = is_own_app
+        self._max_streams = server.limits.max_connections if is_own_app else MAX_STREAMS
         self._session = ServerSession(
-            server.limits.max_header_bytes, self._max_streams, math.inf if is_local else FLOOD_BUDGET
+            server.limits.max_header_bytes, self._max_streams, math.inf if is_own_app else FLOOD_BUDGET
         )
         self._streams: dict[int, _Stream] = {}
-        self._ready_streams: list[_Stream] = []  # to be dispatched or rejected
-        self._ready_uploads: dict[_Stream, None] = {}  # with new data, or whose handler wants more
+        self._streams_to_dispatch: list[_Stream] = []  # to be dispatched or rejected
+        self._uploads_to_forward: dict[_Stream, None] = {}  # with new data, or whose handler wants more
         self._sending_streams: dict[_Stream, None] = {}  # with response frames to send, in round-robin order
         self._received_bytes = 0  # total bytes received
         self._idle_since = server.now()  # when the last stream ended, or the connection was closed
@@ -272,9 +272,9 @@ class Http2Connection(HttpConnection):
             except Exception as error:  # otherwise a scheduled call would leave the connection hanging
                 log.exception("failed to process an HTTP/2 frame on port %d; closing the connection", self._port)
                 self._close(repr(error), ErrorCodes.INTERNAL_ERROR)
-            self._dispatch_ready_streams()
-        while self._ready_uploads:
-            stream, _ = self._ready_uploads.popitem()
+            self._dispatch_streams()
+        while self._uploads_to_forward:
+            stream, _ = self._uploads_to_forward.popitem()
             call_logging_errors(self._forward_upload, stream)
         self._is_processing_scheduled = False
         self._send_pending_data()
@@ -338,9 +338,9 @@ class Http2Connection(HttpConnection):
                 limits=self._limits,
                 allows_non_ascii=self._context.is_lenient,
             )
-            stream.incomplete_head = head
+            stream.head_awaiting_body = head
         except MalformedRequestError as error:
-            stream.incomplete_head = error.head
+            stream.head_awaiting_body = error.head
             stream.request = method_only_request(dict(event.headers).get(b":method", b""))
             self._reject(stream, rejection_response(error.status, error.detail))
             return
@@ -348,7 +348,7 @@ class Http2Connection(HttpConnection):
         stream.declared_length = head.body_length
         # For a body of unknown size, allow one byte over the limit, so that an oversized body gets a 413.
         stream.max_body_bytes = self._limits.max_body + 1 if head.body_length == CHUNKED else head.body_length or 0
-        if stream.is_grpc and not self._is_local:
+        if stream.is_grpc and not self._is_own_app:
             self._reject(stream, _GRPC_UNSUPPORTED_PROBLEM.as_response())
         elif stream.is_grpc:
             delay = UNARY_SECONDS if get_header(head.headers, b"idempotency-key") is None else KEYED_UNARY_SECONDS
@@ -361,19 +361,19 @@ class Http2Connection(HttpConnection):
             self._server.call_later(STREAM_DELAY_SECONDS, partial(self._stream_slow_body, stream.id))
         elif head.method == b"CONNECT":  # a CONNECT client sends no data until it has a response
             stream.is_receiving = False
-            self._ready_streams.append(stream)
+            self._streams_to_dispatch.append(stream)
 
     def _on_data(self, stream: _Stream, event: DataReceived) -> None:
-        stream.body += event.data
+        stream.request_buffer += event.data
         limits = self._limits
         upload = stream.upload
-        size = len(stream.body) if upload is None else len(stream.body) + upload.written_bytes
+        size = len(stream.request_buffer) if upload is None else len(stream.request_buffer) + upload.written_bytes
         if size > limits.max_request_body:
             raise body_too_large_error(limits.max_request_body)
         if stream.declared_length != CHUNKED and size > stream.max_body_bytes:
             raise MalformedRequestError(400, "the request body is longer than its Content-Length")
         if upload is not None:
-            self._ready_uploads[stream] = None
+            self._uploads_to_forward[stream] = None
         elif size > limits.max_body or (stream.is_grpc and size >= STREAM_WINDOW_BYTES):
             self._begin_upload(stream, BodyStream())
         elif event.stream_ended is None:
@@ -408,29 +408,29 @@ class Http2Connection(HttpConnection):
     def _stream_slow_body(self, stream_id: int) -> None:
         """Stream a body that is still being buffered, unless the server itself is holding it up."""
         stream = self._streams.get(stream_id)
-        if stream is None or stream.incomplete_head is None or stream.upload is not None:
+        if stream is None or stream.head_awaiting_body is None or stream.upload is not None:
             return
         if not self._is_waiting_for_body(stream):
             return
-        upload = BodyStream() if stream.is_grpc else self._context.offer_stream(stream.incomplete_head)
+        upload = BodyStream() if stream.is_grpc else self._context.offer_stream(stream.head_awaiting_body)
         if upload is not None:
             self._begin_upload(stream, upload)
-            self._dispatch_ready_streams()
+            self._dispatch_streams()
 
     def _begin_upload(self, stream: _Stream, upload: BodyStream) -> None:
         """Dispatch a request whose body is streamed, beginning with the bytes that have already arrived."""
         stream.request = self._build_request(stream, body=None, upload=upload)
         stream.upload = upload
-        upload.write(bytes(stream.body))
-        stream.body.clear()
+        upload.write(bytes(stream.request_buffer))
+        stream.request_buffer.clear()
         upload.on_writable = partial(self._schedule_upload, stream)
         upload.add_done_callback(lambda _: self._stop_receiving(stream))
-        self._ready_streams.append(stream)
+        self._streams_to_dispatch.append(stream)
 
     def _build_request(self, stream: _Stream, body: bytes | None, upload: BodyStream | None) -> HttpRequest:
         if stream.is_grpc:
             protocol = GRPC
-        elif self._is_local:
+        elif self._is_own_app:
             protocol = HTTP2
         else:
             protocol = ""
@@ -438,7 +438,7 @@ class Http2Connection(HttpConnection):
         return HttpRequest(head.method, head.target, join_cookie_headers(head.headers), body, upload, protocol=protocol)
 
     def _schedule_upload(self, stream: _Stream) -> None:
-        self._ready_uploads[stream] = None
+        self._uploads_to_forward[stream] = None
         self._schedule_processing()
 
     def _forward_upload(self, stream: _Stream) -> None:
@@ -446,10 +446,10 @@ class Http2Connection(HttpConnection):
         upload = stream.upload
         if upload is None:
             return
-        is_worth_writing = len(stream.body) >= MIN_UPLOAD_CHUNK_BYTES or not upload.buffered_bytes
+        is_worth_writing = len(stream.request_buffer) >= MIN_UPLOAD_CHUNK_BYTES or not upload.buffered_bytes
         if stream.has_end_stream or (upload.is_writable and is_worth_writing):
-            data = bytes(stream.body)
-            stream.body = bytearray()
+            data = bytes(stream.request_buffer)
+            stream.request_buffer = bytearray()
             upload.write(data)
         if stream.has_end_stream:
             upload.end()
@@ -471,46 +471,50 @@ class Http2Connection(HttpConnection):
         if may_grow and self._server.body_budget.has_capacity(UPLOAD_WINDOW_BYTES, self.client):
             stream.body_reservation = MemoryReservation(self._server.body_budget, UPLOAD_WINDOW_BYTES, self.client)
             stream.upload_window_bytes = UPLOAD_WINDOW_BYTES
-        used_bytes = len(stream.body) + upload.buffered_bytes + self._session.get_receive_window(stream.id)
+        used_bytes = len(stream.request_buffer) + upload.buffered_bytes + self._session.get_receive_window(stream.id)
         increment = stream.upload_window_bytes - used_bytes
         if increment >= stream.upload_window_bytes // 4:  # a smaller one is not worth a frame
             self._session.increment_flow_control_window(increment, stream.id)
 
     def _stop_receiving(self, stream: _Stream) -> None:
-        stream.body = bytearray()
+        stream.request_buffer = bytearray()
         stream.body_reservation = None
         stream.is_receiving = False
         stream.upload = None
 
     def _on_request_end(self, stream: _Stream) -> None:
-        size = len(stream.body) if stream.upload is None else len(stream.body) + stream.upload.written_bytes
+        size = len(stream.request_buffer)
+        if stream.upload is not None:
+            size += stream.upload.written_bytes
         if stream.declared_length not in (None, CHUNKED, size):
             raise MalformedRequestError(400, "the request body is shorter than its Content-Length")
-        stream.incomplete_head = None
+        stream.head_awaiting_body = None
         if stream.upload is not None:
             stream.is_receiving = False
-            self._ready_uploads[stream] = None
+            self._uploads_to_forward[stream] = None
             return
-        body = None if stream.declared_length is None else bytes(stream.body)
+        body = None if stream.declared_length is None else bytes(stream.request_buffer)
         stream.request = self._build_request(stream, body, upload=None)
         if stream.body_reservation is not None:  # a body of unknown size had reserved the maximum
-            stream.body_reservation = MemoryReservation(self._server.body_budget, len(stream.body), self.client)
-        stream.body = bytearray()
+            stream.body_reservation = MemoryReservation(
+                self._server.body_budget, len(stream.request_buffer), self.client
+            )
+        stream.request_buffer = bytearray()
         stream.is_receiving = False
-        self._ready_streams.append(stream)
+        self._streams_to_dispatch.append(stream)
 
     def _reject(self, stream: _Stream, response: HttpResponse) -> None:
         if stream.has_response:
             self._cancel_response(stream, ErrorCodes.PROTOCOL_ERROR if response.status == 400 else ErrorCodes.CANCEL)
             return
-        stream.rejection_response = self._context.filter_rejection(stream.incomplete_head, response)
+        stream.rejection_response = self._context.filter_rejection(stream.head_awaiting_body, response)
         self._disconnect_handler(stream, f"the request was rejected with status {response.status}")
-        self._ready_streams.append(stream)
+        self._streams_to_dispatch.append(stream)
 
-    def _dispatch_ready_streams(self) -> None:
-        ready_streams = self._ready_streams
-        self._ready_streams = []
-        for stream in ready_streams:
+    def _dispatch_streams(self) -> None:
+        streams = self._streams_to_dispatch
+        self._streams_to_dispatch = []
+        for stream in streams:
             if stream.id not in self._streams:
                 continue  # reset by the client
             try:
@@ -551,7 +555,7 @@ class Http2Connection(HttpConnection):
         # The credit is given at the start of the response, because a download that the client cancels has no end.
         if not _is_malformed(stream):
             self._session.refill_flood_budget(FLOOD_CREDIT_PER_RESPONSE)
-        stream.unsent_body = memoryview(body)
+        stream.unsent_response_body = memoryview(body)
         stream.trailers = response.trailers
         stream.download = download
         if download is not None:
@@ -561,7 +565,7 @@ class Http2Connection(HttpConnection):
         elif has_only_headers:
             self._finish_stream(stream)
         elif len(body) <= sendable_bytes:
-            self._send_frame(stream, len(body))
+            self._send_buffered_frame(stream, len(body))
         else:
             self._sending_streams[stream] = None
         self._send_pending_data()
@@ -591,7 +595,7 @@ class Http2Connection(HttpConnection):
             if stream.download is not None and (size or not _count_sendable_bytes(stream.download)):
                 self._send_download_frame(stream, stream.download, size)
             elif size:
-                self._send_frame(stream, size)
+                self._send_buffered_frame(stream, size)
             else:
                 blocked_stream_count += 1
                 continue
@@ -605,12 +609,12 @@ class Http2Connection(HttpConnection):
         if self._is_draining and not self._streams and not self.is_closed:
             self._close("drained")
 
-    def _send_frame(self, stream: _Stream, size: int) -> None:
-        data = stream.unsent_body[:size]
-        stream.unsent_body = stream.unsent_body[size:]
-        self._session.send_body(stream.id, data, end_stream=not (stream.unsent_body or stream.trailers))
+    def _send_buffered_frame(self, stream: _Stream, size: int) -> None:
+        data = stream.unsent_response_body[:size]
+        stream.unsent_response_body = stream.unsent_response_body[size:]
+        self._session.send_body(stream.id, data, end_stream=not (stream.unsent_response_body or stream.trailers))
         stream.stalled_since = None
-        if not stream.unsent_body:
+        if not stream.unsent_response_body:
             if stream.trailers:
                 self._session.send_headers(stream.id, stream.trailers, end_stream=True)
             self._finish_stream(stream)
@@ -676,7 +680,7 @@ class Http2Connection(HttpConnection):
     def _remove_stream(self, stream: _Stream) -> None:
         del self._streams[stream.id]
         self._sending_streams.pop(stream, None)
-        stream.unsent_body = b""
+        stream.unsent_response_body = b""
         stream.response_reservation = None
         if not self._sending_streams:
             self._server.response_budget.recipients.pop(self, None)
@@ -684,13 +688,13 @@ class Http2Connection(HttpConnection):
 
     @property
     def unread_bytes(self) -> int:
-        unsent_bytes = sum(len(stream.unsent_body) for stream in self._sending_streams)
+        unsent_bytes = sum(len(stream.unsent_response_body) for stream in self._sending_streams)
         return self._transport.get_write_buffer_size() + unsent_bytes
 
     def evict(self) -> None:
         """Reset the streams with unsent buffered responses. The client's other requests continue."""
         for stream in list(self._sending_streams):
-            if stream.unsent_body:
+            if stream.unsent_response_body:
                 self._cancel_response(stream, ErrorCodes.ENHANCE_YOUR_CALM)
         self._send_pending_data()
 
@@ -728,13 +732,13 @@ class Http2Connection(HttpConnection):
         self._idle_since = self._server.now()
         streams = self._streams
         self._streams = {}
-        self._ready_streams.clear()
-        self._ready_uploads.clear()
+        self._streams_to_dispatch.clear()
+        self._uploads_to_forward.clear()
         self._sending_streams.clear()
         self._session.discard_input()
         self._server.response_budget.recipients.pop(self, None)
         for stream in streams.values():
-            stream.unsent_body = b""
+            stream.unsent_response_body = b""
             stream.response_reservation = None
             self._disconnect_handler(stream, CLIENT_DISCONNECTED)
 
@@ -762,13 +766,13 @@ class Http2Connection(HttpConnection):
             self.drain()
         else:
             for stream in list(self._streams.values()):
-                if stream.is_grpc and self._is_local:  # it may be open for days
+                if stream.is_grpc and self._is_own_app:  # it may be open for days
                     continue
                 if stream.is_receiving:
                     self._check_request_progress(stream, now)
                 if stream in self._sending_streams:
                     self._check_response_progress(stream, now)
-            self._dispatch_ready_streams()
+            self._dispatch_streams()
             self._send_pending_data()
 
     def _check_request_progress(self, stream: _Stream, now: float) -> None:
@@ -776,12 +780,12 @@ class Http2Connection(HttpConnection):
 
         Both measurements restart whenever the server, rather than the client, is the cause of the delay.
         """
-        progress_bytes = len(stream.body) + self._session.count_partial_data_bytes(stream.id)
+        progress_bytes = len(stream.request_buffer) + self._session.count_partial_data_bytes(stream.id)
         reserved_bytes = 0 if stream.body_reservation is None else stream.max_body_bytes
         if stream.upload is not None:
             progress_bytes += stream.upload.written_bytes
             reserved_bytes = stream.upload_window_bytes
-        elapsed = now - stream.last_check_at
+        elapsed = now - stream.rate_period_started_at
         is_server_busy = self._session.has_unprocessed_input and self._is_processing_scheduled
         # In full duplex, the client may be waiting for the response.
         is_waiting = self._is_waiting_for_body(stream) and not (is_server_busy or stream.has_response)
@@ -795,18 +799,18 @@ class Http2Connection(HttpConnection):
             if elapsed < self._limits.body_grace_period:
                 return
             min_rate = get_min_body_rate(self._server, reserved_bytes)
-            is_slow = progress_bytes - stream.stream_bytes_at_check < elapsed * min_rate
+            is_slow = progress_bytes - stream.body_bytes_before_period < elapsed * min_rate
             if is_slow and min_rate <= self._limits.min_body_bytes_per_second:
                 # Bodies on one connection share its bandwidth, so also check their combined rate.
                 body_count = sum(map(self._is_waiting_for_body, self._streams.values()))
-                is_slow = self._received_bytes - stream.connection_bytes_at_check < elapsed * min_rate * body_count
+                is_slow = self._received_bytes - stream.connection_bytes_before_period < elapsed * min_rate * body_count
             if is_slow:
                 detail = describe_slow_body(min_rate)
                 self._reject(stream, rejection_response(408, detail))
                 return
-        stream.last_check_at = now
-        stream.connection_bytes_at_check = self._received_bytes
-        stream.stream_bytes_at_check = progress_bytes
+        stream.rate_period_started_at = now
+        stream.connection_bytes_before_period = self._received_bytes
+        stream.body_bytes_before_period = progress_bytes
 
     def _is_waiting_for_body(self, stream: _Stream) -> bool:
         """Return whether the client, rather than the memory budget or the handler, is holding up the request body."""
@@ -845,7 +849,7 @@ class Http2Connection(HttpConnection):
     def count_slow_request_bytes(self, now: float) -> int:
         slow_if_started_before = now - 2 * self._limits.sweep_interval
         slow_streams = (stream for stream in self._streams.values() if stream.opened_at <= slow_if_started_before)
-        size = sum(len(stream.body) for stream in slow_streams if _is_unreserved_body(stream))
+        size = sum(len(stream.request_buffer) for stream in slow_streams if _is_unreserved_body(stream))
         if self._session.partial_frame_started_at <= slow_if_started_before:
             size += self._session.buffered_bytes
         return size
@@ -854,8 +858,8 @@ class Http2Connection(HttpConnection):
         for stream in self._streams.values():
             if _is_unreserved_body(stream):
                 self._reject(stream, SLOW_REQUESTS_PROBLEM.as_response())
-        if self._ready_streams:
-            self._dispatch_ready_streams()
+        if self._streams_to_dispatch:
+            self._dispatch_streams()
         else:  # no body is slow, so the buffered bytes are an incomplete header block
             self._close(SLOW_REQUESTS_PROBLEM.detail, ErrorCodes.ENHANCE_YOUR_CALM)
 

@@ -1,4 +1,4 @@
-"""A full-duplex HTTP/2 client without TLS. It implements `interfaces.HttpClient`.
+"""A full-duplex HTTP/2 client without TLS, built on the h2 library. It implements `interfaces.HttpClient`.
 
 A response that fits one flow-control window, and ends within `UNARY_SECONDS` of its headers, is returned whole with its
 trailers. Any other is streamed. A request that the server has not processed (RFC 9113 section 8.7) is sent again.
@@ -38,7 +38,7 @@ from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 
 Outcome = HttpResponse | RequestFailure
 
-MAX_SENDS = 3
+MAX_ATTEMPTS = 3
 """Maximum number of attempts per request. Against a server that is shutting down, the second fails to connect."""
 HANDSHAKE_TIMEOUT_SECONDS = 10.0
 
@@ -48,7 +48,7 @@ _STATUS_BY_RESET = {
     ErrorCodes.INADEQUATE_SECURITY: Status.PERMISSION_DENIED,
 }
 """From the section "Errors" of "gRPC over HTTP2". Any other error code means INTERNAL."""
-_UNPROCESSED = RequestFailure(FailureKind.CONNECTION_BROKEN, "the app refused the HTTP/2 stream")
+_UNPROCESSED_FAILURE = RequestFailure(FailureKind.CONNECTION_BROKEN, "the app refused the HTTP/2 stream")
 """The failure of a request that is safe to send again. It is compared by identity."""
 
 
@@ -81,7 +81,7 @@ class Http2Client:
         self._idle_timeout = idle_timeout
         self._connect_error: OSError | None = None
         self._connections: list[_Connection] = []
-        self._connecting = asyncio.Lock()
+        self._connect_lock = asyncio.Lock()
         self._tasks = BackgroundTasks()
         self.has_connected = False
         """Whether the server is known to speak HTTP/2."""
@@ -103,9 +103,9 @@ class Http2Client:
         return cancel
 
     async def send(self, request: HttpRequest, timeout: float) -> Outcome:
-        """Send a request as `request` does. Cancelling the coroutine resets its stream."""
-        outcome: Outcome = _UNPROCESSED
-        for _ in range(MAX_SENDS):
+        """Send a request and return its outcome. Cancelling the coroutine resets its stream."""
+        outcome: Outcome = _UNPROCESSED_FAILURE
+        for _ in range(MAX_ATTEMPTS):
             try:
                 connection = self._find_connection() or await self._connect(timeout)
             except OSError as error:
@@ -121,7 +121,8 @@ class Http2Client:
             except BaseException:
                 stream.close()
                 raise
-            can_resend = outcome is _UNPROCESSED and request.stream is None  # a streamed body can be read only once
+            # A streamed body can be read only once.
+            can_resend = outcome is _UNPROCESSED_FAILURE and request.stream is None
             if not can_resend:
                 break
         return outcome
@@ -132,12 +133,12 @@ class Http2Client:
             connection.abort()
 
     def _find_connection(self) -> "_Connection | None":
-        return next((connection for connection in self._connections if connection.has_room), None)
+        return next((connection for connection in self._connections if connection.can_open_stream), None)
 
     async def _connect(self, timeout: float) -> "_Connection | None":
-        """Return a connection with room, or None if the server rejects the handshake. Raises `OSError`."""
+        """Return a connection with a free stream, or None if the server rejects the handshake. Raises `OSError`."""
         earlier_error = self._connect_error
-        async with self._connecting:
+        async with self._connect_lock:
             if (connection := self._find_connection()) is not None:
                 return connection
             # The requests that have waited for an attempt share its failure, or their timeouts would add up.
@@ -150,10 +151,10 @@ class Http2Client:
                 raise
             try:
                 # A gRPC server can listen long before it starts to serve.
-                if not await wait_for_event(connection.has_handshake_ended, min(timeout, HANDSHAKE_TIMEOUT_SECONDS)):
+                if not await wait_for_event(connection.handshake_end_event, min(timeout, HANDSHAKE_TIMEOUT_SECONDS)):
                     raise TimeoutError("the server has not answered the HTTP/2 handshake")
             finally:
-                is_usable = connection.has_room
+                is_usable = connection.can_open_stream
                 if not is_usable:
                     connection.abort()
             if not is_usable:
@@ -169,13 +170,13 @@ class Http2Client:
         download = stream.download
         sent_bytes = stream.upload.read_bytes
         # A streamed request gets another `timeout` if its body has advanced, or is waiting for its sender ("starved").
-        # `fail` sets `has_started`, which ends the loop.
-        while not await wait_for_event(stream.has_started, timeout):
+        # `fail` sets `headers_or_end_event`, which ends the loop.
+        while not await wait_for_event(stream.headers_or_end_event, timeout):
             if request.stream is None or (not upload.is_starved and upload.read_bytes == sent_bytes):
                 stream.fail(RequestFailure(FailureKind.TIMEOUT, f"the app did not respond within {timeout:g} s"))
             sent_bytes = upload.read_bytes
         if request.stream is None and not download.is_closed:
-            await wait_for_event(stream.has_paused, UNARY_SECONDS)
+            await wait_for_event(stream.window_full_or_end_event, UNARY_SECONDS)
         if stream.failure is not None and not (stream.headers and request.accepts_stream):
             return stream.failure
         if download.is_closed and not download.error:
@@ -203,20 +204,20 @@ class _Stream:
     """One request and its response. Creating it sends the request's headers.
 
     Attributes:
-        has_started: Set when the response's headers have arrived, or the stream has ended.
-        has_paused: Set when the response has filled its window, or the stream has ended.
+        headers_or_end_event: Set when the response's headers have arrived, or the stream has ended.
+        window_full_or_end_event: Set when the response has filled its window, or the stream has ended.
     """
 
     def __init__(self, connection: "_Connection", request: HttpRequest) -> None:
         self._connection = connection
         self._session = connection.session
         self.id = self._session.get_next_available_stream_id()
-        self.status = 200
+        self.status = 200  # also the status of a gRPC call that is reset before its headers
         self.headers = Headers()
         self.failure: RequestFailure | None = None
-        self.has_started = asyncio.Event()
-        self.has_paused = asyncio.Event()
-        self._timeout_ms = parse_timeout_ms(request.headers)
+        self.headers_or_end_event = asyncio.Event()
+        self.window_full_or_end_event = asyncio.Event()
+        self._grpc_timeout_ms = parse_timeout_ms(request.headers)
         self._started_at = time.monotonic()
         self.upload = request.stream or BodyStream.from_bytes(request.body or b"")
         self.download = BodyStream()
@@ -232,7 +233,7 @@ class _Stream:
         else:
             connection.schedule_sending()
 
-    def send(self) -> bool:
+    def try_send_upload(self) -> bool:
         """Send the available part of the request body. Return False if flow control has blocked some of it."""
         upload = self.upload
         session = self._session
@@ -274,27 +275,29 @@ class _Stream:
             self.headers = fields
             if not (self._is_grpc or self._is_head_request or self.status in (204, 304)):
                 self.download.length = _parse_content_length(fields)
-            self.has_started.set()
+            self.headers_or_end_event.set()
 
     def _on_reset(self, code: Any) -> None:
         """Fail the request, or end a gRPC response with the status that its client would derive from the reset."""
         if code == ErrorCodes.REFUSED_STREAM:
-            self.fail(_UNPROCESSED)
+            self.fail(_UNPROCESSED_FAILURE)
             return
         detail = f"the app reset the stream with error code {int(code)}"
         if not self._is_grpc:
             self.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, detail))
             return
-        is_late = self._timeout_ms is not None and time.monotonic() - self._started_at >= self._timeout_ms / 1000
+        is_late = (
+            self._grpc_timeout_ms is not None and time.monotonic() - self._started_at >= self._grpc_timeout_ms / 1000
+        )
         status = Status.DEADLINE_EXCEEDED if is_late else _STATUS_BY_RESET.get(code, Status.INTERNAL)
         trailers = status.as_trailers(detail)
-        if not self.has_started.is_set():
+        if not self.headers_or_end_event.is_set():
             self.headers = [CONTENT_TYPE, *trailers]
             trailers = []
         self._end(trailers)
 
     def _open_window(self) -> None:
-        """Let the server send as many bytes as have been read from `download`. Set `has_paused` if it can send none."""
+        """Let the server send as many bytes as have been read from `download`, or signal that the window is full."""
         if self._is_open:
             window = self._session.get_receive_window(self.id)
             increment = STREAM_WINDOW_BYTES - window - self.download.buffered_bytes
@@ -302,11 +305,11 @@ class _Stream:
                 self._session.increment_flow_control_window(increment, self.id)
                 self._connection.schedule_sending()
             elif not window:
-                self.has_paused.set()
+                self.window_full_or_end_event.set()
 
     @property
     def _is_open(self) -> bool:
-        return self.id in self._connection.streams and self._connection.is_open(self.id)
+        return self.id in self._connection.streams and self._connection.is_stream_open(self.id)
 
     def _end(self, trailers: Headers) -> None:
         self.close()
@@ -322,8 +325,8 @@ class _Stream:
             self._session.reset_stream(self.id, ErrorCodes.CANCEL)
         self._connection.streams.pop(self.id, None)
         self._connection.schedule_sending()
-        self.has_started.set()
-        self.has_paused.set()
+        self.headers_or_end_event.set()
+        self.window_full_or_end_event.set()
         if not self.upload.has_outcome:
             self.upload.cancel()
 
@@ -373,19 +376,19 @@ class _Connection(asyncio.Protocol):
         self.session = ClientSession()
         self.max_header = max_header
         self.streams: dict[int, _Stream] = {}
-        self.has_handshake_ended = asyncio.Event()
+        self.handshake_end_event = asyncio.Event()
         self.is_closed = False
-        self._accepts_streams = False
+        self._allows_new_streams = False
         self._is_write_paused = False
-        self._is_scheduled = False
+        self._is_send_scheduled = False
         self._sending_streams: dict[_Stream, None] = {}
         self._loop = asyncio.get_running_loop()
 
     @property
-    def has_room(self) -> bool:
-        return self._accepts_streams and len(self.streams) < self.session.remote_settings.max_concurrent_streams
+    def can_open_stream(self) -> bool:
+        return self._allows_new_streams and len(self.streams) < self.session.remote_settings.max_concurrent_streams
 
-    def is_open(self, stream_id: int) -> bool:
+    def is_stream_open(self, stream_id: int) -> bool:
         stream = self.session.streams.get(stream_id)
         return stream is not None and stream.open and not self.is_closed
 
@@ -403,15 +406,15 @@ class _Connection(asyncio.Protocol):
             stream = self.streams.get(getattr(event, "stream_id", 0))
             if stream is not None:
                 stream.on_event(event)
-            elif isinstance(event, events.RemoteSettingsChanged) and not self.has_handshake_ended.is_set():
-                self._accepts_streams = True
-                self.has_handshake_ended.set()
+            elif isinstance(event, events.RemoteSettingsChanged) and not self.handshake_end_event.is_set():
+                self._allows_new_streams = True
+                self.handshake_end_event.set()
             elif isinstance(event, events.ConnectionTerminated):
-                self._accepts_streams = False
+                self._allows_new_streams = False
                 for stream in list(self.streams.values()):
                     if stream.id > (event.last_stream_id or 0):
-                        stream.fail(_UNPROCESSED)
-        if not self.has_handshake_ended.is_set() and data.startswith((b"HTTP/", b"<")):  # an HTTP/1 server's error
+                        stream.fail(_UNPROCESSED_FAILURE)
+        if not self.handshake_end_event.is_set() and data.startswith((b"HTTP/", b"<")):  # an HTTP/1 server's error
             self.abort()
             return
         self.session.replenish_connection_window()
@@ -421,25 +424,25 @@ class _Connection(asyncio.Protocol):
         """Write the session's queued frames in the next iteration, and also the request body of `stream`, if given."""
         if stream is not None:
             self._sending_streams[stream] = None
-        if not self._is_scheduled:
-            self._is_scheduled = True
+        if not self._is_send_scheduled:
+            self._is_send_scheduled = True
             self._loop.call_soon(self._send)
 
     def _send(self) -> None:
-        self._is_scheduled = False
+        self._is_send_scheduled = False
         if self._is_write_paused or self.is_closed:
             return
         streams = self._sending_streams
         self._sending_streams = {}
-        blocked_streams = [stream for stream in streams if not stream.send()]
+        blocked_streams = [stream for stream in streams if not stream.try_send_upload()]
         self._sending_streams.update(dict.fromkeys(reversed(blocked_streams)))  # so that another stream goes first
         if output := self.session.data_to_send():
             self._transport.write(output)
         if self.session.highest_outbound_stream_id > self.session.HIGHEST_ALLOWED_STREAM_ID // 2:
-            self._accepts_streams = False  # stream IDs cannot be reused
-        if self.has_handshake_ended.is_set() and not (self._accepts_streams or self.streams):
+            self._allows_new_streams = False  # stream IDs cannot be reused
+        if self.handshake_end_event.is_set() and not (self._allows_new_streams or self.streams):
             self.abort()
-        elif self._idle_timeout is not None and self._accepts_streams and not self.streams:
+        elif self._idle_timeout is not None and self._allows_new_streams and not self.streams:
             if self._idle_timer is not None:
                 self._idle_timer.cancel()
             self._idle_timer = self._loop.call_later(self._idle_timeout, self._close_if_idle)
@@ -457,13 +460,13 @@ class _Connection(asyncio.Protocol):
 
     def abort(self) -> None:
         self.is_closed = True
-        self._accepts_streams = False
+        self._allows_new_streams = False
         self._transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_closed = True
-        self._accepts_streams = False
-        self.has_handshake_ended.set()
+        self._allows_new_streams = False
+        self.handshake_end_event.set()
         for stream in list(self.streams.values()):
             stream.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "the app closed the connection"))
         self._sending_streams.clear()

@@ -141,7 +141,7 @@ class _Session(H2Connection):
     def __init__(self, *, client_side: bool) -> None:
         super().__init__(H2Configuration(client_side=client_side, **_H2_OPTIONS))
         self.encoder = _PlainEncoder()
-        self._prune_at_count = 0
+        self._stream_count_for_next_prune = 0
 
     def _open_streams(self, remainder: int) -> int:
         """Override h2's count of open streams, which visits all streams whenever one is opened.
@@ -149,8 +149,8 @@ class _Session(H2Connection):
         That count also drops the closed streams, so it still runs whenever the number of streams has doubled. Returning
         0 disables h2's own limit on concurrent streams. `remainder` selects odd or even stream IDs.
         """
-        if len(self.streams) >= self._prune_at_count:
-            self._prune_at_count = 2 * super()._open_streams(remainder)
+        if len(self.streams) >= self._stream_count_for_next_prune:
+            self._stream_count_for_next_prune = 2 * super()._open_streams(remainder)
         return 0
 
     def replenish_connection_window(self) -> None:
@@ -209,14 +209,14 @@ class ServerSession(_Session):
         self.partial_frame_started_at = 0.0
         """When the first byte of the incomplete frame or header block arrived."""
         self._input = bytearray()
-        self._output = b""
+        self._output = b""  # frames that precede those in h2's own output buffer
         self._awaits_preface = True
         self._partial_header_block_bytes = 0  # size of the incomplete header block, which h2 buffers
-        self._flood_budget = flood_budget
+        self._max_flood_budget = flood_budget
         self._remaining_flood_budget = flood_budget
         self._flood_exempt_frame_count = 0
         """The number of WINDOW_UPDATE or PING frames that the client has earned by receiving data."""
-        self._last_stream_id = self.HIGHEST_ALLOWED_STREAM_ID  # as announced in GOAWAY
+        self._goaway_last_stream_id = self.HIGHEST_ALLOWED_STREAM_ID
 
     def feed(self, data: bytes, now: float) -> None:
         if not self.buffered_bytes:
@@ -279,7 +279,9 @@ class ServerSession(_Session):
     def _read_frame(self, frame: bytearray, frame_type: int, flags: int, stream_id: int) -> Iterator[Event]:
         """Validate one frame, pass it to h2, charge it to the flood budget if it is useless, and yield its events."""
         size = self._partial_header_block_bytes + len(frame)
-        if (frame_type == _CONTINUATION) != bool(self._partial_header_block_bytes):
+        is_continuation = frame_type == _CONTINUATION
+        expects_continuation = self._partial_header_block_bytes > 0
+        if is_continuation != expects_continuation:
             raise ProtocolError("a CONTINUATION frame is missing or unexpected")
         if frame_type == _RST_STREAM and stream_id > self.highest_inbound_stream_id:
             raise ProtocolError("RST_STREAM for an idle stream")
@@ -355,7 +357,7 @@ class ServerSession(_Session):
         self._remaining_flood_budget -= frame_count
 
     def refill_flood_budget(self, frame_count: int) -> None:
-        self._remaining_flood_budget = min(self._flood_budget, self._remaining_flood_budget + frame_count)
+        self._remaining_flood_budget = min(self._max_flood_budget, self._remaining_flood_budget + frame_count)
 
     def send_body(self, stream_id: int, data: bytes | memoryview, *, end_stream: bool) -> None:
         """Send one DATA frame.
@@ -366,11 +368,11 @@ class ServerSession(_Session):
         self.send_data(stream_id, data, end_stream)
         # Per KiB rather than per frame, because clients such as Go's send an update whenever the application reads a
         # few KiB.
-        kibibytes = len(data) // 1024
+        earned_update_pairs = len(data) // 1024
         # A frame that is small because of the client's window earns nothing (CVE-2019-9511).
-        if not (kibibytes or end_stream) and self.local_flow_control_window(stream_id):
-            kibibytes = 1
-        self._flood_exempt_frame_count += 2 * kibibytes
+        if not (earned_update_pairs or end_stream) and self.local_flow_control_window(stream_id):
+            earned_update_pairs = 1
+        self._flood_exempt_frame_count += 2 * earned_update_pairs
 
     def send_stream_error(self, stream_id: int) -> None:
         """Reset the stream with PROTOCOL_ERROR, even if a complete response has already closed it.
@@ -385,8 +387,8 @@ class ServerSession(_Session):
 
     def send_goaway(self, code: int) -> None:
         """Send GOAWAY. Unlike `close_connection`, this lets open streams finish."""
-        self._last_stream_id = min(self._last_stream_id, self.highest_inbound_stream_id)
-        frame = GoAwayFrame(last_stream_id=self._last_stream_id, error_code=code)
+        self._goaway_last_stream_id = min(self._goaway_last_stream_id, self.highest_inbound_stream_id)
+        frame = GoAwayFrame(last_stream_id=self._goaway_last_stream_id, error_code=code)
         self._output += self.data_to_send() + frame.serialize()
 
     def take_output(self) -> bytes:

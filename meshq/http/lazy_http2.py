@@ -18,7 +18,7 @@ def accept_http2(server: ConnectionOwner, context: ClientContext) -> UpgradedCon
     """Create the server side of a connection from the sidecar's own app. This is an `Http2Factory`."""
     from meshq.http.http2 import Http2Connection
 
-    return Http2Connection(server, context, is_local=True)
+    return Http2Connection(server, context, is_own_app=True)
 
 
 def create_http2_client(

@@ -33,28 +33,26 @@ class Pipe(asyncio.BufferedProtocol):
 
     def __init__(self, on_open: "Callable[[Pipe], None]" = noop) -> None:
         self.buffer = b""
-        self.has_ended = False
-        """Whether nothing more will arrive."""
+        self.has_input_ended = False
         self._on_open = on_open
         self._on_close: Callable[[Any], None] = noop
         self._is_reset = False
-        self._is_detached = False
-        """Whether `hand_over` has given the transport to another protocol."""
-        self._has_input = asyncio.Event()
-        self._is_writable = asyncio.Event()
-        self._is_writable.set()
+        self._is_handed_over = False
+        self._input_event = asyncio.Event()
+        self._writable_event = asyncio.Event()
+        self._writable_event.set()
 
     @property
     def is_open(self) -> bool:
-        return not (self._is_detached or self.transport.is_closing())
+        return not (self._is_handed_over or self.transport.is_closing())
 
     async def wait_readable(self, size: int = 1) -> None:
         """Wait until `buffer` has `size` bytes, or the input has ended."""
-        while len(self.buffer) < size and not self.has_ended:
-            self._has_input.clear()
+        while len(self.buffer) < size and not self.has_input_ended:
+            self._input_event.clear()
             if self.is_open:
                 self.transport.resume_reading()
-            await self._has_input.wait()
+            await self._input_event.wait()
 
     async def read(self, max_bytes: int = READ_BYTES) -> bytes:
         """Return the next bytes, or b"" at the end of the input. Raise ConnectionResetError if that was a reset."""
@@ -69,7 +67,7 @@ class Pipe(asyncio.BufferedProtocol):
         """Send the data, and wait while the peer is behind. A closed connection discards it: see `is_open`."""
         if self.is_open:
             self.transport.write(data)
-            await self._is_writable.wait()
+            await self._writable_event.wait()
 
     def close(self) -> None:
         if self.is_open:
@@ -77,7 +75,7 @@ class Pipe(asyncio.BufferedProtocol):
 
     def abort(self) -> None:
         """Reset the connection, so that the peer cannot mistake what it has received for a complete message."""
-        if not self._is_detached:
+        if not self._is_handed_over:
             self.buffer = b""
             set_reset_on_close(self.transport, is_enabled=True)
             self.transport.abort()
@@ -92,18 +90,18 @@ class Pipe(asyncio.BufferedProtocol):
 
     def hand_over(self, protocol: asyncio.Protocol) -> None:
         """Transfer the open connection, with its unread bytes, to another protocol."""
-        self._is_detached = True
+        self._is_handed_over = True
         self._on_close(self)
         self.transport.set_protocol(protocol)
-        if not self.has_ended:
+        if not self.has_input_ended:
             self._restart_reading()
         protocol.connection_made(self.transport)
-        if not self._is_writable.is_set():
+        if not self._writable_event.is_set():
             protocol.pause_writing()
         if self.buffer:
             protocol.data_received(self.buffer)
         # Replay the EOF to the transport's current protocol: `data_received` may have switched it again, as for HTTP/2.
-        if self.has_ended and not cast(asyncio.Protocol, self.transport.get_protocol()).eof_received():
+        if self.has_input_ended and not cast(asyncio.Protocol, self.transport.get_protocol()).eof_received():
             self.transport.close()
 
     def _restart_reading(self) -> None:
@@ -127,29 +125,29 @@ class Pipe(asyncio.BufferedProtocol):
 
     def data_received(self, data: bytes) -> None:
         self.buffer += data
-        self._has_input.set()
+        self._input_event.set()
         if len(self.buffer) >= READ_BYTES and self.is_open:
             self.transport.pause_reading()
 
     def eof_received(self) -> bool:
         self._is_reset = is_reset(self.transport)
-        self.has_ended = True
-        self._has_input.set()
+        self.has_input_ended = True
+        self._input_event.set()
         return True
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if not self.has_ended:
+        if not self.has_input_ended:
             self._is_reset = True
-        self.has_ended = True
-        self._has_input.set()
-        self._is_writable.set()
+        self.has_input_ended = True
+        self._input_event.set()
+        self._writable_event.set()
         self._on_close(self)
 
     def pause_writing(self) -> None:
-        self._is_writable.clear()
+        self._writable_event.clear()
 
     def resume_writing(self) -> None:
-        self._is_writable.set()
+        self._writable_event.set()
 
     # --- for the HTTP server, which counts the connection and closes it at shutdown -----------------------------------
 
@@ -157,7 +155,7 @@ class Pipe(asyncio.BufferedProtocol):
         self._on_close = callback
 
     def drain(self) -> None:
-        if self.has_ended:
+        if self.has_input_ended:
             self.close()
 
     def check_timeouts(self, now: float) -> None:

@@ -33,7 +33,7 @@ async def probe(
     port: int,
     path: str,
     timeout: float,
-    host: str = "",
+    host_header: str = "",
     token: str = "",
     sibling: Client | None = None,
     extra_headers: Sequence[tuple[str, str]] = (),
@@ -46,7 +46,7 @@ async def probe(
         path: Path for a GET request, which must return 2xx or 3xx. If empty, the app only has to accept a TCP
             connection.
         timeout: Timeout for the probe, in seconds.
-        host: Value of the Host header; `localhost:<port>` by default.
+        host_header: Value of the Host header; `localhost:<port>` by default.
         token: Value of the `Meshq-App-Token` header, which identifies the sidecar to the app.
         sibling: The app's main client. Its idle connections are closed if they block the probe's connection.
         extra_headers: Names and values of more headers. They replace the default headers of the same names.
@@ -55,7 +55,7 @@ async def probe(
     if not path:
         return await _probe_tcp(port, timeout, connect or HttpAddress(LOCALHOST, port).connect)
     headers = [
-        (b"Host", (host or f"{LOCALHOST}:{port}").encode()),
+        (b"Host", (host_header or f"{LOCALHOST}:{port}").encode()),
         (b"User-Agent", b"meshq"),
         (b"Connection", b"close"),
     ]

@@ -33,12 +33,12 @@ async def read_header(sock: socket.socket) -> bytes:
     size = None
     while size is None or len(header) < size:
         await _wait_readable(sock)
-        peeked_bytes = header + sock.recv(MAX_V2_HEADER_BYTES, socket.MSG_PEEK)
-        if peeked_bytes == header:
+        peeked_data = header + sock.recv(MAX_V2_HEADER_BYTES, socket.MSG_PEEK)
+        if peeked_data == header:
             raise ConnectionResetError("the connection was closed before its PROXY header was complete")
-        size = get_header_size(peeked_bytes)
-        available_bytes = len(peeked_bytes) if size is None else min(size, len(peeked_bytes))
-        header += sock.recv(available_bytes - len(header))
+        size = get_header_size(peeked_data)
+        available_size = len(peeked_data) if size is None else min(size, len(peeked_data))
+        header += sock.recv(available_size - len(header))
     return header
 
 
@@ -104,11 +104,11 @@ def _parse_v2_address(header: bytes) -> str | None:
         return None
     if command != _V2_PROXY_COMMAND:
         raise ValueError("the PROXY header has an unknown version or command")
-    address_bytes = _V2_ADDRESS_BYTES_BY_FAMILY.get(family_and_transport >> 4)
-    if address_bytes is None:
+    address_size = _V2_ADDRESS_BYTES_BY_FAMILY.get(family_and_transport >> 4)
+    if address_size is None:
         return None
     # The block has the source address, the destination address and their ports.
     block = header[_V2_PREFIX.size :]
-    if len(block) < 2 * (address_bytes + _V2_PORT_BYTES):
+    if len(block) < 2 * (address_size + _V2_PORT_BYTES):
         raise ValueError("the address block of the PROXY header is truncated")
-    return str(ip_address(block[:address_bytes]))
+    return str(ip_address(block[:address_size]))

@@ -45,7 +45,7 @@ _PSEUDO_HEADERS = frozenset({b":method", b":scheme", b":authority", b":path"})
 _CONNECTION_SPECIFIC_HEADERS = frozenset(
     {b"connection", b"keep-alive", b"proxy-connection", b"te", b"transfer-encoding", b"upgrade"}
 )
-_FRAMING_HEADERS = frozenset({b"host", b"content-length", b"expect"})
+_INTERPRETED_HEADERS = frozenset({b"host", b"content-length", b"expect"})
 _WHITESPACE_BYTES = frozenset(b" \t")
 _TARGET_PATTERN = re.compile(TARGET_CHAR_PATTERN + rb"+")
 _LENIENT_TARGET_PATTERN = re.compile(LENIENT_TARGET_CHAR_PATTERN + rb"+")
@@ -190,12 +190,12 @@ def parse_head(raw_head: bytes, limits: Limits, *, allows_non_ascii: bool = Fals
     header_count = lowercase_head.count(b"\r\n") - 2  # without the request line and the final empty line
     _check_head_size(raw_head, header_count, line_match.end(), limits)
     host = _validate_host_header(_find_header_values(lowercase_head, b"\r\nhost:"), minor_version)
-    authority = _validate_target(method, target, host)
+    replacement_host = _validate_target(method, target, host)
     length = _get_body_length(lowercase_head, minor_version)
     headers = _parse_header_lines(raw_head[line_match.end() :], is_chunked=length == CHUNKED)
-    if authority is not None:
+    if replacement_host is not None:
         headers = [(name, value) for name, value in headers if name.lower() != b"host"]
-        headers.insert(0, (b"Host", authority))
+        headers.insert(0, (b"Host", replacement_host))
     keep_alive = minor_version == 1
     is_websocket = False
     if b"\r\nconnection:" in lowercase_head:
@@ -253,7 +253,7 @@ def parse_http2_headers(
     parts = _partition_headers(headers)
     pseudo_headers = parts.pseudo
     regular_headers = parts.regular
-    framing_headers = parts.framing
+    interpreted_headers = parts.interpreted
     method = pseudo_headers.get(b":method", b"")
     target = pseudo_headers.get(b":path", b"")
     scheme = pseudo_headers.get(b":scheme", b"").lower()
@@ -271,17 +271,17 @@ def parse_http2_headers(
         raise MalformedRequestError(
             400, f"the method {_format_value(method)} or the target {_format_value(target)} is malformed"
         )
-    host_values = framing_headers.get(b"host", [])
+    host_values = interpreted_headers.get(b"host", [])
     if authority is not None:
         regular_headers = _set_host_header(authority, scheme, regular_headers, host_values)
         host_values = [authority.lower()]
     host = _validate_host_header(host_values, minor_version=1)
     _validate_target(method, target, host)  # `:path` is never in absolute form, so no authority can replace the host
-    length = _parse_content_length(framing_headers.get(b"content-length", []))
+    length = _parse_content_length(interpreted_headers.get(b"content-length", []))
     if length is None and has_body and method != b"CONNECT":
         length = CHUNKED
         regular_headers.append((b"transfer-encoding", b"chunked"))
-    expects_continue = b"expect" in framing_headers and _parse_expect_header(framing_headers[b"expect"])
+    expects_continue = b"expect" in interpreted_headers and _parse_expect_header(interpreted_headers[b"expect"])
     head = RequestHead(
         method=method,
         target=target,
@@ -300,8 +300,8 @@ def parse_http2_headers(
 class _Http2Headers(msgspec.Struct, frozen=True, kw_only=True):
     pseudo: dict[bytes, bytes]
     regular: Headers
-    framing: dict[bytes, list[bytes]]
-    """The lowercased values of the `_FRAMING_HEADERS`, by name."""
+    interpreted: dict[bytes, list[bytes]]
+    """The lowercased values of the `_INTERPRETED_HEADERS`, by name."""
     size_bytes: int
     """The total size of all values, and of the names of the regular headers."""
 
@@ -329,7 +329,7 @@ def _partition_headers(headers: Headers) -> _Http2Headers:
     """
     pseudo_headers: dict[bytes, bytes] = {}
     regular_headers: Headers = []
-    framing_headers: dict[bytes, list[bytes]] = {}
+    interpreted_headers: dict[bytes, list[bytes]] = {}
     names = []
     values = []
     for header in headers:
@@ -348,8 +348,8 @@ def _partition_headers(headers: Headers) -> _Http2Headers:
             )
         if value and (value[0] in _WHITESPACE_BYTES or value[-1] in _WHITESPACE_BYTES):
             raise MalformedRequestError(400, f"the header {_format_value(name)} has whitespace around its value")
-        if name in _FRAMING_HEADERS:
-            framing_headers.setdefault(name, []).append(value.lower())
+        if name in _INTERPRETED_HEADERS:
+            interpreted_headers.setdefault(name, []).append(value.lower())
         regular_headers.append(header)
         names.append(name)
     all_names = b":".join(names)
@@ -361,7 +361,7 @@ def _partition_headers(headers: Headers) -> _Http2Headers:
     return _Http2Headers(
         pseudo=pseudo_headers,
         regular=regular_headers,
-        framing=framing_headers,
+        interpreted=interpreted_headers,
         size_bytes=len(all_names) + len(all_values),
     )
 

@@ -73,7 +73,7 @@ class ChunkedBodyDecoder:
     Args:
         max_body: Maximum size of the decoded body, in bytes.
         max_trailer_bytes: Maximum total size of the trailers, in bytes.
-        setting: The setting that determines `max_body`, for the error message.
+        max_body_setting: The setting that determines `max_body`, for the error message.
         allows_padding: Whether whitespace may follow a chunk size. It counts toward `MAX_EXTENSION_BYTES`.
     """
 
@@ -84,23 +84,23 @@ class ChunkedBodyDecoder:
         "_extension_bytes",
         "_in_trailers",
         "_max_body",
+        "_max_body_setting",
         "_max_trailer_bytes",
         "_remaining_chunk_bytes",
-        "_setting",
         "body",
         "done",
         "trailers",
     )
 
     def __init__(
-        self, max_body: int, max_trailer_bytes: int, setting: str = "", *, allows_padding: bool = False
+        self, max_body: int, max_trailer_bytes: int, max_body_setting: str = "", *, allows_padding: bool = False
     ) -> None:
         self._allows_padding = allows_padding
         self.body = bytearray()
         self.done = False
         self.trailers: list[tuple[bytes, bytes]] = []
         self._max_body = max_body
-        self._setting = setting
+        self._max_body_setting = max_body_setting
         self._declared_bytes = 0  # the sum of the chunk sizes so far
         self._max_trailer_bytes = max_trailer_bytes
         self._remaining_chunk_bytes: int | None = None  # unread bytes of the current chunk; None between chunks
@@ -123,11 +123,11 @@ class ChunkedBodyDecoder:
         Raises:
             MalformedRequestError: The encoding is invalid, or a limit is exceeded.
         """
-        size = self._remaining_chunk_bytes
+        remaining_bytes = self._remaining_chunk_bytes
         self._remaining_chunk_bytes = None
         view = memoryview(data)
         while not self._in_trailers:
-            if size is None:
+            if remaining_bytes is None:
                 line = _SIZE_LINE_PATTERN.match(data, position, position + MAX_CHUNK_LINE_BYTES)
                 if line is None and self._allows_padding:
                     line = _PADDED_SIZE_LINE_PATTERN.match(data, position, position + MAX_CHUNK_LINE_BYTES)
@@ -135,17 +135,17 @@ class ChunkedBodyDecoder:
                     _check_partial_size_line(data, position, self._allows_padding)
                     return position
                 digits, extensions = line.groups()
-                size = int(digits, 16)
+                remaining_bytes = int(digits, 16)
                 position = line.end()
                 if extensions or len(digits) > MAX_CHUNK_SIZE_DIGITS:
                     self._check_long_size_line(digits, extensions or b"")
-                if not size:
+                if not remaining_bytes:
                     self._in_trailers = True
                     break
-                self._declared_bytes += size
+                self._declared_bytes += remaining_bytes
                 if self._declared_bytes > self._max_body:
-                    raise body_too_large_error(self._max_body, self._setting)
-            end = position + size
+                    raise body_too_large_error(self._max_body, self._max_body_setting)
+            end = position + remaining_bytes
             if on_data is None:
                 self.body += view[position:end]
             else:
@@ -156,7 +156,7 @@ class ChunkedBodyDecoder:
                     raise MalformedRequestError(400, "a chunk is longer than its declared size")
                 self._remaining_chunk_bytes = max(0, end - len(data))
                 return end - self._remaining_chunk_bytes
-            size = None
+            remaining_bytes = None
             position = end + 2
         if data[position : position + 2] == b"\r\n":
             self.done = True
@@ -210,8 +210,8 @@ class RequestReader:
     """Buffers the input of one HTTP/1 connection and parses it into requests.
 
     Call `feed` with the received bytes, and then `next_request` until it returns None. The reader is in one of three
-    states: reading a head, buffering a body (`is_reading_body`), or streaming a body (`stream`). A buffered request is
-    returned when it is complete, and a streamed one as soon as streaming starts.
+    states: reading a head, buffering a body (`is_buffering_body`), or streaming a body (`stream`). A buffered request
+    is returned when it is complete, and a streamed one as soon as streaming starts.
 
     Attributes:
         stream: The streamed body or WebSocket tunnel that the input currently belongs to. While it is set, call
@@ -224,13 +224,13 @@ class RequestReader:
     __slots__ = (
         "_body",
         "_buffering_head",
-        "_checked_bytes",
         "_chunked_decoder",
         "_data",
         "_has_skipped_blank_line",
         "_limits",
         "_position",
-        "incomplete_head",
+        "_searched_head_bytes",
+        "head_awaiting_body",
         "is_lenient",
         "stream",
     )
@@ -240,11 +240,11 @@ class RequestReader:
         self.is_lenient = False
         self._data = b""
         self._position = 0  # start of the unparsed bytes
-        self._checked_bytes = 0  # bytes after `_position` already searched for the end of the head
+        self._searched_head_bytes = 0  # bytes after `_position` already searched for the end of the head
         self._has_skipped_blank_line = False
         self._buffering_head: RequestHead | None = None
         """The head of the request whose body is being buffered. None between requests, and while a body is streamed."""
-        self.incomplete_head: RequestHead | None = None
+        self.head_awaiting_body: RequestHead | None = None
         """The head of the request whose body is being read, whether it is buffered or streamed."""
         self._body = bytearray()
         self._chunked_decoder: ChunkedBodyDecoder | None = None
@@ -267,7 +267,7 @@ class RequestReader:
         return self._position < len(self._data) or self._buffering_head is not None or self.stream is not None
 
     @property
-    def is_reading_body(self) -> bool:
+    def is_buffering_body(self) -> bool:
         """Whether a head has been parsed and its body is being buffered."""
         return self._buffering_head is not None
 
@@ -314,7 +314,7 @@ class RequestReader:
                 if head.is_websocket and limits.max_stream_body:
                     return replace(head, keep_alive=False), self.start_stream(BodyStream(is_tunnel=True))
                 return self._finish_request(head, None if head.body_length is None else b"")
-            self.incomplete_head = head
+            self.head_awaiting_body = head
             if head.body_length > limits.max_body:
                 return head, self.start_stream(BodyStream(head.body_length, expects_continue=head.expects_continue))
             self._buffering_head = head
@@ -376,7 +376,7 @@ class RequestReader:
         if is_last:
             self.stream = None
             self._chunked_decoder = None
-            self.incomplete_head = None
+            self.head_awaiting_body = None
         stream.write(data)
         if is_last:
             stream.end()  # without trailers, which would bypass the header filters; a buffered request has none either
@@ -403,7 +403,7 @@ class RequestReader:
         self._buffering_head = None
         self._chunked_decoder = None
         self.stream = None
-        self.incomplete_head = None
+        self.head_awaiting_body = None
         return discarded_bytes
 
     def _finish_request(self, head: RequestHead, body: bytes | None) -> tuple[RequestHead, bytes | None]:
@@ -412,7 +412,7 @@ class RequestReader:
             self._position = 0
         self._buffering_head = None
         self._chunked_decoder = None
-        self.incomplete_head = None
+        self.head_awaiting_body = None
         self._has_skipped_blank_line = False
         return head, body
 
@@ -430,15 +430,15 @@ class RequestReader:
 
     def _read_head(self) -> RequestHead | None:
         start = self._position
-        end = self._data.find(HEAD_END, start + max(0, self._checked_bytes - _OVERLAP_BYTES))
+        end = self._data.find(HEAD_END, start + max(0, self._searched_head_bytes - _OVERLAP_BYTES))
         if end < 0:
             partial_head = self._data[start:] if start else self._data
             if partial_head != b"\r" or self._has_skipped_blank_line:  # a lone CR may still become the empty line
-                check_partial_head(partial_head, self._checked_bytes, self._limits)
-            self._checked_bytes = len(partial_head)
+                check_partial_head(partial_head, self._searched_head_bytes, self._limits)
+            self._searched_head_bytes = len(partial_head)
             return None
         self._position = end + len(HEAD_END)
-        self._checked_bytes = 0
+        self._searched_head_bytes = 0
         raw_head = self._data[start : self._position]
         try:
             return parse_head(raw_head, self._limits)
@@ -446,7 +446,7 @@ class RequestReader:
             if self.is_lenient and error.status == 400:
                 with suppress(MalformedRequestError):
                     return parse_head(merge_repeated_framing(raw_head), self._limits, allows_non_ascii=True)
-            self.incomplete_head = error.head
+            self.head_awaiting_body = error.head
             # Prefer the error that would have been raised if the head had arrived in pieces.
             check_partial_head(raw_head[:-1], checked_bytes=0, limits=self._limits)
             raise

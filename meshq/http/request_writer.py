@@ -1,8 +1,8 @@
-"""Writes a streamed request body, or the client's side of a WebSocket connection, to the app.
+"""Writes a streamed request body, or the caller's side of a WebSocket connection, to the app.
 
 The HTTP/1 client (client.py) creates a `RequestStreamWriter` and calls `on_head_sent`. The writer then starts the
 `BodyStream`, which means that it asks the stream's producer for data. With `Expect: 100-continue`, and for a WebSocket
-(a "tunnel"), it first waits for the client to call `start` on the app's 100 or 101. `pause` and `resume` follow the
+(a "tunnel"), it waits instead, and client.py calls `start` on the app's 100 or 101. `pause` and `resume` follow the
 transport's backpressure, and `stop` is final.
 """
 

@@ -24,6 +24,7 @@ CONTINUE_RESPONSE = b"HTTP/1.1 100 Continue\r\n\r\n"
 CHUNKED_FRAMING = b"Transfer-Encoding: chunked"
 WEBSOCKET_FRAMING = b"Upgrade: websocket"
 
+_OMITTED_HEADER = b""
 _STATUS_LINES = {s.value: b"HTTP/1.1 %d %b" % (s.value, s.phrase.encode()) for s in HTTPStatus}
 
 
@@ -66,10 +67,10 @@ def encode_head(
     lines = [_STATUS_LINES.get(status) or b"HTTP/1.1 %d " % status]
     for name, value in headers:
         prefix = _get_header_prefix(name)
-        if prefix:
-            lines.append(prefix + value)
-        elif prefix is None:
+        if prefix is None:
             return None
+        if prefix is not _OMITTED_HEADER:
+            lines.append(prefix + value)
     length = get_content_length(response, method)
     if length is not None:
         lines.append(b"Content-Length: " + length)
@@ -91,7 +92,7 @@ def encode_last_chunk(trailers: Sequence[tuple[bytes, bytes]]) -> bytes | None:
         prefix = _get_header_prefix(name)
         if prefix is None or has_control_chars(value):
             return None
-        if prefix:
+        if prefix is not _OMITTED_HEADER:
             lines.append(prefix + value)
     return b"\r\n".join(lines) + b"\r\n\r\n"
 
@@ -100,12 +101,12 @@ def encode_last_chunk(trailers: Sequence[tuple[bytes, bytes]]) -> bytes | None:
 def _get_header_prefix(name: bytes) -> bytes | None:
     """Return the start of a header line, `b"<name>: "`.
 
-    The result is b"" for a framing header, which is skipped, and None for an invalid name. It is cached because the
+    The result is `_OMITTED_HEADER` for a framing header, and None for an invalid name. It is cached because the
     same names occur in every response.
     """
     if not are_valid_header_names([name]):
         return None
-    return b"" if name.lower() in FRAMING_HEADERS else name + b": "
+    return _OMITTED_HEADER if name.lower() in FRAMING_HEADERS else name + b": "
 
 
 def get_content_length(response: HttpResponse, method: bytes) -> bytes | None:

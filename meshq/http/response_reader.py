@@ -57,14 +57,14 @@ class ResponseReader:
         self._max_header_bytes = max_header
         self._is_head_request = False
         self._accepts_stream = False
-        self._is_upgrade = False
+        self._is_upgrade_request = False
         self._remaining_header_bytes = max_header
-        self._clear()
+        self._reset_response_state()
 
     def start_response(self, method: bytes, accepts_stream: bool = False, is_upgrade: bool = False) -> None:
         """Prepare for the response to a request with this method. Status 101 is valid only with `is_upgrade`."""
         self._accepts_stream = accepts_stream
-        self._is_upgrade = is_upgrade
+        self._is_upgrade_request = is_upgrade
         self.has_started = False
         self.headers_complete = False
         self.is_reusable = False
@@ -76,10 +76,10 @@ class ResponseReader:
         """Return the outcome and reset the reader, so that an idle connection does not retain a response."""
         outcome = self.outcome
         self.outcome = None
-        self._clear()
+        self._reset_response_state()
         return outcome
 
-    def _clear(self) -> None:
+    def _reset_response_state(self) -> None:
         self.status = 0
         """The response's status code, or 0 until its headers are complete."""
         self.has_continue = False
@@ -92,7 +92,7 @@ class ResponseReader:
         """The body size in bytes, or None if the body is chunked or ends when the connection closes."""
         self._chunked_decoder: ChunkedBodyDecoder | None = None
         self._body = bytearray()
-        self._received_bytes = 0
+        self._received_body_bytes = 0
 
     @property
     def buffered_bytes(self) -> int:
@@ -147,14 +147,14 @@ class ResponseReader:
         if self._chunked_decoder is not None:
             self._read_chunks(self._chunked_decoder, data)
         elif self._content_length is None:
-            self._append(data)
-        elif len(data) == self._content_length and not self._received_bytes and self.stream is None:
+            self._append_to_body(data)
+        elif len(data) == self._content_length and not self._received_body_bytes and self.stream is None:
             # The whole body has arrived in one read, so it need not be copied to the buffer.
-            self._received_bytes = len(data)
+            self._received_body_bytes = len(data)
             self._complete(data, self._keep_alive)
         else:
-            missing_bytes = self._content_length - self._received_bytes
-            self._append(data[:missing_bytes])
+            missing_bytes = self._content_length - self._received_body_bytes
+            self._append_to_body(data[:missing_bytes])
             if len(data) >= missing_bytes:
                 self._complete(bytes(self._body), self._keep_alive and len(data) == missing_bytes)
 
@@ -198,10 +198,10 @@ class ResponseReader:
         )
         if len(headers) > MAX_HEADERS or has_long_name:
             self._fail_head_too_large()
-        elif status >= 200 or (status == 101 and self._is_upgrade):
+        elif status >= 200 or (status == 101 and self._is_upgrade_request):
             self.status = status
             self.headers_complete = True
-            self._read_headers(headers, is_http11=head.startswith(b"HTTP/1.1"))
+            self._interpret_headers(headers, is_http11=head.startswith(b"HTTP/1.1"))
             if not is_well_formed:
                 self._keep_alive = False
         elif status == 101:
@@ -209,7 +209,7 @@ class ResponseReader:
         elif status == 100:  # the final response follows, as after any other interim response
             self.has_continue = True
 
-    def _read_headers(self, headers: Headers, is_http11: bool) -> None:
+    def _interpret_headers(self, headers: Headers, is_http11: bool) -> None:
         """Keep the end-to-end headers, and interpret the framing headers."""
         length: int | None = None
         codings: list[bytes] = []
@@ -263,13 +263,13 @@ class ResponseReader:
             if length is not None and length > self._max_body and self._accepts_stream:
                 self.start_stream()
 
-    def _append(self, data: bytes) -> None:
-        self._received_bytes += len(data)
+    def _append_to_body(self, data: bytes) -> None:
+        self._received_body_bytes += len(data)
         if self.stream is not None:
             self.stream.write(data)
             return
         self._body += data
-        if self._received_bytes > self._max_body:
+        if self._received_body_bytes > self._max_body:
             if self._accepts_stream:
                 self.start_stream()
             else:
@@ -281,7 +281,7 @@ class ResponseReader:
         except MalformedRequestError as error:
             self._fail(f"the app's chunked response is invalid: {error.detail}")
             return
-        self._append(bytes(chunked_decoder.body))
+        self._append_to_body(bytes(chunked_decoder.body))
         chunked_decoder.body.clear()
         if chunked_decoder.done:
             if chunked_decoder.trailers and self._accepts_stream:
@@ -291,7 +291,7 @@ class ResponseReader:
             self._unparsed_data = remaining_data
 
     def _complete(self, body: bytes, is_reusable: bool) -> None:
-        if self._received_bytes > self._max_body and self.stream is None:
+        if self._received_body_bytes > self._max_body and self.stream is None:
             detail = f"the app's response is over the limit of {self._max_body} bytes"
             self.outcome = RequestFailure(FailureKind.TOO_LARGE, detail, self.status)
         else:

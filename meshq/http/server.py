@@ -37,6 +37,8 @@ log = logging.getLogger(__name__)
 
 MAX_OVERFLOW_CONNECTIONS = 256
 """How many connections over the limit are accepted in order to send a 503. Further ones are closed immediately."""
+ABORT_TIMEOUT_SECONDS = 1.0
+"""How long `Server.close` waits for the connections that it has aborted."""
 MAX_PENDING_HANDSHAKES = 512
 """Maximum number of concurrent TLS and PROXY handshakes. Legitimate clients complete theirs quickly."""
 GUARANTEED_CONNECTIONS_PER_CLIENT = 100
@@ -79,10 +81,11 @@ class Server:
         self.response_budget = response_budget or ResponseBufferBudget(self.limits.max_buffered_bytes)
         self.http2_factory = http2_factory
         self.closing = False
-        self._listeners: list[asyncio.Server] = []
+        self._plain_listeners: list[asyncio.Server] = []
         self._acceptors: list[Acceptor] = []
+        """The listeners whose connections start with a TLS or PROXY handshake."""
         self._max_connections = min(self.limits.max_connections, _get_open_file_limit() // 2)
-        self._connections: dict[ManagedConnection | UpgradedConnection, None] = {}
+        self._own_connections: dict[ManagedConnection | UpgradedConnection, None] = {}
         """This server's own connections, as an ordered set. It checks their timeouts and closes them at shutdown."""
         tracker = tracker or ConnectionTracker()
         self._shared_connections = tracker.connections
@@ -118,8 +121,8 @@ class Server:
         If `proxy_protocol` is set, each connection must start with a PROXY header.
         """
 
-        def protocol_factory(source_address: str | None) -> Http1Connection:
-            return Http1Connection(self, noop, lambda transport: identify_client(transport, source_address))
+        def protocol_factory(client_address: str | None) -> Http1Connection:
+            return Http1Connection(self, noop, lambda transport: identify_client(transport, client_address))
 
         return await self.listen_with_protocol(host, port, protocol_factory, tls, proxy_protocol=proxy_protocol)
 
@@ -150,7 +153,7 @@ class Server:
             return acceptor.port
         loop = asyncio.get_running_loop()
         listener = await loop.create_server(partial(protocol_factory, None), host, port, backlog=LISTEN_BACKLOG)
-        self._listeners.append(listener)
+        self._plain_listeners.append(listener)
         return int(listener.sockets[0].getsockname()[1])
 
     async def listen_with_pipes(self, host: str, port: int, on_open: Callable[[Pipe], None]) -> None:
@@ -162,7 +165,7 @@ class Server:
             if pipe.is_open:
                 on_open(pipe)
 
-        self._listeners.append(
+        self._plain_listeners.append(
             await self._loop.create_server(partial(Pipe, accept), host, port, backlog=LISTEN_BACKLOG)
         )
 
@@ -173,7 +176,7 @@ class Server:
 
     def stop_listening(self) -> None:
         """Close the listening sockets, so that another server can bind the ports. Existing connections stay open."""
-        for listener in self._listeners:
+        for listener in self._plain_listeners:
             listener.close()
         for acceptor in self._acceptors:
             acceptor.stop()
@@ -191,23 +194,23 @@ class Server:
         await asyncio.gather(*(acceptor.close() for acceptor in self._acceptors))
         deadline = self.now() + timeout
         if idle_grace:
-            for connection in list(self._connections):
+            for connection in list(self._own_connections):
                 if not isinstance(connection, Http1Connection):  # other protocols can announce the shutdown
                     connection.drain()
             await self._wait_all_closed(min(idle_grace, timeout))
-        for connection in list(self._connections):
+        for connection in list(self._own_connections):
             connection.drain()
         if not await self._wait_all_closed(deadline - self.now()):
-            for connection in list(self._connections):
+            for connection in list(self._own_connections):
                 connection.abort()
-            await self._wait_all_closed(timeout=1.0)
+            await self._wait_all_closed(ABORT_TIMEOUT_SECONDS)
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
             self._sweep_timer = None
 
     async def _wait_all_closed(self, timeout: float) -> bool:
         self._all_closed_event.clear()
-        return not self._connections or await wait_for_event(self._all_closed_event, timeout)
+        return not self._own_connections or await wait_for_event(self._all_closed_event, timeout)
 
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
@@ -231,7 +234,7 @@ class Server:
         if is_full and len(self._shared_connections) >= self._max_connections + MAX_OVERFLOW_CONNECTIONS:
             connection.abort()
             return
-        self._connections[connection] = None
+        self._own_connections[connection] = None
         self._shared_connections.add(connection, client)
         if self._sweep_timer is None:
             self._sweep_timer = asyncio.get_running_loop().call_later(self.limits.sweep_interval, self._sweep)
@@ -252,13 +255,13 @@ class Server:
         """
         excess_count = len(self._shared_connections) - self._max_connections + 1
         client_connections = self._shared_connections.get_items(client_id)
-        top_client_connections = self._shared_connections.get_largest_group()
-        connections_to_evict = list(islice(_filter_evictable(top_client_connections), excess_count))
+        largest_client_connections = self._shared_connections.get_largest_group()
+        connections_to_evict = list(islice(_filter_evictable(largest_client_connections), excess_count))
         if len(connections_to_evict) < excess_count and len(client_connections) <= GUARANTEED_CONNECTIONS_PER_CLIENT:
             connections_to_evict = list(islice(_filter_evictable(self._shared_connections), excess_count))
         fair_count = max(GUARANTEED_CONNECTIONS_PER_CLIENT, 2 * len(client_connections))
-        if len(connections_to_evict) < excess_count and len(top_client_connections) > fair_count:
-            connections_to_evict = list(islice(top_client_connections, excess_count))
+        if len(connections_to_evict) < excess_count and len(largest_client_connections) > fair_count:
+            connections_to_evict = list(islice(largest_client_connections, excess_count))
         if len(connections_to_evict) < excess_count:
             return False
         for connection in connections_to_evict:
@@ -267,21 +270,21 @@ class Server:
         return True
 
     def on_connection_upgraded(self, connection: ManagedConnection, upgraded_connection: UpgradedConnection) -> None:
-        self._connections.pop(connection, None)
-        self._connections[upgraded_connection] = None
+        self._own_connections.pop(connection, None)
+        self._own_connections[upgraded_connection] = None
         client_id = self._shared_connections.remove(connection)
         self._shared_connections.add(upgraded_connection, client_id)
         upgraded_connection.on_close(self.on_connection_lost)
 
     def on_connection_lost(self, connection: ManagedConnection | UpgradedConnection) -> None:
-        self._connections.pop(connection, None)
+        self._own_connections.pop(connection, None)
         self._shared_connections.remove(connection)
-        if not self._connections:
+        if not self._own_connections:
             self._all_closed_event.set()
 
     def _sweep(self) -> None:
         now = self.now()
-        for connection in list(self._connections):
+        for connection in list(self._own_connections):
             connection.check_timeouts(now)
         if self.limits.max_slow_request_bytes is not None:
             self._reject_slow_requests(now, self.limits.max_slow_request_bytes)
@@ -289,7 +292,7 @@ class Server:
             self._abort_slow_stream_readers(self.limits.max_unread_stream_bytes)
         # Without connections there is nothing to check.
         loop = asyncio.get_running_loop()
-        self._sweep_timer = loop.call_later(self.limits.sweep_interval, self._sweep) if self._connections else None
+        self._sweep_timer = loop.call_later(self.limits.sweep_interval, self._sweep) if self._own_connections else None
 
     def _reject_slow_requests(self, now: float, max_bytes: int) -> None:
         """Reject slow requests, largest first, until they buffer at most `max_bytes` in total."""
@@ -306,25 +309,27 @@ class Server:
 
     def _abort_slow_stream_readers(self, max_bytes: int) -> None:
         """Abort streams until streamed responses buffer at most `max_bytes`, the largest client's first."""
-        sizes = dict[HttpConnection, int]()
-        clients = dict[HttpConnection, str]()
+        bytes_by_connection = dict[HttpConnection, int]()
+        client_by_connection = dict[HttpConnection, str]()
         bytes_by_client = Counter[str]()
-        get_client = self._shared_connections.get_client
         for candidate in self._shared_connections:
-            client = get_client(candidate)
+            client = self._shared_connections.get_client(candidate)
             if isinstance(candidate, HttpConnection) and (size := candidate.count_unread_stream_bytes()):
-                sizes[candidate] = size
-                clients[candidate] = client
+                bytes_by_connection[candidate] = size
+                client_by_connection[candidate] = client
                 bytes_by_client[client] += size
         excess_bytes = bytes_by_client.total() - max_bytes
         if excess_bytes <= 0:
             return
         log.warning("unread streams exceed %d bytes (MESHQ_MAX_MEMORY); aborting those of slow clients", max_bytes)
-        ranks = {connection: (bytes_by_client[clients[connection]], size) for connection, size in sizes.items()}
+        ranks = {
+            connection: (bytes_by_client[client_by_connection[connection]], size)
+            for connection, size in bytes_by_connection.items()
+        }
         for connection in sorted(ranks, key=lambda connection: ranks[connection], reverse=True):
             if excess_bytes > 0:
                 connection.abort_unread_streams(excess_bytes)
-                excess_bytes -= sizes[connection]
+                excess_bytes -= bytes_by_connection[connection]
 
 
 def _filter_evictable(

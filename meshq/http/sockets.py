@@ -39,8 +39,11 @@ _NETLINK_HEADER_STRUCT = struct.Struct("=IHH8x")  # length, type, flags, and zer
 _DIAG_REQUEST_STRUCT = struct.Struct("=BB2xI")  # family, protocol, no extensions, states
 _PORT_PAIR_STRUCT = struct.Struct("!HH")  # source, destination; their addresses follow, then interface and cookie
 _ANY_INTERFACE_AND_COOKIE = struct.pack("=III", 0, 0xFFFFFFFF, 0xFFFFFFFF)
-_INODE_OFFSET = 16 + 4 + 48 + 16  # after both headers, the socket's id, and expires, rqueue, wqueue, uid
-_RECEIVE_QUEUE_OFFSET = _INODE_OFFSET - 12
+# A sock_diag response has a netlink header (16 bytes), the socket's state (4) and its ID (48), and then five u32
+# fields: expires, rqueue, wqueue, uid and inode.
+_DIAG_FIELDS_OFFSET = 16 + 4 + 48
+_RECEIVE_QUEUE_OFFSET = _DIAG_FIELDS_OFFSET + 4
+_INODE_OFFSET = _DIAG_FIELDS_OFFSET + 16
 
 _TCP_QUICKACK = getattr(socket, "TCP_QUICKACK", None)
 """The TCP_QUICKACK socket option, or None outside Linux. Other systems delay ACKs for less time."""

@@ -39,9 +39,9 @@ _IGNORED_UPGRADES = (b"h2c", b"tls/")
 _METHODS = tuple(f"{method} ".encode() for method in (*HTTPMethod, "PRI"))
 _SPACES = re.compile(rb"[\s\x1c-\x1f\x85\xa0]+")
 """Every separator that some server accepts in a request line. Python's `http.server` accepts Unicode whitespace."""
-_POSSIBLE_START = re.compile(rb"(?:%b)?(?: |\Z)" % TOKEN_PATTERN)
+_POSSIBLE_METHOD_PATTERN = re.compile(rb"(?:%b)?(?: |\Z)" % TOKEN_PATTERN)
 """Matches a line that starts with a token that could be a method, even an incomplete one."""
-_CERTAIN_START = re.compile(rb"%b (?:/|https?:)" % TOKEN_PATTERN, re.IGNORECASE)
+_METHOD_AND_PATH_PATTERN = re.compile(rb"%b (?:/|https?:)" % TOKEN_PATTERN, re.IGNORECASE)
 """Matches a method that is followed by the start of a path or URL."""
 _NAME_WORD = re.compile(rb"[a-z0-9]+")
 
@@ -55,13 +55,13 @@ async def starts_with_http(client: Pipe) -> bool:
     while True:
         line, line_break, _ = client.buffer.lstrip().partition(b"\n")
         line = _SPACES.sub(b" ", line).lstrip()
-        if not _POSSIBLE_START.match(line):
+        if not _POSSIBLE_METHOD_PATTERN.match(line):
             return False
-        has_path = _CERTAIN_START.match(line) is not None
+        has_path = _METHOD_AND_PATH_PATTERN.match(line) is not None
         has_known_method = any(method.startswith(line[: len(method)]) for method in _METHODS)
-        if line_break or (line and client.has_ended):  # the first line is complete
+        if line_break or (line and client.has_input_ended):  # the first line is complete
             return b"HTTP/" in line.upper() or (has_known_method and has_path)
-        if has_path or client.has_ended or len(client.buffer) >= READ_BYTES:
+        if has_path or client.has_input_ended or len(client.buffer) >= READ_BYTES:
             return True
         timeout = None if has_known_method else FIRST_LINE_SECONDS
         if not await run_with_timeout(client.wait_readable(len(client.buffer) + 1), timeout):
@@ -98,15 +98,15 @@ class _ResponseTracker:
         # With a limit of 0, the reader discards every body and reports TOO_LARGE at its end, which is no error here.
         self._reader = ResponseReader(max_body=0, max_header=max_header)
         self._method = b""
-        self.has_ended = asyncio.Event()
-        self.has_ended.set()
+        self.response_end_event = asyncio.Event()
+        self.response_end_event.set()
         self.is_tunnel = False
 
     def expect(self, head: _Head) -> None:
         self._method = head.method
         self._reader.take_outcome()  # resets the reader
         self._reader.start_response(head.method, is_upgrade=get_header(head.headers, b"upgrade") is not None)
-        self.has_ended.clear()
+        self.response_end_event.clear()
 
     @property
     def is_malformed(self) -> bool:
@@ -114,13 +114,13 @@ class _ResponseTracker:
         return isinstance(outcome, RequestFailure) and outcome.kind is not FailureKind.TOO_LARGE
 
     def feed(self, data: bytes) -> None:
-        if self.has_ended.is_set():
+        if self.response_end_event.is_set():
             return
         self._reader.feed(data)
         status = self._reader.status
         self.is_tunnel = status == 101 or (self._method == b"CONNECT" and 200 <= status < 300)
         if self.is_tunnel or self._reader.outcome is not None:
-            self.has_ended.set()
+            self.response_end_event.set()
 
 
 async def forward_requests(client: Pipe, upstream: Pipe, max_header: int, may_continue: Callable[[], bool]) -> bool:
@@ -138,39 +138,42 @@ async def forward_requests(client: Pipe, upstream: Pipe, max_header: int, may_co
     Raises:
         ConnectionError: The client has disconnected in the middle of a request.
     """
-    responses = _ResponseTracker(max_header)
-    download = asyncio.create_task(copy(upstream, client, responses.feed))
-    download.add_done_callback(lambda _: responses.has_ended.set())
+    tracker = _ResponseTracker(max_header)
+    response_copy_task = asyncio.create_task(copy(upstream, client, tracker.feed))
+    response_copy_task.add_done_callback(lambda _: tracker.response_end_event.set())
     has_connection_auth = False
     try:
         while True:
             head = await _read_head(client, 2 * max_header)
             if uses_connection_auth(head.headers) or uses_connection_auth(head.headers, b"proxy-authorization"):
                 has_connection_auth = True
-            responses.expect(head)
+            tracker.expect(head)
             await upstream.write(head.encoded)
-            await _copy_body(client, upstream, head.body_length, max_header)
+            if head.body_length == CHUNKED:
+                await _copy_chunked_body(client, upstream, max_header)
+            else:
+                await _copy_fixed_length_body(client, upstream, head.body_length)
             # Wait for the client's next bytes or its EOF, which leaves the buffer empty. Only the response shows
             # whether further bytes are another request or the contents of a tunnel.
             await client.wait_readable()
-            if client.buffer and not download.done():
-                await responses.has_ended.wait()
-            if responses.is_tunnel or not client.buffer:  # no further request can follow
+            if client.buffer and not response_copy_task.done():
+                await tracker.response_end_event.wait()
+            if tracker.is_tunnel or not client.buffer:  # no further request can follow
                 await copy(client, upstream)
-                await download
+                await response_copy_task
                 return False
-            if download.done():  # the server or the client has closed its connection
+            if response_copy_task.done():  # the server or the client has closed its connection
                 return False
             # NTLM and Negotiate authenticate the upstream connection, so the next request must use the same one.
-            if not (has_connection_auth and may_continue()) or responses.is_malformed:
+            if not (has_connection_auth and may_continue()) or tracker.is_malformed:
                 return True
     except MalformedRequestError as error:
-        download.cancel()
+        response_copy_task.cancel()
         response = rejection_response(error.status, error.detail)
         await client.write(b"".join(encode_response(response, method=b"", minor_version=1, close=True)))
         return False
     finally:
-        download.cancel()
+        response_copy_task.cancel()
 
 
 async def _read_head(client: Pipe, max_bytes: int) -> _Head:
@@ -184,7 +187,7 @@ async def _read_head(client: Pipe, max_bytes: int) -> _Head:
 
 
 async def _wait_for_more(client: Pipe) -> None:
-    if client.has_ended:
+    if client.has_input_ended:
         raise ConnectionResetError
     await client.wait_readable(len(client.buffer) + 1)
 
@@ -201,10 +204,10 @@ def _parse_head(raw_head: bytes) -> _Head:
     for line in header_lines:
         name, colon, value = line.partition(b":")
         # Lenient servers ignore stray characters around a name, and treat "_" like "-".
-        plain_name = b"-".join(_NAME_WORD.findall(name.lower()))
-        if not colon or (plain_name in LENGTH_HEADERS and plain_name != name.lower()):
+        normalized_name = b"-".join(_NAME_WORD.findall(name.lower()))
+        if not colon or (normalized_name in LENGTH_HEADERS and normalized_name != name.lower()):
             raise MalformedRequestError(400, f"the header {name[:64].decode('latin-1')!r} is malformed")
-        if not plain_name.startswith(b"meshq-"):
+        if not normalized_name.startswith(b"meshq-"):
             lines.append(line)
             headers.append((name.lower(), value.strip(b" \t")))
     length = _get_body_length(headers, is_http11=request_line.endswith(b"HTTP/1.1"))
@@ -226,15 +229,17 @@ def _get_body_length(headers: Headers, *, is_http11: bool) -> int:
     raise MalformedRequestError(400, "Content-Length and Transfer-Encoding leave the end of the request ambiguous")
 
 
-async def _copy_body(client: Pipe, upstream: Pipe, length: int, max_trailer_bytes: int) -> None:
-    if length != CHUNKED:
-        while length:
-            if not client.buffer:
-                await _wait_for_more(client)
-            data = await client.read(length)
-            length -= len(data)
-            await upstream.write(data)
-        return
+async def _copy_fixed_length_body(client: Pipe, upstream: Pipe, length: int) -> None:
+    remaining_bytes = length
+    while remaining_bytes:
+        if not client.buffer:
+            await _wait_for_more(client)
+        data = await client.read(remaining_bytes)
+        remaining_bytes -= len(data)
+        await upstream.write(data)
+
+
+async def _copy_chunked_body(client: Pipe, upstream: Pipe, max_trailer_bytes: int) -> None:
     decoder = ChunkedBodyDecoder(sys.maxsize, max_trailer_bytes, allows_padding=True)
     while not decoder.done:
         consumed = decoder.feed(client.buffer, position=0)

@@ -39,7 +39,7 @@ from meshq.core.streams import BodyStream
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation, ResponseBufferBudget
 from meshq.link import frames
 from meshq.link.frames import FrameKind, Hello, Pong
-from meshq.link.streams import SentStream, StreamMultiplexer
+from meshq.link.streams import OutgoingStream, StreamMultiplexer
 from meshq.runtime.tasks import call_logging_errors, noop, resolve_future, run_with_timeout
 
 if TYPE_CHECKING:  # meshq.interfaces needs msgspec, on which the SDK does not depend
@@ -160,7 +160,7 @@ class _PendingRequest:
     request: HttpRequest
     on_done: ResponseCallback
     timeout_timer: asyncio.TimerHandle | None = None
-    sent_stream: SentStream | None = None
+    outgoing_stream: OutgoingStream | None = None
     is_cancelled: bool = False
 
 
@@ -202,7 +202,7 @@ class Link(asyncio.Protocol):
         on_goodbye: Callable[["Link"], None] = noop,
         on_disconnect: Callable[["Link"], None] = noop,
     ) -> None:
-        self.peer: Hello | None = None
+        self.peer_hello: Hello | None = None
         """The peer's HELLO, or None until it arrives."""
         self.peer_max_body = frames.MAX_BODY_BYTES
         """The size of the largest body that can be sent without a stream, in bytes."""
@@ -210,7 +210,7 @@ class Link(asyncio.Protocol):
         """Whether this endpoint has sent GOODBYE, and so rejects new requests."""
         self.is_peer_draining = False
         """Whether the peer accepts no new requests, because it has sent GOODBYE or disconnected."""
-        self.closed = asyncio.Event()
+        self.closed_event = asyncio.Event()
         self._on_request = on_request
         self._local_hello = Hello(max_concurrent_requests, serves, has_port, min(max_body, frames.MAX_BODY_BYTES))
         self._max_body = max_body
@@ -221,15 +221,15 @@ class Link(asyncio.Protocol):
         self._on_hello = on_hello
         self._on_goodbye = on_goodbye
         self._on_disconnect = on_disconnect
-        self._on_close: Callable[[UpgradedConnection], None] = noop
+        self._notify_server_of_close: Callable[[UpgradedConnection], None] = noop
         self._loop = asyncio.get_running_loop()
         self._transport = cast(asyncio.Transport, None)
         self._reader = frames.FrameReader()
-        # Start of the current timeout: the wait for HELLO, or for the peer to read some of `_unsent_bytes`.
+        # Start of the current timeout: the wait for HELLO, or for the peer to read.
         self._timeout_started_at = self._loop.time()
-        self._unsent_bytes = 0
+        self._min_write_buffer_bytes = 0  # since the write buffer filled; a smaller size shows that the peer reads
         # Outbound requests.
-        self._last_frame_id = 0
+        self._last_issued_id = 0
         """The last ID given to a request, ping or response stream. A request's stream uses the ID of its request."""
         self._in_flight_requests: dict[int, _PendingRequest] = {}
         self._queued_requests: dict[int, _PendingRequest] = {}
@@ -243,7 +243,7 @@ class Link(asyncio.Protocol):
         self._inbound_exchanges: dict[int, LinkExchange] = {}
         # Output buffering.
         self._output_frames: list[bytes] = []
-        self._total_queued_bytes = 0
+        self._total_output_bytes = 0
         """Total bytes queued for writing."""
         self._total_flushed_bytes = 0
         """Total bytes passed to the transport."""
@@ -265,7 +265,7 @@ class Link(asyncio.Protocol):
                 kind = frame[0]
                 handler = _FRAME_HANDLERS.get(kind)
                 if handler is not None:
-                    if self.peer is None and kind != FrameKind.HELLO:
+                    if self.peer_hello is None and kind != FrameKind.HELLO:
                         raise DecodeError(f"a frame of kind {kind} arrived before HELLO")
                     handler(self, frame)
                 if self._transport.is_closing():
@@ -292,7 +292,7 @@ class Link(asyncio.Protocol):
         self._streams.set_paused(False)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.closed.set()
+        self.closed_event.set()
         self.is_peer_draining = True
         self._unread_responses.clear()
         in_flight_requests = self._in_flight_requests
@@ -312,7 +312,7 @@ class Link(asyncio.Protocol):
         self._streams.abort_all("the link between the app and its sidecar was disconnected")
         for future in pong_futures.values():
             resolve_future(future, result=None)
-        self._on_close(self)
+        self._notify_server_of_close(self)
         self._on_disconnect(self)
 
     @property
@@ -342,8 +342,8 @@ class Link(asyncio.Protocol):
             detail = f"{MAX_QUEUED_REQUESTS} requests are already queued on the link"
             on_done(RequestFailure(FailureKind.CONNECTION_REFUSED, detail))
             return noop
-        self._last_frame_id += 1
-        pending_request = _PendingRequest(self._last_frame_id, request, on_done)
+        self._last_issued_id += 1
+        pending_request = _PendingRequest(self._last_issued_id, request, on_done)
         if timeout is not None:
             pending_request.timeout_timer = self._loop.call_later(timeout, self._on_timeout, pending_request, timeout)
         if self._can_send and not self._queued_requests:
@@ -364,8 +364,8 @@ class Link(asyncio.Protocol):
         """Return the peer's health, or None if the link closes or no PONG arrives within `timeout` seconds."""
         if self._transport.is_closing():
             return None
-        self._last_frame_id += 1
-        ping_id = self._last_frame_id
+        self._last_issued_id += 1
+        ping_id = self._last_issued_id
         future: asyncio.Future[Pong | None] = self._loop.create_future()
         self._pong_futures[ping_id] = future
         self._write(frames.encode_ping(ping_id))
@@ -376,7 +376,11 @@ class Link(asyncio.Protocol):
 
     @property
     def _can_send(self) -> bool:
-        return self.peer is not None and len(self._in_flight_requests) < self.peer.requests and not self._write_paused
+        return (
+            self.peer_hello is not None
+            and len(self._in_flight_requests) < self.peer_hello.requests
+            and not self._write_paused
+        )
 
     def _send_request(self, pending_request: _PendingRequest) -> None:
         request = pending_request.request
@@ -393,7 +397,7 @@ class Link(asyncio.Protocol):
         self._in_flight_requests[request_id] = pending_request
         self._write(frame)
         if request.stream is not None:
-            pending_request.sent_stream = self._streams.send(request_id, request.stream, is_request=True)
+            pending_request.outgoing_stream = self._streams.send(request_id, request.stream, is_request=True)
 
     def _send_queued_requests(self) -> None:
         while self._queued_requests and self._can_send:
@@ -401,7 +405,7 @@ class Link(asyncio.Protocol):
             self._send_request(self._queued_requests.pop(oldest_id))
 
     def _on_timeout(self, pending_request: _PendingRequest, timeout: float) -> None:
-        stream = pending_request.sent_stream
+        stream = pending_request.outgoing_stream
         if stream is not None:
             # The timeout restarts whenever a part of the stream is sent, and does not run while the stream is
             # starved, which means that it is waiting for its own producer.
@@ -441,17 +445,17 @@ class Link(asyncio.Protocol):
         call_logging_errors(pending_request.on_done, outcome)
 
     def _end_request_stream(self, pending_request: _PendingRequest, outcome: HttpResponse | RequestFailure) -> None:
-        if pending_request.sent_stream is not None:
-            self._streams.withdraw(pending_request.sent_stream)
+        if pending_request.outgoing_stream is not None:
+            self._streams.withdraw(pending_request.outgoing_stream)
         stream = pending_request.request.stream
         if stream is not None and isinstance(outcome, HttpResponse) and not frames.is_unhandled(outcome):
             call_logging_errors(stream.cancel)
 
     def _handle_hello(self, frame: list[object]) -> None:
-        if self.peer is not None:
+        if self.peer_hello is not None:
             raise DecodeError("received a second HELLO")
-        self.peer = frames.decode_hello(frame)
-        self.peer_max_body = min(self.peer.stream_above, frames.MAX_BODY_BYTES)
+        self.peer_hello = frames.decode_hello(frame)
+        self.peer_max_body = min(self.peer_hello.stream_above, frames.MAX_BODY_BYTES)
         self._on_hello(self)
         self._send_queued_requests()
 
@@ -579,17 +583,17 @@ class Link(asyncio.Protocol):
 
     def send_streamed_response(self, request_id: int, response: HttpResponse, stream: BodyStream) -> None:
         """Send a response with a stream. Raise `FrameTooLargeError` if its headers exceed the link's limits."""
-        self._last_frame_id += 1
-        frame = frames.encode_response(request_id, response, self._last_frame_id)
-        self._streams.send(self._last_frame_id, stream, is_request=False)
+        self._last_issued_id += 1
+        frame = frames.encode_response(request_id, response, self._last_issued_id)
+        self._streams.send(self._last_issued_id, stream, is_request=False)
         self.send_response(request_id, frame)
 
     def send_goodbye(self) -> None:
         """Start a graceful shutdown: reject new requests, and close once no requests or streams remain. Idempotent."""
         if not self.is_draining and not self._transport.is_closing():
             self.is_draining = True
-            self._last_frame_id += 1
-            self._goodbye_ping_id = self._last_frame_id
+            self._last_issued_id += 1
+            self._goodbye_ping_id = self._last_issued_id
             self._write(frames.encode_goodbye())
             self._write(frames.encode_ping(self._goodbye_ping_id))
 
@@ -606,7 +610,7 @@ class Link(asyncio.Protocol):
         self._transport.abort()
 
     def on_close(self, callback: Callable[["UpgradedConnection"], None]) -> None:
-        self._on_close = callback
+        self._notify_server_of_close = callback
 
     def drain(self) -> None:
         self.send_goodbye()
@@ -616,24 +620,24 @@ class Link(asyncio.Protocol):
         self._release_sent_responses()
         if self._write_paused or self._transport.is_closing():
             unsent_bytes = self._transport.get_write_buffer_size()
-            if unsent_bytes < self._unsent_bytes:
-                self._unsent_bytes = unsent_bytes
+            if unsent_bytes < self._min_write_buffer_bytes:
+                self._min_write_buffer_bytes = unsent_bytes
                 self._timeout_started_at = now
             elif now - self._timeout_started_at >= WRITE_STALL_TIMEOUT_SECONDS:
                 self.abort()
-        elif self.peer is None and now - self._timeout_started_at >= HELLO_TIMEOUT_SECONDS:
+        elif self.peer_hello is None and now - self._timeout_started_at >= HELLO_TIMEOUT_SECONDS:
             self.abort()
 
     def _reset_write_timeout(self) -> None:
         self._timeout_started_at = self._loop.time()
-        self._unsent_bytes = self._transport.get_write_buffer_size()
+        self._min_write_buffer_bytes = self._transport.get_write_buffer_size()
 
     def _write_response(self, frame: bytes, reservation: MemoryReservation | None = None) -> None:
         """Queue a response frame, and pause reading if the peer has too many unread responses."""
         self._write(frame)
         if reservation is None and not self._write_paused:
             return
-        self._unread_responses.append(_UnreadResponse(self._total_queued_bytes, reservation))
+        self._unread_responses.append(_UnreadResponse(self._total_output_bytes, reservation))
         self._release_sent_responses()
         unread_count = len(self._unread_responses) + len(self._inbound_exchanges)
         is_over_limit = unread_count > self._local_hello.requests + MAX_EXTRA_UNREAD_RESPONSES
@@ -649,7 +653,7 @@ class Link(asyncio.Protocol):
                 responses.popleft()
 
     def _write(self, frame: bytes) -> None:
-        self._total_queued_bytes += len(frame)
+        self._total_output_bytes += len(frame)
         if not self._output_frames:
             self._loop.call_soon(self._flush)
         self._output_frames.append(frame)
@@ -658,7 +662,7 @@ class Link(asyncio.Protocol):
         output = self._output_frames
         self._output_frames = []
         if output and not self._transport.is_closing():
-            self._total_flushed_bytes = self._total_queued_bytes
+            self._total_flushed_bytes = self._total_output_bytes
             self._transport.write(b"".join(output))
             self._release_sent_responses()
 

@@ -140,12 +140,14 @@ class FrameKind(IntEnum):
 
 
 class Hello(NamedTuple):
-    """The contents of a HELLO frame. See the module docstring for the fields."""
+    """The contents of a HELLO frame. The fields are named after its keys."""
 
     requests: int
     """How many concurrent requests the sender accepts."""
     serves: bool = False
+    """Whether the app has request handlers."""
     port: bool = False
+    """Whether the app also runs an HTTP server."""
     stream_above: int = MAX_BODY_BYTES
     """The size of the largest body that the sender accepts in one frame."""
 
@@ -200,8 +202,8 @@ def _describe_stream(stream_id: int, stream: BodyStream) -> dict[str, int]:
     return description
 
 
-def encode_failed_frame(request_id: int, outcome: RequestFailure) -> bytes:
-    return _encode_frame([FrameKind.FAILED, request_id, outcome.kind.value, outcome.detail, outcome.status])
+def encode_failed_frame(request_id: int, failure: RequestFailure) -> bytes:
+    return _encode_frame([FrameKind.FAILED, request_id, failure.kind.value, failure.detail, failure.status])
 
 
 def encode_cancel(request_id: int) -> bytes:

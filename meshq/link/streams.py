@@ -21,7 +21,7 @@ from meshq.link import frames
 from meshq.runtime.tasks import call_logging_errors
 
 WINDOW_BYTES = 2 * HIGH_WATER_BYTES
-"""The most unread data that a received stream can hold. One half is in transit while the reader takes the other."""
+"""The most unread data that an incoming stream can hold. One half is in transit while the reader takes the other."""
 MAX_DATA_BYTES = HIGH_WATER_BYTES
 """The most data that a stream sends before the next stream gets its turn."""
 MAX_BATCH_BYTES = 4 * MAX_DATA_BYTES
@@ -29,14 +29,14 @@ MAX_BATCH_BYTES = 4 * MAX_DATA_BYTES
 
 
 @dataclass(slots=True, eq=False)
-class SentStream:
+class OutgoingStream:
     """A local stream that the peer reads."""
 
     id: int
     body: BodyStream
     is_request: bool
-    credit_bytes: int = 0
-    is_ready: bool = False
+    remaining_credit_bytes: int = 0
+    is_queued: bool = False
     """Whether the stream is in the queue of streams that may have something to send."""
     last_sent_at: float = float("-inf")
     """The event loop's time of the stream's latest frame, or -inf before the first.
@@ -46,11 +46,11 @@ class SentStream:
 
 
 @dataclass(slots=True, eq=False)
-class _ReceivedStream:
+class _IncomingStream:
     body: BodyStream
     max_bytes: float
     on_too_large: Callable[[], object]
-    granted_bytes: int = 0
+    total_credit_bytes: int = 0
     """The total credit granted since the stream opened."""
 
 
@@ -66,104 +66,104 @@ class StreamMultiplexer:
         self._write = write
         self._on_stream_closed = on_stream_closed
         self._loop = asyncio.get_running_loop()
-        self._sent: dict[int, SentStream] = {}
-        self._received: dict[int, _ReceivedStream] = {}
-        self._ready: deque[SentStream] = deque()
-        self._is_scheduled = False
+        self._outgoing_streams: dict[int, OutgoingStream] = {}
+        self._incoming_streams: dict[int, _IncomingStream] = {}
+        self._send_queue: deque[OutgoingStream] = deque()
+        self._is_batch_scheduled = False
         self._is_paused = False
 
     def __len__(self) -> int:
-        return len(self._sent) + len(self._received)
+        return len(self._outgoing_streams) + len(self._incoming_streams)
 
     def abort_all(self, error: str) -> None:
         """End every stream, because the link has closed."""
-        received = self._received
-        self._received = {}
-        for stream in received.values():
+        incoming_streams = self._incoming_streams
+        self._incoming_streams = {}
+        for stream in incoming_streams.values():
             call_logging_errors(stream.body.abort, error)
-        for sent_stream in list(self._sent.values()):
-            self._stop_sending(sent_stream)
-        self._ready.clear()
+        for outgoing_stream in list(self._outgoing_streams.values()):
+            self._stop_sending(outgoing_stream)
+        self._send_queue.clear()
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    def send(self, stream_id: int, body: BodyStream, *, is_request: bool) -> SentStream:
+    def send(self, stream_id: int, body: BodyStream, *, is_request: bool) -> OutgoingStream:
         """Send `body`, after the frame that announces it. It is started when the peer starts to read."""
-        stream = SentStream(stream_id, body, is_request)
-        self._sent[stream_id] = stream
-        body.add_done_callback(lambda _: self._mark_ready(stream))
+        stream = OutgoingStream(stream_id, body, is_request)
+        self._outgoing_streams[stream_id] = stream
+        body.add_done_callback(lambda _: self._queue_for_sending(stream))
         return stream
 
-    def withdraw(self, stream: SentStream) -> None:
+    def withdraw(self, stream: OutgoingStream) -> None:
         """Abort a stream at the peer. A request stream that was not started stays usable; any other is cancelled."""
-        if stream.id in self._sent:
+        if stream.id in self._outgoing_streams:
             self._write(frames.encode_abort(stream.id, "the request has ended"))
             self._stop_sending(stream)
 
     def set_paused(self, is_paused: bool) -> None:
         """Pause or resume sending, when the link's write buffer has filled or emptied."""
         self._is_paused = is_paused
-        self._schedule()
+        self._schedule_batch()
 
     def handle_credit(self, frame: list[object]) -> None:
         credit_bytes = frames.decode_credit(frame)
-        if (stream := self._sent.get(frames.decode_id(frame))) is not None:
-            stream.credit_bytes += credit_bytes
-            self._mark_ready(stream)
+        if (stream := self._outgoing_streams.get(frames.decode_id(frame))) is not None:
+            stream.remaining_credit_bytes += credit_bytes
+            self._queue_for_sending(stream)
             if not stream.body.is_started:
-                call_logging_errors(stream.body.start, partial(self._mark_ready, stream))
+                call_logging_errors(stream.body.start, partial(self._queue_for_sending, stream))
 
     def handle_stop(self, frame: list[object]) -> None:
-        if (stream := self._sent.get(frames.decode_id(frame))) is not None:
+        if (stream := self._outgoing_streams.get(frames.decode_id(frame))) is not None:
             self._stop_sending(stream)
 
-    def _stop_sending(self, stream: SentStream) -> None:
-        self._sent.pop(stream.id, None)
+    def _stop_sending(self, stream: OutgoingStream) -> None:
+        self._outgoing_streams.pop(stream.id, None)
         if stream.body.is_started or not stream.is_request:
             call_logging_errors(stream.body.cancel)
         self._on_stream_closed()
 
-    def _mark_ready(self, stream: SentStream) -> None:
-        if not stream.is_ready and stream.id in self._sent:
-            stream.is_ready = True
-            self._ready.append(stream)
-            self._schedule()
+    def _queue_for_sending(self, stream: OutgoingStream) -> None:
+        if not stream.is_queued and stream.id in self._outgoing_streams:
+            stream.is_queued = True
+            self._send_queue.append(stream)
+            self._schedule_batch()
 
-    def _schedule(self) -> None:
-        if self._ready and not self._is_scheduled and not self._is_paused:
-            self._is_scheduled = True
+    def _schedule_batch(self) -> None:
+        if self._send_queue and not self._is_batch_scheduled and not self._is_paused:
+            self._is_batch_scheduled = True
             self._loop.call_soon(self._send_batch)
 
     def _send_batch(self) -> None:
-        """Send data from the ready streams in turn. Writes within one event-loop iteration share a frame."""
+        """Send data from the queued streams in turn. Writes within one event-loop iteration share a frame."""
         batch_bytes = 0
         try:
-            while self._ready and batch_bytes < MAX_BATCH_BYTES and not self._is_paused:
-                stream = self._ready.popleft()
-                stream.is_ready = False
-                if stream.id in self._sent:
+            while self._send_queue and batch_bytes < MAX_BATCH_BYTES and not self._is_paused:
+                stream = self._send_queue.popleft()
+                stream.is_queued = False
+                if stream.id in self._outgoing_streams:
                     batch_bytes += self._send_data(stream)
         finally:
-            self._is_scheduled = False
-            self._schedule()
+            self._is_batch_scheduled = False
+            self._schedule_batch()
 
-    def _send_data(self, stream: SentStream) -> int:
+    def _send_data(self, stream: OutgoingStream) -> int:
         """Send at most one DATA frame, and END or ABORT if the body has ended. Return the number of body bytes sent."""
         body = stream.body
-        data = body.read(min(stream.credit_bytes, MAX_DATA_BYTES))
-        if stream.id not in self._sent:  # a callback of the stream has withdrawn it
+        data = body.read(min(stream.remaining_credit_bytes, MAX_DATA_BYTES))
+        if stream.id not in self._outgoing_streams:  # a callback of the stream has withdrawn it
             return 0
         if data:
-            stream.credit_bytes -= len(data)
+            stream.remaining_credit_bytes -= len(data)
             stream.last_sent_at = self._loop.time()
             self._write(frames.encode_data(stream.id, data))
         if body.outcome is not None:
             stream.last_sent_at = self._loop.time()
             self._write(_encode_outcome(stream.id, body))
-            del self._sent[stream.id]
+            del self._outgoing_streams[stream.id]
             self._on_stream_closed()
-        elif body.buffered_bytes and stream.credit_bytes:
-            self._mark_ready(stream)
+        elif body.buffered_bytes and stream.remaining_credit_bytes:
+            self._queue_for_sending(stream)
         return len(data)
 
     # --- receiving ----------------------------------------------------------------------------------------------------
@@ -180,20 +180,20 @@ class StreamMultiplexer:
         Raises:
             DecodeError: The ID is in use.
         """
-        if stream_id in self._received:
+        if stream_id in self._incoming_streams:
             raise DecodeError(f"stream {stream_id} is already open")
-        stream = _ReceivedStream(body, max_bytes, on_too_large)
-        self._received[stream_id] = stream
+        stream = _IncomingStream(body, max_bytes, on_too_large)
+        self._incoming_streams[stream_id] = stream
         body.on_writable = partial(self._grant_credit, stream_id, stream)
         body.on_cancel = partial(self._stop_receiving, stream_id)
 
     def handle_data(self, frame: list[object]) -> None:
         stream_id = frames.decode_id(frame)
         data = frames.decode_data(frame)
-        if (stream := self._received.get(stream_id)) is None:  # sent before the STOP arrived
+        if (stream := self._incoming_streams.get(stream_id)) is None:  # sent before the STOP arrived
             return
         body = stream.body
-        if body.written_bytes + len(data) > stream.granted_bytes:
+        if body.written_bytes + len(data) > stream.total_credit_bytes:
             raise DecodeError(f"stream {stream_id} has exceeded its credit")
         if body.written_bytes + len(data) > stream.max_bytes:
             call_logging_errors(stream.on_too_large)
@@ -205,7 +205,7 @@ class StreamMultiplexer:
             self._grant_credit(stream_id, stream)
 
     def handle_end(self, frame: list[object]) -> None:
-        if (stream := self._received.pop(frames.decode_id(frame), None)) is not None:
+        if (stream := self._incoming_streams.pop(frames.decode_id(frame), None)) is not None:
             try:
                 call_logging_errors(stream.body.end, frames.decode_trailers(frame))
             except DecodeError as error:
@@ -214,25 +214,25 @@ class StreamMultiplexer:
 
     def handle_abort(self, frame: list[object]) -> None:
         error = frames.decode_abort(frame)
-        if (stream := self._received.pop(frames.decode_id(frame), None)) is not None:
+        if (stream := self._incoming_streams.pop(frames.decode_id(frame), None)) is not None:
             call_logging_errors(stream.body.abort, error)
             self._on_stream_closed()
 
     def discard(self, stream_id: int, body: BodyStream, error: str) -> None:
-        """End a received stream that its reader may have left open. The reader sees an abort."""
+        """End an incoming stream that its reader may have left open. The reader sees an abort."""
         self._stop_receiving(stream_id)
         call_logging_errors(body.abort, error)
         call_logging_errors(body.cancel)
 
-    def _grant_credit(self, stream_id: int, stream: _ReceivedStream) -> None:
+    def _grant_credit(self, stream_id: int, stream: _IncomingStream) -> None:
         """Let the peer send up to `WINDOW_BYTES` beyond what has been read, once half of that window is free."""
-        credit_bytes = stream.body.read_bytes + WINDOW_BYTES - stream.granted_bytes
+        credit_bytes = stream.body.read_bytes + WINDOW_BYTES - stream.total_credit_bytes
         if credit_bytes >= WINDOW_BYTES - HIGH_WATER_BYTES:
-            stream.granted_bytes += credit_bytes
+            stream.total_credit_bytes += credit_bytes
             self._write(frames.encode_credit(stream_id, credit_bytes))
 
     def _stop_receiving(self, stream_id: int) -> None:
-        if self._received.pop(stream_id, None) is not None:
+        if self._incoming_streams.pop(stream_id, None) is not None:
             self._write(frames.encode_stop(stream_id))
             self._on_stream_closed()
 

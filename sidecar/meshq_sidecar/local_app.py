@@ -272,7 +272,7 @@ class LocalApp:
                 port,
                 settings.app_health,
                 timeout,
-                host=settings.app_host or format_host_port(self._default_hosts[0], port),
+                host_header=settings.app_host or format_host_port(self._default_hosts[0], port),
                 token=settings.app_token,
                 sibling=self._app_port_client,
                 extra_headers=settings.app_health_headers,

@@ -99,7 +99,7 @@ class EmbeddedBroker:
         self.priority_support = PrioritySupport.STRICT
         self._topology_errors = self._hub.declare(self._desired_topology.combined_topology, self)
         for subscription in self._subscriptions:
-            if not subscription.cancelled:
+            if not subscription.is_cancelled:
                 self._hub.router.consume(subscription.queue, subscription.consumer, self)
         self._consume_replies()
         self.notify_if_state_changed()
@@ -250,11 +250,13 @@ class EmbeddedBroker:
         if self._reply_config is None:
             return
         service, instance, handler, call_keys = self._reply_config
+        # The epoch is a random token that gives each connection its own reply queue.
         epoch = reply_epoch(secrets.token_hex(4), is_authenticated=self.user == service)
         reply_topology = reply_queue_topology(service, instance, epoch, call_keys)
         self._hub.declare(reply_topology, self)
+        queue_name = reply_topology.queues[0].name
         self._reply_consumer = ConsumerState(UNLIMITED_PREFETCH, self._wrap_consumer(partial(_dispatch_reply, handler)))
-        self._hub.router.consume(reply_topology.queues[0].name, self._reply_consumer, self)
+        self._hub.router.consume(queue_name, self._reply_consumer, self)
         self.reply_to = reply_routing_key(service, instance, epoch)
 
 
@@ -265,16 +267,16 @@ class EmbeddedSubscription:
     router: MessageRouter
     queue: str
     consumer: ConsumerState
-    cancelled: bool = False
+    is_cancelled: bool = False
 
     def cancel(self) -> None:
-        self.cancelled = True
+        self.is_cancelled = True
         self.router.stop_consuming(self.consumer)
 
     @property
     def is_finished(self) -> bool:
         """Whether the subscription is cancelled and all of its messages are settled."""
-        return self.cancelled and not self.consumer.unsettled_deliveries
+        return self.is_cancelled and not self.consumer.unsettled_deliveries
 
 
 def _dispatch_reply(handler: ReplyHandler, delivery: Delivery) -> None:
@@ -309,7 +311,9 @@ class EmbeddedHub:
         self._store = None if path is None else MessageStore(path, partial(self._on_store_error, path))
         self.scheduler = QueueScheduler(clock)
         self.router = MessageRouter(self._create_queue)
-        self.messages = MessageManager(clock, self.router, self.scheduler, self._store, self._on_capacity, **limits)
+        self.messages = MessageManager(
+            clock, self.router, self.scheduler, self._store, self._on_capacity_freed, **limits
+        )
         if self._store is not None:
             self.router.restore(self._store)
             self.messages.restore(self._store)
@@ -363,15 +367,15 @@ class EmbeddedHub:
         for client in list(self._clients):
             client.notify_if_state_changed()
 
-    def _on_capacity(self) -> None:
+    def _on_capacity_freed(self) -> None:
         """Notify the clients that the broker has capacity again.
 
         This is deferred to the next event loop iteration, because the code that freed the capacity is still running.
         """
         if self._loop is not None:
-            self._loop.call_soon(self._notify_capacity)
+            self._loop.call_soon(self._notify_clients)
 
-    def _notify_capacity(self) -> None:
+    def _notify_clients(self) -> None:
         for client in list(self._clients):
             client.notify_state()
 

@@ -1,6 +1,6 @@
 """The embedded broker's data model: messages, deliveries, consumers and the base class of queues and streams.
 
-A `QueuedMessage` (an `entry` in the code) is the copy of a message in one queue. The queue passes it to a
+A `QueuedMessage` is the copy of a message in one queue. The queue passes it to a
 `ConsumerState`, which wraps it in a new `EmbeddedDelivery` for each delivery. The client then settles that delivery:
 `ack` removes the message, and `requeue` returns it to the queue.
 
@@ -83,9 +83,9 @@ def record_death(history: DeathHistory, death: DeathRecord) -> DeathHistory:
 
 def build_x_death_header(deaths: DeathHistory) -> list[dict[str, Any]]:
     """Return the value of the `x-death` header, in RabbitMQ's format."""
-    entries = []
+    tables = []
     for death in deaths:
-        entry = {
+        table = {
             "count": death.death_count,
             "reason": death.reason,
             "queue": death.queue,
@@ -94,9 +94,9 @@ def build_x_death_header(deaths: DeathHistory) -> list[dict[str, Any]]:
             "routing-keys": [death.key],
         }
         if death.expiration_ms is not None:
-            entry["original-expiration"] = str(death.expiration_ms)
-        entries.append(entry)
-    return entries
+            table["original-expiration"] = str(death.expiration_ms)
+        tables.append(table)
+    return tables
 
 
 MESSAGE_OVERHEAD_BYTES = 512
@@ -109,7 +109,7 @@ class DiskBody:
 
     body_id: int
     size: int
-    cached: bool
+    is_cached: bool
     """Whether the body is also held in memory. If not, each message that uses it has an empty `publication.body`."""
     ref_count: int = 0
     """The number of messages that share the body."""
@@ -153,19 +153,19 @@ class EmbeddedDelivery:
     content_type = CONTENT_TYPE
     encoded_properties = bytes(2)  # AMQP's 16 property flags, all unset: only meshq publishes to this broker
 
-    def __init__(self, entry: QueuedMessage, consumer: "ConsumerState", body: bytes) -> None:
-        publication = entry.publication
-        self.entry = entry
+    def __init__(self, message: QueuedMessage, consumer: "ConsumerState", body: bytes) -> None:
+        publication = message.publication
+        self.message = message
         self.consumer: ConsumerState | None = consumer
         self.attachment: object = None
         self.body = body
-        self.delivery_count = entry.delivery_count
-        self.redelivered = entry.delivery_count > 0
+        self.delivery_count = message.delivery_count
+        self.redelivered = message.delivery_count > 0
         self.message_id = publication.message_id
         self.reply_to = publication.reply_to
         self.priority = publication.priority
-        self.user_id = entry.user
-        self.queue = entry.queue.spec.name
+        self.user_id = message.user
+        self.queue = message.queue.spec.name
         self.published_to = publication.exchange, publication.routing_key
         self.is_auto_acked = False
         """Whether this is a reply, which needs no acknowledgement. As with RabbitMQ, `can_settle` then stays true."""
@@ -175,7 +175,7 @@ class EmbeddedDelivery:
         return self.consumer is not None or self.is_auto_acked
 
     def properties(self) -> dict[str, Any]:
-        publication = self.entry.publication
+        publication = self.message.publication
         values: dict[str, Any] = {
             "message_id": self.message_id,
             "content_type": self.content_type,
@@ -184,7 +184,7 @@ class EmbeddedDelivery:
             "priority": self.priority,
             "type": publication.kind,
             "expiration": None if publication.expiration_ms is None else str(publication.expiration_ms),
-            "headers": self.entry.queue.headers(self) or None,
+            "headers": self.message.queue.headers(self) or None,
         }
         return {name: value for name, value in values.items() if value is not None and value != ""}
 
@@ -222,27 +222,27 @@ class ConsumerState:
         """The number of further messages that the consumer can receive."""
         return self.prefetch - len(self.unsettled_deliveries) if self.draining_from is None else 0
 
-    def deliver(self, entry: QueuedMessage, body: bytes) -> None:
-        delivery = EmbeddedDelivery(entry, self, body)
-        self.unsettled_deliveries[entry.seq] = delivery
+    def deliver(self, message: QueuedMessage, body: bytes) -> None:
+        delivery = EmbeddedDelivery(message, self, body)
+        self.unsettled_deliveries[message.seq] = delivery
         try:
             self.on_delivery(delivery)
         except Exception:
             # A failing consumer must not block the others. It may or may not have handled this message.
             log.exception(
                 "unhandled exception in a consumer of queue %s; the message stays unsettled",
-                entry.queue.spec.name,
+                message.queue.spec.name,
             )
 
     def settle(self, delivery: EmbeddedDelivery, *, requeue: bool) -> None:
-        entry = delivery.entry
-        del self.unsettled_deliveries[entry.seq]
+        message = delivery.message
+        del self.unsettled_deliveries[message.seq]
         if not requeue:
-            entry.queue.ack(entry)
+            message.queue.ack(message)
         elif self.draining_from is None:
-            entry.queue.requeue(entry)
+            message.queue.requeue(message)
         else:
-            self.requeued_messages.append(entry)
+            self.requeued_messages.append(message)
         if not self.unsettled_deliveries:
             self._finish_draining()
 
@@ -252,7 +252,7 @@ class ConsumerState:
         self.unsettled_deliveries = {}
         for delivery in unsettled_deliveries.values():
             delivery.consumer = None
-            delivery.entry.queue.requeue(delivery.entry)
+            delivery.message.queue.requeue(delivery.message)
         self._finish_draining()
 
     def _finish_draining(self) -> None:
@@ -260,8 +260,8 @@ class ConsumerState:
         if self.draining_from is not None:
             queue = self.draining_from
             self.draining_from = None
-            for entry in self.requeued_messages:
-                queue.requeue(entry)
+            for message in self.requeued_messages:
+                queue.requeue(message)
             queue.remove_consumer(self)
 
 
@@ -280,16 +280,16 @@ class QueueHooks(Protocol):
     def schedule_expiry(self, queue: "BaseQueue", when: float) -> None:
         """Check the queue for expired messages at the monotonic time `when`, replacing any earlier schedule."""
 
-    def read_body(self, entry: QueuedMessage) -> bytes | None:
+    def read_body(self, message: QueuedMessage) -> bytes | None:
         """Return the message's body. If it cannot be read now, log the error and return None."""
 
-    def on_delivered(self, entry: QueuedMessage) -> None:
+    def on_delivered(self, message: QueuedMessage) -> None:
         """Record on disk that a persisted message is being delivered, so that its delivery count survives a restart."""
 
-    def on_removed(self, entry: QueuedMessage) -> None:
+    def on_removed(self, message: QueuedMessage) -> None:
         """Free the capacity and storage of a message that was acknowledged, or deleted with its queue."""
 
-    def dead_letter(self, entry: QueuedMessage, reason: str) -> None:
+    def dead_letter(self, message: QueuedMessage, reason: str) -> None:
         """Dead-letter the message. `reason` is recorded in its `x-death` header."""
 
 
@@ -303,14 +303,14 @@ class BaseQueue(ABC):
 
     def __init__(self, spec: QueueSpec, hooks: QueueHooks, now: float) -> None:
         self.spec = spec
-        self.closed = False
-        self.dispatch_scheduled = False
+        self.is_deleted = False
+        self.is_dispatch_scheduled = False
         """Whether a dispatch is scheduled for the next event loop iteration."""
-        self.next_expiry_at: float | None = None
+        self.next_expiry_check_at: float | None = None
         """The monotonic time of the next check for expired messages."""
-        self.pending_writes = 0
+        self.pending_write_count = 0
         """The number of incoming messages that are still being written to disk."""
-        self.pending_dead_letters = 0
+        self.pending_dead_letter_count = 0
         """The number of dead letters that have not reached their target queue yet."""
         self._hooks = hooks
         self._arrival_rate = RateMeter(now)
@@ -326,7 +326,11 @@ class BaseQueue(ABC):
         """Whether the queue has no consumers and no messages, including pending writes and dead letters."""
         stats = self.current_stats
         return not (
-            self.pending_writes or self.pending_dead_letters or stats.ready or stats.in_flight or stats.consumers
+            self.pending_write_count
+            or self.pending_dead_letter_count
+            or stats.ready
+            or stats.in_flight
+            or stats.consumers
         )
 
     @property
@@ -334,11 +338,11 @@ class BaseQueue(ABC):
         return self.stats(self._hooks.now())
 
     @abstractmethod
-    def put(self, entry: QueuedMessage, now: float) -> None: ...
+    def put(self, message: QueuedMessage, now: float) -> None: ...
     @abstractmethod
-    def requeue(self, entry: QueuedMessage) -> None: ...
+    def requeue(self, message: QueuedMessage) -> None: ...
     @abstractmethod
-    def ack(self, entry: QueuedMessage) -> None: ...
+    def ack(self, message: QueuedMessage) -> None: ...
     @abstractmethod
     def headers(self, delivery: EmbeddedDelivery) -> dict[str, Any]: ...
     @abstractmethod
@@ -383,7 +387,7 @@ class RateMeter:
         """The start of the first complete one-second bucket."""
         self._buckets: deque[_Bucket] = deque(maxlen=RATE_WINDOW_SECONDS + 1)
 
-    def count(self, now: float) -> None:
+    def record(self, now: float) -> None:
         second = int(now)
         if self._buckets and self._buckets[-1].second == second:
             self._buckets[-1].count += 1

@@ -1,8 +1,8 @@
 """The embedded broker's topology (exchanges, bindings, queues and streams) and its AMQP routing rules.
 
 Declarations are idempotent, as in AMQP. One that conflicts with the existing topology does not raise: the `_declare_*`
-methods return an error message, or "" on success. A `client` of None is the broker itself. Dictionaries with None
-values serve as ordered sets.
+methods return an error message, or None on success. A `client` of None is the broker itself. Dictionaries with
+None values serve as ordered sets.
 """
 
 import re
@@ -38,7 +38,6 @@ class MessageRouter:
         self._exchanges: dict[str, _Exchange] = {}
         self.queues: dict[str, BaseQueue] = {}
         self._exclusive_queue_owners: dict[str, Client] = {}
-        """The owner of each exclusive queue."""
         self._pending_consumers: list[_PendingConsumer] = []
         """Consumers whose queue does not exist yet, or belongs to another client."""
         self._route_cache: dict[tuple[str, str], tuple[BaseQueue, ...]] = {}
@@ -127,7 +126,7 @@ class MessageRouter:
         self.declare(store.load_topology(), client=None)
         self._store = store
 
-    def _declare_exchange(self, spec: ExchangeSpec) -> str:
+    def _declare_exchange(self, spec: ExchangeSpec) -> str | None:
         existing_exchange = self._exchanges.get(spec.name)
         if existing_exchange is None:
             self._exchanges[spec.name] = _Exchange(spec)
@@ -138,9 +137,9 @@ class MessageRouter:
                 f"exchange {spec.name!r} is {_describe_exchange(existing_exchange.spec)} and should be "
                 f"{_describe_exchange(spec)}: run the same version of meshq everywhere, or delete the exchange"
             )
-        return ""
+        return None
 
-    def _declare_queue(self, spec: QueueSpec, client: Client | None) -> str:
+    def _declare_queue(self, spec: QueueSpec, client: Client | None) -> str | None:
         existing_queue = self.queues.get(spec.name)
         if existing_queue is None:
             queue = self._create_queue(spec)
@@ -149,21 +148,24 @@ class MessageRouter:
                 self._exclusive_queue_owners[spec.name] = client
             if queue.is_persistent and self._store is not None:
                 self._store.put_queue(spec)
-            # Start the consumers that have waited for this queue. `consume` puts the others back on the list.
-            pending_consumers = self._pending_consumers
-            self._pending_consumers = []
-            for name, consumer, consumer_client in pending_consumers:
-                self.consume(name, consumer, consumer_client)
-            return ""
+            self._retry_pending_consumers()
+            return None
         if existing_queue.spec.exclusive and self._exclusive_queue_owners.get(spec.name) is not client:
             return f"queue {spec.name!r} belongs to another connection: give each instance a unique ID"
         return _describe_queue_mismatch(existing_queue.spec, spec)
 
-    def _find_missing_endpoint(self, binding: Binding) -> str:
-        """Return the name of the binding's missing source or destination, or "" if both exist."""
+    def _retry_pending_consumers(self) -> None:
+        """Start the consumers whose queue now exists. `consume` puts the others back on the list."""
+        pending_consumers = self._pending_consumers
+        self._pending_consumers = []
+        for pending in pending_consumers:
+            self.consume(pending.queue, pending.consumer, pending.client)
+
+    def _find_missing_endpoint(self, binding: Binding) -> str | None:
+        """Return the name of the binding's missing source or destination, or None if both exist."""
         if binding.destination not in (self._exchanges if binding.to_exchange else self.queues):
             return binding.destination
-        return "" if binding.source in self._exchanges else binding.source
+        return None if binding.source in self._exchanges else binding.source
 
     def _bind(self, binding: Binding) -> None:
         """Add a binding whose source and destination both exist."""
@@ -215,15 +217,20 @@ class MessageRouter:
         if consumer.queue is not None:
             consumer.queue.detach(consumer)
         else:
-            self._pending_consumers = [entry for entry in self._pending_consumers if entry.consumer is not consumer]
+            self._pending_consumers = [
+                pending for pending in self._pending_consumers if pending.consumer is not consumer
+            ]
 
     def get_accessible_queue(self, name: str, client: Client) -> BaseQueue | None:
         """Return the queue, or None if it does not exist or is exclusive to another client."""
-        return self.queues.get(name) if self._exclusive_queue_owners.get(name, client) is client else None
+        owner = self._exclusive_queue_owners.get(name)
+        if owner is not None and owner is not client:
+            return None
+        return self.queues.get(name)
 
 
-def _describe_queue_mismatch(existing_spec: QueueSpec, desired_spec: QueueSpec) -> str:
-    """Describe how the existing queue differs from the desired one, and the fix. Return "" if they match."""
+def _describe_queue_mismatch(existing_spec: QueueSpec, desired_spec: QueueSpec) -> str | None:
+    """Describe how the existing queue differs from the desired one, and the fix. Return None if they match."""
     existing_arguments = dict(existing_spec.arguments)
     desired_arguments = dict(desired_spec.arguments)
     mismatches = [
@@ -237,7 +244,7 @@ def _describe_queue_mismatch(existing_spec: QueueSpec, desired_spec: QueueSpec) 
     if existing_spec.exclusive != desired_spec.exclusive:
         mismatches.append(f"exclusive is {existing_spec.exclusive} and should be {desired_spec.exclusive}")
     if not mismatches:
-        return ""
+        return None
     return (
         f"queue {desired_spec.name!r} exists with different arguments: {', '.join(mismatches)}. "
         "Run the same version of meshq everywhere, or drain the queue, delete it and restart to recreate it"

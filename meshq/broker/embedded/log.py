@@ -92,49 +92,49 @@ class EmbeddedStream(BaseQueue):
         limits = [int(limit) for limit in (arguments.get("x-max-length-bytes"), max_bytes) if limit is not None]
         self._max_bytes = min(limits, default=None)
         self._max_age_ms = _parse_max_age_ms(str(arguments.get("x-max-age", "")))
-        self._segment_bytes = min(SEGMENT_BYTES, self._max_bytes // 8) if self._max_bytes else SEGMENT_BYTES
+        self._max_segment_bytes = min(SEGMENT_BYTES, self._max_bytes // 8) if self._max_bytes else SEGMENT_BYTES
         self._storage = storage
         self._consumer_offsets: dict[ConsumerState, int] = {}
         """The offset of the next record for each consumer."""
         self._segments: deque[_Segment] = deque()
         self._total_bytes = 0
-        self._end_offset = 0
+        self._readable_end_offset = 0
         """The offset after the last readable record."""
-        self._next_offset = 0
-        """The next offset to reserve. It is ahead of `_end_offset` while records are being written."""
+        self._reserved_end_offset = 0
+        """The offset after the last reserved one. It runs ahead while records are being written."""
 
     def reserve_offset(self) -> int:
         """Allocate the offset for a record that is about to be written. If the write fails, it stays unused."""
-        offset = self._next_offset
-        self._next_offset += 1
+        offset = self._reserved_end_offset
+        self._reserved_end_offset += 1
         return offset
 
-    def put(self, entry: QueuedMessage, now: float) -> None:
+    def put(self, message: QueuedMessage, now: float) -> None:
         at_ms = self._hooks.mesh_ms()
-        self._arrival_rate.count(now)
-        self._storage.add(StreamRecord(entry.seq, at_ms, entry.publication, entry.user))
-        self._add_to_segment(entry.seq, at_ms, entry.size)
+        self._arrival_rate.record(now)
+        self._storage.add(StreamRecord(message.seq, at_ms, message.publication, message.user))
+        self._add_to_segment(message.seq, at_ms, message.size)
         self._trim(at_ms)
         # A stored record counts against the stream's retention limits, and no longer against the broker's capacity.
-        self._hooks.on_removed(entry)
+        self._hooks.on_removed(message)
         self._schedule_dispatch()
 
     def restore(self, records: Iterable[tuple[int, int, int]]) -> None:
         """Rebuild the segment index from stored records, given in order as (offset, time in ms, body size)."""
         for offset, at_ms, size in records:
             self._add_to_segment(offset, at_ms, MESSAGE_OVERHEAD_BYTES + size)
-        self._next_offset = self._end_offset
+        self._reserved_end_offset = self._readable_end_offset
         self._trim(self._hooks.mesh_ms())
 
     def _add_to_segment(self, offset: int, at_ms: int, size: int) -> None:
-        if not self._segments or self._segments[-1].size_bytes >= self._segment_bytes:
+        if not self._segments or self._segments[-1].size_bytes >= self._max_segment_bytes:
             self._segments.append(_Segment(offset))
         segment = self._segments[-1]
         segment.newest_record_ms = max(segment.newest_record_ms, at_ms)
         segment.size_bytes += size
         segment.record_count += 1
         self._total_bytes += size
-        self._end_offset = offset + 1
+        self._readable_end_offset = offset + 1
 
     def _trim(self, now_ms: int) -> None:
         """Delete the segments that exceed the retention limits. As in RabbitMQ, the last one is always kept."""
@@ -151,7 +151,7 @@ class EmbeddedStream(BaseQueue):
 
     @property
     def _first_offset(self) -> int:
-        return self._segments[0].first_offset if self._segments else self._end_offset
+        return self._segments[0].first_offset if self._segments else self._readable_end_offset
 
     def attach(self, consumer: ConsumerState) -> None:
         consumer.queue = self
@@ -164,17 +164,17 @@ class EmbeddedStream(BaseQueue):
             case int(offset):
                 return offset
             case datetime() as timestamp:
-                return self._find_offset(round(timestamp.timestamp() * 1000))
+                return self._find_offset_by_time(round(timestamp.timestamp() * 1000))
             case "first":
                 return self._first_offset
-        return self._end_offset
+        return self._readable_end_offset
 
-    def _find_offset(self, at_ms: int) -> int:
+    def _find_offset_by_time(self, at_ms: int) -> int:
         for segment in self._segments:
             if segment.newest_record_ms >= at_ms:
                 offset = self._storage.find_offset(segment.first_offset, at_ms)
-                return self._end_offset if offset is None else offset
-        return self._end_offset
+                return self._readable_end_offset if offset is None else offset
+        return self._readable_end_offset
 
     def detach(self, consumer: ConsumerState) -> None:
         consumer.queue = None
@@ -189,8 +189,8 @@ class EmbeddedStream(BaseQueue):
 
     def _deliver_to(self, consumer: ConsumerState, now: float, max_messages: int) -> bool:
         """Deliver the consumer's next records. Return whether it could receive more immediately."""
-        start_offset = max(self._consumer_offsets.get(consumer, self._end_offset), self._first_offset)
-        if start_offset >= self._end_offset or consumer.free_slots <= 0:
+        start_offset = max(self._consumer_offsets.get(consumer, self._readable_end_offset), self._first_offset)
+        if start_offset >= self._readable_end_offset or consumer.free_slots <= 0:
             return False
         records = self._storage.read(start_offset, min(max_messages, consumer.free_slots, MAX_RECORDS_PER_READ))
         for offset, _, publication, user in records:
@@ -200,29 +200,29 @@ class EmbeddedStream(BaseQueue):
             consumer.deliver(QueuedMessage(offset, self, publication, user, now), publication.body)
         if not records:  # none could be read, so wait for the next scheduled dispatch
             return False
-        has_unread_records = self._consumer_offsets.get(consumer, self._end_offset) < self._end_offset
+        has_unread_records = self._consumer_offsets.get(consumer, self._readable_end_offset) < self._readable_end_offset
         return has_unread_records and consumer.free_slots > 0
 
-    def ack(self, entry: QueuedMessage) -> None:
-        self._departure_rate.count(self._hooks.now())
+    def ack(self, message: QueuedMessage) -> None:
+        self._departure_rate.record(self._hooks.now())
         self._schedule_dispatch()
 
-    def requeue(self, entry: QueuedMessage) -> None:
+    def requeue(self, message: QueuedMessage) -> None:
         self._schedule_dispatch()
 
     def headers(self, delivery: EmbeddedDelivery) -> dict[str, Any]:
-        return {"x-stream-offset": delivery.entry.seq}
+        return {"x-stream-offset": delivery.message.seq}
 
     def _schedule_dispatch(self) -> None:
-        if self._consumer_offsets and not self.closed:
+        if self._consumer_offsets and not self.is_deleted:
             self._hooks.schedule_dispatch(self)
 
     def expire(self, now: float) -> None:
         """Do nothing: records have no TTL, and `_trim` enforces retention."""
 
     def close(self) -> None:
-        self.closed = True
-        self._storage.truncate_before(self._end_offset)
+        self.is_deleted = True
+        self._storage.truncate_before(self._readable_end_offset)
 
     def stats(self, now: float) -> QueueStats:
         """Return the stream's statistics. All records count as ready, and the oldest record's age is not reported."""

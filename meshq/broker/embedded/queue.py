@@ -32,7 +32,7 @@ class _HeapItem(NamedTuple):
 
     negated_priority: int
     seq: int
-    entry: QueuedMessage
+    message: QueuedMessage
 
 
 class EmbeddedQueue(BaseQueue):
@@ -62,53 +62,53 @@ class EmbeddedQueue(BaseQueue):
         instead.
         """
 
-    def put(self, entry: QueuedMessage, now: float) -> None:
-        self._arrival_rate.count(now)
-        self._push(entry)
+    def put(self, message: QueuedMessage, now: float) -> None:
+        self._arrival_rate.record(now)
+        self._push(message)
 
-    def requeue(self, entry: QueuedMessage) -> None:
-        if not self.closed:
-            self._in_flight_messages.pop(entry.seq, None)
-            entry.delivery_count += 1
-            self.restore(entry)
+    def requeue(self, message: QueuedMessage) -> None:
+        if not self.is_deleted:
+            self._in_flight_messages.pop(message.seq, None)
+            message.delivery_count += 1
+            self.restore(message)
 
-    def ack(self, entry: QueuedMessage) -> None:
-        if not self.closed:
-            self._in_flight_messages.pop(entry.seq, None)
+    def ack(self, message: QueuedMessage) -> None:
+        if not self.is_deleted:
+            self._in_flight_messages.pop(message.seq, None)
             self._dequeued_total += 1
-            self._departure_rate.count(self._hooks.now())
-            self._hooks.on_removed(entry)
+            self._departure_rate.record(self._hooks.now())
+            self._hooks.on_removed(message)
             self._schedule_dispatch()
 
-    def restore(self, entry: QueuedMessage) -> None:
+    def restore(self, message: QueuedMessage) -> None:
         """Reinsert a message that was requeued or loaded from disk. Dead-letter it if it is over the delivery limit."""
-        if self._delivery_limit is not None and entry.delivery_count > self._delivery_limit:
-            self._hooks.dead_letter(entry, REASON_DELIVERY_LIMIT)
+        if self._delivery_limit is not None and message.delivery_count > self._delivery_limit:
+            self._hooks.dead_letter(message, REASON_DELIVERY_LIMIT)
         else:
-            self._push(entry)
+            self._push(message)
 
     def expire(self, now: float) -> None:
         ready_heap = self._ready_heap
         while ready_heap:
-            expires_at = ready_heap[0].entry.expires_at
+            expires_at = ready_heap[0].message.expires_at
             if expires_at is None or expires_at > now:
                 break
-            self._hooks.dead_letter(heapq.heappop(ready_heap).entry, REASON_EXPIRED)
+            self._hooks.dead_letter(heapq.heappop(ready_heap).message, REASON_EXPIRED)
         self._schedule_expiry()
 
     def close(self) -> None:
-        self.closed = True
+        self.is_deleted = True
         for item in self._ready_heap:
-            self._hooks.on_removed(item.entry)
-        for entry in self._in_flight_messages.values():
-            self._hooks.on_removed(entry)
+            self._hooks.on_removed(item.message)
+        for message in self._in_flight_messages.values():
+            self._hooks.on_removed(message)
         self._ready_heap.clear()
         self._in_flight_messages.clear()
 
     def headers(self, delivery: EmbeddedDelivery) -> dict[str, Any]:
         headers: dict[str, Any] = {"x-delivery-count": delivery.delivery_count} if self._counts_deliveries else {}
-        if delivery.entry.deaths:
-            headers["x-death"] = build_x_death_header(delivery.entry.deaths)
+        if delivery.message.deaths:
+            headers["x-death"] = build_x_death_header(delivery.message.deaths)
         return headers
 
     def attach(self, consumer: ConsumerState) -> None:
@@ -138,42 +138,44 @@ class EmbeddedQueue(BaseQueue):
         Expired messages are dead-lettered on the way, and count towards the limit.
         """
         ready_heap = self._ready_heap
+        handled_count = 0
         while ready_heap:
-            expires_at = ready_heap[0].entry.expires_at
+            expires_at = ready_heap[0].message.expires_at
             if expires_at is not None and expires_at <= now:
-                if max_messages == 0:
+                if handled_count == max_messages:
                     return True
-                self._hooks.dead_letter(heapq.heappop(ready_heap).entry, REASON_EXPIRED)
+                self._hooks.dead_letter(heapq.heappop(ready_heap).message, REASON_EXPIRED)
             else:
                 consumer = self._next_available_consumer()
                 if consumer is None:
                     break
-                if max_messages == 0:
+                if handled_count == max_messages:
                     return True
                 if not self._deliver_head(consumer):
                     break
-            max_messages -= 1
+            handled_count += 1
         self._schedule_expiry()
         return False
 
     def browse(self, consumer: ConsumerState, max_messages: int, now: float) -> None:
         """Deliver the first `max_messages` messages to `consumer` without attaching it to the queue."""
         self.expire(now)
-        while max_messages > 0 and self._ready_heap and self._deliver_head(consumer):
-            max_messages -= 1
+        for _ in range(max_messages):
+            if not self._ready_heap or not self._deliver_head(consumer):
+                break
             self.expire(now)
 
     def _deliver_head(self, consumer: ConsumerState) -> bool:
         """Deliver the first message to `consumer`. Return False if its body cannot be read now."""
-        entry = self._ready_heap[0].entry
-        body = self._hooks.read_body(entry)
+        message = self._ready_heap[0].message
+        body = self._hooks.read_body(message)
         if body is None:
             return False
         heapq.heappop(self._ready_heap)
-        self._in_flight_messages[entry.seq] = entry
-        if entry.disk_body is not None:
-            self._hooks.on_delivered(entry)
-        consumer.deliver(entry, body)
+        self._in_flight_messages[message.seq] = message
+        if message.disk_body is not None:
+            self._hooks.on_delivered(message)
+        consumer.deliver(message, body)
         return True
 
     def _next_available_consumer(self) -> ConsumerState | None:
@@ -187,18 +189,18 @@ class EmbeddedQueue(BaseQueue):
                 return consumer
         return None
 
-    def _push(self, entry: QueuedMessage) -> None:
-        priority = entry.publication.priority
+    def _push(self, message: QueuedMessage) -> None:
+        priority = message.publication.priority
         if priority is None or self.ttl_ms is not None:
             priority = DEFAULT_PRIORITY
-        heapq.heappush(self._ready_heap, _HeapItem(-priority, entry.seq, entry))
+        heapq.heappush(self._ready_heap, _HeapItem(-priority, message.seq, message))
         self._schedule_expiry()
         self._schedule_dispatch()
 
     def _schedule_expiry(self) -> None:
         """Schedule an expiry check for the first message, unless an earlier check is already scheduled."""
-        expires_at = self._ready_heap[0].entry.expires_at if self._ready_heap else None
-        if expires_at is not None and (self.next_expiry_at is None or expires_at < self.next_expiry_at):
+        expires_at = self._ready_heap[0].message.expires_at if self._ready_heap else None
+        if expires_at is not None and (self.next_expiry_check_at is None or expires_at < self.next_expiry_check_at):
             self._hooks.schedule_expiry(self, expires_at)
 
     def _schedule_dispatch(self) -> None:
@@ -207,7 +209,7 @@ class EmbeddedQueue(BaseQueue):
 
     def stats(self, now: float) -> QueueStats:
         self.expire(now)
-        oldest_arrived_at = min((item.entry.arrived_at for item in self._ready_heap), default=None)
+        oldest_arrived_at = min((item.message.arrived_at for item in self._ready_heap), default=None)
         return QueueStats(
             self.spec.name,
             ready=len(self._ready_heap),

@@ -44,28 +44,29 @@ class QueueScheduler:
 
     def stop(self) -> None:
         self._loop = None
-        self._set_timer()
+        if self._timer is not None:
+            self._timer.cancel()
 
     def schedule_dispatch(self, queue: BaseQueue) -> None:
-        if not queue.dispatch_scheduled and self._loop is not None:
-            queue.dispatch_scheduled = True
+        if not queue.is_dispatch_scheduled and self._loop is not None:
+            queue.is_dispatch_scheduled = True
             if not self._queues_to_dispatch:
                 self._loop.call_soon(self._dispatch)
             self._queues_to_dispatch.append(queue)
 
     def schedule_expiry(self, queue: BaseQueue, when: float) -> None:
-        queue.next_expiry_at = when
+        queue.next_expiry_check_at = when
         heapq.heappush(self._expiry_heap, _ExpiryCheck(when, next(self._tiebreaker), queue))
         if self._expiry_heap[0].queue is queue:
             self._set_timer()
 
     def tick(self) -> None:
-        """Handle expired messages now. The timer calls this, and so may tests that control the clock."""
+        """Schedule a dispatch for each due expiry check. The timer calls this, as do tests that control the clock."""
         now = self._clock.monotonic()
         while self._expiry_heap and self._expiry_heap[0].due_at <= now:
             when, _, queue = heapq.heappop(self._expiry_heap)
-            if queue.next_expiry_at == when:
-                queue.next_expiry_at = None
+            if queue.next_expiry_check_at == when:
+                queue.next_expiry_check_at = None
                 self.schedule_dispatch(queue)
         self._set_timer()
 
@@ -81,6 +82,7 @@ class QueueScheduler:
         self._queues_to_dispatch = []
         now = self._clock.monotonic()
         for queue in queues_to_dispatch:
-            queue.dispatch_scheduled = False
-            if queue.deliver(now, MAX_MESSAGES_PER_DISPATCH):
+            queue.is_dispatch_scheduled = False
+            has_more = queue.deliver(now, MAX_MESSAGES_PER_DISPATCH)
+            if has_more:
                 self.schedule_dispatch(queue)

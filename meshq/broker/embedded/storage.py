@@ -74,28 +74,28 @@ class _Envelope(msgspec.Struct, frozen=True, kw_only=True):
     deaths: DeathHistory
 
 
-def build_inserts(entries: list[QueuedMessage], now: float, now_ms: int) -> list[Statement]:
+def build_inserts(messages: list[QueuedMessage], now: float, now_ms: int) -> list[Statement]:
     """Return the INSERT statements for those queued messages and stream records that must be persisted.
 
     The file stores times in mesh time. `now` (monotonic seconds) and `now_ms` (mesh time) are the same instant, and are
     used for the conversion.
     """
     statements: list[Statement] = []
-    for entry in entries:
-        if entry.disk_body is None and not entry.queue.is_stream:
+    for message in messages:
+        if message.disk_body is None and not message.queue.is_stream:
             continue
-        name = entry.queue.spec.name
+        name = message.queue.spec.name
         envelope = _Envelope(
-            publication=replace(entry.publication, body=b""),
-            user=entry.user,
-            arrived_ms=now_ms - round((now - entry.arrived_at) * 1000),
-            deaths=entry.deaths,
+            publication=replace(message.publication, body=b""),
+            user=message.user,
+            arrived_ms=now_ms - round((now - message.arrived_at) * 1000),
+            deaths=message.deaths,
         )
         encoded_envelope = msgspec.msgpack.encode(envelope)
-        if entry.disk_body is not None:
-            statements.append((_INSERT_MESSAGE, (entry.seq, name, encoded_envelope, entry.disk_body.body_id)))
+        if message.disk_body is not None:
+            statements.append((_INSERT_MESSAGE, (message.seq, name, encoded_envelope, message.disk_body.body_id)))
         else:
-            statements.append((_INSERT_RECORD, (name, entry.seq, now_ms, encoded_envelope, entry.publication.body)))
+            statements.append((_INSERT_RECORD, (name, message.seq, now_ms, encoded_envelope, message.publication.body)))
     return statements
 
 
@@ -130,10 +130,10 @@ class MessageStore(SqliteFile):
         with self._translate_errors():
             delivery_counts = dict(execute("SELECT seq, times FROM delivered"))
             sizes = execute("SELECT number, length(content) FROM body")
-            bodies = {body_id: DiskBody(body_id, size, cached=False) for body_id, size in sizes}
+            bodies = {body_id: DiskBody(body_id, size, is_cached=False) for body_id, size in sizes}
             rows = execute("SELECT seq, queue, envelope, body FROM message ORDER BY seq").fetchall()
-            for seq, queue, encoded_envelope, body_id in rows:
-                if queue not in queues:
+            for seq, queue_name, encoded_envelope, body_id in rows:
+                if queue_name not in queues:
                     continue
                 envelope = _decode(encoded_envelope, _Envelope)
                 age_seconds = max(0, now_ms - envelope.arrived_ms) / 1000
@@ -141,7 +141,7 @@ class MessageStore(SqliteFile):
                 body.ref_count += 1
                 yield QueuedMessage(
                     seq=seq,
-                    queue=queues[queue],
+                    queue=queues[queue_name],
                     publication=envelope.publication,
                     user=envelope.user,
                     arrived_at=now - age_seconds,
@@ -221,30 +221,34 @@ class MessageStore(SqliteFile):
             batch.callbacks.append(CommitCallback(on_done, retry=False))
 
     def move(
-        self, statements: list[Statement], seq: int | None, body_id: int | None, on_done: Callable[[], None]
+        self,
+        statements: list[Statement],
+        seq: int | None,
+        unreferenced_body_id: int | None,
+        on_done: Callable[[], None],
     ) -> None:
         """Atomically replace a message with new rows, retrying until the commit succeeds.
 
         Args:
             statements: The inserts.
             seq: The message to delete; None if it is not on disk.
-            body_id: The ID of the body to delete; None if it is still referenced.
+            unreferenced_body_id: The ID of the body to delete; None if it is still referenced.
             on_done: Called after the commit.
         """
         with self._committer as batch:
             batch.retryable_statements += statements
             if seq is not None:
-                batch.retryable_statements += _build_deletes(seq, body_id)
+                batch.retryable_statements += _build_deletes(seq, unreferenced_body_id)
             batch.callbacks.append(CommitCallback(lambda _: on_done(), retry=True))
 
     def mark_delivered(self, seq: int) -> None:
         with self._committer as batch:
             batch.retryable_statements.append((_INCREMENT_DELIVERY_COUNT, (seq,)))
 
-    def delete(self, seq: int, body_id: int | None) -> None:
-        """Delete a message. `body_id` is the ID of its body, or None if other messages still share it."""
+    def delete(self, seq: int, unreferenced_body_id: int | None) -> None:
+        """Delete a message, and its body unless other messages still share it."""
         with self._committer as batch:
-            batch.retryable_statements += _build_deletes(seq, body_id)
+            batch.retryable_statements += _build_deletes(seq, unreferenced_body_id)
 
     def write(self, sql: str, row: tuple[object, ...]) -> None:
         """Add a statement to the next commit. It is retried until it succeeds."""
@@ -272,14 +276,14 @@ class DiskStreamStorage:
         self._store.write("DELETE FROM record WHERE log = ? AND number < ?", (self._stream_name, start_offset))
 
 
-def _build_deletes(seq: int, body_id: int | None) -> list[Statement]:
+def _build_deletes(seq: int, unreferenced_body_id: int | None) -> list[Statement]:
     row = (seq,)
     statements: list[Statement] = [
         ("DELETE FROM message WHERE seq = ?", row),
         ("DELETE FROM delivered WHERE seq = ?", row),
     ]
-    if body_id is not None:
-        statements.append(("DELETE FROM body WHERE number = ?", (body_id,)))
+    if unreferenced_body_id is not None:
+        statements.append(("DELETE FROM body WHERE number = ?", (unreferenced_body_id,)))
     return statements
 
 

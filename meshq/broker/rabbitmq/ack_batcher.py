@@ -39,17 +39,17 @@ class AckBatcher:
         self._channel = channel
         self._settled_up_to_tag = 0
         """Every delivery tag up to and including this value has been acknowledged or requeued."""
-        self._settled_tags: set[int] = set()
-        """The settled delivery tags above `_settled_up_to_tag`, except those in `_unsent_tags`."""
-        self._unsent_tags: list[int] = []
+        self._settled_tags_beyond_gap: set[int] = set()
+        """The settled delivery tags above `_settled_up_to_tag`, except those in `_unsent_ack_tags`."""
+        self._unsent_ack_tags: list[int] = []
         self._flush_scheduled = False
-        """Whether `_unsent_tags` will be flushed in the next event loop iteration."""
+        """Whether `_unsent_ack_tags` will be flushed in the next event loop iteration."""
         self._flush_timer: asyncio.TimerHandle | None = None
         self._frame_send_times: deque[float] = deque(maxlen=QUORUM_COMMANDS_SOFT_LIMIT)
         """The event loop times at which the most recent frames were sent."""
 
     @property
-    def close_delay(self) -> float:
+    def seconds_until_safe_close(self) -> float:
         """Seconds until the channel can close without losing flushed acknowledgements (see `ACK_LINGER_SECONDS`)."""
         if len(self._frame_send_times) < QUORUM_COMMANDS_SOFT_LIMIT:
             return 0.0
@@ -61,10 +61,10 @@ class AckBatcher:
         The batch is sent in the next event loop iteration once it has `batch_size` entries, or after
         `MAX_ACK_DELAY_SECONDS` at the latest.
         """
-        self._unsent_tags.append(tag)
+        self._unsent_ack_tags.append(tag)
         if self._flush_scheduled:
             return
-        if len(self._unsent_tags) >= batch_size:
+        if len(self._unsent_ack_tags) >= batch_size:
             self._flush_scheduled = True
             asyncio.get_running_loop().call_soon(self.flush)
         elif self._flush_timer is None:
@@ -74,20 +74,20 @@ class AckBatcher:
         # Send the earlier acknowledgements first: a later `multiple` would cover this tag.
         self.flush()
         self._write([frames.encode_requeue(self._channel.number, tag)])
-        self._settled_tags.add(tag)
+        self._settled_tags_beyond_gap.add(tag)
         self._advance_settled_tag()
 
     def flush(self) -> None:
         if self._flush_timer is not None:
             self._flush_timer.cancel()
-        unsent_tags = self._unsent_tags
-        self._unsent_tags = []
+        unsent_tags = self._unsent_ack_tags
+        self._unsent_ack_tags = []
         self._flush_scheduled = False
         self._flush_timer = None
         if not unsent_tags or not self._channel.pika_channel.is_open:
             return
         new_tags = set(unsent_tags)
-        self._settled_tags |= new_tags
+        self._settled_tags_beyond_gap |= new_tags
         first_tag = self._settled_up_to_tag + 1
         self._advance_settled_tag()
         # The frame must name a tag of this batch, because the broker rejects a tag that is already settled.
@@ -109,6 +109,6 @@ class AckBatcher:
         self._connection.write(b"".join(encoded_frames))
 
     def _advance_settled_tag(self) -> None:
-        while self._settled_up_to_tag + 1 in self._settled_tags:
+        while self._settled_up_to_tag + 1 in self._settled_tags_beyond_gap:
             self._settled_up_to_tag += 1
-            self._settled_tags.discard(self._settled_up_to_tag)
+            self._settled_tags_beyond_gap.discard(self._settled_up_to_tag)

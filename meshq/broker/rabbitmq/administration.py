@@ -24,8 +24,8 @@ from meshq.core.acl.definitions import (
 from meshq.interfaces import Clock
 from meshq.runtime.tls import SYSTEM_TLS_FILES, ClientTlsFiles
 
-WRITE_REQUEST_TIMEOUT_SECONDS = 60.0
-"""Timeout of one write request to the management API. A cluster needs several seconds to create a mesh's queues."""
+SLOW_REQUEST_TIMEOUT_SECONDS = 60.0
+"""Timeout for exporting or changing definitions. A cluster needs several seconds to create a mesh's queues."""
 POLL_INTERVAL_SECONDS = 0.2
 
 
@@ -59,19 +59,19 @@ class BrokerAdmin:
             raise self._endpoint.wrong_server_error() from error
 
     def diff(self, desired_definitions: Definitions) -> list[DefinitionChange]:
-        """Return the differences between the broker's definitions and `desired_definitions`.
+        """Return the changes that would turn the broker's definitions into `desired_definitions`.
 
         The user that this client logs in as is excluded, because changing its password or tags could lock the
         administrator out.
         """
-        actual_definitions = self.get_json("definitions", timeout=WRITE_REQUEST_TIMEOUT_SECONDS)
+        actual_definitions = self.get_json("definitions", timeout=SLOW_REQUEST_TIMEOUT_SECONDS)
         if not isinstance(actual_definitions, dict):
             raise self._endpoint.wrong_server_error()
         current_user = self.get_json("whoami")["name"]
         return [
-            difference
-            for difference in diff_definitions(desired_definitions, actual_definitions)
-            if difference.kind != "users" or difference.item["name"] != current_user
+            change
+            for change in diff_definitions(desired_definitions, actual_definitions)
+            if change.kind != "users" or change.item["name"] != current_user
         ]
 
     def list_users(self, vhost: str) -> Definitions:
@@ -95,30 +95,32 @@ class BrokerAdmin:
     def update_user(self, user: str, changes: Sequence[DefinitionChange]) -> None:
         """Add or change one user and its permissions.
 
-        Topic permissions are written before the others, because an exchange without them is unrestricted.
+        Topic permissions are written before ordinary ones, because an exchange without them is unrestricted.
         """
         for kind in ("users", "topic_permissions", "permissions"):
             items = [change.item for change in changes if change.kind == kind]
             for item in items:
                 if kind == "users":
-                    scope = "users"
+                    collection_path = "users"
                     body = item | {"tags": ",".join(item["tags"])}
                 else:
-                    scope = f"{kind.replace('_', '-')}/{quote(item['vhost'], safe='')}"
+                    collection_path = f"{kind.replace('_', '-')}/{quote(item['vhost'], safe='')}"
                     body = item
-                self._endpoint.request(f"/api/{scope}/{quote(user, safe='')}", "PUT", json.dumps(body).encode())
+                self._endpoint.request(
+                    f"/api/{collection_path}/{quote(user, safe='')}", "PUT", json.dumps(body).encode()
+                )
 
     def remove_bindings(self, vhost: str, exchange: str, is_denied: Callable[[str, str], bool]) -> set[str]:
         """Remove an exchange's bindings for which `is_denied(destination, key)` is true. Return their destinations."""
-        vhost = quote(vhost, safe="")
+        encoded_vhost = quote(vhost, safe="")
         destinations = set()
-        for binding in self.get_json(f"exchanges/{vhost}/{exchange}/bindings/source"):
+        for binding in self.get_json(f"exchanges/{encoded_vhost}/{exchange}/bindings/source"):
             destination = binding["destination"]
             if is_denied(destination, binding["routing_key"]):
                 destination_type = "q" if binding["destination_type"] == "queue" else "e"
                 parts = (destination_type, destination, binding["properties_key"])
                 path = "/".join(quote(part, safe="") for part in parts)
-                self._send_change(f"bindings/{vhost}/e/{exchange}/{path}", "DELETE")
+                self._send_write_request(f"bindings/{encoded_vhost}/e/{exchange}/{path}", "DELETE")
                 destinations.add(destination)
         return destinations
 
@@ -135,15 +137,15 @@ class BrokerAdmin:
         New virtual hosts are created first, because each must be running on every node before it can have queues.
         """
         definitions: Definitions = {kind: [] for kind in IDENTITY_KEYS}
-        for difference in changes:
-            definitions[difference.kind].append(difference.item)
+        for change in changes:
+            definitions[change.kind].append(change.item)
         for vhost in definitions.pop("vhosts"):
-            self._send_change(f"vhosts/{quote(vhost['name'], safe='')}", "PUT", body={})
+            self._send_write_request(f"vhosts/{quote(vhost['name'], safe='')}", "PUT", body={})
             self._wait_until_running(vhost["name"])
-        self._send_change("definitions", "POST", definitions)
+        self._send_write_request("definitions", "POST", definitions)
 
     def _wait_until_running(self, vhost: str) -> None:
-        deadline = self._clock.monotonic() + WRITE_REQUEST_TIMEOUT_SECONDS
+        deadline = self._clock.monotonic() + SLOW_REQUEST_TIMEOUT_SECONDS
         while True:
             node_states = as_object(self.get_json(f"vhosts/{quote(vhost, safe='')}").get("cluster_state"))
             if all(state == "running" for state in node_states.values()):
@@ -151,19 +153,19 @@ class BrokerAdmin:
             if self._clock.monotonic() > deadline:
                 raise OSError(
                     f"the broker did not start the virtual host {vhost} on all nodes "
-                    f"in {WRITE_REQUEST_TIMEOUT_SECONDS:g} s"
+                    f"in {SLOW_REQUEST_TIMEOUT_SECONDS:g} s"
                 )
             time.sleep(POLL_INTERVAL_SECONDS)
 
-    def _send_change(self, path: str, method: str, body: object = None) -> None:
+    def _send_write_request(self, path: str, method: str, body: object = None) -> None:
         data = None if body is None else json.dumps(body).encode()
-        self._endpoint.request(f"/api/{path}", method, data, WRITE_REQUEST_TIMEOUT_SECONDS)
+        self._endpoint.request(f"/api/{path}", method, data, SLOW_REQUEST_TIMEOUT_SECONDS)
 
     def remove(self, changes: Iterable[DefinitionChange]) -> None:
         """Delete the given permissions, and each user that is left without permissions in any virtual host."""
-        for difference in changes:
-            vhost = quote(difference.item["vhost"], safe="")
-            user = quote(difference.item["user"], safe="")
-            self._send_change(f"permissions/{vhost}/{user}", "DELETE")
+        for change in changes:
+            vhost = quote(change.item["vhost"], safe="")
+            user = quote(change.item["user"], safe="")
+            self._send_write_request(f"permissions/{vhost}/{user}", "DELETE")
             if not self.get_json(f"users/{user}/permissions"):
-                self._send_change(f"users/{user}", "DELETE")
+                self._send_write_request(f"users/{user}", "DELETE")

@@ -7,7 +7,7 @@ every new connection. The reply queue is exclusive to its connection, so each co
 Each connection runs a session, a coroutine that starts again after every reconnect:
 
 - The consume session is a reconcile loop. `declare`, `subscribe` and `open_reply_queue` only record the desired state
-  and set `_desired_state_changed`. The loop then declares and starts whatever is missing, and retries rejections.
+  and set `_reconcile_event`. The loop then declares and starts whatever is missing, and retries rejections.
 - The publish session waits until the topology exists, and then runs two publishers: one for meshq's own messages, and
   one for external AMQP clients (applications that use the broker without meshq).
 
@@ -24,7 +24,6 @@ from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 
-from meshq.broker.rabbitmq import topology as amqp_topology
 from meshq.broker.rabbitmq import url as amqp_url
 from meshq.broker.rabbitmq.browser import QueueBrowser
 from meshq.broker.rabbitmq.channel import Channel, ChannelClosedError
@@ -39,13 +38,15 @@ from meshq.broker.rabbitmq.topology import (
     ACCESS_REFUSED,
     NOT_FOUND,
     TopologyDeclarer,
+    delete_queue_if_empty,
+    delete_queue_with_messages,
     describe_access_error,
     describe_channel_error,
+    find_idle_queues,
     parse_denied_destination,
     parse_rabbitmq_version,
     parse_unusable_exchange,
 )
-from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import (
     Binding,
     DesiredTopology,
@@ -54,6 +55,7 @@ from meshq.core.protocol.declarations import (
     reply_queue_topology,
     subtract_topology,
 )
+from meshq.core.protocol.topology import CALLS_EXCHANGE, log_queue, reply_epoch, reply_queue_from_key, reply_routing_key
 from meshq.core.subscriptions.model import parse_offset
 from meshq.interfaces import (
     BrokerState,
@@ -110,7 +112,7 @@ class ReplyQueue:
             ChannelClosedError: The channel or connection was closed.
             TimeoutError: The broker did not respond.
         """
-        epoch = topology.reply_epoch(secrets.token_hex(4), is_authenticated=declarer.user == self._service)
+        epoch = reply_epoch(secrets.token_hex(4), is_authenticated=declarer.user == self._service)
         reply_topology = reply_queue_topology(self._service, self._instance, epoch, self._call_keys)
         errors = await declarer.declare_all(reply_topology)
         if errors:
@@ -125,14 +127,14 @@ class ReplyQueue:
         connection.deliver_callbacks[channel.number] = on_reply
         await channel.consume(queue, auto_ack=True, exclusive=True)
         channel.pika_channel.add_on_cancel_callback(lambda _: self.mark_lost())
-        self.routing_key = topology.reply_routing_key(self._service, self._instance, epoch)
+        self.routing_key = reply_routing_key(self._service, self._instance, epoch)
 
     async def stop_receiving_calls(self, connection: FastConnection | None, user: str) -> None:
         """Make further calls unroutable, and wait for those in transit. Closing the connection would discard them."""
         if connection is None or not (self.routing_key and self._call_keys):
             return
-        queue = topology.reply_queue_from_key(self.routing_key)
-        bindings = tuple(Binding(topology.CALLS_EXCHANGE, queue, key) for key in self._call_keys)
+        queue = reply_queue_from_key(self.routing_key)
+        bindings = tuple(Binding(CALLS_EXCHANGE, queue, key) for key in self._call_keys)
         with suppress(ChannelClosedError, TimeoutError):
             async with TimeLimit(UNBIND_TIMEOUT_SECONDS):
                 await TopologyDeclarer(connection, user).unbind_all(Topology(bindings=bindings))
@@ -219,24 +221,25 @@ class AmqpBroker:
         self._last_notified_state: BrokerState | None = None
         self._desired_topology = DesiredTopology(base_topology())
         self._declare_waiters: list[asyncio.Future[None]] = []
-        self._desired_state_changed = asyncio.Event()
+        self._reconcile_event = asyncio.Event()
         self._topology_lock = asyncio.Lock()
         """Held while queues are declared or deleted."""
         self._declared_topology: Topology | None = None
         """The topology that is known to exist on the broker. None forces the reconcile loop to declare it again."""
-        self._declare_attempted = asyncio.Event()
+        self._declare_attempt_event = asyncio.Event()
         """Set after each attempt to declare the topology."""
-        self._has_declared_topology = False
+        self._has_declared_event_logs = False
         """Whether an attempt has declared all event logs (the streams that retain events for replay).
 
         Publishing waits for this. An error for any other queue does not delay publishing.
         """
         self.restricts_stats = False
+        """Whether the broker denies this user the statistics of some queues."""
         self.priority_support: PrioritySupport | None = None
         self.has_queue_consumer_timeouts: bool | None = None
         self._browsers: dict[str, QueueBrowser] = {}
         """The `QueueBrowser` for each browsed queue on the current connection, by queue name."""
-        self._consumer_manager = ConsumerManager(name, self.user, self._desired_topology, self._desired_state_changed)
+        self._consumer_manager = ConsumerManager(name, self.user, self._desired_topology, self._reconcile_event)
         self._reply_queue: ReplyQueue | None = None
         self._topology_errors: list[str] = []
         create_publisher = partial(AmqpPublisher, self.user, name, clock, self._on_unroutable, self._on_unconfirmed)
@@ -249,7 +252,7 @@ class AmqpBroker:
             get_password=get_password,
             get_tls_context=tls,
             session=self._run_publish_session,
-            on_change=self._notify_state,
+            on_change=self._notify_if_state_changed,
         )
         self._consume_connection = ReconnectingConnection(
             url=self._url,
@@ -257,14 +260,14 @@ class AmqpBroker:
             get_password=get_password,
             get_tls_context=tls,
             session=self._run_consume_session,
-            on_change=self._notify_state,
+            on_change=self._notify_if_state_changed,
         )
 
     async def open(self) -> None:
         self._tasks.start(self._publish_connection.run(), f"{self._name} publish")
         self._tasks.start(self._consume_connection.run(), f"{self._name} consume")
-        await self._publish_connection.first_attempt_done.wait()
-        await self._consume_connection.first_attempt_done.wait()
+        await self._publish_connection.first_outcome_event.wait()
+        await self._consume_connection.first_outcome_event.wait()
 
     async def close(self) -> None:
         steps = [
@@ -303,7 +306,7 @@ class AmqpBroker:
         self._publish_connection.abort()
         self._consume_connection.abort()
 
-    def _notify_state(self) -> None:
+    def _notify_if_state_changed(self) -> None:
         state = self.state
         if state != self._last_notified_state:
             self._last_notified_state = state
@@ -313,7 +316,7 @@ class AmqpBroker:
     def _notify_writable(self) -> None:
         """Call the state callbacks even if the state is unchanged, so that senders retry their rejected messages."""
         self._last_notified_state = None
-        self._notify_state()
+        self._notify_if_state_changed()
 
     def send(self, publication: Publication) -> bool:
         return self._size_probe.send(publication)
@@ -364,7 +367,7 @@ class AmqpBroker:
                 self._on_sends_lost()
                 if error.is_connection_lost:
                     raise
-                self._notify_state()
+                self._notify_if_state_changed()
                 if error.code == NOT_FOUND:  # an exchange is missing: the next session waits until it is redeclared
                     raise ConnectionError(error.text) from error
             except TimeoutError:
@@ -400,9 +403,9 @@ class AmqpBroker:
         declarer = TopologyDeclarer(connection, self.user)
         has_waited = False
         while True:
-            self._declare_attempted.clear()
+            self._declare_attempt_event.clear()
             error = self._consume_connection.error or "the queues are not declared yet"
-            if self._has_declared_topology:
+            if self._has_declared_event_logs:
                 exchanges = [item for item in self._desired_topology.combined_topology.exchanges if not item.internal]
                 missing_exchange = await declarer.find_missing_exchange(exchanges)
                 if not missing_exchange:
@@ -410,7 +413,7 @@ class AmqpBroker:
                 error = f"exchange {missing_exchange} does not exist"
             if has_waited:
                 self._publish_connection.report_rejection(self._topology_errors[0] if self._topology_errors else error)
-            await wait_for_event(self._declare_attempted, RETRY_INTERVAL_SECONDS)
+            await wait_for_event(self._declare_attempt_event, RETRY_INTERVAL_SECONDS)
             has_waited = True
         declarer.close()
 
@@ -432,11 +435,11 @@ class AmqpBroker:
             logger.warning("%s: publishing blocked by the broker", self._name)
         else:
             logger.info("%s: publishing unblocked by the broker", self._name)
-        self._notify_state()
+        self._notify_if_state_changed()
 
     async def declare(self, topology: Topology) -> None:
         self._desired_topology.add(topology)
-        self._desired_state_changed.set()
+        self._reconcile_event.set()
         if self._consume_connection.connection is not None:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._declare_waiters.append(waiter)
@@ -456,16 +459,16 @@ class AmqpBroker:
         try:
             async with self._topology_lock:
                 self._declared_topology = None  # otherwise a later declaration of the same parts would be skipped
-                self._desired_state_changed.set()  # clears the errors of the removed parts
+                self._reconcile_event.set()  # clears the errors of the removed parts
                 errors = await declarer.unbind_all(
                     subtract_topology(removed_topology, self._desired_topology.combined_topology)
                 )
             removed_queues = [spec.name for spec in removed_topology.queues]
-            for queue in await amqp_topology.find_idle_queues(declarer, removed_queues):
+            for queue in await find_idle_queues(declarer, removed_queues):
                 async with self._topology_lock:
                     desired_queues = {spec.name for spec in self._desired_topology.combined_topology.queues}
                     if queue not in desired_queues:
-                        errors += await amqp_topology.delete_queue_if_empty(connection, queue, self.user)
+                        errors += await delete_queue_if_empty(connection, queue, self.user)
         except (ChannelClosedError, TimeoutError) as error:
             errors = [str(error) or "the broker did not respond"]
         declarer.close()
@@ -479,7 +482,7 @@ class AmqpBroker:
         connection = self._consume_connection.connection
         if connection is None:
             raise BrokerUnavailableError(self._consume_connection.error)
-        return await amqp_topology.delete_queue_with_messages(connection, queue, self.user)
+        return await delete_queue_with_messages(connection, queue, self.user)
 
     def subscribe(
         self,
@@ -497,7 +500,7 @@ class AmqpBroker:
             on_delivery=on_delivery,
             offset=start_offset,
             in_order=in_order,
-            changed_event=self._desired_state_changed,
+            reconcile_event=self._reconcile_event,
         )
         self._consumer_manager.add(subscription)
         return subscription
@@ -513,8 +516,8 @@ class AmqpBroker:
     def open_reply_queue(
         self, service: str, instance: str, handler: ReplyHandler, call_keys: Sequence[str] = ()
     ) -> None:
-        self._reply_queue = ReplyQueue(service, instance, handler, call_keys, self._desired_state_changed.set)
-        self._desired_state_changed.set()
+        self._reply_queue = ReplyQueue(service, instance, handler, call_keys, self._reconcile_event.set)
+        self._reconcile_event.set()
 
     @property
     def reply_to(self) -> str:
@@ -529,23 +532,23 @@ class AmqpBroker:
         check_interval = QUEUE_CHECK_INTERVAL_SECONDS
         try:
             while True:
-                self._desired_state_changed.clear()
+                self._reconcile_event.clear()
                 waiters = self._declare_waiters
                 self._declare_waiters = []
                 await self._apply_desired_state(connection, declarer)
-                self._declare_attempted.set()
+                self._declare_attempt_event.set()
                 self._consume_connection.mark_ready()
                 for waiter in waiters:
                     resolve_future(waiter, result=None)
                 await wait_for_event(
-                    self._desired_state_changed,
+                    self._reconcile_event,
                     RETRY_INTERVAL_SECONDS if self._topology_errors else check_interval,
                 )
-                if self._desired_state_changed.is_set():
+                if self._reconcile_event.is_set():
                     check_interval = QUEUE_CHECK_INTERVAL_SECONDS
                 else:
                     check_interval = min(2 * check_interval, MAX_QUEUE_CHECK_INTERVAL_SECONDS)
-                    await self._consumer_manager.check_queues_exist(declarer)
+                    await self._consumer_manager.end_consumers_of_deleted_queues(declarer)
         finally:
             self._consumer_manager.on_connection_lost()
             self._browsers = {}
@@ -564,7 +567,7 @@ class AmqpBroker:
         if self._reply_queue is not None and not self._reply_queue.routing_key:
             await self._reply_queue.open(connection, declarer)
             self._last_notified_state = None  # force a notification: callers wait for the new reply queue
-        consume_errors = await self._consumer_manager.consume_all(connection)
+        consume_errors = await self._consumer_manager.start_missing_consumers(connection)
         if consume_errors:
             self._declared_topology = None
         self._set_topology_errors(errors + consume_errors)
@@ -575,10 +578,11 @@ class AmqpBroker:
             desired_topology = self._desired_topology.combined_topology
             errors = await declarer.declare_all(desired_topology)
         self._declared_topology = None if errors else desired_topology
-        event_log_prefix = topology.log_queue(event_topic="")
+        # Each error message names its queue, and the names of all event logs share a prefix.
+        event_log_prefix = log_queue(event_topic="")
         if not any(event_log_prefix in error for error in errors):
-            self._has_declared_topology = True
-        self.restricts_stats = declarer.is_restricted
+            self._has_declared_event_logs = True
+        self.restricts_stats = declarer.was_denied_access
         return errors
 
     def _set_topology_errors(self, errors: list[str]) -> None:
@@ -586,7 +590,7 @@ class AmqpBroker:
             if error not in self._topology_errors:
                 logger.error("%s: %s", self._name, error)
         self._topology_errors = errors
-        self._notify_state()
+        self._notify_if_state_changed()
 
     async def stats(self, queues: Sequence[str]) -> list[QueueStats]:
         """Return the ready message and consumer counts. Other statistics require the management API."""

@@ -33,10 +33,10 @@ from meshq.runtime.tasks import wait_for_event
 
 MAX_BROWSE_BYTES = 64 * 2**20
 """Maximum total body size that one `browse` call holds in memory. Further messages are not returned."""
-MAX_BATCH_SIZE = 1000
+MAX_PREFETCH = 1000
 """Maximum number of messages that one temporary consumer fetches while browsing.
 
-The first batch is smaller, to measure the message size. A quorum queue delivers at most 2,000 unacknowledged messages
+The first one fetches fewer, to measure the message size. A quorum queue delivers at most 2,000 unacknowledged messages
 to a consumer.
 """
 MAX_REQUEUED_TO_FETCH = 10_000
@@ -46,8 +46,7 @@ If the queue has more of them, the browsed messages are requeued behind those th
 """
 DELIVERY_GRACE_SECONDS = 0.1
 """Time to wait for a delivery that may still be in transit after the queue has reported no ready messages."""
-_ASSUME_NOT_EMPTY = 1
-"""Stands for the number of remaining messages until the queue has reported it."""
+
 MAX_CONSUMER_REMOVAL_POLLS = 20
 RELEASE_DELAY_SECONDS = 1.0
 """Time to wait for concurrent `browse` callers to release their messages, so that all are requeued in order."""
@@ -61,7 +60,7 @@ class QueueBrowser:
         self._queue = queue
         self._user = user
         self._lock = asyncio.Lock()
-        self._batches: set[_BrowsedBatch] = set()
+        self._unreleased_batches: set[_BrowsedBatch] = set()
         self._browse_channel: _BrowseChannel | None = None
 
     async def browse(self, max_messages: int) -> BrowseResult:
@@ -73,7 +72,7 @@ class QueueBrowser:
                     self._browse_channel = _BrowseChannel(self._connection, channel, self._queue)
                 batch, remaining_count = await self._browse_channel.fetch(max_messages)
                 if batch.unsettled_tags:
-                    self._batches.add(batch)
+                    self._unreleased_batches.add(batch)
             except TimeoutError:
                 raise BrokerUnavailableError(
                     f"queue {self._queue} did not respond: check that a majority of its members is running "
@@ -91,11 +90,11 @@ class QueueBrowser:
 
     async def _release(self, batch: "_BrowsedBatch") -> None:
         """Return a batch to the queue by closing the channel, or by nacks if other readers keep it open too long."""
-        batch.released = True
+        batch.is_released = True
         async with self._lock:
-            if batch in self._batches:
-                self._batches.remove(batch)
-                if self._batches:
+            if batch in self._unreleased_batches:
+                self._unreleased_batches.remove(batch)
+                if self._unreleased_batches:
                     asyncio.get_running_loop().call_later(RELEASE_DELAY_SECONDS, self._requeue, batch)
                 await self._close_if_unused()
 
@@ -104,7 +103,7 @@ class QueueBrowser:
             batch.requeue_unsettled()
 
     async def _close_if_unused(self) -> None:
-        if not self._batches and self._browse_channel is not None:
+        if not self._unreleased_batches and self._browse_channel is not None:
             browse_channel = self._browse_channel
             self._browse_channel = None
             await browse_channel.close()
@@ -117,12 +116,12 @@ class _BrowsedBatch:
         self.deliveries: list[AmqpDelivery] = []
         self.unsettled_tags: dict[int, None] = {}
         """The unsettled delivery tags in order, including those of messages beyond `MAX_BROWSE_BYTES`."""
-        self.released = False
+        self.is_released = False
         self._browse_channel = browse_channel
 
     @property
     def is_open(self) -> bool:
-        return not self.released and self._browse_channel.is_open
+        return not self.is_released and self._browse_channel.is_open
 
     def settle(self, tag: int, requeue: bool) -> None:
         if self.is_open:
@@ -146,19 +145,17 @@ class _BrowseChannel:
         self._ack_batcher = AckBatcher(connection, channel)
         self._next_consumer_number = 0
         self._unsettled_count = 0
-        self._delivered_count = 0
-        """The number of deliveries to the current consumer."""
-        self._batch: _BrowsedBatch | None = None
-        """The batch that collects incoming deliveries. While it is None, they stay unacknowledged and are not returned.
-        """
+        self._current_consumer_delivery_count = 0
+        self._filling_batch: _BrowsedBatch | None = None
+        """None outside `fetch`. Deliveries then stay unacknowledged, and no reader gets them."""
         self._fetched_bytes = 0
-        self._largest_body_bytes = 1
+        self._largest_body_bytes = 1  # not 0, because `fetch` divides by it
         self._last_was_redelivered = False
         """Whether the latest delivery was a requeued message, in which case more requeued messages may follow."""
         self._delivery_event = asyncio.Event()
         self._has_acknowledgements = False
         self._closing = False
-        connection.deliver_callbacks[channel.number] = self._on_content
+        connection.deliver_callbacks[channel.number] = self._on_raw_delivery
 
     @property
     def is_open(self) -> bool:
@@ -183,23 +180,23 @@ class _BrowseChannel:
             TimeoutError: The queue did not respond.
         """
         batch = _BrowsedBatch(self)
-        self._batch = batch
+        self._filling_batch = batch
         self._fetched_bytes = 0
         fetched_count = 0
-        remaining_count = _ASSUME_NOT_EMPTY
-        batch_size = min(SMALL_BROWSE_SIZE, max_messages)
-        while remaining_count and batch_size > 0:
+        remaining_count = 1  # assume that the queue is not empty until it has reported its length
+        prefetch = min(SMALL_BROWSE_SIZE, max_messages)
+        while remaining_count and prefetch > 0:
             try:
-                remaining_count = await self._consume(batch_size)
+                remaining_count = await self._consume(prefetch)
             except ChannelClosedError as error:
                 if error.code == NOT_FOUND:
                     return _BrowsedBatch(self), 0
                 raise
-            fetched_count += self._delivered_count
+            fetched_count += self._current_consumer_delivery_count
             free_bytes = max(0, MAX_BROWSE_BYTES - self._fetched_bytes)
             fitting_count = math.ceil(free_bytes / self._largest_body_bytes)
-            batch_size = min(max_messages - fetched_count, MAX_BATCH_SIZE, fitting_count)
-        self._batch = None
+            prefetch = min(max_messages - fetched_count, MAX_PREFETCH, fitting_count)
+        self._filling_batch = None
         omitted_count = fetched_count - len(batch.deliveries)  # fetched, but beyond `MAX_BROWSE_BYTES`
         return batch, remaining_count + omitted_count
 
@@ -211,7 +208,7 @@ class _BrowseChannel:
             await self._fetch_requeued()
             _, consumer_count = await self._channel.get_queue_counts(self._queue)
             self._close_channel()
-            await asyncio.wait((self._channel.closed,), timeout=OPERATION_TIMEOUT_SECONDS)
+            await asyncio.wait((self._channel.close_future,), timeout=OPERATION_TIMEOUT_SECONDS)
             if self._unsettled_count:
                 await self._wait_for_consumer_removal(consumer_count)
         self._close_channel()
@@ -236,11 +233,12 @@ class _BrowseChannel:
 
     async def _fetch_requeued(self) -> None:
         """Fetch the messages that were requeued earlier, so that they do not end up ahead of the browsed ones."""
-        remaining_count = _ASSUME_NOT_EMPTY
         fetched_count = 0
-        while self._last_was_redelivered and remaining_count and fetched_count < MAX_REQUEUED_TO_FETCH:
-            remaining_count = await self._consume(MAX_BATCH_SIZE)
-            fetched_count += self._delivered_count
+        while self._last_was_redelivered and fetched_count < MAX_REQUEUED_TO_FETCH:
+            remaining_count = await self._consume(MAX_PREFETCH)
+            if not remaining_count:
+                break
+            fetched_count += self._current_consumer_delivery_count
 
     async def _wait_for_consumer_removal(self, consumer_count: int) -> None:
         """Wait until the queue no longer counts the closed channel as a consumer.
@@ -259,15 +257,16 @@ class _BrowseChannel:
 
     async def _consume(self, max_messages: int) -> int:
         """Fetch up to `max_messages` messages with a new consumer. Return the number left in the queue."""
-        self._delivered_count = 0
-        tag = f"meshq-look-{self._next_consumer_number:06}"  # the broker requeues messages in consumer tag order
+        self._current_consumer_delivery_count = 0
+        # The broker requeues messages in consumer tag order.
+        consumer_tag = f"meshq-look-{self._next_consumer_number:06}"
         self._next_consumer_number += 1
         await self._channel.call(self._channel.pika_channel.basic_qos, prefetch_count=max_messages)
-        await self._channel.consume(self._queue, consumer_tag=tag)
+        await self._channel.consume(self._queue, consumer_tag=consumer_tag)
         idle_seconds = 0.0
         while True:
             ready_count, consumer_count = await self._channel.get_queue_counts(self._queue)
-            delivered_before = self._delivered_count
+            delivered_before = self._current_consumer_delivery_count
             is_empty = ready_count == 0 and consumer_count > 0  # both are 0 during a leader election
             if delivered_before >= max_messages or (is_empty and idle_seconds > 0):
                 break
@@ -275,16 +274,19 @@ class _BrowseChannel:
                 raise TimeoutError
             self._delivery_event.clear()
             await wait_for_event(self._delivery_event, DELIVERY_GRACE_SECONDS)
-            idle_seconds = 0.0 if self._delivered_count > delivered_before else idle_seconds + DELIVERY_GRACE_SECONDS
-        await self._channel.call(self._channel.pika_channel.basic_cancel, consumer_tag=tag)
+            if self._current_consumer_delivery_count > delivered_before:
+                idle_seconds = 0.0
+            else:
+                idle_seconds += DELIVERY_GRACE_SECONDS
+        await self._channel.call(self._channel.pika_channel.basic_cancel, consumer_tag=consumer_tag)
         return ready_count
 
-    def _on_content(self, message: RawDelivery) -> None:
+    def _on_raw_delivery(self, message: RawDelivery) -> None:
         self._unsettled_count += 1
-        self._delivered_count += 1
+        self._current_consumer_delivery_count += 1
         self._last_was_redelivered = message.redelivered
         self._largest_body_bytes = max(self._largest_body_bytes, len(message.body))
-        batch = self._batch
+        batch = self._filling_batch
         if batch is not None:
             batch.unsettled_tags[message.tag] = None
             if self._fetched_bytes < MAX_BROWSE_BYTES or len(batch.deliveries) < SMALL_BROWSE_SIZE:

@@ -26,8 +26,11 @@ start, and may have to elect a leader.
 """
 
 
+_NO_REPLY_CODE = 0
+
+
 class ChannelClosedError(Exception):
-    """The broker closed the channel with an AMQP reply code (403 to 406), or the connection ended (code 0)."""
+    """The broker closed the channel with an AMQP reply code (403 to 406), or the connection ended without one."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(f"{code} {text}" if code else text)
@@ -36,7 +39,7 @@ class ChannelClosedError(Exception):
 
     @property
     def is_connection_lost(self) -> bool:
-        return self.code == 0
+        return self.code == _NO_REPLY_CODE
 
 
 class Channel:
@@ -48,7 +51,7 @@ class Channel:
     def __init__(self, pika_channel: PikaChannel) -> None:
         self.pika_channel = pika_channel
         self.number: int = pika_channel.channel_number
-        self.closed: asyncio.Future[ChannelClosedError] = asyncio.get_running_loop().create_future()
+        self.close_future: asyncio.Future[ChannelClosedError] = asyncio.get_running_loop().create_future()
         self.on_closed_by_broker: Callable[[], None] = lambda: None
         """Called synchronously when the broker closes the channel. Writing to a closed channel is a connection error.
         """
@@ -61,18 +64,18 @@ class Channel:
         try:
             pika_channel = connection.channel(on_open_callback=partial(resolve_future, open_future))
         except pika.exceptions.AMQPError as error:
-            raise ChannelClosedError(code=0, text=str(error) or "the connection is closed") from error
+            raise ChannelClosedError(code=_NO_REPLY_CODE, text=str(error) or "the connection is closed") from error
         channel = cls(pika_channel)
         await channel._wait(open_future)
         return channel
 
     async def call(self, operation: Callable[..., Any], **arguments: Any) -> Any:
-        """Call a method of the pika channel `pika_channel`, and return the broker's response."""
+        """Call a method of `pika_channel`, and return the broker's response."""
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         try:
             operation(callback=partial(resolve_future, future), **arguments)
         except pika.exceptions.AMQPError as error:
-            raise ChannelClosedError(code=0, text=str(error) or "the channel is closed") from error
+            raise ChannelClosedError(code=_NO_REPLY_CODE, text=str(error) or "the channel is closed") from error
         return await self._wait(future)
 
     async def consume(self, queue: str, **arguments: Any) -> None:
@@ -95,17 +98,17 @@ class Channel:
 
     async def _wait(self, future: "asyncio.Future[T]") -> T:
         async with TimeLimit(OPERATION_TIMEOUT_SECONDS):
-            await asyncio.wait((future, self.closed), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((future, self.close_future), return_when=asyncio.FIRST_COMPLETED)
         if future.done():
             return future.result()
-        raise self.closed.result()
+        raise self.close_future.result()
 
     def _on_close(self, _: PikaChannel, error: Any) -> None:
         if isinstance(error, pika.exceptions.ChannelClosedByBroker):
-            resolve_future(self.closed, ChannelClosedError(error.reply_code, error.reply_text))
+            resolve_future(self.close_future, ChannelClosedError(error.reply_code, error.reply_text))
             self.on_closed_by_broker()
         else:
-            resolve_future(self.closed, ChannelClosedError(code=0, text=str(error)))
+            resolve_future(self.close_future, ChannelClosedError(code=_NO_REPLY_CODE, text=str(error)))
 
 
 class UnconfirmedMessage(NamedTuple):
@@ -114,11 +117,11 @@ class UnconfirmedMessage(NamedTuple):
     publication: Publication
     on_done: Callable[[PublishOutcome], None]
     sent_at: float
-    returned: bool = False
+    is_unroutable: bool = False
     """Whether the broker returned the message as unroutable. It still confirms such a message."""
 
 
-ConfirmBatchCallback = Callable[["ConfirmedChannel", list[UnconfirmedMessage], bool], None]
+ConfirmedMessagesCallback = Callable[["ConfirmedChannel", list[UnconfirmedMessage], bool], None]
 
 
 class ConfirmedChannel:
@@ -134,13 +137,13 @@ class ConfirmedChannel:
             oldest first), and True for an ack or False for a nack.
     """
 
-    def __init__(self, connection: FastConnection, channel: Channel, on_confirm: ConfirmBatchCallback) -> None:
+    def __init__(self, connection: FastConnection, channel: Channel, on_confirm: ConfirmedMessagesCallback) -> None:
         self.number = channel.number
-        self.closed = channel.closed
+        self.close_future = channel.close_future
         self.close = channel.close
         self.unconfirmed_messages: dict[int, UnconfirmedMessage] = {}
         """Unconfirmed messages by delivery tag, oldest first."""
-        self._overdue_messages: dict[int, UnconfirmedMessage] = {}
+        self._awaiting_late_confirm: dict[int, UnconfirmedMessage] = {}
         """Timed-out messages whose late confirm is still reported."""
         self._last_delivery_tag = 0
         self._last_returned_tag = 0
@@ -150,7 +153,7 @@ class ConfirmedChannel:
 
     @classmethod
     async def open(
-        cls, connection: FastConnection, on_confirm: ConfirmBatchCallback, on_closed_by_broker: Callable[[], None]
+        cls, connection: FastConnection, on_confirm: ConfirmedMessagesCallback, on_closed_by_broker: Callable[[], None]
     ) -> "ConfirmedChannel":
         """Open a channel and enable publisher confirms. May raise `ChannelClosedError` or `TimeoutError`."""
         channel = await Channel.open(connection)
@@ -160,7 +163,7 @@ class ConfirmedChannel:
 
     @property
     def expects_confirms(self) -> bool:
-        return bool(self.unconfirmed_messages or self._overdue_messages)
+        return bool(self.unconfirmed_messages or self._awaiting_late_confirm)
 
     def track(self, message: UnconfirmedMessage) -> None:
         """Track a published message. Must be called for every message on this channel, in publishing order."""
@@ -170,8 +173,8 @@ class ConfirmedChannel:
     def pop_overdue(self, sent_before: float) -> list[UnconfirmedMessage]:
         """Stop tracking the messages that were sent before the monotonic time `sent_before`, and return them.
 
-        A message with `reports_late_confirm` moves to `_overdue_messages` for another `MAX_CONFIRM_TIMEOUT_SECONDS`. If
-        the broker confirms it after all, its `on_done` is called a second time.
+        A message with `reports_late_confirm` is remembered for another `MAX_CONFIRM_TIMEOUT_SECONDS`. If the broker
+        confirms it after all, its `on_done` is called a second time.
         """
         overdue_messages = {}
         for tag, message in self.unconfirmed_messages.items():
@@ -180,11 +183,11 @@ class ConfirmedChannel:
             overdue_messages[tag] = message
         for tag in overdue_messages:
             del self.unconfirmed_messages[tag]
-        self._overdue_messages = {
+        self._awaiting_late_confirm = {
             tag: message
-            for tag, message in (self._overdue_messages | overdue_messages).items()
+            for tag, message in (self._awaiting_late_confirm | overdue_messages).items()
             if message.publication.reports_late_confirm
-            and not message.returned
+            and not message.is_unroutable
             and message.sent_at > sent_before - MAX_CONFIRM_TIMEOUT_SECONDS
         }
         return list(overdue_messages.values())
@@ -197,7 +200,7 @@ class ConfirmedChannel:
         """
         # The returned message may be an overdue one. The broker confirms unroutable messages too, so a late confirm
         # would no longer prove that a queue has the message.
-        self._overdue_messages.clear()
+        self._awaiting_late_confirm.clear()
         message_id = frames.parse_header(header).message_id
         destination = frames.parse_return(method)
         oldest_unconfirmed_tag = next(iter(self.unconfirmed_messages), 1)
@@ -209,19 +212,15 @@ class ConfirmedChannel:
             if message.publication.encoded_properties is not None:
                 # A message that is republished with an external client's original properties may have no ID, so all
                 # such messages to the destination are marked. Marking too many risks a duplicate, never a loss.
-                self.unconfirmed_messages[tag] = message._replace(returned=True)
+                self.unconfirmed_messages[tag] = message._replace(is_unroutable=True)
             elif message.publication.message_id == message_id:
-                self.unconfirmed_messages[tag] = message._replace(returned=True)
+                self.unconfirmed_messages[tag] = message._replace(is_unroutable=True)
                 self._last_returned_tag = tag
                 return
 
     def _on_confirm_frame(self, tag: int, multiple: bool, is_ack: bool) -> None:
-        if self._overdue_messages:
-            late_tags = [sent for sent in self._overdue_messages if sent == tag or (multiple and sent < tag)]
-            for late_tag in late_tags:
-                on_done = self._overdue_messages.pop(late_tag).on_done
-                if is_ack:
-                    call_logging_errors(on_done, PublishOutcome.CONFIRMED)
+        if self._awaiting_late_confirm:
+            self._report_late_confirms(tag, multiple, is_ack)
         tags = list(takewhile(lambda sent_tag: sent_tag <= tag, self.unconfirmed_messages)) if multiple else [tag]
         settled_messages = [
             self.unconfirmed_messages.pop(settled_tag)
@@ -230,3 +229,12 @@ class ConfirmedChannel:
         ]
         if settled_messages:
             self._on_confirm(self, settled_messages, is_ack)
+
+    def _report_late_confirms(self, confirmed_tag: int, multiple: bool, is_ack: bool) -> None:
+        late_tags = [
+            tag for tag in self._awaiting_late_confirm if tag == confirmed_tag or (multiple and tag < confirmed_tag)
+        ]
+        for tag in late_tags:
+            message = self._awaiting_late_confirm.pop(tag)
+            if is_ack:
+                call_logging_errors(message.on_done, PublishOutcome.CONFIRMED)

@@ -60,11 +60,11 @@ class _PartialMessage:
     method_payload: bytes
     header_payload: bytes = b""
     body_chunks: list[bytes] = field(default_factory=list)
-    remaining_bytes: int = -1
-    """The body bytes that are still to come; -1 until the content header has announced the size."""
+    remaining_bytes: int = 0
+    """The body bytes that are still to come. It is set by the content header, which precedes the body frames."""
 
 
-class _StreamProtocol(asyncio.Protocol):
+class _PikaProtocolAdapter(asyncio.Protocol):
     """Adapts the event loop's transport to the interface that pika expects."""
 
     def __init__(self, connection: "FastConnection") -> None:
@@ -134,19 +134,18 @@ class FastConnection(AsyncioConnection):
         self.return_callbacks: dict[int, ReturnCallback] = {}
         self.deliver_callbacks: dict[int, DeliverCallback] = {}
         self._loop = asyncio.get_running_loop()
-        self.closed: asyncio.Future[BaseException] = self._loop.create_future()
+        self.close_future: asyncio.Future[BaseException] = self._loop.create_future()
         """A future that is resolved when the connection closes. Its result is the exception that describes the cause.
         """
-        self._handshake_done = asyncio.Event()
-        self._stream_buffer = b""
+        self._handshake_end_event = asyncio.Event()
+        self._unparsed_data = b""
         self._write_buffer: list[bytes] = []
         self._write_buffer_bytes = 0
-        self._writing_paused = False
-        """Whether the transport's write buffer is full."""
+        self._is_transport_full = False
         self._partial_messages: dict[int, _PartialMessage] = {}
         super().__init__(
             parameters,
-            on_open_callback=lambda _: self._handshake_done.set(),
+            on_open_callback=lambda _: self._handshake_end_event.set(),
             on_open_error_callback=self._on_closed,
             on_close_callback=self._on_closed,
             custom_ioloop=self._loop,
@@ -176,7 +175,7 @@ class FastConnection(AsyncioConnection):
 
     async def _connect_to(self, ip: str, timeout: float) -> asyncio.Transport:
         """Open the TCP connection. Without TLS, this also starts the AMQP handshake."""
-        protocol = asyncio.Protocol() if self.params.ssl_options else _StreamProtocol(self)
+        protocol = asyncio.Protocol() if self.params.ssl_options else _PikaProtocolAdapter(self)
         try:
             async with asyncio.timeout(timeout):
                 transport, _ = await self._loop.create_connection(lambda: protocol, ip, self.params.port)
@@ -188,7 +187,7 @@ class FastConnection(AsyncioConnection):
     async def _log_in(self, transport: asyncio.Transport) -> "FastConnection":
         try:
             if options := self.params.ssl_options:
-                protocol = _StreamProtocol(self)
+                protocol = _PikaProtocolAdapter(self)
                 async with asyncio.timeout(TLS_TIMEOUT_SECONDS):
                     tls_transport = await self._loop.start_tls(
                         transport, protocol, options.context, server_hostname=options.server_hostname
@@ -196,18 +195,18 @@ class FastConnection(AsyncioConnection):
                 if tls_transport is None or tls_transport.is_closing():
                     raise ConnectionResetError("the connection was closed after the TLS handshake")
                 protocol.connection_made(tls_transport)
-            if not await wait_for_event(self._handshake_done, LOGIN_TIMEOUT_SECONDS):
+            if not await wait_for_event(self._handshake_end_event, LOGIN_TIMEOUT_SECONDS):
                 raise pika.exceptions.ConnectionOpenAborted
         except BaseException:
             transport.abort()
             raise
-        if self.closed.done():
-            raise self.closed.result()
+        if self.close_future.done():
+            raise self.close_future.result()
         return self
 
     def _on_closed(self, _: object, reason: BaseException) -> None:
-        resolve_future(self.closed, reason)
-        self._handshake_done.set()
+        resolve_future(self.close_future, reason)
+        self._handshake_end_event.set()
 
     def close(self, reply_code: int = 200, reply_text: str = "Normal shutdown") -> None:
         for channel in self._channels.values():
@@ -227,10 +226,10 @@ class FastConnection(AsyncioConnection):
     @property
     def is_writable(self) -> bool:
         """Whether the write buffer has capacity for more frames. `write` does not check this."""
-        return not self._writing_paused and self._write_buffer_bytes < WRITE_HIGH_WATER_BYTES
+        return not self._is_transport_full and self._write_buffer_bytes < WRITE_HIGH_WATER_BYTES
 
     def set_writing_paused(self, paused: bool) -> None:
-        self._writing_paused = paused
+        self._is_transport_full = paused
         if not paused:
             call_logging_errors(self.on_writable)
 
@@ -252,7 +251,7 @@ class FastConnection(AsyncioConnection):
         self._write_buffer_bytes = 0
         if data and self._transport is not None:
             self._transport.write(data)
-        if was_full and not self._writing_paused:
+        if was_full and not self._is_transport_full:
             call_logging_errors(self.on_writable)
 
     def _on_data_available(self, data_in: bytes) -> None:
@@ -263,18 +262,18 @@ class FastConnection(AsyncioConnection):
             # an AMQP broker at all; `describe_connection_error` reports that case.
             if self.is_open:
                 logger.exception("received a malformed AMQP frame from the broker; closing the connection")
-            self._stream_buffer = b""
+            self._unparsed_data = b""
             self._partial_messages.clear()
             if not (self.is_closed or self.is_closing):
                 self._terminate_stream(pika.exceptions.StreamLostError(f"received a malformed AMQP frame: {error}"))
 
     def _parse_frames(self, data_in: bytes) -> None:
-        data = self._stream_buffer + data_in if self._stream_buffer else data_in
+        data = self._unparsed_data + data_in if self._unparsed_data else data_in
         if data.startswith(b"A"):  # "AMQP" plus four bytes: a protocol version mismatch, which pika reports
             if len(data) < frames.PROTOCOL_HEADER_BYTES:
-                self._stream_buffer = data
+                self._unparsed_data = data
             else:
-                self._stream_buffer = b""
+                self._unparsed_data = b""
                 super()._on_data_available(data)
             return
         offset = 0
@@ -292,7 +291,7 @@ class FastConnection(AsyncioConnection):
             else:
                 super()._on_data_available(data[offset : end + 1])
             offset = end + 1
-        self._stream_buffer = data[offset:]
+        self._unparsed_data = data[offset:]
         if frames.peek_frame_size(data, offset) > self.params.frame_max:
             raise pika.exceptions.InvalidFrameError("the frame exceeds the negotiated frame_max")
 

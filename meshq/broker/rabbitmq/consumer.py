@@ -3,9 +3,9 @@
 A delivery is unsettled until it is acknowledged or requeued. Closing the channel would requeue all unsettled
 deliveries, so a consumer stops in three stages:
 
-1. `_stopped`: `stop` was called. Messages in transit may still arrive.
-2. `_ended`: no further message is passed on. The unsettled ones are still being handled.
-3. `_closing`: all are settled. The channel closes once the last acknowledgements have had time to reach the queue.
+1. `_is_stop_requested`: `stop` was called, or the queue was deleted. Messages in transit may still arrive.
+2. `_have_deliveries_ended`: no further message is passed on. The unsettled ones are still being handled.
+3. `_is_closing_channel`: all are settled. The channel closes once the acknowledgements have had time to arrive.
 """
 
 import asyncio
@@ -36,8 +36,7 @@ starts a queued call only with the caller's permission, so a redelivery alone ca
 class ChannelConsumer:
     """A consumer on a dedicated channel.
 
-    It ends when `channel.closed` resolves, or when the broker cancels it, which resolves `cancelled`. Two kinds of
-    queue need special handling:
+    It ends when its channel closes, or when the broker cancels it. Two kinds of queue need special handling:
 
     - Single-active-consumer queues (`in_order`). On a cancellation, RabbitMQ 3.10 and 4.0 activate the next consumer
       even if messages are unsettled. So this consumer is never cancelled. Once its deliveries are settled it closes the
@@ -56,7 +55,7 @@ class ChannelConsumer:
     ) -> None:
         self.channel = channel
         self._queue = queue
-        self._holds_calls = is_call_queue(queue)
+        self._is_call_queue = is_call_queue(queue)
         self._on_delivery = on_delivery
         self._in_order = in_order
         self._loop = asyncio.get_running_loop()
@@ -65,16 +64,15 @@ class ChannelConsumer:
         self._is_stream = False
         self._buffered_deliveries: deque[AmqpDelivery] = deque()
         """Stream deliveries that exceed the prefetch count."""
-        self._consuming = False
+        self._has_sent_consume = False
         self._ack_batcher = AckBatcher(connection, channel)
         self._unsettled_count = 0
-        self._stopped = False
-        self._ended = False
-        """Whether no further deliveries can arrive."""
-        self._closing = False
-        self.cancelled: asyncio.Future[None] = self._loop.create_future()
+        self._is_stop_requested = False
+        self._have_deliveries_ended = False
+        self._is_closing_channel = False
+        self.broker_cancel_future: asyncio.Future[None] = self._loop.create_future()
         channel.pika_channel.add_on_cancel_callback(lambda _: self.on_queue_deleted())
-        connection.deliver_callbacks[channel.number] = self._on_content
+        connection.deliver_callbacks[channel.number] = self._on_raw_delivery
 
     async def start(self, prefetch: int, offset: Offset | None) -> None:
         """Start consuming. `stop` may be called while this method is running.
@@ -88,63 +86,66 @@ class ChannelConsumer:
             TimeoutError: The broker did not respond.
         """
         await self.channel.call(self.channel.pika_channel.basic_qos, prefetch_count=prefetch)
-        if self._stopped:
+        if self._is_stop_requested:
             return
         self._prefetch = prefetch
         self._min_unsettled_for_batching = max(MIN_UNSETTLED_FOR_ACK_BATCHING, prefetch // 2)
         self._is_stream = offset is not None
-        self._consuming = True
+        self._has_sent_consume = True
         arguments = {"x-stream-offset": offset} if self._is_stream else {}
         await self.channel.consume(self._queue, consumer_tag=CONSUMER_TAG, arguments=arguments)
 
     @property
     def is_open(self) -> bool:
-        return not self.channel.closed.done()
+        return not self.channel.close_future.done()
 
     def stop(self) -> None:
         """Stop consuming, and close the channel once all deliveries are settled.
 
-        Messages already in transit are still passed to the delivery callback.
+        Messages already in transit are still passed on, except those of a stream or an `in_order` queue.
         """
-        if self._stopped or not self.is_open:
+        if self._is_stop_requested or not self.is_open:
             return
-        self._stopped = True
+        self._is_stop_requested = True
         self._ack_batcher.flush()
-        if self.channel.pika_channel.is_open and self._consuming and not self._in_order:
-            self.channel.pika_channel.basic_cancel(CONSUMER_TAG, callback=lambda _: self._finish_consuming())
+        if self.channel.pika_channel.is_open and self._has_sent_consume and not self._in_order:
+            self.channel.pika_channel.basic_cancel(CONSUMER_TAG, callback=lambda _: self._end_deliveries())
         else:
-            self._finish_consuming()
+            self._end_deliveries()
 
     async def wait_stopped(self) -> None:
         """Wait, after `stop`, until the queue has received all settlements."""
         if self.is_open:
             self._ack_batcher.flush()
-            await asyncio.sleep(self._ack_batcher.close_delay)
+            await asyncio.sleep(self._ack_batcher.seconds_until_safe_close)
 
-    def _finish_consuming(self) -> None:
-        self._stopped = True
-        self._ended = True
+    def _end_deliveries(self) -> None:
+        self._is_stop_requested = True
+        self._have_deliveries_ended = True
         self._close_when_settled()
 
     def settle(self, tag: int, requeue: bool) -> None:
         self._unsettled_count -= 1
         if not self.is_open:
             return
-        if not requeue:
+        if requeue:
+            # Closing the channel requeues the message in order, which a nack would not.
+            is_requeued_by_close = self._is_stop_requested and self._in_order
+            if not is_requeued_by_close:
+                self._ack_batcher.requeue(tag)
+        else:
             # In an ordered queue the next message of a key must not start long before this one is acknowledged.
-            is_urgent = self._stopped or self._in_order
-            is_worth_batching = self._holds_calls or self._unsettled_count >= self._min_unsettled_for_batching
+            is_urgent = self._is_stop_requested or self._in_order
+            is_worth_batching = self._is_call_queue or self._unsettled_count >= self._min_unsettled_for_batching
             batch_size = self._prefetch // 4 if is_worth_batching and not is_urgent else 1
             self._ack_batcher.ack(tag, batch_size)
-        elif not (self._stopped and self._in_order):  # a nacked message would be requeued out of order
-            self._ack_batcher.requeue(tag)
         if self._buffered_deliveries:
             self._loop.call_soon(self._deliver_buffered)
-        if self._ended:
+        if self._have_deliveries_ended:
             self._close_when_settled()
 
-    def _on_content(self, message: RawDelivery) -> None:
-        if self._stopped and (self._in_order or self._is_stream):
+    def _on_raw_delivery(self, message: RawDelivery) -> None:
+        if self._is_stop_requested and (self._in_order or self._is_stream):
             return  # it is requeued when the channel closes
         delivery = AmqpDelivery(message, self._queue, self)
         if not self._is_stream:
@@ -155,22 +156,22 @@ class ChannelConsumer:
             self._deliver_buffered()
 
     def _deliver_buffered(self) -> None:
-        while self._buffered_deliveries and self._unsettled_count < self._prefetch and not self._stopped:
+        while self._buffered_deliveries and self._unsettled_count < self._prefetch and not self._is_stop_requested:
             self._unsettled_count += 1
             self._on_delivery(self._buffered_deliveries.popleft())
 
     def on_queue_deleted(self) -> None:
         """End the consumer because its queue was deleted. Settling its deliveries has no effect."""
-        resolve_future(self.cancelled, result=None)
-        self._finish_consuming()
+        resolve_future(self.broker_cancel_future, result=None)
+        self._end_deliveries()
 
     def _close_when_settled(self) -> None:
-        if self._unsettled_count > 0 or not self.is_open or self._closing:
+        if self._unsettled_count > 0 or not self.is_open or self._is_closing_channel:
             return
-        self._closing = True
+        self._is_closing_channel = True
         self._ack_batcher.flush()
         # The next consumer of an `in_order` queue waits for this channel, so it closes as early as possible.
-        delay = self._ack_batcher.close_delay if self._in_order else ACK_LINGER_SECONDS
+        delay = self._ack_batcher.seconds_until_safe_close if self._in_order else ACK_LINGER_SECONDS
         if delay:
             self._loop.call_later(delay, self.channel.close)
         else:

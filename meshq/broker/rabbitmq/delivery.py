@@ -19,7 +19,7 @@ class DeliverySettler(Protocol):
     def settle(self, tag: int, requeue: bool) -> None: ...
 
 
-class _NoOpSettler:
+class _AlreadySettled:
     """Replaces the settler of a delivery that has been settled, so that a second `ack` or `requeue` does nothing."""
 
     is_open = False
@@ -28,7 +28,7 @@ class _NoOpSettler:
         pass
 
 
-_NO_OP_SETTLER = _NoOpSettler()
+_ALREADY_SETTLED = _AlreadySettled()
 
 
 class AmqpDelivery:
@@ -41,8 +41,8 @@ class AmqpDelivery:
     """
 
     __slots__ = (
+        "_content_header",
         "_exchange",
-        "_header",
         "_routing_key",
         "_settler",
         "_tag",
@@ -61,7 +61,7 @@ class AmqpDelivery:
     def __init__(self, message: frames.RawDelivery, queue: str, settler: DeliverySettler | None = None) -> None:
         self._settler = settler
         self._tag = message.tag
-        self._header = message.header
+        self._content_header = message.header
         self._exchange = message.exchange
         self._routing_key = message.routing_key
         self.attachment: object = None
@@ -89,7 +89,7 @@ class AmqpDelivery:
     def delivery_count(self) -> int | None:
         """The number of earlier deliveries according to a quorum queue's headers, or None if they are malformed."""
         try:
-            headers = decode_properties(self._header).headers or {}
+            headers = decode_properties(self._content_header).headers or {}
         except DecodeError:
             return None
         # Since RabbitMQ 4.3, only x-acquired-count includes nacks, consumer timeouts and network partitions.
@@ -98,7 +98,7 @@ class AmqpDelivery:
 
     @property
     def encoded_properties(self) -> bytes:
-        return self._header[frames.PROPERTY_FLAGS_OFFSET :]
+        return self._content_header[frames.PROPERTY_FLAGS_OFFSET :]
 
     def properties(self) -> dict[str, Any]:
         properties: dict[str, Any] = {}
@@ -106,7 +106,7 @@ class AmqpDelivery:
             properties["exchange"] = self._exchange
         if self._routing_key:
             properties["routing_key"] = self._routing_key
-        for name, value in vars(decode_properties(self._header)).items():
+        for name, value in vars(decode_properties(self._content_header)).items():
             if value is None:
                 continue
             if name == "timestamp" and value >= 2**63:  # pika reads a time before 1970 as unsigned
@@ -117,13 +117,13 @@ class AmqpDelivery:
     def ack(self) -> None:
         if self._settler is not None:
             settler = self._settler
-            self._settler = _NO_OP_SETTLER
+            self._settler = _ALREADY_SETTLED
             settler.settle(self._tag, requeue=False)
 
     def requeue(self) -> None:
         if self._settler is not None:
             settler = self._settler
-            self._settler = _NO_OP_SETTLER
+            self._settler = _ALREADY_SETTLED
             settler.settle(self._tag, requeue=True)
 
 
@@ -133,7 +133,7 @@ _ENCODED_DEATH_KEY = b"\x07x-death"
 """`x-death` as an AMQP table key. Its length prefix distinguishes it from part of a name, such as `tax-death`."""
 
 
-def is_user_id_trusted(queue: str, exchange: bytes, header: bytes) -> bool:
+def is_user_id_trusted(queue: str, exchange: bytes, content_header: bytes) -> bool:
     """Return whether a message's `user_id` proves that this user may send to the queue.
 
     RabbitMQ verifies that `user_id` is the publisher, but it checks topic permissions only on the exchange to which the
@@ -150,27 +150,31 @@ def is_user_id_trusted(queue: str, exchange: bytes, header: bytes) -> bool:
     Args:
         queue: The queue from which the message was delivered.
         exchange: The exchange named in the delivery.
-        header: The payload of the content header frame.
+        content_header: The payload of the content header frame.
     """
     if exchange not in _TRUSTED_EXCHANGES_ENCODED:
         return False
     # The substring test avoids decoding the headers of the many messages that were never dead-lettered.
-    if _ENCODED_DEATH_KEY in header and frames.has_headers(header):
-        return not _has_foreign_hop(queue, header)
+    if _ENCODED_DEATH_KEY in content_header and frames.has_headers(content_header):
+        return not _has_foreign_hop(queue, content_header)
     return True
 
 
-def _has_foreign_hop(queue: str, header: bytes) -> bool:
+def _has_foreign_hop(queue: str, content_header: bytes) -> bool:
     """Return whether the `x-death` header shows that the message passed through another service's queue or exchange."""
     try:
-        death_records = (decode_properties(header).headers or {}).get("x-death")
+        death_records = (decode_properties(content_header).headers or {}).get("x-death")
     except DecodeError:  # an undecodable header cannot be verified
         return True
-    # The names of a service's queues start with `meshq.<service>.`.
-    service_prefix = ".".join(queue.split(".")[:2]) + "."
+    service_prefix = _get_service_prefix(queue)
     if not isinstance(death_records, list):
         return True
     return not all(isinstance(death, dict) and _is_trusted_hop(death, service_prefix) for death in death_records)
+
+
+def _get_service_prefix(queue: str) -> str:
+    """Return the prefix that all queues of a service share: `meshq.orders.` for `meshq.orders.v1.call`."""
+    return ".".join(queue.split(".")[:2]) + "."
 
 
 def _is_trusted_hop(death: dict[str, object], service_prefix: str) -> bool:
@@ -183,7 +187,7 @@ def _is_trusted_hop(death: dict[str, object], service_prefix: str) -> bool:
     )
 
 
-def decode_properties(header: bytes) -> BasicProperties:
+def decode_properties(content_header: bytes) -> BasicProperties:
     """Decode all properties from the payload of a content header frame.
 
     Raises:
@@ -191,7 +195,7 @@ def decode_properties(header: bytes) -> BasicProperties:
             that is nested more than 32 levels deep.
     """
     try:
-        return BasicProperties().decode(header[frames.PROPERTY_FLAGS_OFFSET :])
+        return BasicProperties().decode(content_header[frames.PROPERTY_FLAGS_OFFSET :])
     except Exception as error:
         raise DecodeError(f"cannot decode the AMQP properties: {type(error).__name__}: {str(error)[:200]}") from error
 

@@ -50,10 +50,10 @@ _PROPERTIES_OFFSET = PROPERTY_FLAGS_OFFSET + _FLAGS_BYTES
 _BASIC_CLASS = 0x003C
 _WEIGHT = 0  # unused in AMQP 0-9-1
 _REQUEUE_BIT = 0b10
-_FRAME_PREFIX_STRUCT = struct.Struct(">BHI")
-_CONTENT_HEADER_STRUCT = struct.Struct(">BHIHHQH")
-_ACK_FRAME_STRUCT = struct.Struct(">BHIIQBB")
-_CONFIRM_STRUCT = struct.Struct(">4xQB")
+_FRAME_PREFIX_STRUCT = struct.Struct(">BHI")  # type, channel, payload size
+_CONTENT_HEADER_STRUCT = struct.Struct(">BHIHHQH")  # frame prefix, class, weight, body size, flags
+_ACK_FRAME_STRUCT = struct.Struct(">BHIIQBB")  # frame prefix, method ID, delivery tag, flags, frame end
+_CONFIRM_STRUCT = struct.Struct(">4xQB")  # method ID (skipped), delivery tag, flags
 _FRAME_PREFIX_BYTES = _FRAME_PREFIX_STRUCT.size
 _ACK_PAYLOAD_BYTES = _ACK_FRAME_STRUCT.size - FRAME_OVERHEAD
 
@@ -170,7 +170,7 @@ def parse_frame(data: bytes, offset: int) -> tuple[int, int, int, int] | None:
 
 
 def peek_frame_size(data: bytes, offset: int) -> int:
-    """Return the declared total size of the frame at `offset`, or 0 if its frame header is incomplete."""
+    """Return the declared total size of the frame at `offset`, or 0 if its prefix is incomplete."""
     if len(data) - offset < _FRAME_PREFIX_BYTES:
         return 0
     _, _, payload_size = _FRAME_PREFIX_STRUCT.unpack_from(data, offset)
@@ -181,18 +181,19 @@ def parse_deliver(payload: bytes, header: bytes, body: bytes) -> RawDelivery:
     """Combine a Basic.Deliver payload with the content that follows it.
 
     The payload has the method ID u32, the consumer tag, the delivery tag u64, the redelivered flag u8, the exchange and
-    the routing key. The consumer tag is skipped, because the channel identifies the consumer.
+    the routing key. The consumer tag is skipped, because the channel identifies the consumer. Each string is a length
+    byte followed by its text.
     """
-    consumer_tag_at = 4
-    tag_at = consumer_tag_at + 1 + payload[consumer_tag_at]
-    redelivered_at = tag_at + 8
-    exchange_at = redelivered_at + 1
-    key_at = exchange_at + 1 + payload[exchange_at]
+    consumer_tag_offset = 4
+    tag_offset = consumer_tag_offset + 1 + payload[consumer_tag_offset]
+    redelivered_offset = tag_offset + 8
+    exchange_offset = redelivered_offset + 1
+    key_offset = exchange_offset + 1 + payload[exchange_offset]
     return RawDelivery(
-        tag=int.from_bytes(payload[tag_at:redelivered_at], "big"),
-        redelivered=bool(payload[redelivered_at] & 1),
-        exchange=payload[exchange_at + 1 : key_at],
-        routing_key=payload[key_at + 1 : key_at + 1 + payload[key_at]],
+        tag=int.from_bytes(payload[tag_offset:redelivered_offset], "big"),
+        redelivered=bool(payload[redelivered_offset] & 1),
+        exchange=payload[exchange_offset + 1 : key_offset],
+        routing_key=payload[key_offset + 1 : key_offset + 1 + payload[key_offset]],
         header=header,
         body=body,
     )
@@ -200,11 +201,11 @@ def parse_deliver(payload: bytes, header: bytes, body: bytes) -> RawDelivery:
 
 def parse_return(payload: bytes) -> tuple[str, str]:
     """Parse a Basic.Return payload into (exchange, routing key)."""
-    reply_text_at = 6  # after the method ID and the reply code
-    exchange_at = reply_text_at + 1 + payload[reply_text_at]
-    key_at = exchange_at + 1 + payload[exchange_at]
-    exchange = payload[exchange_at + 1 : key_at]
-    key = payload[key_at + 1 : key_at + 1 + payload[key_at]]
+    reply_text_offset = 6  # after the method ID and the reply code
+    exchange_offset = reply_text_offset + 1 + payload[reply_text_offset]
+    key_offset = exchange_offset + 1 + payload[exchange_offset]
+    exchange = payload[exchange_offset + 1 : key_offset]
+    key = payload[key_offset + 1 : key_offset + 1 + payload[key_offset]]
     return exchange.decode("utf-8", _DECODE_ERROR_HANDLER), key.decode("utf-8", _DECODE_ERROR_HANDLER)
 
 
@@ -332,14 +333,14 @@ def _build_template(
         flags |= FLAG_CORRELATION_ID
     if reply_to:
         flags |= FLAG_REPLY_TO
-    prefix = _CONTENT_TYPE + (_TRANSIENT if is_reply else _PERSISTENT)
+    leading_properties = _CONTENT_TYPE + (_TRANSIENT if is_reply else _PERSISTENT)
     if priority is not None:
         flags |= FLAG_PRIORITY
-        prefix += bytes((priority,))
+        leading_properties += bytes((priority,))
     return _MessageTemplate(
         method_frame=encode_publish(channel, exchange, key, mandatory),
         flags=flags,
-        leading_properties=prefix,
+        leading_properties=leading_properties,
         reply_to=encode_shortstr(reply_to) if reply_to else b"",
         trailing_properties=encode_shortstr(kind) + encode_shortstr(user) + encode_shortstr(app_id),
     )
@@ -388,7 +389,7 @@ def encode_publication(
     kind = publication.kind
     expiration_ms = publication.expiration_ms
     # Keyword arguments would double the size of the cache key.
-    method_frame, flags, prefix, encoded_reply_to, suffix = _build_template(
+    method_frame, flags, leading_properties, encoded_reply_to, trailing_properties = _build_template(
         channel, exchange, key, kind, publication.reply_to, publication.priority, mandatory, user, app_id
     )
     encoded_id = encode_shortstr(publication.message_id)
@@ -398,12 +399,12 @@ def encode_publication(
         expiration = encode_shortstr(str(min(expiration_ms, MAX_EXPIRATION_MS)))
     encoded_correlation_id = encoded_id if kind == "reply" else b""
     properties = b"%b%b%b%b%b%b%b" % (
-        prefix,
+        leading_properties,
         encoded_correlation_id,
         encoded_reply_to,
         expiration,
         encoded_id,
         timestamp.to_bytes(8, "big"),
-        suffix,
+        trailing_properties,
     )
     return method_frame + encode_content(channel, flags, properties, body, frame_max)

@@ -72,12 +72,12 @@ class BrokerHttpEndpoint:
         if url_parts.scheme not in ("http", "https") or not url_parts.hostname:
             raise ValueError(f"the URL of {description} must begin with http:// or https://")
         try:
-            self._tls = ReloadingTlsContext(tls_files) if url_parts.scheme == "https" else None
+            self._get_tls_context = ReloadingTlsContext(tls_files) if url_parts.scheme == "https" else None
         except OSError as error:
             raise ValueError(f"cannot load MESHQ_TLS_CA, MESHQ_TLS_CERT or MESHQ_TLS_KEY: {error}") from error
         self._host = url_parts.hostname
-        self._port = url_parts.port or (443 if self._tls else 80)
-        self._path = url_parts.path.rstrip("/")
+        self._port = url_parts.port or (443 if self._get_tls_context else 80)
+        self._base_path = url_parts.path.rstrip("/")
         self._headers = {"User-Agent": "meshq", "Connection": "close", **_build_auth_header(url_parts, credentials)}
         self._description = description
         self._setting_name = setting_name
@@ -117,13 +117,13 @@ class BrokerHttpEndpoint:
         headers = self._headers if body is None else {**self._headers, "Content-Type": "application/json"}
         try:
             connection = (
-                http.client.HTTPSConnection(self._host, self._port, timeout=timeout, context=self._tls())
-                if self._tls
+                http.client.HTTPSConnection(self._host, self._port, timeout=timeout, context=self._get_tls_context())
+                if self._get_tls_context
                 else http.client.HTTPConnection(self._host, self._port, timeout=timeout)
             )
             with closing(connection):
                 connection._create_connection = tcp.connect_blocking  # type: ignore[attr-defined]
-                connection.request(method, self._path + target, body, headers)
+                connection.request(method, self._base_path + target, body, headers)
                 with connection.getresponse() as response:
                     if response.status in SUCCESS_STATUSES:
                         return response.status, self._read_body(response, self._clock.monotonic() + timeout)
@@ -134,11 +134,11 @@ class BrokerHttpEndpoint:
                 f"{error.verify_message}; set MESHQ_TLS_CA or {self._setting_name}"
             ) from error
         except http.client.HTTPException as error:
-            raise self.no_response_error("the response is truncated or is not HTTP") from error
+            raise self.invalid_response_error("the response is truncated or is not HTTP") from error
         except OSError as error:
-            raise self.no_response_error(error) from error
+            raise self.invalid_response_error(error) from error
 
-    def no_response_error(self, reason: object) -> OSError:
+    def invalid_response_error(self, reason: object) -> OSError:
         return OSError(
             f"{self._description} at {self._address} returned no valid response ({reason}); set {self._setting_name}"
         )

@@ -79,14 +79,14 @@ class ManagementQueueStats:
         if not isinstance(queues, list) or not all(isinstance(queue, dict) for queue in queues):
             raise self._endpoint.wrong_server_error()
         if not queues or any("message_stats" in queue for queue in queues):
-            has_counters = True
+            has_dequeue_counters = True
         else:
             overview = self._fetch_overview()
             # With management.enable_queue_totals, a broker without statistics still reports depths.
             if overview.get("disable_stats") and not any("messages_ready" in queue for queue in queues):
                 raise OSError(STATISTICS_DISABLED_MESSAGE)
-            has_counters = has_message_stats(overview)
-        return list(_parse_queue_stats(queues, self._clock.mesh_ms() / 1000, has_counters))
+            has_dequeue_counters = has_message_stats(overview)
+        return list(_parse_queue_stats(queues, self._clock.mesh_ms() / 1000, has_dequeue_counters))
 
     def _fetch_overview(self) -> dict[str, Any]:
         try:
@@ -99,13 +99,15 @@ class ManagementQueueStats:
         try:
             return json.loads(body)
         except (ValueError, RecursionError) as error:
-            raise self._endpoint.no_response_error(error) from error
+            raise self._endpoint.invalid_response_error(error) from error
 
 
-def _parse_queue_stats(queues: Iterable[dict[str, Any]], now: float, has_counters: bool) -> Iterable[QueueStats]:
+def _parse_queue_stats(
+    queues: Iterable[dict[str, Any]], now_unix_seconds: float, has_dequeue_counters: bool
+) -> Iterable[QueueStats]:
     """Convert the management API's queue objects to `QueueStats`.
 
-    `has_counters` is False if the broker does not count dequeued messages.
+    `has_dequeue_counters` is False if the broker does not count dequeued messages.
     """
     for queue in queues:
         name = str(queue.get("name", ""))
@@ -117,16 +119,16 @@ def _parse_queue_stats(queues: Iterable[dict[str, Any]], now: float, has_counter
             yield QueueStats(name, single_active_consumer=single_active_consumer)
             continue
         head_timestamp = _to_float(queue.get("head_message_timestamp"))
-        stats = as_object(queue.get("message_stats"))
+        message_stats = as_object(queue.get("message_stats"))
         yield QueueStats(
             name,
             ready=to_count(queue.get("messages_ready")),
             in_flight=to_count(queue.get("messages_unacknowledged")),
             consumers=to_count(queue.get("consumers")),
-            oldest_age_seconds=None if head_timestamp is None else max(0.0, now - head_timestamp),
-            in_rate=_to_float(as_object(stats.get("publish_details")).get("rate")),
-            out_rate=_to_float(as_object(stats.get("deliver_get_details")).get("rate")),
-            dequeued_total=_count_dequeued(queue) if has_counters else None,
+            oldest_age_seconds=None if head_timestamp is None else max(0.0, now_unix_seconds - head_timestamp),
+            in_rate=_to_float(as_object(message_stats.get("publish_details")).get("rate")),
+            out_rate=_to_float(as_object(message_stats.get("deliver_get_details")).get("rate")),
+            dequeued_total=_count_dequeued(queue) if has_dequeue_counters else None,
             single_active_consumer=single_active_consumer,
         )
 
@@ -136,10 +138,10 @@ def _count_dequeued(queue: dict[str, Any]) -> float | None:
     if "message_stats" not in queue:
         is_empty = queue.get("messages_ready") == 0 and queue.get("messages_unacknowledged") == 0
         return 0.0 if is_empty else None
-    stats = as_object(queue.get("message_stats"))
-    if "ack" not in stats:  # the queue never had a consumer, unless its other counters are missing too
-        return 0.0 if _to_float(stats.get("publish")) is not None else None
-    counts = [_to_float(stats.get(item, 0)) for item in DEQUEUE_COUNTERS]
+    message_stats = as_object(queue.get("message_stats"))
+    if "ack" not in message_stats:  # the queue never had a consumer, unless its other counters are missing too
+        return 0.0 if _to_float(message_stats.get("publish")) is not None else None
+    counts = [_to_float(message_stats.get(item, 0)) for item in DEQUEUE_COUNTERS]
     valid_counts = [item for item in counts if item is not None]
     return sum(valid_counts) if len(valid_counts) == len(counts) else None
 

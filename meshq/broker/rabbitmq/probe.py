@@ -12,7 +12,7 @@ import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import pika
 import pika.exceptions
@@ -46,6 +46,12 @@ _QUORUM_HINT = (
     "meshq needs RabbitMQ 3.10 or later with all stable feature flags (rabbitmqctl enable_feature_flag all), "
     "a majority of its nodes, and no policy or limit that restricts the queues meshq.*"
 )
+
+
+class _Resource(NamedTuple):
+    kind: Literal["queue", "exchange"]
+    """Both the prefix of pika's methods and the name of their argument, as in `queue_delete(queue=...)`."""
+    name: str
 
 
 class _CheckStep(NamedTuple):
@@ -101,8 +107,8 @@ async def _connect(url: AmqpUrl, tls: ssl.SSLContext | None) -> FastConnection:
     raise ConnectionError("; ".join(errors))
 
 
-async def _delete_resources(connect: Connect, declared_resources: list[tuple[str, str]]) -> list[str]:
-    """Delete the queues and exchanges, given as (kind, name), in reverse order. Return the names that may remain."""
+async def _delete_resources(connect: Connect, declared_resources: list[_Resource]) -> list[str]:
+    """Delete the queues and exchanges in reverse order. Return the names that may remain."""
     undeleted_names = {name for _, name in declared_resources}
     with suppress(ConnectionError):
         connection = await connect()
@@ -117,13 +123,13 @@ async def _delete_resources(connect: Connect, declared_resources: list[tuple[str
 
 
 class _BrokerChecker:
-    """Runs the tests in order on one connection. A test passes by returning, and fails by raising or timing out."""
+    """Runs the steps in order on one connection. A step passes by returning, and fails by raising or timing out."""
 
     def __init__(self, connection: FastConnection, connect: Connect, user: str) -> None:
         self.connection = connection
         self._connect = connect
-        self.declared_resources: list[tuple[str, str]] = []
-        """The test queues and exchanges that may exist on the broker, as ("queue" or "exchange", name) pairs."""
+        self.declared_resources: list[_Resource] = []
+        """The test queues and exchanges that may exist on the broker."""
         self._user = user
         self._prefix = f"{topology.NAME_PREFIX}check-{secrets.token_hex(4)}"
         self._exchange = f"{self._prefix}.in"
@@ -138,7 +144,7 @@ class _BrokerChecker:
 
     async def run(self, statistics_sources: Mapping[str, ListQueues]) -> list[Finding]:
         required_steps = [
-            _CheckStep("declare quorum queues, exchanges and bindings", self._declare),
+            _CheckStep("declare quorum queues, exchanges and bindings", self._declare_test_topology),
             _CheckStep("publish with confirms and consume", self._check_round_trip),
         ]
         independent_steps = [
@@ -171,8 +177,10 @@ class _BrokerChecker:
         ]
         findings = []
         for step in (*required_steps, *independent_steps):
-            findings.append(await self._run_step(step))
-            if not self.connection.is_open or (step in required_steps and findings[-1].status is not CheckStatus.OK):
+            finding = await self._run_step(step)
+            findings.append(finding)
+            has_required_step_failed = step in required_steps and finding.status is not CheckStatus.OK
+            if has_required_step_failed or not self.connection.is_open:
                 break
         return findings
 
@@ -191,12 +199,13 @@ class _BrokerChecker:
             return Finding(severity, f"cannot {step.name}", f"{reason}. {hint}".strip())
         return ok_finding(f"can {step.name}")
 
-    async def _declare(self) -> None:
+    async def _declare_test_topology(self) -> None:
         """Declare the test topology.
 
         The exchange `in` is bound to the internal exchange `routes`, which routes to the queues `work` and `dead`.
         Unroutable messages reach `dead` through the alternate exchange `lost`.
         """
+        # The test queues copy the arguments of a service's queues, to show that the broker accepts them.
         templates = {queue.name: queue for queue in service_topology(_TOPIC, ordered=True).queues}
         # In RabbitMQ 3.10, a leader on another node can crash a process that all dead-lettering queues depend on.
         common_arguments = {"x-expires": TEST_QUEUE_EXPIRY_MS, "x-queue-leader-locator": "client-local"}
@@ -215,14 +224,22 @@ class _BrokerChecker:
         routes_exchange = f"{self._prefix}.routes"
         alternate_exchange = f"{self._prefix}.lost"
         await self._declare_exchange(alternate_exchange, exchange_type="fanout", internal=True)
-        await self._call("queue_bind", queue=self._dead_letter_queue, exchange=alternate_exchange, routing_key="")
+        await self._call_on_new_channel(
+            "queue_bind", queue=self._dead_letter_queue, exchange=alternate_exchange, routing_key=""
+        )
         await self._declare_exchange(
             routes_exchange, exchange_type="topic", internal=True, arguments={"alternate-exchange": alternate_exchange}
         )
-        await self._call("queue_bind", queue=self._dead_letter_queue, exchange=routes_exchange, routing_key="*.dead")
-        await self._call("queue_bind", queue=self._work_queue, exchange=routes_exchange, routing_key="*.work")
+        await self._call_on_new_channel(
+            "queue_bind", queue=self._dead_letter_queue, exchange=routes_exchange, routing_key="*.dead"
+        )
+        await self._call_on_new_channel(
+            "queue_bind", queue=self._work_queue, exchange=routes_exchange, routing_key="*.work"
+        )
         await self._declare_exchange(self._exchange, exchange_type="topic")
-        await self._call("exchange_bind", destination=routes_exchange, source=self._exchange, routing_key="routed.#")
+        await self._call_on_new_channel(
+            "exchange_bind", destination=routes_exchange, source=self._exchange, routing_key="routed.#"
+        )
 
     async def _check_round_trip(self) -> None:
         await self._publish("routed.work", b"work")
@@ -247,10 +264,14 @@ class _BrokerChecker:
         await self._receive(self._dead_letter_queue, b"poison")
 
     async def _check_reply_queue(self) -> None:
-        await self._check_queue("reply", reply_queue_topology("check", "check", "0").queues[0], exclusive=True)
+        await self._check_round_trip_through_new_queue(
+            "reply", reply_queue_topology("check", "check", "0").queues[0], exclusive=True
+        )
 
     async def _check_stream_replay(self) -> None:
-        await self._check_queue("stream", log_topology(_TOPIC).queues[0], arguments={"x-stream-offset": "first"})
+        await self._check_round_trip_through_new_queue(
+            "stream", log_topology(_TOPIC).queues[0], arguments={"x-stream-offset": "first"}
+        )
 
     async def _check_connection_limits(self) -> None:
         second_connection = await self._connect()
@@ -260,10 +281,10 @@ class _BrokerChecker:
         finally:
             await close_gracefully(second_connection, CLOSE_TIMEOUT_SECONDS)
 
-    async def _check_queue(self, key: str, template: QueueSpec, **consume_options: Any) -> None:
+    async def _check_round_trip_through_new_queue(self, key: str, template: QueueSpec, **consume_options: Any) -> None:
         name = f"{self._prefix}.{key}"
         await self._declare_queue(name, template, overrides={})
-        await self._call("queue_bind", queue=name, exchange=self._exchange, routing_key=key)
+        await self._call_on_new_channel("queue_bind", queue=name, exchange=self._exchange, routing_key=key)
         await self._publish(key, key.encode())
         await self._receive(name, key.encode(), **consume_options)
 
@@ -271,24 +292,24 @@ class _BrokerChecker:
         arguments = {**dict(template.arguments), **overrides}
         options = {"durable": template.durable, "exclusive": template.exclusive, "arguments": arguments}
         if template.exclusive:  # deleted with its connection; no other connection may delete it
-            await self._call("queue_declare", queue=name, **options)
+            await self._call_on_new_channel("queue_declare", queue=name, **options)
         else:
-            await self._create("queue", name, **options)
+            await self._declare_and_record("queue", name, **options)
 
     async def _declare_exchange(self, name: str, **options: Any) -> None:
-        await self._create("exchange", name, durable=True, auto_delete=True, **options)
+        await self._declare_and_record("exchange", name, durable=True, auto_delete=True, **options)
 
-    async def _create(self, kind: str, name: str, **options: Any) -> None:
+    async def _declare_and_record(self, kind: Literal["queue", "exchange"], name: str, **options: Any) -> None:
         # Recorded first, because a declaration that times out may still succeed.
-        self.declared_resources.append((kind, name))
+        self.declared_resources.append(_Resource(kind, name))
         try:
-            await self._call(f"{kind}_declare", **{kind: name}, **options)
+            await self._call_on_new_channel(f"{kind}_declare", **{kind: name}, **options)
         except ChannelClosedError as error:
             if error.code in (ACCESS_REFUSED, PRECONDITION_FAILED):
                 self.declared_resources.pop()
             raise
 
-    async def _call(self, operation: str, **arguments: Any) -> None:
+    async def _call_on_new_channel(self, operation: str, **arguments: Any) -> None:
         channel = await Channel.open(self.connection)
         await channel.call(getattr(channel.pika_channel, operation), **arguments)
         await _close_channel(channel)
@@ -299,15 +320,15 @@ class _BrokerChecker:
         returned_messages: list[object] = []
         channel.pika_channel.add_on_return_callback(lambda *message: returned_messages.append(message))
 
-        # `channel.call` waits for `callback`. The sequence is: enable confirms, `send`, and receive the confirm.
-        def publish(callback: Callable[[Any], None]) -> None:
-            channel.pika_channel.confirm_delivery(ack_nack_callback=callback, callback=send)
+        # `channel.call` waits for `callback`. The sequence is: enable confirms, `publish`, and receive the confirm.
+        def enable_confirms(callback: Callable[[Any], None]) -> None:
+            channel.pika_channel.confirm_delivery(ack_nack_callback=callback, callback=publish)
 
-        def send(_: object) -> None:
+        def publish(_: object) -> None:
             properties = pika.BasicProperties(delivery_mode=2, user_id=self._user, expiration=expiration)
             channel.pika_channel.basic_publish(self._exchange, key, body, properties, mandatory)
 
-        confirm = await channel.call(publish)
+        confirm = await channel.call(enable_confirms)
         await _close_channel(channel)
         if isinstance(confirm.method, pika.spec.Basic.Nack):
             raise OSError("the broker rejected the message")
@@ -337,7 +358,7 @@ class _BrokerChecker:
 async def _close_channel(channel: Channel) -> None:
     """Close the channel and wait until it is closed, so that later steps work under a low channel limit."""
     channel.close()
-    await asyncio.wait([channel.closed], timeout=CLOSE_TIMEOUT_SECONDS)
+    await asyncio.wait([channel.close_future], timeout=CLOSE_TIMEOUT_SECONDS)
 
 
 def _build_statistics_steps(sources: Mapping[str, ListQueues]) -> list[_CheckStep]:

@@ -73,8 +73,7 @@ class NodeMetrics(NamedTuple):
     """Gauge values by queue and then by metric name (see `GAUGE_METRICS`)."""
     dequeue_counts: Mapping[str, Mapping[str, float]]
     """Dequeue counts by queue and then by `<node> <channel>`. The channel is "" if the node counts per queue."""
-    counts_by_channel: bool
-    """Whether the node counts dequeued messages per channel instead of per queue."""
+    has_per_channel_counters: bool
 
 
 class PrometheusQueueStats:
@@ -102,7 +101,7 @@ class PrometheusQueueStats:
             BrokerHttpEndpoint(url, "RabbitMQ's Prometheus endpoint", URLS_SETTING_NAME, clock, tls_files=tls_files)
             for url in node_urls
         ]
-        self._counts_by_channel: dict[BrokerHttpEndpoint, bool] = {}
+        self._needs_channel_metrics: dict[BrokerHttpEndpoint, bool] = {}
         """For each node, whether its latest response counted dequeued messages per channel instead of per queue."""
         self._dequeue_counters: dict[str, _DequeueCounter] = {}
         self._last_complete_scrape_at: float | None = None
@@ -122,7 +121,7 @@ class PrometheusQueueStats:
         now = self._clock.monotonic()
         scrapes: list[NodeMetrics] = []
         errors: list[str] = []
-        requests = (run_in_daemon_thread(partial(self._scrape, node)) for node in self._node_endpoints)
+        requests = (run_in_daemon_thread(partial(self._scrape, endpoint)) for endpoint in self._node_endpoints)
         for result in await asyncio.gather(*requests, return_exceptions=True):
             if isinstance(result, NodeMetrics):
                 scrapes.append(result)
@@ -141,42 +140,40 @@ class PrometheusQueueStats:
                 self.error,
             )
         _check_distinct_nodes([scrape.node for scrape in scrapes])
-        return list(self._build_stats(now, scrapes, complete=not errors))
+        return list(self._build_stats(now, scrapes, have_all_responded=not errors))
 
-    def _scrape(self, node: BrokerHttpEndpoint) -> NodeMetrics:
+    def _scrape(self, endpoint: BrokerHttpEndpoint) -> NodeMetrics:
         """Fetch one node's metrics. This call blocks, and raises `OSError` on failure."""
-        with_channels = self._counts_by_channel.get(node, False)
+        with_channels = self._needs_channel_metrics.get(endpoint, False)
         families = list(METRIC_FAMILIES)
         if with_channels:
             families.append(CHANNEL_METRIC_FAMILY)
         query = "&".join(f"family={family}" for family in families)
-        body = node.request(f"/metrics/detailed?{query}&vhost={quote(self._vhost, safe='')}")
+        body = endpoint.request(f"/metrics/detailed?{query}&vhost={quote(self._vhost, safe='')}")
         scrape = parse_node_metrics(body, self._vhost)
         if scrape is None:
-            raise node.wrong_server_error()
-        self._counts_by_channel[node] = scrape.counts_by_channel
-        if scrape.counts_by_channel and not with_channels:
-            return self._scrape(node)  # this time with the channel metrics
+            raise endpoint.wrong_server_error()
+        self._needs_channel_metrics[endpoint] = scrape.has_per_channel_counters
+        if scrape.has_per_channel_counters and not with_channels:
+            return self._scrape(endpoint)  # this time with the channel metrics
         return scrape
 
-    def _build_stats(self, now: float, scrapes: list[NodeMetrics], *, complete: bool) -> Iterator[QueueStats]:
-        """Record one round of scrapes, and yield each known queue's statistics.
-
-        `complete` means that all nodes responded.
-        """
+    def _build_stats(self, now: float, scrapes: list[NodeMetrics], *, have_all_responded: bool) -> Iterator[QueueStats]:
+        """Record one round of scrapes, and yield each known queue's statistics."""
         gauges_by_queue: dict[str, list[Mapping[str, float]]] = defaultdict(list)
         for scrape in scrapes:
             for queue, gauges in scrape.gauges.items():
                 gauges_by_queue[queue].append(gauges)
         self._last_seen_by_queue.update(dict.fromkeys(gauges_by_queue, now))
-        dequeued_totals = self._count_dequeued(now, scrapes) if complete else {}
+        dequeued_totals = self._update_dequeued_totals(now, scrapes) if have_all_responded else {}
         if not any(scrape.dequeue_counts for scrape in scrapes):
             dequeued_totals = {}  # with `management.rates_mode = none`, the broker has no dequeue counters
-        if complete:
+        if have_all_responded:
             self._forget_deleted_queues(now)
         for queue in sorted(self._last_seen_by_queue):
             leader_gauges = gauges_by_queue.get(queue, [])
-            gauges = leader_gauges[0] if len(leader_gauges) == 1 else {}
+            has_one_leader = len(leader_gauges) == 1
+            gauges = leader_gauges[0] if has_one_leader else {}
             yield QueueStats(
                 queue,
                 ready=to_count(gauges.get(READY_METRIC)),
@@ -185,7 +182,7 @@ class PrometheusQueueStats:
                 dequeued_total=dequeued_totals.get(queue) if gauges else None,
             )
 
-    def _count_dequeued(self, now: float, scrapes: list[NodeMetrics]) -> dict[str, float | None]:
+    def _update_dequeued_totals(self, now: float, scrapes: list[NodeMetrics]) -> dict[str, float | None]:
         """Update and return the dequeue total of each queue.
 
         Queues without a leader are included. Otherwise their existing counts would later be mistaken for new messages.
@@ -254,15 +251,15 @@ def parse_node_metrics(body: bytes, vhost: str) -> NodeMetrics | None:
         return None
     gauges: dict[str, dict[str, float]] = defaultdict(dict)
     dequeue_counts: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
-    counts_by_channel = _PER_QUEUE_COUNTER_MARKER not in text
+    has_per_channel_counters = _PER_QUEUE_COUNTER_MARKER not in text
     for name, channel, labelled_vhost, queue, raw_value in _SAMPLE_PATTERN.findall(text):
         if vhost not in (labelled_vhost, _unescape_label(labelled_vhost)):
             continue
-        if name in (CHANNEL_DEQUEUE_METRICS if counts_by_channel else DEQUEUE_METRICS):
+        if name in (CHANNEL_DEQUEUE_METRICS if has_per_channel_counters else DEQUEUE_METRICS):
             dequeue_counts[_unescape_label(queue)][f"{node_match[1]} {channel}"] += _parse_float(raw_value)
         elif name in GAUGE_METRICS:
             gauges[_unescape_label(queue)][name] = _parse_float(raw_value)
-    return NodeMetrics(node_match[1], gauges, dequeue_counts, counts_by_channel)
+    return NodeMetrics(node_match[1], gauges, dequeue_counts, has_per_channel_counters)
 
 
 def _check_distinct_nodes(nodes: list[str]) -> None:

@@ -56,6 +56,8 @@ INITIAL_REOPEN_BACKOFF_SECONDS = 1.0
 A queue that has reached a limit may nack every message indefinitely.
 """
 MAX_REOPEN_BACKOFF_SECONDS = 8.0
+RECOVERY_SECONDS = 2 * MAX_REOPEN_BACKOFF_SECONDS
+"""A failing destination is forgotten if no channel was opened for it this long after its backoff ended."""
 CHANNEL_OPEN_TIMEOUT_SECONDS = 3.0
 """Timeout for opening a channel. When several hundred messages back up on one channel, for example behind a queue
 without a majority, RabbitMQ stops reading the whole connection. Only reconnecting resolves that.
@@ -88,7 +90,7 @@ class _FailingDestination:
 
     reopen_at: float
     """The earliest monotonic time at which to open another channel for the destination."""
-    failed_channel: ConfirmedChannel | None = None
+    failed_shared_channel: ConfirmedChannel | None = None
     """The shared channel on which publishing to this destination failed."""
     dedicated_channel: ConfirmedChannel | None = None
     """The destination's dedicated channel, until the broker confirms a message on it."""
@@ -136,27 +138,27 @@ class AmqpPublisher:
         self._no_confirm_channel_number = 0
         self._no_confirm_destinations: set[Destination] = set()
         """Destinations whose calls are sent without confirms."""
-        self._confirmed_at: dict[Destination, float] = {}
+        self._last_call_confirmed_at: dict[Destination, float] = {}
         """The time of the latest confirmed call to each destination whose calls still use confirms."""
         self._confirms_required_until = 0.0
         """The time before which no destination is added to `_no_confirm_destinations`."""
         self._shared_channel: ConfirmedChannel | None = None
         """The channel with confirms for all destinations that have no dedicated channel."""
-        self._channels: list[ConfirmedChannel] = []
+        self._confirmed_channels: list[ConfirmedChannel] = []
         """All open channels in confirm mode. A replaced channel stays open while it has unconfirmed messages."""
         self._failing_destinations: dict[Destination, _FailingDestination] = {}
         self._unconfirmed_count = 0
         self._unconfirmed_bytes = 0
-        self._all_confirmed = asyncio.Event()
+        self._all_confirmed_event = asyncio.Event()
         """An event that is set while no published message awaits a confirm."""
-        self._all_confirmed.set()
+        self._all_confirmed_event.set()
 
     async def wait_for_confirms(self, timeout: float) -> None:
         """Wait up to `timeout` seconds for all published messages to be confirmed or nacked.
 
         Closing a channel that still has unconfirmed messages may lose them.
         """
-        await wait_for_event(self._all_confirmed, timeout)
+        await wait_for_event(self._all_confirmed_event, timeout)
 
     async def run_session(self, connection: FastConnection, on_ready: Callable[[], None]) -> None:
         """Publish on `connection` until it or one of the channels closes.
@@ -175,21 +177,24 @@ class AmqpPublisher:
         connection.return_callbacks[no_confirm_channel.number] = self._on_call_returned
         self._no_confirm_channel_number = no_confirm_channel.number
         self._shared_channel = shared_channel
-        self._channels = [shared_channel]
+        self._confirmed_channels = [shared_channel]
         try:
             await self._open_dedicated_channels(connection)
             self._connection = connection
             self._confirms_required_until = self._clock.monotonic() + FORCED_CONFIRM_PERIOD_SECONDS
             on_ready()
             while True:
-                close_futures = [no_confirm_channel.closed, *(channel.closed for channel in self._channels)]
+                close_futures = [
+                    no_confirm_channel.close_future,
+                    *(channel.close_future for channel in self._confirmed_channels),
+                ]
                 await asyncio.wait(
                     close_futures, timeout=CONFIRM_CHECK_INTERVAL_SECONDS, return_when=asyncio.FIRST_COMPLETED
                 )
                 for close_future in close_futures:
                     if close_future.done():
                         raise close_future.result()
-                self._check_confirms()
+                self._run_periodic_checks()
                 if not self._blocked:
                     await self._open_dedicated_channels(connection)
         finally:
@@ -229,7 +234,7 @@ class AmqpPublisher:
             self._write(publication, self._no_confirm_channel_number, mandatory=True)
             assert self._connection is not None
             self._connection.flush()  # the receiver can start while this process reads further calls
-        elif publication.destination in self._no_confirm_destinations or self._try_skip_confirms(
+        elif publication.destination in self._no_confirm_destinations or self._try_switch_to_no_confirms(
             publication.destination
         ):
             self._write(publication, self._no_confirm_channel_number, mandatory=True)
@@ -252,13 +257,13 @@ class AmqpPublisher:
         else:
             self._write_with_confirm(publication, on_done)
 
-    def _try_skip_confirms(self, destination: Destination) -> bool:
+    def _try_switch_to_no_confirms(self, destination: Destination) -> bool:
         """Stop using publisher confirms for calls to this destination if that is safe. Return True if so."""
         now = self._clock.monotonic()
-        seconds_since_confirm = now - self._confirmed_at.get(destination, -math.inf)
+        seconds_since_confirm = now - self._last_call_confirmed_at.get(destination, -math.inf)
         if now < self._confirms_required_until or seconds_since_confirm > RECENT_CONFIRM_SECONDS:
             return False
-        del self._confirmed_at[destination]
+        del self._last_call_confirmed_at[destination]
         if len(self._no_confirm_destinations) >= MAX_TRACKED_DESTINATIONS:
             self._no_confirm_destinations.clear()
         self._no_confirm_destinations.add(destination)
@@ -269,9 +274,9 @@ class AmqpPublisher:
 
     def _on_call_outcome(self, publication: Publication, outcome: PublishOutcome) -> None:
         if outcome is PublishOutcome.CONFIRMED:
-            if len(self._confirmed_at) >= MAX_TRACKED_DESTINATIONS:
-                self._confirmed_at.clear()
-            self._confirmed_at[publication.destination] = self._clock.monotonic()
+            if len(self._last_call_confirmed_at) >= MAX_TRACKED_DESTINATIONS:
+                self._last_call_confirmed_at.clear()
+            self._last_call_confirmed_at[publication.destination] = self._clock.monotonic()
         elif outcome is PublishOutcome.UNROUTABLE:
             self._on_unroutable(publication.message_id)
         else:  # after a nack, another bound queue or a new leader may have the call
@@ -297,7 +302,7 @@ class AmqpPublisher:
         channel.track(UnconfirmedMessage(publication, on_done, self._clock.monotonic()))
         self._unconfirmed_count += 1
         self._unconfirmed_bytes += len(publication.body)
-        self._all_confirmed.clear()
+        self._all_confirmed_event.clear()
 
     def _on_confirm(self, channel: ConfirmedChannel, settled_messages: list[UnconfirmedMessage], is_ack: bool) -> None:
         self._confirm_timeout.record_confirm(
@@ -305,7 +310,7 @@ class AmqpPublisher:
         )
         outcome = PublishOutcome.CONFIRMED if is_ack else PublishOutcome.REJECTED
         for message in settled_messages:
-            self._settle(channel, message, PublishOutcome.UNROUTABLE if message.returned and is_ack else outcome)
+            self._settle(channel, message, PublishOutcome.UNROUTABLE if message.is_unroutable and is_ack else outcome)
 
     def _settle(self, channel: ConfirmedChannel, message: UnconfirmedMessage, outcome: PublishOutcome) -> None:
         """Remove a message from the confirm window, update its destination's state, and report its outcome."""
@@ -313,14 +318,14 @@ class AmqpPublisher:
         self._unconfirmed_count -= 1
         self._unconfirmed_bytes -= len(publication.body)
         if not self._unconfirmed_count:
-            self._all_confirmed.set()
+            self._all_confirmed_event.set()
         if outcome.is_unknown:  # a nack or a timeout
             self._record_destination_failure(publication.destination, channel)
         elif self._failing_destinations:
             self._record_destination_success(publication.destination, channel)
         call_logging_errors(message.on_done, outcome)
 
-    def _check_confirms(self) -> None:
+    def _run_periodic_checks(self) -> None:
         self._time_out_overdue_confirms()
         self._forget_recovered_destinations()
         self._close_unused_channels()
@@ -330,7 +335,7 @@ class AmqpPublisher:
         cutoff = self._clock.monotonic() - self._confirm_timeout.seconds
         if not self._blocked and self._unblocked_at < cutoff:
             overdue_messages = [
-                (channel, message) for channel in self._channels for message in channel.pop_overdue(cutoff)
+                (channel, message) for channel in self._confirmed_channels for message in channel.pop_overdue(cutoff)
             ]
             if overdue_messages:
                 self._confirm_timeout.record_timeout()
@@ -342,15 +347,15 @@ class AmqpPublisher:
         for destination, failure_state in list(self._failing_destinations.items()):
             channel = failure_state.dedicated_channel
             is_idle = channel is None or not channel.unconfirmed_messages
-            if is_idle and now > failure_state.reopen_at + 2 * MAX_REOPEN_BACKOFF_SECONDS:
+            if is_idle and now > failure_state.reopen_at + RECOVERY_SECONDS:
                 del self._failing_destinations[destination]
 
     def _close_unused_channels(self) -> None:
         channels_in_use = {failure_state.dedicated_channel for failure_state in self._failing_destinations.values()}
         channels_in_use.add(self._shared_channel)
-        for channel in list(self._channels):
+        for channel in list(self._confirmed_channels):
             if channel not in channels_in_use and not channel.expects_confirms:
-                self._channels.remove(channel)
+                self._confirmed_channels.remove(channel)
                 channel.close()
 
     def _record_destination_failure(self, destination: Destination, channel: ConfirmedChannel) -> None:
@@ -362,7 +367,7 @@ class AmqpPublisher:
             if len(self._failing_destinations) >= MAX_FAILING_DESTINATIONS:
                 return
             now = self._clock.monotonic()
-            failure_state = _FailingDestination(now)
+            failure_state = _FailingDestination(reopen_at=now)
             self._failing_destinations[destination] = failure_state
             self._confirms_required_until = now + FORCED_CONFIRM_PERIOD_SECONDS
             _, routing_key = destination
@@ -373,7 +378,7 @@ class AmqpPublisher:
             )
         failure_state.needs_channel = True
         if channel is self._shared_channel:
-            failure_state.failed_channel = channel
+            failure_state.failed_shared_channel = channel
 
     def _record_destination_success(self, destination: Destination, channel: ConfirmedChannel) -> None:
         """Return a failing destination to the shared channel, if this confirm arrived on its dedicated channel.
@@ -383,7 +388,7 @@ class AmqpPublisher:
         """
         failure_state = self._failing_destinations.get(destination)
         if failure_state is not None and failure_state.dedicated_channel is channel:
-            if failure_state.failed_channel is self._shared_channel:
+            if failure_state.failed_shared_channel is self._shared_channel:
                 self._shared_channel = channel
             failure_state.dedicated_channel = None
             failure_state.needs_channel = False
@@ -399,7 +404,7 @@ class AmqpPublisher:
                 )
                 async with asyncio.timeout(CHANNEL_OPEN_TIMEOUT_SECONDS):
                     failure_state.dedicated_channel = await self._open_confirmed_channel(connection)
-                self._channels.append(failure_state.dedicated_channel)
+                self._confirmed_channels.append(failure_state.dedicated_channel)
 
     async def _open_confirmed_channel(self, connection: FastConnection) -> ConfirmedChannel:
         return await ConfirmedChannel.open(connection, self._on_confirm, self._stop_writing)
@@ -428,21 +433,21 @@ class AmqpPublisher:
     def _end_session(self) -> None:
         self._connection = None
         self._shared_channel = None
-        channels = self._channels
-        self._channels = []
+        channels = self._confirmed_channels
+        self._confirmed_channels = []
         # No confirm will arrive any more, so every unconfirmed message is overdue.
         messages = [message for channel in channels for message in channel.pop_overdue(math.inf)]
         self._unconfirmed_count = 0
         self._unconfirmed_bytes = 0
-        self._all_confirmed.set()
+        self._all_confirmed_event.set()
         # Keep the failing destinations off the next connection's shared channel too.
         for failure_state in self._failing_destinations.values():
-            failure_state.failed_channel = None
+            failure_state.failed_shared_channel = None
             failure_state.dedicated_channel = None
             failure_state.needs_channel = True
             failure_state.reopen_at = 0.0
         self._no_confirm_destinations.clear()
-        self._confirmed_at.clear()
+        self._last_call_confirmed_at.clear()
         for message in messages:
             call_logging_errors(message.on_done, PublishOutcome.UNKNOWN)
         for channel in channels:
@@ -461,18 +466,18 @@ class ExternalPublisher:
 
     def __init__(self, publisher: AmqpPublisher) -> None:
         self.publisher = publisher
-        self._channels_needed = asyncio.Event()
+        self._first_use_event = asyncio.Event()
         self._pending_messages: list[tuple[Publication, Callable[[PublishOutcome], None]]] = []
         """Messages that wait for the channels to open. The list is unbounded, because the senders limit their own
         pending messages.
         """
 
     def send(self, publication: Publication) -> bool:
-        self._channels_needed.set()
+        self._first_use_event.set()
         return self.publisher.send(publication)
 
     def publish(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
-        self._channels_needed.set()
+        self._first_use_event.set()
         if self.publisher.can_publish:
             self.publisher.publish(publication, on_done)
         else:
@@ -495,7 +500,7 @@ class ExternalPublisher:
             TimeoutError: The broker has stopped reading from the connection.
         """
         try:
-            await self._channels_needed.wait()
+            await self._first_use_event.wait()
             while True:
                 try:
                     await self.publisher.run_session(connection, partial(self._flush_pending, on_ready))

@@ -69,8 +69,8 @@ class ReconnectingConnection:
         self.connection: FastConnection | None = None
         """The open connection, or None while disconnected."""
         self._next_host_index = random.randrange(len(self.url.hosts))
-        self.first_attempt_done = asyncio.Event()
-        """Set after the first successful connection, or after every host has failed once."""
+        self.first_outcome_event = asyncio.Event()
+        """Set once a session is ready or was rejected, or every host has failed once."""
         self._stop_event = asyncio.Event()
 
     async def run(self) -> None:
@@ -82,14 +82,15 @@ class ReconnectingConnection:
             error = await self._connect_and_run(host, port)
             if self._stop_event.is_set():
                 return
-            # `mark_ready` clears the error, so an empty error means that this is the first consecutive failure.
-            failure_count = failure_count + 1 if self.error else 1
+            was_ready = not self.error
+            failure_count = 1 if was_ready else failure_count + 1
             self.is_rejected = isinstance(error, _REJECTION_ERRORS)
             self._set_error(describe_connection_error(error, self.url, host, port))
-            # The next host may be up, so it is tried quickly. The backoff grows after each pass over all hosts.
+            # The next host may be up, so it is tried quickly. The backoff grows after each pass over all hosts:
+            # with three hosts, the steps are 0, 0, 1, 0, 0, 2 and so on.
             failed_passes, failures_in_pass = divmod(failure_count, len(self.url.hosts))
             if failed_passes:
-                self.first_attempt_done.set()
+                self.first_outcome_event.set()
             backoff_step = 0 if failures_in_pass else failed_passes
             backoff = backoff_seconds(backoff_step, INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
             await wait_for_event(self._stop_event, backoff * random.uniform(0.5, 1.5))
@@ -128,12 +129,12 @@ class ReconnectingConnection:
         """Run the session until it or the connection ends, and return the reason."""
         if self._stop_event.is_set():
             return ConnectionError("closed")
-        closed_future = connection.closed
+        close_future = connection.close_future
         session_task = asyncio.ensure_future(self.session(connection))
         try:
-            await asyncio.wait((session_task, closed_future), return_when=asyncio.FIRST_COMPLETED)
-            if closed_future.done():
-                return closed_future.result()
+            await asyncio.wait((session_task, close_future), return_when=asyncio.FIRST_COMPLETED)
+            if close_future.done():
+                return close_future.result()
             error = session_task.exception()
             if error is None:
                 return ConnectionError("the task that uses the connection ended unexpectedly")
@@ -146,7 +147,7 @@ class ReconnectingConnection:
 
     def mark_ready(self) -> None:
         """Report that the connection's channels and topology are set up, and clear `error`."""
-        self.first_attempt_done.set()
+        self.first_outcome_event.set()
         if self._stop_event.is_set():
             return
         if self.error:
@@ -159,7 +160,7 @@ class ReconnectingConnection:
         """Report that the broker is reachable but rejects an operation that is needed to set up the connection."""
         self.is_rejected = True
         self._set_error(error)
-        self.first_attempt_done.set()
+        self.first_outcome_event.set()
 
     def _set_error(self, error: str) -> None:
         if error != self.error:
@@ -193,5 +194,5 @@ async def close_gracefully(connection: FastConnection, timeout: float) -> bool:
     """Close the connection. Return whether the broker confirmed the close within `timeout` seconds."""
     if connection.is_open:
         connection.close()
-    await asyncio.wait((connection.closed,), timeout=timeout)
-    return connection.closed.done()
+    await asyncio.wait((connection.close_future,), timeout=timeout)
+    return connection.close_future.done()

@@ -1,8 +1,8 @@
 """Tracks the queues to consume, and restarts their consumers after a reconnect or a cancellation by the broker.
 
 A subscription is the lasting intent to consume a queue, and a consumer fulfils it on one channel. Adding a
-subscription, or losing its consumer, only sets `changed_event`. That wakes the reconcile loop in broker.py, which
-declares any missing queues and then calls `consume_all`.
+subscription, or losing its consumer, only sets `reconcile_event`. That wakes the reconcile loop in broker.py, which
+declares any missing queues and then calls `start_missing_consumers`.
 """
 
 import asyncio
@@ -32,31 +32,30 @@ class QueueSubscription:
     """The start position in a stream; None for a queue."""
     in_order: bool
     """Whether stopping the consumer must preserve the order of the remaining messages (see `ChannelConsumer`)."""
-    changed_event: asyncio.Event
+    reconcile_event: asyncio.Event
     consumer: ChannelConsumer | None = None
-    cancelled: bool = False
-    """Whether the subscriber has called `cancel`. In contrast, `consumer.cancelled` is a cancellation by the broker."""
+    is_unsubscribed: bool = False
 
     @property
     def is_running(self) -> bool:
         consumer = self.consumer
-        return consumer is not None and consumer.is_open and not consumer.cancelled.done()
+        return consumer is not None and consumer.is_open and not consumer.broker_cancel_future.done()
 
     @property
     def is_cancelled_by_broker(self) -> bool:
         """Whether the broker has cancelled the consumer, as it does when the queue is deleted."""
-        return self.consumer is not None and self.consumer.cancelled.done() and not self.cancelled
+        return self.consumer is not None and self.consumer.broker_cancel_future.done() and not self.is_unsubscribed
 
     @property
     def is_finished(self) -> bool:
         """Whether the subscription is cancelled and its channel is closed."""
-        return self.cancelled and (self.consumer is None or not self.consumer.is_open)
+        return self.is_unsubscribed and (self.consumer is None or not self.consumer.is_open)
 
     def cancel(self) -> None:
-        self.cancelled = True
+        self.is_unsubscribed = True
         if self.consumer is not None:
             self.consumer.stop()
-        self.changed_event.set()
+        self.reconcile_event.set()
 
 
 class ConsumerManager:
@@ -66,40 +65,41 @@ class ConsumerManager:
         name: The client name, for log messages.
         user: The broker user, for error messages.
         desired_topology: The desired topology, which shows whether a queue has a single active consumer.
-        changed_event: An event that this class sets when `consume_all` needs to run.
+        reconcile_event: An event that this class sets when `start_missing_consumers` needs to run.
     """
 
-    def __init__(self, name: str, user: str, desired_topology: DesiredTopology, changed_event: asyncio.Event) -> None:
+    def __init__(self, name: str, user: str, desired_topology: DesiredTopology, reconcile_event: asyncio.Event) -> None:
         self._name = name
         self._user = user
         self._desired_topology = desired_topology
-        self._changed_event = changed_event
+        self._reconcile_event = reconcile_event
         self._subscriptions: list[QueueSubscription] = []
 
     def add(self, subscription: QueueSubscription) -> None:
         self._subscriptions.append(subscription)
-        self._changed_event.set()
+        self._reconcile_event.set()
 
     @property
     def has_broker_cancellations(self) -> bool:
         return any(subscription.is_cancelled_by_broker for subscription in self._subscriptions)
 
-    async def consume_all(self, connection: FastConnection) -> list[str]:
+    async def start_missing_consumers(self, connection: FastConnection) -> list[str]:
         """Start every missing consumer. Return an error message for each one that the broker rejected."""
         self._subscriptions = [s for s in self._subscriptions if not s.is_finished]
         errors = []
         for subscription in self._subscriptions:
-            if not (subscription.is_running or subscription.cancelled):
-                errors += await self._consume(connection, subscription)
+            if not (subscription.is_running or subscription.is_unsubscribed):
+                errors += await self._start_consumer(connection, subscription)
         return errors
 
-    async def check_queues_exist(self, declarer: TopologyDeclarer) -> None:
+    async def end_consumers_of_deleted_queues(self, declarer: TopologyDeclarer) -> None:
         """End each consumer whose queue was deleted without a cancellation from the broker."""
         for subscription in self._subscriptions:
             consumer = subscription.consumer
             if consumer is None or not subscription.is_running:
                 continue
-            if await declarer.stats(subscription.queue) is None:
+            queue_exists = await declarer.stats(subscription.queue) is not None
+            if not queue_exists:
                 logger.error(
                     "%s: queue %s was deleted, but the broker did not cancel its consumer",
                     self._name,
@@ -109,20 +109,22 @@ class ConsumerManager:
 
     async def wait_stopped(self) -> None:
         """Wait until the broker has processed all cancellations, after which the connection may close."""
-        stop_waiters = (
-            s.consumer.wait_stopped() for s in self._subscriptions if s.cancelled and s.consumer is not None
-        )
-        await asyncio.gather(*stop_waiters)
+        stopping_consumers = [
+            subscription.consumer
+            for subscription in self._subscriptions
+            if subscription.is_unsubscribed and subscription.consumer is not None
+        ]
+        await asyncio.gather(*(consumer.wait_stopped() for consumer in stopping_consumers))
 
     def on_connection_lost(self) -> None:
         """Discard the consumers of the lost connection."""
         for subscription in self._subscriptions:
             subscription.consumer = None
 
-    async def _consume(self, connection: FastConnection, subscription: QueueSubscription) -> list[str]:
+    async def _start_consumer(self, connection: FastConnection, subscription: QueueSubscription) -> list[str]:
         """Start the subscription's consumer. Return a list with one error message if the broker rejected it."""
         channel = await Channel.open(connection)
-        if subscription.cancelled:
+        if subscription.is_unsubscribed:
             channel.close()
             return []
         queue = subscription.queue
@@ -136,11 +138,11 @@ class ConsumerManager:
         try:
             await consumer.start(subscription.prefetch, subscription.offset)
         except ChannelClosedError as error:
-            if subscription.cancelled and connection.is_open:
+            if subscription.is_unsubscribed and connection.is_open:
                 return []
             if error.is_connection_lost:
                 raise
             return [describe_channel_error(f"queue {queue}", error, self._user, {queue: "read"})]
-        for future in (channel.closed, consumer.cancelled):
-            future.add_done_callback(lambda _: self._changed_event.set())
+        for future in (channel.close_future, consumer.broker_cancel_future):
+            future.add_done_callback(lambda _: self._reconcile_event.set())
         return []

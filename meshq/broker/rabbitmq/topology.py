@@ -25,7 +25,7 @@ the queue: the broker must then report one consumer, and none afterwards.
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from meshq.broker.rabbitmq.channel import Channel, ChannelClosedError
 from meshq.broker.rabbitmq.connection import FastConnection
@@ -59,7 +59,7 @@ _INEQUIVALENT_ARG_PATTERN = re.compile(r"inequivalent arg '([^']+)' for \w+ '([^
 class TopologyDeclarer:
     """Declares topology on a dedicated channel, which it reopens after each rejection.
 
-    Methods raise `ChannelClosedError` with code 0 if the connection closes, and `TimeoutError` if the broker does not
+    Methods raise `ChannelClosedError` if the connection closes, and `TimeoutError` if the broker does not
     respond.
     """
 
@@ -67,7 +67,7 @@ class TopologyDeclarer:
         self._connection = connection
         self.user = user
         self._channel: Channel | None = None
-        self.is_restricted = False
+        self.was_denied_access = False
         """Whether the broker has denied a passive declaration."""
 
     async def declare_all(self, desired_topology: Topology) -> list[str]:
@@ -83,26 +83,26 @@ class TopologyDeclarer:
 
         The events exchange is declared last, so that its absence reveals an interrupted declaration.
         """
-        marker_exchanges = tuple(exchange for exchange in shared_part.exchanges if exchange.name == EVENTS_EXCHANGE)
-        is_complete = not await self.find_missing_exchange(marker_exchanges)
+        events_exchanges = tuple(exchange for exchange in shared_part.exchanges if exchange.name == EVENTS_EXCHANGE)
+        is_complete = not await self.find_missing_exchange(events_exchanges)
         errors = []
         for exchange in shared_part.exchanges:
-            if self.is_restricted:  # this user could not declare the rest either, and the broker logs each denial
+            if self.was_denied_access:  # this user could not declare the rest either, and the broker logs each denial
                 break
-            if exchange not in marker_exchanges and await self.find_missing_exchange((exchange,)):
+            if exchange not in events_exchanges and await self.find_missing_exchange((exchange,)):
                 is_complete = False
                 errors += await self._declare_exchange(exchange)
         for queue in shared_part.queues:
-            if not self.is_restricted and await self.stats(queue.name) is None:
+            if not self.was_denied_access and await self.stats(queue.name) is None:
                 is_complete = False
                 errors += await self._declare_queue(queue)
         if is_complete or errors:
             return errors
         for binding in shared_part.bindings:
-            errors += await self._bind(binding)
+            errors += await self._change_binding(binding, "bind")
         if errors:
             return errors
-        for exchange in marker_exchanges:
+        for exchange in events_exchanges:
             errors += await self._declare_exchange(exchange)
         return errors
 
@@ -114,28 +114,32 @@ class TopologyDeclarer:
         for queue in service_part.queues:
             errors += await self._declare_queue(queue)
         for binding in service_part.bindings:
-            errors += await self._bind(binding)
+            errors += await self._change_binding(binding, "bind")
         return errors
 
-    async def find_missing_exchange(self, exchanges: Sequence[ExchangeSpec]) -> str:
-        """Return the name of the first of these exchanges that does not exist, or "" if all exist."""
+    async def find_missing_exchange(self, exchanges: Sequence[ExchangeSpec]) -> str | None:
+        """Return the name of the first of these exchanges that does not exist, or None if all exist."""
         for exchange in exchanges:
-            if await self._query(_declare_exchange_passively, exchange.name, if_denied=True) is None:
+            exists = await self._declare_passively(_declare_exchange_passively, exchange.name, if_denied=True)
+            if not exists:
                 return exchange.name
-        return ""
+        return None
 
     async def unbind_all(self, obsolete_topology: Topology) -> list[str]:
         """Remove the bindings, and return an error message for each failure. A missing binding is not an error."""
         errors = []
         for binding in obsolete_topology.bindings:
-            errors += await self._bind(binding, "unbind")
+            errors += await self._change_binding(binding, "unbind")
         return errors
 
     async def stats(self, queue: str) -> QueueStats | None:
         """Return the queue's ready message and consumer counts (unknown if denied), or None if it does not exist."""
         counts: tuple[int | None, int | None] | None
-        counts = await self._query(Channel.get_queue_counts, queue, if_denied=(None, None))
-        return None if counts is None else QueueStats(queue, ready=counts[0], consumers=counts[1])
+        counts = await self._declare_passively(Channel.get_queue_counts, queue, if_denied=(None, None))
+        if counts is None:
+            return None
+        ready_count, consumer_count = counts
+        return QueueStats(queue, ready=ready_count, consumers=consumer_count)
 
     def close(self) -> None:
         if self._channel is not None:
@@ -168,8 +172,7 @@ class TopologyDeclarer:
             arguments=arguments,
         )
 
-    async def _bind(self, binding: Binding, verb: str = "bind") -> list[str]:
-        """Create the binding, or remove it if `verb` is "unbind"."""
+    async def _change_binding(self, binding: Binding, verb: Literal["bind", "unbind"]) -> list[str]:
         source = binding.source
         destination = binding.destination
         subject = f"binding of {destination} to {source}"
@@ -182,12 +185,14 @@ class TopologyDeclarer:
             endpoints = {"exchange": source, "queue": destination}
         return await self._try_operation(subject, permissions, operation, routing_key=binding.key, **endpoints)
 
-    async def _query(self, operation: Callable[[Channel, str], Awaitable[T]], name: str, if_denied: T) -> T | None:
+    async def _declare_passively(
+        self, operation: Callable[[Channel, str], Awaitable[T]], name: str, if_denied: T
+    ) -> T | None:
         """Run a passive declaration of the named queue or exchange.
 
         Returns:
             The operation's result, None if the resource does not exist, or `if_denied` if the user lacks the
-            permission. A denial also sets `is_restricted`.
+            permission. A denial also sets `was_denied_access`.
         """
         try:
             return await operation(await self._get_channel(), name)
@@ -196,7 +201,7 @@ class TopologyDeclarer:
                 raise
             if error.code != ACCESS_REFUSED:
                 return None
-            self.is_restricted = True
+            self.was_denied_access = True
             return if_denied
         except TimeoutError:
             self.close()  # the channel is unusable until the overdue response arrives
@@ -204,7 +209,7 @@ class TopologyDeclarer:
             raise
 
     async def _get_channel(self) -> Channel:
-        if self._channel is None or self._channel.closed.done():
+        if self._channel is None or self._channel.close_future.done():
             self._channel = await Channel.open(self._connection)
         return self._channel
 
@@ -329,22 +334,22 @@ async def find_idle_queues(declarer: TopologyDeclarer, queues: Sequence[str]) ->
     """Poll the queues for up to a few seconds, and return the ones that stay empty and unused for 0.5 s.
 
     Raises:
-        ChannelClosedError: The connection closed (code 0).
+        ChannelClosedError: The connection closed.
         TimeoutError: The broker did not respond.
     """
-    idle_polls = dict.fromkeys(queues, 0)
+    idle_poll_counts = dict.fromkeys(queues, 0)
     idle_queues = []
     for _ in range(MAX_IDLE_POLLS):
-        for queue in list(idle_polls):
+        for queue in list(idle_poll_counts):
             stats = await declarer.stats(queue)
             if stats is None or stats.ready != 0:
-                del idle_polls[queue]
+                del idle_poll_counts[queue]
                 continue
-            idle_polls[queue] = 0 if stats.consumers else idle_polls[queue] + 1
-            if idle_polls[queue] >= MIN_IDLE_POLLS:
-                del idle_polls[queue]
+            idle_poll_counts[queue] = 0 if stats.consumers else idle_poll_counts[queue] + 1
+            if idle_poll_counts[queue] >= MIN_IDLE_POLLS:
+                del idle_poll_counts[queue]
                 idle_queues.append(queue)
-        if not idle_polls:
+        if not idle_poll_counts:
             break
         await asyncio.sleep(IDLE_POLL_INTERVAL_SECONDS)
     return idle_queues
@@ -357,7 +362,7 @@ async def delete_queue_if_empty(connection: FastConnection, queue: str, user: st
         A list with one error message if the broker rejected the deletion; otherwise an empty list.
 
     Raises:
-        ChannelClosedError: The connection closed (code 0).
+        ChannelClosedError: The connection closed.
         TimeoutError: The broker did not respond.
     """
     channel = await Channel.open(connection)

@@ -46,7 +46,7 @@ MAX_UNSYNCED_BYTES = 64 * 2**20
 REMOVAL_FLUSH_DELAY_SECONDS = 0.1
 POSITIONS_PER_ROW = 2**20
 """A message's sequence number is its row number times this constant, plus its position in the row."""
-_RECORD_HEADER = struct.Struct(">II")
+_MESSAGE_PREFIX = struct.Struct(">II")
 """The prefix of each message: its length and its CRC-32 checksum."""
 _EMPTY_POSITION_SET = set[int]()
 """An empty set of positions, shared by all rows whose messages have all been removed.
@@ -56,7 +56,7 @@ Sharing it saves memory, because such rows accumulate while the disk is full.
 
 
 @dataclass(slots=True)
-class _CommitGroup:
+class _PendingRow:
     """Messages that are committed together."""
 
     chunks: list[bytes] = field(default_factory=list)
@@ -80,7 +80,7 @@ class DiskSpool:
         self._directory = directory
         self._file = SpoolFile(directory / "spool.db", max_bytes)
         try:
-            self.message_count, self._last_written_row = self._file.scan()
+            self.message_count, self._last_written_row_number = self._file.scan()
         except BaseException:
             os.close(self._lock_fd)
             raise
@@ -93,24 +93,22 @@ class DiskSpool:
         """
         self._closed = False
         # For writing:
-        self._pending_groups = deque[_CommitGroup]()
+        self._pending_rows = deque[_PendingRow]()
         self._unsynced_bytes = 0
         """The total size of the appended messages that are not on disk yet."""
-        self._writing = False
-        """Whether a group is being written. Meanwhile, new messages accumulate in `_pending_groups`."""
-        self._last_submitted_row = self._last_written_row
-        """The row number of the last row that was submitted to the writer thread."""
-        # For reading. `_last_written_row` is the number of the last row on the disk.
+        self._is_writing = False
+        """Whether a row is being written. Meanwhile, new messages accumulate in `_pending_rows`."""
+        self._last_submitted_row_number = self._last_written_row_number
+        # For reading:
         self._read_db: sqlite3.Connection | None = None
-        self._last_read_row = 0
-        """The row number of the last row that was read."""
+        self._last_read_row_number = 0
         self._unread_count = self.message_count
-        """The number of messages in the rows after `_last_read_row`."""
+        """The number of messages in the rows after `_last_read_row_number`."""
         self._row_records: Iterator[SpoolRecord] = iter(())
         """The unread messages of the most recently loaded row."""
         self._remaining_positions: dict[int, set[int]] = {}
         """For each row that has been read, the positions of the messages that have not been removed yet."""
-        self._dirty_rows = set[int]()
+        self._dirty_row_numbers = set[int]()
         """The rows from which messages were removed in memory, but not yet on disk."""
 
     def append(self, publication: Publication, on_done: Callable[[SpoolOutcome], None]) -> None:
@@ -122,120 +120,127 @@ class DiskSpool:
         except UnicodeEncodeError:  # a lone surrogate, which could not be sent to the broker either
             on_done(SpoolOutcome.FAILED)
             return
-        size = _RECORD_HEADER.size + len(content)
+        size = _MESSAGE_PREFIX.size + len(content)
         if self._unsynced_bytes + size > MAX_UNSYNCED_BYTES or not self._file.has_capacity(self._unsynced_bytes + size):
             on_done(SpoolOutcome.FULL)
             return
-        if not self._pending_groups or self._pending_groups[-1].size >= MAX_ROW_BYTES:
-            self._pending_groups.append(_CommitGroup())
-            if not self._writing:
-                asyncio.get_running_loop().call_soon(self._submit_next_group)
-        group = self._pending_groups[-1]
-        group.chunks += (_RECORD_HEADER.pack(len(content), crc32(content)), content)
-        group.callbacks.append(on_done)
-        group.size += size
+        if not self._pending_rows or self._pending_rows[-1].size >= MAX_ROW_BYTES:
+            self._pending_rows.append(_PendingRow())
+            if not self._is_writing:
+                asyncio.get_running_loop().call_soon(self._submit_next_row)
+        pending_row = self._pending_rows[-1]
+        pending_row.chunks += (_MESSAGE_PREFIX.pack(len(content), crc32(content)), content)
+        pending_row.callbacks.append(on_done)
+        pending_row.size += size
         self._unsynced_bytes += size
 
-    def _submit_next_group(self) -> None:
-        """Submit the next group of appended messages to the writer thread, unless a write is in progress.
+    def _submit_next_row(self) -> None:
+        """Submit the next row of appended messages to the writer thread, unless a write is in progress.
 
         `_on_written` calls this method again when that write finishes.
         """
-        if self._pending_groups and not self._writing:
-            self._writing = True
-            group = self._pending_groups.popleft()
-            self._last_submitted_row += 1
+        if self._pending_rows and not self._is_writing:
+            self._is_writing = True
+            pending_row = self._pending_rows.popleft()
+            self._last_submitted_row_number += 1
             with self._committer.start() as changes:
-                row = SpoolRow(self._last_submitted_row, len(group.callbacks), b"".join(group.chunks))
+                row = SpoolRow(
+                    self._last_submitted_row_number, len(pending_row.callbacks), b"".join(pending_row.chunks)
+                )
                 changes.added_rows.append(row)
-                changes.callbacks.append(CommitCallback(partial(self._on_written, row.number, group), retry=False))
+                changes.callbacks.append(
+                    CommitCallback(partial(self._on_written, row.number, pending_row), retry=False)
+                )
 
-    def _on_written(self, row_number: int, group: _CommitGroup, written: bool) -> None:
-        self._unsynced_bytes -= group.size
+    def _on_written(self, row_number: int, pending_row: _PendingRow, written: bool) -> None:
+        self._unsynced_bytes -= pending_row.size
         if written:
-            self._last_written_row = row_number
-            self.message_count += len(group.callbacks)
-            self._unread_count += len(group.callbacks)
+            self._last_written_row_number = row_number
+            self.message_count += len(pending_row.callbacks)
+            self._unread_count += len(pending_row.callbacks)
         outcome = SpoolOutcome.WRITTEN if written else SpoolOutcome.FAILED
-        for on_done in group.callbacks:
+        for on_done in pending_row.callbacks:
             call_logging_errors(on_done, outcome)
-        self._writing = False
-        self._submit_next_group()
+        self._is_writing = False
+        self._submit_next_row()
 
     def read_next(self) -> SpoolRecord | None:
         """Return the oldest unread message, loading one row at a time from disk."""
         while True:
             record = next(self._row_records, None)
-            if record is not None or not self._read_row():
+            if record is not None or not self._load_next_row():
                 return record
 
     def remove(self, record: SpoolRecord) -> None:
-        row, position = divmod(record.sequence, POSITIONS_PER_ROW)
-        if position in self._remaining_positions.get(row, ()):
-            self._remove(row, {position})
+        row_number, position = divmod(record.sequence, POSITIONS_PER_ROW)
+        if position in self._remaining_positions.get(row_number, ()):
+            self._remove(row_number, {position})
 
     def rewind(self) -> None:
         self._row_records = iter(())
-        self._last_read_row = 0
+        self._last_read_row_number = 0
         self._unread_count = self.message_count
 
-    def _remove(self, row: int, positions: set[int]) -> None:
-        remaining_positions = self._remaining_positions[row]
+    def _remove(self, row_number: int, positions: set[int]) -> None:
+        remaining_positions = self._remaining_positions[row_number]
         remaining_positions -= positions
         if not remaining_positions:
-            self._remaining_positions[row] = _EMPTY_POSITION_SET
+            self._remaining_positions[row_number] = _EMPTY_POSITION_SET
         self.message_count -= len(positions)
-        if row > self._last_read_row:  # the message was read before a `rewind`
+        if row_number > self._last_read_row_number:  # the message was read before a `rewind`
             self._unread_count -= len(positions)
-        if not self._dirty_rows and not self._closed:
+        if not self._dirty_row_numbers and not self._closed:
             asyncio.get_running_loop().call_later(REMOVAL_FLUSH_DELAY_SECONDS, self._flush_removals)
-        self._dirty_rows.add(row)
+        self._dirty_row_numbers.add(row_number)
 
     def _flush_removals(self) -> None:
         if not self.message_count:
             self._close_reader()  # an open file keeps its disk space even after it is deleted
-        if self._dirty_rows:
-            rows = self._dirty_rows
-            self._dirty_rows = set()
-            finished_rows = [row for row in rows if not self._remaining_positions[row]]
+        if self._dirty_row_numbers:
+            row_numbers = self._dirty_row_numbers
+            self._dirty_row_numbers = set()
+            empty_row_numbers = [row_number for row_number in row_numbers if not self._remaining_positions[row_number]]
             with self._committer.start() as changes:
-                for row in rows:  # the writer thread gets a copy, because further messages may be removed meanwhile
-                    positions = self._remaining_positions[row]
-                    changes.remaining_positions[row] = positions.copy() if positions else _EMPTY_POSITION_SET
-                changes.callbacks.append(CommitCallback(partial(self._on_removals_written, finished_rows), retry=True))
+                # The writer thread gets copies, because further messages may be removed meanwhile.
+                for row_number in row_numbers:
+                    positions = self._remaining_positions[row_number]
+                    changes.remaining_positions[row_number] = positions.copy() if positions else _EMPTY_POSITION_SET
+                changes.callbacks.append(
+                    CommitCallback(partial(self._on_removals_written, empty_row_numbers), retry=True)
+                )
 
-    def _on_removals_written(self, finished_rows: list[int], _: bool) -> None:
-        for row in finished_rows:
-            self._remaining_positions.pop(row, None)
+    def _on_removals_written(self, empty_row_numbers: list[int], _: bool) -> None:
+        for row_number in empty_row_numbers:
+            self._remaining_positions.pop(row_number, None)
 
-    def _read_row(self) -> bool:
+    def _load_next_row(self) -> bool:
         """Load the next row. Return False if no further row can be read now."""
-        while self._last_read_row < self._last_written_row and not self._closed:
+        while self._last_read_row_number < self._last_written_row_number and not self._closed:
             is_new_connection = self._read_db is None
             try:
                 if self._read_db is None:
                     self._read_db = connect(self._file.path)
-                row = read_next_row(self._read_db, self._last_read_row)
+                row = read_next_row(self._read_db, self._last_read_row_number)
             except sqlite3.Error as error:
                 log.error(
                     "%s cannot be read (%s); its messages are delayed until it is readable", self._file.path, error
                 )
                 self._close_reader()
                 return False
-            if row is not None and row.number <= self._last_written_row:
+            if row is not None and row.number <= self._last_written_row_number:
                 self._load_row(row)
                 return True
             # No further row was found. The writer may have replaced the file, which an old connection does not see. So
             # if messages are missing, try once more with a new connection before counting them as lost.
             if is_new_connection or not self._unread_count:
-                self._last_read_row = self._last_written_row
+                self._last_read_row_number = self._last_written_row_number
             self._close_reader()
         if self._unread_count:
             self._report_lost(self._unread_count, "unreadable database rows")
             self.message_count -= self._unread_count
             self._unread_count = 0
             with self._committer.start() as changes:
-                changes.damaged = True
+                changes.needs_repair = True
         return False
 
     def _load_row(self, row: SpoolRow) -> None:
@@ -243,27 +248,28 @@ class DiskSpool:
 
         On its first read, count messages that it no longer contains as lost.
         """
-        self._last_read_row = row.number
-        records = _split_row(row.content)
+        self._last_read_row_number = row.number
+        encoded_messages = _split_row(row.content)
         if row.number not in self._remaining_positions:
-            self._remaining_positions[row.number] = row.get_remaining_positions(len(records))
-            missing_count = row.count_remaining() - len(self._remaining_positions[row.number])
-            if missing_count:
-                self._unread_count -= missing_count
-                self.message_count -= missing_count
-                self._report_lost(max(missing_count, 1), "invalid length prefix")
-                self._remove(row.number, set())  # removes nothing, but schedules writing the corrected positions
+            self._remaining_positions[row.number] = row.get_remaining_positions(len(encoded_messages))
+            # This is negative if the stored count is itself corrupt and too low.
+            count_difference = row.count_remaining() - len(self._remaining_positions[row.number])
+            if count_difference:
+                self._unread_count -= count_difference
+                self.message_count -= count_difference
+                self._report_lost(max(count_difference, 1), "invalid length prefix")
+                self._remove(row.number, positions=set())  # only schedules writing the corrected positions
         remaining_positions = self._remaining_positions[row.number]
         self._unread_count -= len(remaining_positions)
-        self._row_records = self._iter_records(row.number, remaining_positions, records)
+        self._row_records = self._iter_records(row.number, remaining_positions, encoded_messages)
 
     def _iter_records(
-        self, row_number: int, remaining_positions: set[int], records: list[tuple[bytes, int]]
+        self, row_number: int, remaining_positions: set[int], encoded_messages: list[tuple[bytes, int]]
     ) -> Iterator[SpoolRecord]:
         """Yield the remaining messages of a row. Damaged ones are counted as lost and removed."""
         damaged_positions = set[int]()
         damaged_ids = list[str]()
-        for position, (content, checksum) in enumerate(records):
+        for position, (content, checksum) in enumerate(encoded_messages):
             if position not in remaining_positions:
                 continue
             publication = unpack_publication(content)
@@ -298,10 +304,10 @@ class DiskSpool:
         if self._closed:
             return
         self._closed = True
-        # Submit all remaining groups now, instead of one after each completed write.
-        while self._pending_groups:
-            self._writing = False
-            self._submit_next_group()
+        # Submit all pending rows now, instead of one after each completed write.
+        while self._pending_rows:
+            self._is_writing = False
+            self._submit_next_row()
         self._flush_removals()
         await self._committer.close()
         self._close_reader()
@@ -322,15 +328,15 @@ class DiskSpool:
 
 def _split_row(content: bytes) -> list[tuple[bytes, int]]:
     """Split a row into (message, checksum) pairs, stopping at the first invalid length prefix."""
-    records = list[tuple[bytes, int]]()
+    encoded_messages = list[tuple[bytes, int]]()
     offset = 0
-    while offset + _RECORD_HEADER.size <= len(content):
-        length, checksum = _RECORD_HEADER.unpack_from(content, offset)
-        offset += _RECORD_HEADER.size + length
+    while offset + _MESSAGE_PREFIX.size <= len(content):
+        length, checksum = _MESSAGE_PREFIX.unpack_from(content, offset)
+        offset += _MESSAGE_PREFIX.size + length
         if not length or offset > len(content):
             break
-        records.append((content[offset - length : offset], checksum))
-    return records
+        encoded_messages.append((content[offset - length : offset], checksum))
+    return encoded_messages
 
 
 _decoder = msgspec.msgpack.Decoder(Publication)

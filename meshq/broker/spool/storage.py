@@ -59,11 +59,11 @@ class SpoolRow(NamedTuple):
     def count_remaining(self) -> int:
         return self.message_count if self.remaining_count is None else self.remaining_count
 
-    def get_remaining_positions(self, message_count: int) -> set[int]:
+    def get_remaining_positions(self, found_count: int) -> set[int]:
         """Return the positions of the remaining messages, given the number of messages found in `content`."""
         if self.position_flags is None:
-            return set(range(message_count))
-        return {position for position, flag in enumerate(self.position_flags[:message_count]) if flag == 1}
+            return set(range(found_count))
+        return {position for position, flag in enumerate(self.position_flags[:found_count]) if flag == 1}
 
 
 @dataclass
@@ -73,17 +73,17 @@ class SpoolChanges:
     added_rows: list[SpoolRow] = field(default_factory=list)
     remaining_positions: dict[int, set[int]] = field(default_factory=dict)
     """The positions of the remaining messages by row number. An empty set deletes the row."""
-    damaged: bool = False
+    needs_repair: bool = False
     """Whether the reader found unreadable rows, so that the file needs a repair."""
     callbacks: list[CommitCallback] = field(default_factory=list)
 
     def __bool__(self) -> bool:
-        return bool(self.added_rows or self.remaining_positions or self.damaged)
+        return bool(self.added_rows or self.remaining_positions or self.needs_repair)
 
     @property
-    def finished_rows(self) -> list[int]:
+    def empty_row_numbers(self) -> list[int]:
         """The numbers of the rows to delete."""
-        return [row for row, positions in self.remaining_positions.items() if not positions]
+        return [number for number, positions in self.remaining_positions.items() if not positions]
 
     def merge_for_retry(self, newer: "SpoolChanges") -> "SpoolChanges":
         """Combine this failed transaction with the next. Its removals are retried, but its new rows are rejected."""
@@ -91,7 +91,7 @@ class SpoolChanges:
         return SpoolChanges(
             newer.added_rows,
             self.remaining_positions | newer.remaining_positions,
-            self.damaged or newer.damaged,
+            self.needs_repair or newer.needs_repair,
             callbacks,
         )
 
@@ -167,7 +167,7 @@ class SpoolFile:
             OSError: The file cannot be created, replaced or deleted.
         """
         try:
-            if changes.damaged:
+            if changes.needs_repair:
                 self._repair()
             self._run_with_repair(partial(self._write, changes))
         except (*SQLITE_ERRORS, OSError):
@@ -225,22 +225,22 @@ class SpoolFile:
         return operation()
 
     def _repair(self) -> None:
-        """Copy all readable messages of a damaged file into a new one, and keep the damaged file."""
+        """Copy all readable messages of a corrupt file into a new one, and keep the corrupt file."""
         self.close()
         new_path = self.path.with_suffix(".new")
-        damaged_path = self.path.with_suffix(".damaged")
-        for stale_path in (new_path, _wal_path(new_path), damaged_path, _wal_path(damaged_path)):
+        corrupt_path = self.path.with_suffix(".damaged")
+        for stale_path in (new_path, _wal_path(new_path), corrupt_path, _wal_path(corrupt_path)):
             stale_path.unlink(missing_ok=True)
         with (
-            closing(connect(self.path)) as damaged_db,
+            closing(connect(self.path)) as corrupt_db,
             closing(_create_database(new_path, self._page_size)) as target_db,
         ):
-            recovered_count = _copy_readable_rows(damaged_db, target_db)
+            recovered_count = _copy_readable_rows(corrupt_db, target_db)
             with suppress(sqlite3.Error):
-                damaged_db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+                corrupt_db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         with suppress(FileNotFoundError):
-            _wal_path(self.path).replace(_wal_path(damaged_path))
-        os.link(self.path, damaged_path)
+            _wal_path(self.path).replace(_wal_path(corrupt_path))
+        os.link(self.path, corrupt_path)
         new_path.replace(self.path)
         self.repair_count += 1
         log.error(
@@ -248,8 +248,8 @@ class SpoolFile:
             "`sqlite3 %s .recover` may find more; delete it when you no longer need it",
             self.path,
             recovered_count,
-            damaged_path,
-            damaged_path,
+            corrupt_path,
+            corrupt_path,
         )
 
 
@@ -277,7 +277,7 @@ def _create_database(path: Path, page_size: int) -> sqlite3.Connection:
 def _has_remaining_messages(db: sqlite3.Connection, changes: SpoolChanges) -> bool:
     """Return whether the file still holds any message after these changes."""
     sql = "SELECT 1 FROM messages WHERE number NOT IN (SELECT value FROM json_each(?)) LIMIT 1"
-    return db.execute(sql, (json.dumps(changes.finished_rows),)).fetchone() is not None
+    return db.execute(sql, (json.dumps(changes.empty_row_numbers),)).fetchone() is not None
 
 
 def _commit_changes(db: sqlite3.Connection, changes: SpoolChanges) -> None:
@@ -285,19 +285,19 @@ def _commit_changes(db: sqlite3.Connection, changes: SpoolChanges) -> None:
         if changes.remaining_positions:
             db.execute("BEGIN IMMEDIATE")
             partial_rows = [
-                (row, len(remaining_positions), _encode_position_flags(remaining_positions))
-                for row, remaining_positions in changes.remaining_positions.items()
+                (number, len(remaining_positions), _encode_position_flags(remaining_positions))
+                for number, remaining_positions in changes.remaining_positions.items()
                 if remaining_positions
             ]
-            finished_rows = [(row,) for row in changes.finished_rows]
+            empty_row_numbers = [(number,) for number in changes.empty_row_numbers]
             db.executemany(_UPSERT_REMAINING, partial_rows)
-            db.executemany("DELETE FROM rest WHERE number = ?", finished_rows)
-            db.executemany("DELETE FROM messages WHERE number = ?", finished_rows)
+            db.executemany("DELETE FROM rest WHERE number = ?", empty_row_numbers)
+            db.executemany("DELETE FROM messages WHERE number = ?", empty_row_numbers)
         elif len(changes.added_rows) != 1:  # a single statement is atomic by itself
             db.execute("BEGIN IMMEDIATE")
         for row in changes.added_rows:
             db.execute(_INSERT_ROW, (row.number, row.message_count, row.content))
-        if not changes:  # test whether the disk can be written again
+        if not changes:  # a dummy write, which tests whether the disk can be written again
             db.execute("PRAGMA user_version = 1")
 
 
@@ -305,12 +305,12 @@ def _encode_position_flags(positions: set[int]) -> bytes:
     return bytes([1 if position in positions else 0 for position in range(max(positions) + 1)])
 
 
-def read_next_row(db: sqlite3.Connection, after_row: int) -> SpoolRow | None:
-    """Return the first readable row whose number is greater than `after_row`, or None.
+def read_next_row(db: sqlite3.Connection, after_row_number: int) -> SpoolRow | None:
+    """Return the first readable row whose number is greater than `after_row_number`, or None.
 
     A corrupt page loses only its own rows, unless it is an interior page of the B-tree.
     """
-    for number in range(after_row, after_row + MAX_SKIPPED_ROWS):
+    for number in range(after_row_number, after_row_number + MAX_SKIPPED_ROWS):
         try:
             columns = db.execute(_SELECT_NEXT_ROW, (number,)).fetchone()
         except sqlite3.Error as error:
@@ -327,18 +327,18 @@ def read_next_row(db: sqlite3.Connection, after_row: int) -> SpoolRow | None:
     return None
 
 
-def _copy_readable_rows(damaged_db: sqlite3.Connection, target_db: sqlite3.Connection) -> int:
+def _copy_readable_rows(corrupt_db: sqlite3.Connection, target_db: sqlite3.Connection) -> int:
     """Copy all readable rows, and return the number of messages in them."""
     recovered_count = 0
-    after_row = 0
-    damaged_db.execute("PRAGMA writable_schema = ON")  # otherwise SQLite rejects a truncated file
+    after_row_number = 0
+    corrupt_db.execute("PRAGMA writable_schema = ON")  # otherwise SQLite rejects a truncated file
     target_db.execute("BEGIN")
-    while (row := read_next_row(damaged_db, after_row)) is not None:
+    while (row := read_next_row(corrupt_db, after_row_number)) is not None:
         target_db.execute(_INSERT_ROW, (row.number, row.message_count, row.content))
         if row.remaining_count is not None:
             target_db.execute(_UPSERT_REMAINING, (row.number, row.remaining_count, row.position_flags))
         recovered_count += row.count_remaining()
-        after_row = row.number
+        after_row_number = row.number
     target_db.execute("COMMIT")
     return recovered_count
 

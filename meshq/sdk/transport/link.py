@@ -181,10 +181,10 @@ class LinkConnection(asyncio.Protocol):
         self._link.send_goodbye()
         try:
             async with TimeLimit(CLOSE_TIMEOUT_SECONDS):
-                await self._link.closed.wait()
+                await self._link.closed_event.wait()
         except TimeoutError:
             self._link.abort()
-            await self._link.closed.wait()
+            await self._link.closed_event.wait()
 
     def close_soon(self) -> None:
         with suppress(RuntimeError):  # the loop is closed

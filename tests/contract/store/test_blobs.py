@@ -13,7 +13,7 @@ import pytest
 from typer.testing import CliRunner
 
 from meshq.backends import create_blob_store
-from meshq.broker.blobs import FIRST_READ_BYTES, MAX_S3_UPLOADS, PART_BYTES, READ_BYTES
+from meshq.broker.blobs import FIRST_RANGE_BYTES, MAX_RANGE_BYTES, MAX_S3_UPLOADS, MIN_PART_BYTES
 from meshq.cli.main import app
 from meshq.core.blobs import BlobRef
 from meshq.core.diagnostics.findings import CheckStatus
@@ -24,7 +24,7 @@ from tests.support.fakes.doubles import until
 from tests.support.servers.processes import free_port
 from tests.support.servers.seaweedfs import BUCKET, S3Server
 
-BODY = random.Random(0).randbytes(PART_BYTES + 1)
+BODY = random.Random(0).randbytes(MIN_PART_BYTES + 1)
 KEY = "orders/calls/billing/1"
 
 
@@ -50,7 +50,7 @@ async def list_keys(blobs: BlobStore, prefix: str = "") -> list[str]:
     return sorted([info.key async for info in blobs.list(prefix)])
 
 
-@pytest.mark.parametrize("size", [0, READ_BYTES, len(BODY)])
+@pytest.mark.parametrize("size", [0, MAX_RANGE_BYTES, len(BODY)])
 async def test_object_is_returned_until_it_is_deleted(blobs: BlobStore, size: int) -> None:
     ref = await blobs.put(KEY, BodyStream.from_bytes(BODY[:size]))
     assert ref == BlobRef(key=KEY, size=size, sha256=hashlib.sha256(BODY[:size]).digest())
@@ -135,7 +135,7 @@ async def test_download_waits_for_its_reader_and_is_aborted_by_close(blobs: Blob
     async with aclosing(iterate_stream(stream)) as chunks:
         await anext(chunks)
         await blobs.verify(ref)  # enough time to read everything
-        assert stream.written_bytes <= 16 * FIRST_READ_BYTES
+        assert stream.written_bytes <= 16 * FIRST_RANGE_BYTES
         await blobs.close()
         assert stream.error
 
@@ -162,7 +162,7 @@ async def test_listing_deletes_only_abandoned_temporary_files(tmp_path: Path) ->
 
 async def test_failed_write_names_the_directory_and_leaves_no_file(tmp_path: Path) -> None:
     blobs, limits = create_blob_store(tmp_path.as_uri(), "default"), resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (PART_BYTES, limits[1]))
+    resource.setrlimit(resource.RLIMIT_FSIZE, (MIN_PART_BYTES, limits[1]))
     try:
         with pytest.raises(BlobUnavailableError, match=f"{tmp_path}.*enlarge the volume"):
             await blobs.put(KEY, BodyStream.from_bytes(BODY))

@@ -122,7 +122,7 @@ async def test_arbitrary_bytes_do_not_crash_link(sends_hello: bool, data: list[b
         exchange.respond(HttpResponse(200, []))
     end.abort()
     await joined.settle()
-    assert end.closed.is_set()
+    assert end.closed_event.is_set()
     assert len(outcomes) == 1
     assert len(raw.received) <= 2 + len(served.exchanges) + 4 * len(data)
 
@@ -265,7 +265,7 @@ async def test_every_request_completes_exactly_once_in_any_interleaving(
             model.send_response(side, 0, 1)
         await model.joined.settle()
     for side in (left, right):
-        assert side.link.closed.is_set()
+        assert side.link.closed_event.is_set()
         assert side.link.pending_count == 0
     for tracked in model.by_body.values():
         model.check(tracked, end == "broken")

@@ -690,7 +690,7 @@ async def test_cancelling_a_request_whose_response_has_already_arrived_keeps_the
     class Cancelling(Client):
         def schedule_completion(self, pending_request: Any, outcome: HttpResponse | RequestFailure) -> None:
             super().schedule_completion(pending_request, outcome)
-            if self.response_count == 1:
+            if self.progress_count == 1:
                 pending_request.cancel()
 
     async with running_app(respond_with(OK, OK), Cancelling, idle_timeout=60.0) as (client, fake_app):

@@ -483,7 +483,7 @@ async def test_connections_have_tcp_nodelay_enabled() -> None:
     options: list[int] = []
 
     def handler(exchange: HttpExchange) -> None:
-        (connection,) = server._connections
+        (connection,) = server._own_connections
         sock = connection._transport.get_extra_info("socket")
         options.append(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY))
         echo(exchange)

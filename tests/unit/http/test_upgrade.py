@@ -273,7 +273,7 @@ async def test_unresponsive_link_is_aborted_on_server_close(silent: bool) -> Non
             peer.writer.transport.pause_reading()  # type: ignore[attr-defined]
         handler.served.exchanges[0].respond(ok(bytes(10_000_000) if silent else b""))
         await with_timeout(server.close(0.2))
-        assert handler.links[0].closed.is_set()
+        assert handler.links[0].closed_event.is_set()
 
 
 async def test_link_without_hello_is_aborted_after_timeout(monkeypatch: pytest.MonkeyPatch) -> None:

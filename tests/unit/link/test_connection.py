@@ -339,26 +339,26 @@ async def test_draining_link_closes_after_requests_finish_in_both_directions() -
     left.send_goodbye()
     await joined.settle()
     assert right.is_peer_draining
-    assert not left.closed.is_set()
+    assert not left.closed_event.is_set()
     one.exchanges[0].respond(ok())
     await joined.settle()
-    assert not left.closed.is_set()
+    assert not left.closed_event.is_set()
     left.request(post(b"finishing needs this"), 5, outcomes.callback())  # a draining peer can still send requests
     await joined.settle()
     two.exchanges[0].respond(ok())
     two.exchanges[1].respond(ok())
     await joined.settle()
     assert summarize_outcomes(outcomes) == [200] * 3
-    assert left.closed.is_set()
-    assert right.closed.is_set()
+    assert left.closed_event.is_set()
+    assert right.closed_event.is_set()
 
 
 async def test_idle_link_closes_immediately_after_goodbye_frame() -> None:
     left, right, joined = await connect_links(RecordingLinkHandler(), RecordingLinkHandler())
     left.send_goodbye()
     await joined.settle()
-    assert left.closed.is_set()
-    assert right.closed.is_set()
+    assert left.closed_event.is_set()
+    assert right.closed_event.is_set()
 
 
 async def test_request_sent_just_as_peer_starts_draining_fails_with_connection_refused() -> None:
@@ -370,7 +370,7 @@ async def test_request_sent_just_as_peer_starts_draining_fails_with_connection_r
     await joined.settle()
     assert summarize_outcomes(outcomes) == [FailureKind.CONNECTION_REFUSED]
     assert served.exchanges == []
-    assert left.closed.is_set()
+    assert left.closed_event.is_set()
 
 
 async def test_queued_requests_are_rejected_when_peer_starts_draining() -> None:
@@ -387,7 +387,7 @@ async def test_queued_requests_are_rejected_when_peer_starts_draining() -> None:
     served.exchanges[0].respond(ok())
     await joined.settle()
     assert summarize_outcomes(outcomes) == [FailureKind.CONNECTION_REFUSED, FailureKind.CONNECTION_REFUSED, 200]
-    assert left.closed.is_set()
+    assert left.closed_event.is_set()
 
 
 async def test_open_requests_complete_when_both_peers_drain_simultaneously() -> None:
@@ -403,8 +403,8 @@ async def test_open_requests_complete_when_both_peers_drain_simultaneously() -> 
     two.exchanges[0].respond(ok())
     await joined.settle()
     assert summarize_outcomes(outcomes) == [200, 200]
-    assert left.closed.is_set()
-    assert right.closed.is_set()
+    assert left.closed_event.is_set()
+    assert right.closed_event.is_set()
 
 
 async def test_connection_loss_fails_requests_and_notifies_handlers() -> None:
@@ -590,7 +590,7 @@ async def test_protocol_violation_closes_link(data: bytes, caplog: pytest.LogCap
     joined = TransportPair(link, raw)
     raw.send(data)
     await joined.settle()
-    assert link.closed.is_set()
+    assert link.closed_event.is_set()
     assert raw.closed
     assert "protocol error on the link" in caplog.text
 
@@ -600,7 +600,7 @@ async def test_unsolicited_pong_does_not_close_link() -> None:
     joined = TransportPair(link, raw)
     raw.send(HELLO, link_frames.encode_pong(0, Pong()))
     await joined.settle()
-    assert not link.closed.is_set()
+    assert not link.closed_event.is_set()
 
 
 async def test_unknown_frame_kinds_unknown_ids_and_extra_elements_are_ignored() -> None:
@@ -619,6 +619,6 @@ async def test_unknown_frame_kinds_unknown_ids_and_extra_elements_are_ignored() 
     await joined.settle()
     assert [exchange.request_id for exchange in served.exchanges] == [1]
     assert raw.frame_kinds() == [FrameKind.HELLO, FrameKind.PONG]
-    assert not link.closed.is_set()
+    assert not link.closed_event.is_set()
     raw.transport.abort()  # type: ignore[attr-defined]
     await joined.settle()

@@ -113,7 +113,7 @@ async def test_goodbye_lets_streams_finish() -> None:
     source.end()
     await peers.settle()
     assert received.outcome is StreamOutcome.COMPLETED
-    assert peers.client.closed.is_set()
+    assert peers.client.closed_event.is_set()
 
 
 async def test_an_unstarted_request_stream_survives_a_failure() -> None:

@@ -52,19 +52,19 @@ class FakeQueueHooks:
         """Do nothing: the test triggers delivery itself."""
 
     def schedule_expiry(self, queue: BaseQueue, when: float) -> None:
-        queue.next_expiry_at = when
+        queue.next_expiry_check_at = when
 
-    def read_body(self, entry: QueuedMessage) -> bytes | None:
-        return entry.publication.body
+    def read_body(self, message: QueuedMessage) -> bytes | None:
+        return message.publication.body
 
-    def on_delivered(self, entry: QueuedMessage) -> None:
+    def on_delivered(self, message: QueuedMessage) -> None:
         """Nothing here is stored."""
 
-    def on_removed(self, entry: QueuedMessage) -> None:
-        self.removed.append(entry.seq)
+    def on_removed(self, message: QueuedMessage) -> None:
+        self.removed.append(message.seq)
 
-    def dead_letter(self, entry: QueuedMessage, reason: str) -> None:
-        self.dead_lettered.append((entry.seq, reason))
+    def dead_letter(self, message: QueuedMessage, reason: str) -> None:
+        self.dead_lettered.append((message.seq, reason))
 
 
 DELIVERY_LIMIT = 3
@@ -221,8 +221,8 @@ def test_embedded_queue_matches_reference_model_for_any_sequence_of_operations(
         assert hooks.removed == model.acked
         assert sorted(hooks.dead_lettered) == sorted(model.dead)
         if model.waiting and model.waiting[0] in model.expires_at:
-            assert queue.next_expiry_at is not None
-            assert queue.next_expiry_at <= model.expires_at[model.waiting[0]], "the expiry would be missed"
+            assert queue.next_expiry_check_at is not None
+            assert queue.next_expiry_check_at <= model.expires_at[model.waiting[0]], "the expiry would be missed"
 
 
 log_steps = st.lists(
@@ -348,7 +348,7 @@ async def test_delayed_messages_arrive_exactly_once_when_due(steps: list[tuple[s
 def test_rate_meter_averages_over_complete_seconds_in_its_window(times: list[float], later: float) -> None:
     rate = RateMeter(0.0)
     for moment in sorted(times):
-        rate.count(moment)
+        rate.record(moment)
     now = max([later, *times])
     begin, end = max(1, int(now) - 5), int(now)
     expected = sum(begin <= moment < end for moment in times) / (end - begin) if end > begin else None

@@ -71,4 +71,4 @@ async def test_acks_are_batched_only_while_backlog_is_large(
             assert queue.acked == frames
         finally:
             connection.abort()
-            await connection.closed
+            await connection.close_future

@@ -117,7 +117,7 @@ class FrameFeeder:
 
     def __init__(self, connection: FastConnection) -> None:
         self.connection = connection
-        self.closed = connection.closed
+        self.closed = connection.close_future
         self.seen: list[tuple[Any, ...]] = []
         connection.deliver_callbacks[1] = lambda *what: self.seen.append(("deliver", *what))
         connection.return_callbacks[2] = lambda *what: self.seen.append(("return", *what))
@@ -142,7 +142,7 @@ async def open_feeder(host: str = "127.0.0.1") -> AsyncIterator[FrameFeeder]:
             connection = await FastConnection.open(parameters)
             yield FrameFeeder(connection)
             connection.abort()
-            await connection.closed
+            await connection.close_future
     finally:
         server.close()
         await server.wait_closed()

@@ -136,7 +136,7 @@ async def connect_publisher() -> AsyncIterator[ConnectedPublisher]:
         if connection.is_open:
             connection.close()
         async with asyncio.timeout(TIMEOUT_SECONDS):
-            await connection.closed
+            await connection.close_future
             await asyncio.wait((session,))
         server.close()
         await server.wait_closed()
@@ -271,9 +271,9 @@ async def test_blocked_publisher_rejects_new_messages_and_keeps_unconfirmed_ones
             Publication(exchange=CALLS_EXCHANGE, routing_key="call", body=b"", message_id="c", kind="call")
         )
         harness.clock.now += 600
-        harness.publisher._check_confirms()  # the connection is blocked, so confirms must not time out
+        harness.publisher._run_periodic_checks()  # the connection is blocked, so confirms must not time out
         harness.publisher.blocked = False
-        harness.publisher._check_confirms()
+        harness.publisher._run_periodic_checks()
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(1))
         assert (await harness.wait_for_outcomes(2))[1] == ("before", PublishOutcome.CONFIRMED)
 
@@ -322,7 +322,7 @@ async def test_slow_confirms_extend_confirm_timeout() -> None:
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(1))
         await harness.wait_for_outcomes(1)
         harness.clock.now += 2 * MIN_CONFIRM_TIMEOUT_SECONDS
-        harness.publisher._check_confirms()  # would time out, but for the earlier slow confirm
+        harness.publisher._run_periodic_checks()  # would time out, but for the earlier slow confirm
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(2))
         assert (await harness.wait_for_outcomes(2))[1] == ("b", PublishOutcome.CONFIRMED)
 
@@ -334,7 +334,7 @@ async def test_confirm_timeout_restarts_when_broker_unblocks_connection() -> Non
         harness.publisher.blocked = True
         harness.clock.now += 600
         harness.publisher.blocked = False
-        harness.publisher._check_confirms()
+        harness.publisher._run_periodic_checks()
         assert harness.outcomes == []
         harness.clock.now += MIN_CONFIRM_TIMEOUT_SECONDS + 0.1
         assert await harness.wait_for_outcomes(1) == [("a", PublishOutcome.UNKNOWN)]
@@ -418,7 +418,7 @@ async def test_channel_reopening_backs_off_when_broker_keeps_nacking_a_destinati
             refused, count = await harness.publish_and_get_channel("full"), len(harness.broker.opened_channels)
             harness.broker.send_method(refused, spec.Basic.Nack(1000, True, False))
             await harness.wait_for_outcomes(second + 1)
-            harness.publisher._check_confirms()
+            harness.publisher._run_periodic_checks()
             await harness.publisher._open_dedicated_channels(harness.connection)
             harness.clock.now += 1
             seconds += [second] * (len(harness.broker.opened_channels) - count)
@@ -502,7 +502,7 @@ async def test_publisher_tracks_bounded_number_of_call_destinations(monkeypatch:
             await harness.publisher.wait_for_confirms(TIMEOUT_SECONDS)
             if number % 2:
                 assert harness.publisher.send(call(f"k{number}"))  # without a confirm
-        assert len(harness.publisher._confirmed_at) <= 3
+        assert len(harness.publisher._last_call_confirmed_at) <= 3
         assert len(harness.publisher._no_confirm_destinations) <= 3
 
 

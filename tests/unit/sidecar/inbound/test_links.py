@@ -435,7 +435,7 @@ async def test_drain_finishes_the_requests_of_a_link_and_then_closes_it(harness:
     assert (await running).body == b"/running"
     assert ((await hook).status, (await hook).json()["drained"]) == (200, True)
     await shutdown
-    assert worker.link.closed.is_set()
+    assert worker.link.closed_event.is_set()
 
 
 async def test_pending_sdk_call_completes_at_shutdown_while_new_calls_fail(harness: Harness) -> None:
