@@ -574,13 +574,13 @@ class Sidecar:
         look_up = partial(fetch_snapshot, sender, self.caller.request_reply_client, sender.service)
         await membership.learn_policy(look_up)
         responder = reply_to_lookups(
-            sender, lambda: membership.snapshot, watcher.available_event, watcher.unavailable_event
+            sender, lambda: membership.snapshot, watcher.policy_available_event, watcher.policy_unavailable_event
         )
         self._tasks.start(responder, "reply to route lookups")
         while True:
             self._subscription_manager.on_snapshot(membership.snapshot)
             self._receiver.on_snapshot(membership.snapshot)
-            await membership.policy_unknown.wait()
+            await membership.policy_unknown_event.wait()
             await membership.learn_policy(look_up)
 
     @property

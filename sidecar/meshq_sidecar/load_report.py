@@ -86,7 +86,7 @@ class LoadReporter:
 
     def _has_direct_traffic(self) -> bool:
         """Return whether clients reach the app without the mesh."""
-        return self._direct_traffic is not None and self._direct_traffic.is_present(self.status.app.list_ports())
+        return self._direct_traffic is not None and self._direct_traffic.check(self.status.app.list_ports())
 
     def _get_not_ready_status(self) -> NotReadyStatus | None:
         checks = self.status.run_readiness_checks()

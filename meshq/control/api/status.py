@@ -35,7 +35,7 @@ async def list_stats(mesh: Mesh, paging: Paging, service: ServiceFilter = None) 
     reports = await mesh.get_reports(STATS_CACHE_SECONDS)
     snapshot = mesh.registry_cache.snapshot
     stats = GoldenMetrics(snapshot, reports, mesh.clock.mesh_ms(), mesh.get_own_stats())
-    rows = [*stats.build_rows(), *build_capture_rows(snapshot, stats).values()]
+    rows = [*stats.build_rows(), *build_capture_rows(snapshot, stats.capture).values()]
     selected_rows = [row for row in rows if service in (None, service_from_fields(row))]
     return paging.paginate(selected_rows, "topic", "version", "destination", "reason")
 

@@ -4,14 +4,14 @@ With capture, a sidecar intercepts its app's connections to a Kubernetes Service
 mesh. A call that the mesh cannot carry either passes through to the Service or is rejected (fails closed). A strict
 caller is configured to fail closed.
 
-In this module, `reason` is why calls are not captured (a key of `REASONS`), and `mesh_only` is why they must fail
-closed (a key of `MESH_ONLY_REASONS`). Each is "" if it does not apply.
+A `reason` is why calls are not captured (a key of `REASONS`). A `fail_closed_reason` is a key of `MESH_ONLY_REASONS`.
+Each is "" if it does not apply.
 """
 
 from collections.abc import Iterator
 from typing import Any
 
-from meshq.control.overview.stats import CaptureKey, GoldenMetrics, Traffic
+from meshq.control.overview.stats import CaptureMetrics, Traffic
 from meshq.core import names
 from meshq.core.registry.capture import (
     FAILURE_REASONS,
@@ -22,17 +22,18 @@ from meshq.core.registry.capture import (
     ServicePort,
 )
 from meshq.core.registry.instances import Snapshot
+from meshq.core.registry.request_stats import CaptureKey
 from meshq.core.traffic.capture import describe_destination
 
 Record = dict[str, Any]
 
 
-def build_capture_records(snapshot: Snapshot, stats: GoldenMetrics) -> dict[str, Record]:
+def build_capture_records(snapshot: Snapshot, metrics: CaptureMetrics) -> dict[str, Record]:
     """Return a record for each Service port, and one without `port` for each caller that is strict or has a problem.
 
     The `state` of a record is `captured`, `partly captured`, `not captured` or `failing`.
     """
-    bypassed = {key.destination for key in stats.capture_totals if key.is_passthrough}
+    passthrough_ports = {key.destination for key in metrics.totals if key.is_passthrough}
     records: dict[str, Record] = {}
     for namespace, port in _iter_ports(snapshot):
         name = port.format_name(namespace)
@@ -40,11 +41,12 @@ def build_capture_records(snapshot: Snapshot, stats: GoldenMetrics) -> dict[str,
             "namespace": namespace,
             "port": port.port,
             "service": names.format_service(port.service) if port.service else None,
-            **_describe_port(snapshot, port, is_bypassed=name in bypassed),
+            **_describe_port(snapshot, port, has_passthrough=name in passthrough_ports),
         }
-    for service in filter(snapshot.get_instances, snapshot.services):
+    running_services = [service for service in snapshot.services if snapshot.get_instances(service)]
+    for service in running_services:
         caller = snapshot.get_capture_caller(service)
-        problem = stats.capture_problems.get(service, "")
+        problem = metrics.problem_by_service.get(service, "")
         if caller is not None and (caller.reason or caller.is_strict or problem):
             name = names.format_service(service)
             records[name] = {
@@ -56,16 +58,17 @@ def build_capture_records(snapshot: Snapshot, stats: GoldenMetrics) -> dict[str,
     return records
 
 
-def build_capture_rows(snapshot: Snapshot, stats: GoldenMetrics) -> dict[str, Record]:
+def build_capture_rows(snapshot: Snapshot, metrics: CaptureMetrics) -> dict[str, Record]:
     """Return the rows of `GET /v1/stats` for captured calls outside the mesh: one per destination and reason."""
     services = {
         port.format_name(namespace): port.service or names.qualify(port.name, namespace)
         for namespace, port in _iter_ports(snapshot)
     }
-    return {
-        " ".join(map(str, key)): _build_row(key, services.get(key.destination, "unknown"), stats)
-        for key in sorted(stats.capture_totals)
-    }
+    rows = {}
+    for key in sorted(metrics.totals):
+        row_name = f"{key.destination} {key.reason} {key.is_passthrough}"
+        rows[row_name] = _build_row(key, services.get(key.destination, "unknown"), metrics)
+    return rows
 
 
 def _iter_ports(snapshot: Snapshot) -> Iterator[tuple[str, ServicePort]]:
@@ -75,47 +78,50 @@ def _iter_ports(snapshot: Snapshot) -> Iterator[tuple[str, ServicePort]]:
             yield names.get_namespace(name), port
 
 
-def _describe_port(snapshot: Snapshot, port: ServicePort, *, is_bypassed: bool) -> Record:
-    """Return a port's state for a caller with default settings. `is_bypassed` is set if calls have passed through.
+def _describe_port(snapshot: Snapshot, port: ServicePort, *, has_passthrough: bool) -> Record:
+    """Return a port's state for a caller with default settings.
 
     A port without pods is not reported as `failing`, because its calls would fail without the mesh too.
     """
     destination = describe_destination(snapshot, port, CaptureCaller())
     reason = destination.obstacle
+    fail_closed_reason = destination.mesh_only
     if reason:
-        state = "failing" if destination.mesh_only and port.reason != "no-pods" else "not captured"
+        has_pods = port.reason != "no-pods"
+        state = "failing" if fail_closed_reason and has_pods else "not captured"
     elif not snapshot.has_queues(port.service):
-        state = "failing" if destination.mesh_only and port.ready else "not captured"
+        has_ready_pods = bool(port.ready)
+        state = "failing" if fail_closed_reason and has_ready_pods else "not captured"
         reason = "unregistered"
-    elif is_bypassed:
+    elif has_passthrough:
         state = "partly captured"
         reason = "passthrough"
     else:
         state = "captured"
-    return _describe_state(state, reason, destination.mesh_only)
+    return _describe_state(state, reason, fail_closed_reason)
 
 
 def _describe_caller(caller: CaptureCaller, problem: str) -> Record:
     """Return a calling service's state. `problem` is why one of its pods cannot intercept connections, if any."""
-    mesh_only = "strict" if caller.is_strict and caller.reason != "opted-out" else ""
+    fail_closed_reason = "strict" if caller.is_strict and caller.reason != "opted-out" else ""
     if caller.reason:
-        return _describe_state("failing" if mesh_only else "not captured", caller.reason, mesh_only)
+        return _describe_state("failing" if fail_closed_reason else "not captured", caller.reason, fail_closed_reason)
     if problem:  # the sidecar does not see these connections, so they cannot fail closed
         state = "partly captured" if problem == "early-connections" else "not captured"
-        return _describe_state(state, problem, mesh_only="")
-    return _describe_state(state="captured", reason="", mesh_only=mesh_only)
+        return _describe_state(state, problem, fail_closed_reason="")
+    return _describe_state(state="captured", reason="", fail_closed_reason=fail_closed_reason)
 
 
-def _describe_state(state: str, reason: str, mesh_only: str) -> Record:
+def _describe_state(state: str, reason: str, fail_closed_reason: str) -> Record:
     return {
         "state": state,
         "reason": reason or None,
         "detail": REASONS.get(reason, reason) or None,
-        "failsClosed": MESH_ONLY_REASONS.get(mesh_only, mesh_only) or None,
+        "failsClosed": MESH_ONLY_REASONS.get(fail_closed_reason, fail_closed_reason) or None,
     }
 
 
-def _build_row(key: CaptureKey, service: str, stats: GoldenMetrics) -> Record:
+def _build_row(key: CaptureKey, service: str, metrics: CaptureMetrics) -> Record:
     details = PASSTHROUGH_REASONS if key.is_passthrough else FAILURE_REASONS
     return {
         **names.service_as_fields(service),
@@ -125,10 +131,10 @@ def _build_row(key: CaptureKey, service: str, stats: GoldenMetrics) -> Record:
         "passthrough": key.is_passthrough,
         "reason": key.reason,
         "detail": details.get(key.reason, key.reason),
-        **_traffic_as_json(stats.capture_totals[key]),
+        **_traffic_as_json(metrics.totals[key]),
         "callers": [
             {"caller": names.format_service(caller), "event": None, **_traffic_as_json(traffic)}
-            for caller, traffic in sorted(stats.capture_by_caller[key].items())
+            for caller, traffic in sorted(metrics.by_caller[key].items())
         ],
     }
 

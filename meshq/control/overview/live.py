@@ -12,7 +12,7 @@ import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from fastapi.sse import format_sse_event
 
@@ -49,6 +49,12 @@ RECONNECT_DELAY_MS = 2000
 """How long a client waits before it reopens an event stream that has ended."""
 
 
+class _HistorySample(NamedTuple):
+    at_ms: int
+    values_by_topic: dict[str, tuple[Any, ...]]
+    """Each topic's values, in the order of `HISTORY_FIELDS`."""
+
+
 class LiveOverview:
     """Builds the overview periodically and streams its changes to subscribed clients.
 
@@ -65,16 +71,16 @@ class LiveOverview:
         self._get_extra_status = get_extra_status
         self._refresh_interval = refresh_interval
         self._tasks = BackgroundTasks()
-        self._is_refreshing = False
+        self._is_loop_running = False
         self._last_request_at = 0.0
-        self._refresh_done_event = asyncio.Event()
+        self._first_refresh_done = asyncio.Event()
         self._viewer_count = 0
         self._revision = 0
         """Counts the updates, so that a stream can detect whether its client has missed one."""
-        self._update_signal = asyncio.Event()
-        self._change_event = b""
+        self._next_update = asyncio.Event()
+        self._encoded_change = b""
         """The encoded server-sent `change` event, which updates the previous overview to the current one."""
-        self._event_tracker = EventTracker(CALLER_TTL_MS)
+        self._pubsub_tracker = EventTracker(CALLER_TTL_MS)
         self._callers_by_service: dict[str, set[str]] = {}
         """Maps each service to its callers, as `caller>topic` strings. The least recently read comes first."""
         self._problem_started_ms: dict[str, int] = {}
@@ -82,12 +88,9 @@ class LiveOverview:
         self._updated_at_ms = 0
         self._overview: Overview = {}
         """Empty before the first refresh, after a failed one and at shutdown. Streams end when it is empty."""
-        self._overview_event = b""
+        self._encoded_overview = b""
         """The encoded server-sent `overview` event, which has the whole overview. Empty until a client needs it."""
-        self._history: deque[tuple[int, dict[str, tuple[Any, ...]]]] = deque(
-            maxlen=round(RETENTION_SECONDS / refresh_interval)
-        )
-        """For each refresh, its mesh time and each topic's values of `HISTORY_FIELDS`."""
+        self._history: deque[_HistorySample] = deque(maxlen=round(RETENTION_SECONDS / refresh_interval))
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -123,27 +126,29 @@ class LiveOverview:
         sent_revision: int | None = None
         while self._overview:
             if sent_revision == self._revision:
-                if not await wait_for_event(self._update_signal, KEEP_ALIVE_SECONDS):
+                if not await wait_for_event(self._next_update, KEEP_ALIVE_SECONDS):
                     yield format_sse_event(comment="ping")
                 continue
             has_previous_revision = sent_revision == self._revision - 1
             sent_revision = self._revision
             if has_previous_revision:
-                yield self._change_event
+                yield self._encoded_change
             else:
-                if not self._overview_event:
-                    self._overview_event = _encode_event("overview", self._build_payload(), RECONNECT_DELAY_MS)
-                yield self._overview_event
+                if not self._encoded_overview:
+                    self._encoded_overview = _encode_event("overview", self._build_payload(), RECONNECT_DELAY_MS)
+                yield self._encoded_overview
+
+    def _build_topic_history(self, topic: str) -> dict[str, list[Any]]:
+        """Return the time series of each of `HISTORY_FIELDS`, with None where the topic did not exist."""
+        unknown_values = (None,) * len(HISTORY_FIELDS)
+        rows = [sample.values_by_topic.get(topic, unknown_values) for sample in self._history]
+        return {name: [row[index] for row in rows] for index, name in enumerate(HISTORY_FIELDS)}
 
     def _build_payload(self) -> dict[str, Any]:
-        series = {
-            topic: {
-                name: [None if topic not in topics else topics[topic][index] for _, topics in self._history]
-                for index, name in enumerate(HISTORY_FIELDS)
-            }
-            for topic in self._overview["topics"]
+        history = {
+            "times": [sample.at_ms for sample in self._history],
+            "topics": {topic: self._build_topic_history(topic) for topic in self._overview["topics"]},
         }
-        history = {"times": [at_ms for at_ms, _ in self._history], "topics": series}
         return {
             "at": self._updated_at_ms,
             "intervalSeconds": self._refresh_interval,
@@ -154,11 +159,11 @@ class LiveOverview:
     async def _ensure_available(self) -> None:
         """Start the refresh loop if it is not running, and wait for its first result."""
         self._last_request_at = asyncio.get_running_loop().time()
-        if not self._is_refreshing:
-            self._is_refreshing = True
-            self._refresh_done_event.clear()
+        if not self._is_loop_running:
+            self._is_loop_running = True
+            self._first_refresh_done.clear()
             self._tasks.start(self._refresh_loop(), "refresh the overview")
-        await self._refresh_done_event.wait()
+        await self._first_refresh_done.wait()
         if not self._overview:
             raise problem_error(Code.UNAVAILABLE, "failed to build the overview; see the control API's log")
 
@@ -171,23 +176,23 @@ class LiveOverview:
                 except Exception:
                     logger.exception("failed to build the overview; retrying in %g s", self._refresh_interval)
                     self.end_streams()
-                self._refresh_done_event.set()
+                self._first_refresh_done.set()
                 if self._viewer_count:
                     self._last_request_at = clock()
                 await asyncio.sleep(self._refresh_interval)
         finally:
-            self._is_refreshing = False
+            self._is_loop_running = False
 
     def end_streams(self) -> None:
         """Discard the overview and end all streams, so that no client mistakes an old overview for the current one."""
         self._overview = {}
-        self._notify()
+        self._wake_streams()
 
-    def _notify(self) -> None:
+    def _wake_streams(self) -> None:
         self._revision += 1
-        self._overview_event = b""
-        self._update_signal.set()
-        self._update_signal = asyncio.Event()
+        self._encoded_overview = b""
+        self._next_update.set()
+        self._next_update = asyncio.Event()
 
     async def _build_overview(self) -> Overview:
         mesh = self._mesh
@@ -221,7 +226,7 @@ class LiveOverview:
         stats = GoldenMetrics(snapshot, reports, mesh.clock.mesh_ms(), mesh.get_own_stats())
         overview = state.build_overview(mesh_info, snapshot, rows, stats, callers)
         mesh_info["missingData"] = problems.find_missing_data(overview)
-        overview["events"] = self._event_tracker.build_records(snapshot, overview, mesh.clock.mesh_ms())
+        overview["events"] = self._pubsub_tracker.build_records(snapshot, overview, mesh.clock.mesh_ms())
         return {**overview, "problems": self._track_problems(overview)}
 
     async def _refresh_callers(self) -> None:
@@ -248,7 +253,7 @@ class LiveOverview:
             }
 
     def _track_problems(self, overview: Overview) -> Records:
-        """Record when each problem began, and return those that have outlasted their grace period (`after`)."""
+        """Record when each problem began, and return those that have outlasted their grace period."""
         now = self._mesh.clock.mesh_ms()
         detected_problems = problems.find_problems(overview)
         self._problem_started_ms = {
@@ -256,8 +261,9 @@ class LiveOverview:
         }
         records = {}
         for problem in detected_problems:
-            if now - self._problem_started_ms[problem.name] >= 1000 * problem.after:
-                record = {key: value for key, value in problem._asdict().items() if key not in ("name", "after")}
+            if now - self._problem_started_ms[problem.name] >= 1000 * problem.grace_seconds:
+                record = problem._asdict()
+                del record["name"], record["grace_seconds"]
                 if problem.namespace:
                     record["namespace"] = problem.namespace
                 records[problem.name] = {**record, "since": format_unix_ms(self._problem_started_ms[problem.name])}
@@ -267,11 +273,11 @@ class LiveOverview:
         changes = state.diff_overviews(self._overview, overview)
         self._overview = overview
         self._updated_at_ms = self._mesh.clock.mesh_ms()
-        sample = {name: tuple(topic[key] for key in HISTORY_FIELDS) for name, topic in overview["topics"].items()}
-        self._history.append((self._updated_at_ms, sample))
+        values = {name: tuple(topic[key] for key in HISTORY_FIELDS) for name, topic in overview["topics"].items()}
+        self._history.append(_HistorySample(self._updated_at_ms, values))
         if self._viewer_count:
-            self._change_event = _encode_event("change", {"at": self._updated_at_ms, "changes": changes})
-        self._notify()
+            self._encoded_change = _encode_event("change", {"at": self._updated_at_ms, "changes": changes})
+        self._wake_streams()
 
 
 def _encode_event(name: str, data: Any, retry_ms: int | None = None) -> bytes:

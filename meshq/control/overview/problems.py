@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from meshq.control.overview.state import WORK_QUEUE_KINDS, Overview, collect_admission_reasons, summarize_backlog
 from meshq.core.diagnostics.findings import abbreviate_list
-from meshq.core.names import format_service, format_topic, get_namespace, service_from_fields
+from meshq.core.names import format_service, format_topic, get_namespace, get_topic_service, service_from_fields
 from meshq.core.protocol.topology import LOST_QUEUE, NAME_PREFIX, parse_subscription_name
 from meshq.core.traffic.admission import ORDINARY_REASONS, AdmissionReason, describe_reasons
 from meshq.core.units import pluralize
@@ -68,8 +68,8 @@ class MeshProblem(NamedTuple):
     service: str | None = None
     """The service whose dashboard page has the details, or None if they are on the page of `topic`."""
     topic: str | None = None
-    after: float = 0.0
-    """The grace period: how long the problem must last before it is reported, in seconds."""
+    grace_seconds: float = 0.0
+    """How long the problem must last before it is reported."""
 
     @property
     def kind(self) -> str:
@@ -105,7 +105,7 @@ def _explains(cause: MeshProblem, effect: MeshProblem) -> bool:
     if cause.kind == "failures" and cause.severity != CRITICAL and effect.kind not in ("retrying", "dead"):
         return False  # a few failures do not hold up a queue
     if cause.kind == "paused":
-        return _is_paused(effect.topic or "", cause.name.removeprefix("paused:"))
+        return _is_covered_by_pause(effect.topic or "", cause.name.removeprefix("paused:"))
     return cause.kind == "registry" or cause.topic == effect.topic
 
 
@@ -114,12 +114,13 @@ def _add_effect(cause: MeshProblem, effect: MeshProblem) -> MeshProblem:
     if cause.kind == "paused" and effect.kind != "timeouts":
         return cause  # the operator intends messages to wait
     has_new_detail = effect.kind == "failures" or (cause.kind, effect.kind) == ("failures", "not-consuming")
-    needs_remedy = not cause.remedy and cause.kind != "unavailable"
+    # An effect's remedy is of no use while no instance is ready, but dead letters always need attention.
+    takes_effect_remedy = effect.kind == "dead" or (not cause.remedy and cause.kind != "unavailable")
     return cause._replace(
         severity=CRITICAL if effect.severity == CRITICAL else cause.severity,
         detail=_join_sentences(cause.detail, effect.summary, effect.detail if has_new_detail else ""),
-        remedy=effect.remedy if needs_remedy or effect.kind == "dead" else cause.remedy,
-        after=min(cause.after, effect.after),
+        remedy=effect.remedy if takes_effect_remedy else cause.remedy,
+        grace_seconds=min(cause.grace_seconds, effect.grace_seconds),
     )
 
 
@@ -174,33 +175,35 @@ def _find_server_problems(overview: Overview) -> Iterator[MeshProblem]:
 
 
 def _find_topic_problems(overview: Overview) -> Iterator[MeshProblem]:
-    for name, topic in overview["topics"].items():
+    for topic_name, topic in overview["topics"].items():
         versions = [
             version
             for version in overview["services"].get(topic["service"], {}).get("versions", ())
             # Only the statistics show the additional major versions that an instance serves (MESHQ_SERVES).
-            if version["topic"] == name or f"{name} {version['version']}" in overview["stats"]
+            if version["topic"] == topic_name or f"{topic_name} {version['version']}" in overview["stats"]
         ]
         unconsumed = [
             queue
             for queue in topic["queues"]
             if queue["kind"] in WORK_QUEUE_KINDS and queue["ready"] and queue["consumers"] == 0
         ]
-        if not versions and parse_subscription_name(name):  # its service is not registered
-            yield from _find_unused_subscriptions(name, unconsumed)
+        if not versions and parse_subscription_name(topic_name):  # its service is not registered
+            yield from _find_unused_subscriptions(topic_name, unconsumed)
         elif any("ready" in version["states"] for version in versions):
-            yield from _find_delivery_problems(name, topic, unconsumed)
+            yield from _find_delivery_problems(topic_name, topic, unconsumed)
         else:
-            yield from _find_unavailable(name, topic, versions, has_unconsumed=bool(unconsumed))
+            yield from _find_unavailable(topic_name, topic, versions, has_unconsumed=bool(unconsumed))
         if topic["retrying"] and topic["failures"]:  # without a failure, the messages are deferred
-            summary = f"{_format_waiting(topic['retrying'], 'message')} for a retry at {format_topic(name)}."
-            yield MeshProblem(f"retrying:{name}", WARNING, summary, _describe_failures(topic["failures"]), topic=name)
+            summary = f"{_format_waiting(topic['retrying'], 'message')} for a retry at {format_topic(topic_name)}."
+            yield MeshProblem(
+                f"retrying:{topic_name}", WARNING, summary, _describe_failures(topic["failures"]), topic=topic_name
+            )
         if topic["dead"]:
-            yield _dead_letter_problem(name, topic["dead"], versions)
+            yield _dead_letter_problem(topic_name, topic["dead"], versions)
 
 
 def _find_unavailable(
-    name: str, topic: Record, versions: Sequence[Record], has_unconsumed: bool
+    topic_name: str, topic: Record, versions: Sequence[Record], has_unconsumed: bool
 ) -> Iterator[MeshProblem]:
     """Yield the problem of a topic without a ready instance, unless it has stopped and nothing waits for it."""
     states = Counter[str]()
@@ -219,14 +222,14 @@ def _find_unavailable(
     age = topic["oldestAgeSeconds"]
     not_ready_seconds = max((version.get("notReadySeconds", 0) for version in versions), default=0)
     lasted_seconds = max(age or 0, not_ready_seconds)
-    label = format_topic(name)
+    label = format_topic(topic_name)
     remedy = ""
     if is_at_zero:
         remedy = f"`meshq scale explain {label}` shows the autoscaler's decision."
     elif "paused" in states:
         remedy = f"`meshq instances {label}` shows who paused each instance."
     yield MeshProblem(
-        name=f"unavailable:{name}",
+        name=f"unavailable:{topic_name}",
         severity=CRITICAL,
         summary=f"{label} {status}.",
         detail=_join_sentences(
@@ -237,12 +240,12 @@ def _find_unavailable(
         ),
         remedy=remedy,
         service=topic["service"],
-        topic=name,
-        after=grace_seconds if lasted_seconds < grace_seconds else 0.0,
+        topic=topic_name,
+        grace_seconds=grace_seconds if lasted_seconds < grace_seconds else 0.0,
     )
 
 
-def _find_delivery_problems(name: str, topic: Record, unconsumed: Sequence[Record]) -> Iterator[MeshProblem]:
+def _find_delivery_problems(topic_name: str, topic: Record, unconsumed: Sequence[Record]) -> Iterator[MeshProblem]:
     """Yield the problems with the queued messages of a topic that has a ready instance.
 
     A queue without consumers is not a problem in itself: an instance cancels its consumers while it is at capacity.
@@ -254,20 +257,20 @@ def _find_delivery_problems(name: str, topic: Record, unconsumed: Sequence[Recor
         for queue in unconsumed
         if queue["kind"] == "event" and not (has_stopped_taking_jobs or queue["inFlight"] or "limitedBy" in queue)
     ]
-    yield from _find_unused_subscriptions(name, unused_queues)
+    yield from _find_unused_subscriptions(topic_name, unused_queues)
     stuck_count = sum(queue["ready"] for queue in unconsumed if queue not in unused_queues)
     reasons = collect_admission_reasons(unconsumed)
     is_busy = topic["inFlight"] or reasons & ORDINARY_REASONS
     if stuck_count and not is_busy:
         yield MeshProblem(
-            f"not-consuming:{name}",
+            f"not-consuming:{topic_name}",
             WARNING if topic["inFlight"] is None else CRITICAL,
-            f"{format_topic(name)} is ready, but is not consuming {pluralize(stuck_count, 'queued message')}.",
+            f"{format_topic(topic_name)} is ready, but is not consuming {pluralize(stuck_count, 'queued message')}.",
             _describe_admission(reasons),
-            topic=name,
+            topic=topic_name,
         )
     else:
-        yield from _find_backlog(name, [queue for queue in topic["queues"] if queue not in unused_queues])
+        yield from _find_backlog(topic_name, [queue for queue in topic["queues"] if queue not in unused_queues])
 
 
 def _find_unused_subscriptions(topic_name: str, queues: Sequence[Record]) -> Iterator[MeshProblem]:
@@ -286,18 +289,18 @@ def _find_unused_subscriptions(topic_name: str, queues: Sequence[Record]) -> Ite
         )
 
 
-def _find_backlog(name: str, queues: Sequence[Record]) -> Iterator[MeshProblem]:
-    topic = summarize_backlog(queues)
-    if not topic["waiting"]:
+def _find_backlog(topic_name: str, queues: Sequence[Record]) -> Iterator[MeshProblem]:
+    backlog = summarize_backlog(queues)
+    if not backlog["waiting"]:
         return
-    if topic["oldestAgeSeconds"] is not None:
-        wait_seconds = topic["oldestAgeSeconds"]
+    if backlog["oldestAgeSeconds"] is not None:
+        wait_seconds = backlog["oldestAgeSeconds"]
         grace_seconds = 0.0
         verb = "is"
         wait_text = "the oldest for about"
-    elif topic["outRate"]:
+    elif backlog["outRate"]:
         # RabbitMQ reports no age for a quorum queue. The rate lags behind a burst, hence the grace period.
-        wait_seconds = topic["waiting"] / topic["outRate"]
+        wait_seconds = backlog["waiting"] / backlog["outRate"]
         grace_seconds = MAX_BACKLOG_AGE_SECONDS
         verb = "may be"
         wait_text = "and delivering them at the current rate would take about"
@@ -305,17 +308,17 @@ def _find_backlog(name: str, queues: Sequence[Record]) -> Iterator[MeshProblem]:
         return
     if wait_seconds > MAX_BACKLOG_AGE_SECONDS:
         yield MeshProblem(
-            f"backlog:{name}",
+            f"backlog:{topic_name}",
             WARNING,
-            f"{format_topic(name)} {verb} falling behind.",
+            f"{format_topic(topic_name)} {verb} falling behind.",
             _join_sentences(
-                f"{_format_waiting(topic['waiting'], 'message')}, {wait_text} {_format_duration(wait_seconds)}",
-                f"Messages per second: {_format_rate(topic['inRate'])} in, {_format_rate(topic['outRate'])} out",
+                f"{_format_waiting(backlog['waiting'], 'message')}, {wait_text} {_format_duration(wait_seconds)}",
+                f"Messages per second: {_format_rate(backlog['inRate'])} in, {_format_rate(backlog['outRate'])} out",
                 _describe_admission(collect_admission_reasons(queues)),
             ),
-            f"`meshq scale explain {format_topic(name)}` shows how many replicas it needs.",
-            topic=name,
-            after=grace_seconds,
+            f"`meshq scale explain {format_topic(topic_name)}` shows how many replicas it needs.",
+            topic=topic_name,
+            grace_seconds=grace_seconds,
         )
 
 
@@ -365,17 +368,17 @@ def _find_service_problems(overview: Overview) -> Iterator[MeshProblem]:
                 summary,
                 _join_sentences(*errors),
                 service=name,
-                after=REPORTED_ERROR_GRACE_SECONDS,
+                grace_seconds=REPORTED_ERROR_GRACE_SECONDS,
             )
 
 
-def _is_paused(topic: str, pause_address: str) -> bool:
-    return pause_address in (format_service(topic.rpartition(".v")[0]), format_topic(topic))
+def _is_covered_by_pause(topic: str, pause_address: str) -> bool:
+    return pause_address in (format_service(get_topic_service(topic)), format_topic(topic))
 
 
 def _pause_problem(service: str, pause: Record, overview: Overview) -> MeshProblem:
     address = pause["address"]
-    counts = [topic["waiting"] for name, topic in overview["topics"].items() if _is_paused(name, address)]
+    counts = [topic["waiting"] for name, topic in overview["topics"].items() if _is_covered_by_pause(name, address)]
     sentences = (
         f"Reason: {pause['reason']}" if pause["reason"] else "",
         f"The pause ends at {pause['until']}" if pause["until"] else "The pause has no time limit",
@@ -392,7 +395,7 @@ def _pause_problem(service: str, pause: Record, overview: Overview) -> MeshProbl
 
 
 def _find_instance_problems(service: Record, version: Record) -> Iterator[MeshProblem]:
-    name = _get_name(service)
+    name = _get_service_name(service)
     topic = version["topic"]
     states = Counter[str](version["states"])
     subject = f"{name}@{version['version']}"
@@ -407,8 +410,8 @@ def _find_instance_problems(service: Record, version: Record) -> Iterator[MeshPr
         yield MeshProblem(f"ejected:{subject}", WARNING, summary, remedy=remedy, service=name, topic=topic)
     if topic and not any(other["topic"] == topic and "ready" in other["states"] for other in service["versions"]):
         return  # `_find_unavailable` reports it
-    is_stuck = topic and version.get("notReadySeconds", 0) >= STARTUP_GRACE_SECONDS
-    state = "starting" if is_stuck and not states["unhealthy"] else "unhealthy"
+    is_startup_overdue = bool(topic) and version.get("notReadySeconds", 0) >= STARTUP_GRACE_SECONDS
+    state = "starting" if is_startup_overdue and not states["unhealthy"] else "unhealthy"
     if count := states[state]:
         yield MeshProblem(
             f"not-ready:{subject}",
@@ -423,7 +426,7 @@ def _find_instance_problems(service: Record, version: Record) -> Iterator[MeshPr
 def _find_admission_problems(service: Record, version: Record, topic: Record) -> Iterator[MeshProblem]:
     """Yield the admission reasons that are problems in themselves. The others only explain a backlog."""
     counts = Counter[str](version.get("admissionReasons", {}))
-    subject = f"{_get_name(service)}@{version['version']}"
+    subject = f"{_get_service_name(service)}@{version['version']}"
     label = _format_version(service, version)
     # Without messages, a circuit stays half-open even after the app has recovered.
     half_open_count = counts[AdmissionReason.CIRCUIT_HALF_OPEN] if topic.get("waiting") else 0
@@ -434,9 +437,10 @@ def _find_admission_problems(service: Record, version: Record, topic: Record) ->
             summary=f"The circuit breaker has paused jobs and events on {pluralize(count, 'instance')} of {label}.",
             detail=_describe_failures(version.get("failures", ())),
             remedy=(
-                f"Fix the app or its dependency. `meshq instances {_get_name(service)}` shows the affected instances."
+                "Fix the app or its dependency. "
+                f"`meshq instances {_get_service_name(service)}` shows the affected instances."
             ),
-            service=_get_name(service),
+            service=_get_service_name(service),
             topic=version["topic"],
         )
     if count := counts[AdmissionReason.CONSUMER_TIMEOUT]:
@@ -445,7 +449,7 @@ def _find_admission_problems(service: Record, version: Record, topic: Record) ->
             CRITICAL,
             f"{pluralize(count, 'instance')} of {label} cannot consume a queue with long jobs.",
             _describe_admission([AdmissionReason.CONSUMER_TIMEOUT]),
-            service=_get_name(service),
+            service=_get_service_name(service),
             topic=version["topic"],
         )
 
@@ -461,7 +465,7 @@ def _find_failures(service: Record, version: Record, topic: Record) -> Iterator[
     else:
         return
     yield MeshProblem(
-        f"failures:{_get_name(service)}@{version['version']}",
+        f"failures:{_get_service_name(service)}@{version['version']}",
         CRITICAL if ratio >= CRITICAL_FAILURE_RATIO else WARNING,
         summary,
         _describe_failures(version.get("failures", ())),
@@ -482,12 +486,12 @@ def _find_slow_version(service: Record) -> Iterator[MeshProblem]:
     fastest, *_, slowest = sorted(versions, key=lambda version: version["seconds"])
     if slowest["seconds"] >= max(SLOW_VERSION_MIN_SECONDS, SLOW_VERSION_FACTOR * fastest["seconds"]):
         yield MeshProblem(
-            f"slow:{_get_name(service)}",
+            f"slow:{_get_service_name(service)}",
             WARNING,
             f"{_format_version(service, slowest)} is much slower than {_format_version(service, fastest)}.",
             f"Its median processing time is {_format_duration(slowest['seconds'])}, "
             f"compared with {_format_duration(fastest['seconds'])}.",
-            service=_get_name(service),
+            service=_get_service_name(service),
             topic=slowest["topic"],
         )
 
@@ -511,7 +515,7 @@ def _ratio(part: float | None, total: float | None) -> float:
     return part / max(part, total or 0.0) if part else 0.0
 
 
-def _get_name(service: Record) -> str:
+def _get_service_name(service: Record) -> str:
     return format_service(service_from_fields(service, "name"))
 
 
@@ -519,7 +523,7 @@ def _format_version(service: Record, version: Record) -> str:
     """Return `ocr@1`, or `ocr@1.4.3` if the service has several versions with that major version."""
     major = version["version"].partition(".")[0]
     is_ambiguous = sum(other["version"].startswith(f"{major}.") for other in service["versions"]) > 1
-    return f"{_get_name(service)}@{version['version'] if is_ambiguous else major}"
+    return f"{_get_service_name(service)}@{version['version'] if is_ambiguous else major}"
 
 
 def _join_sentences(*texts: str) -> str:

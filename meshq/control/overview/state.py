@@ -65,8 +65,8 @@ def build_overview(
             for name, record in snapshot.services.items()
         },
         "topics": build_topic_records(snapshot, queue_rows),
-        "capture": build_capture_records(snapshot, stats),
-        "captureStats": build_capture_rows(snapshot, stats),
+        "capture": build_capture_records(snapshot, stats.capture),
+        "captureStats": build_capture_rows(snapshot, stats.capture),
         "calls": build_call_records(stats, callers),
         "stats": {f"{row['topic']} {row['version'] or ''}".rstrip(): row for row in stats.build_rows()},
     }
@@ -91,19 +91,20 @@ def _service_record(service: ServiceRecord, snapshot: Snapshot, stats: GoldenMet
     service_json = views.service_as_json(service, snapshot)
     for version in service_json["versions"]:
         key = VersionKey(version["topic"] or "", version["version"])
+        health = stats.health[service.name, version["version"]]
         attempts = stats.attempts_by_version.get(key, Traffic())
         version["rate"] = round_finite(attempts.rate, digits=5)
         version["failedRate"] = None if attempts.rate is None else round_finite(attempts.failed_rate, digits=5)
         version["seconds"] = round_finite(estimate_percentile(attempts.stats.processing, percent=50), digits=4)
-        if failures := attempts.last_failures or stats.last_failures.get(key):
+        if failures := attempts.last_failures or health.last_failures_by_topic.get(key.topic):
             version["failures"] = sorted(failures)[:MAX_ERRORS_PER_VERSION]
-        if key in stats.last_attempt_failed:
+        if key.topic in health.failing_topics:
             version["lastAttemptFailed"] = True
-        if ejected_count := stats.ejected[service.name, version["version"]]:
-            version["ejected"] = ejected_count
-        if reasons := stats.admission_reasons.get((service.name, version["version"])):
-            version["admissionReasons"] = dict(reasons)
-        if statuses := stats.not_ready.get((service.name, version["version"])):
+        if health.ejected_count:
+            version["ejected"] = health.ejected_count
+        if health.admission_reasons:
+            version["admissionReasons"] = dict(health.admission_reasons)
+        if statuses := health.not_ready_statuses:
             version["notReadyReasons"] = sorted({status.reason_line for status in statuses})[:MAX_ERRORS_PER_VERSION]
             version["notReadySeconds"] = round(max(status.seconds for status in statuses), 0)
     reported_errors = {instance.metadata["error"] for instance in service.instances if instance.metadata.get("error")}
@@ -143,7 +144,7 @@ def summarize_backlog(queues: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
 
 def _topic_record(name: str, queues: Sequence[Mapping[str, Any]], snapshot: Snapshot) -> dict[str, Any]:
-    service = name.rpartition(".v")[0]
+    service = names.get_topic_service(name)
     return {
         "service": names.format_service(service) if service in snapshot.services else None,
         **names.namespace_as_field(name.removeprefix(NAME_PREFIX)),

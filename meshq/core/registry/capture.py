@@ -147,6 +147,11 @@ class CaptureTable(Struct, frozen=True, kw_only=True, array_like=True):
     """The services whose permissions `meshq policy` manages, so that only the broker knows them."""
 
 
+def get_cluster_prefix(table_name: str) -> str:
+    """Return the part of a table's name that all tables of its cluster share."""
+    return table_name.partition("_")[0]
+
+
 def is_table_name(name: str) -> bool:
     """Return whether a name in the registry belongs to a capture table, and not to a service."""
     return name.startswith(TABLE_PREFIX)

@@ -34,7 +34,8 @@ def current_major(service: ServiceRecord, pinned_major: int | None = None) -> in
     is_replaced = bool(record.workload) and any(
         instance.state is InstanceState.READY and instance.workload == record.workload for instance in service.instances
     )
-    if service.get_instances(record.major) or (record.scaled_to_zero and not is_replaced):
+    may_scale_up = record.scaled_to_zero and not is_replaced
+    if service.get_instances(record.major) or may_scale_up:
         return record.major
     return _find_successor(service, record.major, {record.workload})
 
@@ -81,13 +82,16 @@ def get_record_update(service: ServiceRecord, pinned_major: int | None) -> Curre
     return None if updated_record == record else updated_record._replace(revision=record.revision + 1)
 
 
+def is_pinned_or_recorded(service: ServiceRecord, pinned_major: int | None) -> bool:
+    return pinned_major in service.majors or service.current is not None
+
+
 def get_first_call_record(service: ServiceRecord, pinned_major: int | None, major: int) -> CurrentVersionRecord | None:
     """Return the record that makes `major` the current version after it received the first unversioned call.
 
     Returns None if the service already has a current-version record, or an operator has pinned a version.
     """
-    record = service.current
-    if pinned_major in service.majors or record is not None:
+    if is_pinned_or_recorded(service, pinned_major):
         return None
     return _next_record(service, major, is_pinned=False)
 
@@ -100,8 +104,8 @@ def _next_record(service: ServiceRecord, major: int, *, is_pinned: bool) -> Curr
 def highest_major(service: ServiceRecord, candidates: Collection[int] = ()) -> int:
     """Return the highest major version with the best availability, among `candidates` if given.
 
-    Versions with a ready instance come first, then those with any instance that is not down. If there are none, the
-    call waits in the highest version's queue.
+    Versions with a ready instance come first, then those with a suspect one, then those with any instance that is not
+    down. If there are none, the call waits in the highest version's queue.
     """
     return max(candidates or service.majors, key=lambda major: (_availability_rank(service, major), major))
 
@@ -131,8 +135,11 @@ def _is_unavailable(service: ServiceRecord, major: int) -> bool:
     states = {instance.state for instance in service.get_instances(major)}
     if not states:
         record = service.current
-        return record is None or record.major != major or not record.scaled_to_zero
-    return bool(states & UNAVAILABLE_STATES) and not states & (RESUMABLE_STATES | {InstanceState.READY})
+        is_scaled_to_zero = record is not None and record.major == major and record.scaled_to_zero
+        return not is_scaled_to_zero
+    if InstanceState.READY in states or states & RESUMABLE_STATES:
+        return False
+    return bool(states & UNAVAILABLE_STATES)
 
 
 def _count_ready_instances(service: ServiceRecord) -> dict[int, int]:

@@ -24,7 +24,7 @@ from typing import NamedTuple
 from msgspec import structs
 
 from meshq.core.names import Version, get_namespace
-from meshq.core.registry.capture import CaptureCaller, CaptureTable, Endpoint, ServicePort
+from meshq.core.registry.capture import CaptureCaller, CaptureTable, Endpoint, ServicePort, get_cluster_prefix
 from meshq.core.registry.route_policy import Policy
 from meshq.core.selectors import parse_selector
 from meshq.core.subscriptions.model import SubscriptionDeclaration
@@ -274,8 +274,9 @@ class Snapshot:
         namespace = get_namespace(service)
         tables = [table for name, table in self.capture_tables.items() if get_namespace(name) == namespace]
         callers = {caller.service: caller for table in tables for caller in table.callers}
-        caller = callers.get(service) or callers.get("")
-        clusters = {name.partition("_")[0] for name in self.capture_tables}
+        default_row = callers.get("")
+        caller = callers.get(service) or default_row
+        clusters = {get_cluster_prefix(name) for name in self.capture_tables}
         if caller is not None and len(clusters) > 1:
             return structs.replace(caller, reason="several-clusters")
         return caller
@@ -483,8 +484,5 @@ def is_in_panic_mode(service: ServiceRecord) -> bool:
     The likely cause is then the health probe or a shared dependency. Calls wait in their queues, unless the route
     policy sets `whenAbsent: fail`.
     """
-    states = {instance.state for instance in service.instances if instance.majors} - {
-        InstanceState.DOWN,
-        InstanceState.DRAINING,
-    }
-    return states == {InstanceState.UNHEALTHY}
+    serving_states = {instance.state for instance in service.instances if instance.majors}
+    return serving_states - {InstanceState.DOWN, InstanceState.DRAINING} == {InstanceState.UNHEALTHY}

@@ -100,7 +100,7 @@ class LoadReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     spooled_counts: Mapping[str, Count] = {}
     """The number of jobs in the sidecar's spool, by topic, excluding delayed calls."""
     slots: Count = 0
-    """The number of messages that the app can handle concurrently."""
+    """The number of messages that the app can process concurrently. `max_open` also counts the open streams."""
     retrying_counts: Mapping[str, Count] = {}
     """Messages waiting in the broker for a retry."""
     awaited_topics: tuple[str, ...] = ()
@@ -127,11 +127,7 @@ class LoadReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     has_direct_traffic: bool = False
     """Whether clients reach its app without the mesh."""
     capture_stats: bytes = b""
-    """Like `request_stats`, for the captured calls that did not use the mesh.
-
-    The `topic` of a series is the destination, and its `peer` the reason. `is_outbound` marks the calls that failed in
-    the sidecar instead of passing through.
-    """
+    """Like `request_stats`, for the captured calls that did not use the mesh. Each series has a `CaptureKey`."""
 
 
 class InstanceReport(NamedTuple):

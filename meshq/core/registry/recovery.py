@@ -84,13 +84,13 @@ class SnapshotRecovery:
 
         The cached route policies and pauses stay in effect until there are newer ones.
         """
-        self._policy_snapshot = _with_newer_records(self._policy_snapshot, cached_snapshot)
+        self._policy_snapshot = _with_newer_policies_and_pauses(self._policy_snapshot, cached_snapshot)
         if self.snapshot is EMPTY_SNAPSHOT:
             self._current_version_records = _latest_current_version_records(
                 previous_records={}, snapshot=cached_snapshot
             )
         else:
-            self.snapshot = _with_newer_records(self.snapshot, cached_snapshot)
+            self.snapshot = _with_newer_policies_and_pauses(self.snapshot, cached_snapshot)
 
     @property
     def is_recovering(self) -> bool:
@@ -115,17 +115,24 @@ class SnapshotRecovery:
             self._pre_loss_snapshot = None
             self.recovery_deadline = math.inf
         self._registry_snapshot = snapshot
-        self._lost_majors = _still_missing_majors(self._lost_majors, snapshot)
-        self._policy_snapshot = _with_newer_records(snapshot, self._policy_snapshot)
-        self.snapshot = _with_lost_majors(self._policy_snapshot, self._lost_majors)
-        if self._pre_loss_snapshot is not None:
-            self.snapshot = _carry_over_instances(self._pre_loss_snapshot, self.snapshot)
-        else:
-            self._lost_subscriptions = _keep_subscriptions_without_instances(self._lost_subscriptions, self.snapshot)
-        self.snapshot = _with_lost_subscriptions(self.snapshot, self._lost_subscriptions)
-        self._current_version_records = _latest_current_version_records(self._current_version_records, self.snapshot)
-        self.snapshot = _with_current_version_records(self.snapshot, self._current_version_records)
+        self.snapshot = self._repair(snapshot)
         return data_lost
+
+    def _repair(self, snapshot: Snapshot) -> Snapshot:
+        """Return `snapshot` with each kind of lost data added back, and forget the data that is no longer missing."""
+        self._policy_snapshot = _with_newer_policies_and_pauses(snapshot, self._policy_snapshot)
+
+        self._lost_majors = _still_missing_majors(self._lost_majors, snapshot)
+        repaired = _with_lost_majors(self._policy_snapshot, self._lost_majors)
+
+        if self._pre_loss_snapshot is not None:
+            repaired = _carry_over_instances(self._pre_loss_snapshot, repaired)
+        else:
+            self._lost_subscriptions = _keep_subscriptions_without_instances(self._lost_subscriptions, repaired)
+        repaired = _with_lost_subscriptions(repaired, self._lost_subscriptions)
+
+        self._current_version_records = _latest_current_version_records(self._current_version_records, repaired)
+        return _with_current_version_records(repaired, self._current_version_records)
 
     @property
     def lost_data(self) -> Mapping[str, LostServiceData]:
@@ -170,7 +177,7 @@ def _still_missing_majors(lost_majors: Mapping[str, MajorVersions], snapshot: Sn
     return missing_by_service
 
 
-def _with_newer_records(snapshot: Snapshot, previous_snapshot: Snapshot) -> Snapshot:
+def _with_newer_policies_and_pauses(snapshot: Snapshot, previous_snapshot: Snapshot) -> Snapshot:
     """Return `snapshot` with any policies, capture tables and pauses that are newer in `previous_snapshot`."""
     return _with_newer_pauses(_with_newer_policies(snapshot, previous_snapshot), previous_snapshot)
 
@@ -204,7 +211,8 @@ def _with_newer_pauses(snapshot: Snapshot, previous_snapshot: Snapshot) -> Snaps
     for name, previous_records in previous_snapshot.pauses.items():
         # The registry's record wins a tie, because it shows whether the pause has expired.
         records = sorted((*previous_records, *pauses.get(name, ())), key=lambda record: record.updated_ms)
-        pauses[name] = tuple({record.selector: record for record in records}.values())
+        newest_by_selector = {record.selector: record for record in records}
+        pauses[name] = tuple(newest_by_selector.values())
     return replace(snapshot, pauses=MappingProxyType(pauses))
 
 
@@ -250,10 +258,10 @@ def _latest_current_version_records(
     """Return each service's latest current-version record, dropping records whose major version is gone."""
     latest_records: dict[str, CurrentVersionRecord] = {}
     for name, service in snapshot.services.items():
-        # Records compare as tuples, whose first field is the revision.
-        for record in (previous_records.get(name), service.current):
-            if record and record.major in service.majors and record >= latest_records.get(name, record):
-                latest_records[name] = record
+        candidates = (previous_records.get(name), service.current)
+        valid_records = [record for record in candidates if record is not None and record.major in service.majors]
+        if valid_records:
+            latest_records[name] = max(valid_records)  # records compare as tuples, whose first field is the revision
     return latest_records
 
 

@@ -9,17 +9,18 @@ from collections import deque
 from collections.abc import Mapping
 from itertools import islice
 from math import ceil, log2
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
-from msgspec import Meta, Struct, field
+from msgspec import Meta, Struct, field, structs
 
 from meshq.core.registry.codec import Count, Quantity, decode_record, encode_record
 
 WINDOW_SECONDS = 60.0
 SLICE_SECONDS = 10.0
 """The window advances in steps of this length, so it covers the last 50 to 60 s."""
+_SLICES_PER_WINDOW = round(WINDOW_SECONDS / SLICE_SECONDS)
 MAX_SERIES = 64
-"""The maximum number of series in a window, which keeps heartbeats small. Further callers are counted as unknown."""
+"""The number of series from which new ones are merged under their `overflow_key`, which keeps heartbeats small."""
 MIN_LATENCY_SECONDS = 0.0001
 BUCKETS_PER_DOUBLING = 4
 """Gives buckets that are 19 % wide, so a percentile taken from the middle of its bucket is within 9 % of the truth."""
@@ -51,16 +52,43 @@ def estimate_percentile(histogram: Histogram, percent: float) -> float | None:
     return None
 
 
-class SeriesKey(NamedTuple):
-    """Identifies the requests from one caller to one topic. It is a tuple, for `StatsRecorder.get_series`."""
+class InboundKey(Struct, frozen=True, array_like=True, tag="inbound"):
+    """Identifies the requests that this instance received from one caller for one topic, such as `orders.v2`."""
 
     topic: str
-    peer: str
-    """The calling or publishing service or, if `is_outbound`, the version that held the calls; "" if it is unknown."""
-    event: str = ""
+    caller: str
+    """The calling or publishing service; "" if it is unknown."""
+    event: str
     """The event topic; "" for calls."""
-    is_outbound: bool = False
-    """Whether the calling sidecar counted these requests, because they got no reply."""
+
+    def overflow_key(self) -> "InboundKey":
+        return InboundKey(self.topic, caller="", event="")
+
+
+class NoReplyKey(Struct, frozen=True, array_like=True, tag="no-reply"):
+    """Identifies this instance's calls to one topic that got no reply."""
+
+    topic: str
+    callee_version: str
+    """The version of the instance that received the calls; "" if it is unknown."""
+
+    def overflow_key(self) -> "NoReplyKey":
+        return NoReplyKey(self.topic, callee_version="")
+
+
+class CaptureKey(Struct, frozen=True, order=True, array_like=True, tag="capture"):
+    """Identifies the intercepted calls to one Kubernetes Service port that did not use the mesh, for one reason."""
+
+    destination: str
+    reason: str
+    is_passthrough: bool
+    """Whether the calls went on to the Service. Otherwise they failed in the caller's sidecar."""
+
+    def overflow_key(self) -> "CaptureKey":
+        return structs.replace(self, reason="other")
+
+
+SeriesKey = InboundKey | NoReplyKey | CaptureKey
 
 
 class RequestStats(Struct, kw_only=True, array_like=True):
@@ -109,20 +137,17 @@ class StatsRecorder:
     def __init__(self, now: float) -> None:
         self._started_at = now
         self._slice_ends_at = now
-        self._slices: deque[dict[SeriesKey, RequestStats]] = deque(maxlen=round(WINDOW_SECONDS / SLICE_SECONDS))
+        self._slices: deque[dict[SeriesKey, RequestStats]] = deque(maxlen=_SLICES_PER_WINDOW)
 
-    def get_series(self, key: tuple[str, str, str, bool], now: float) -> RequestStats:
-        """Return the statistics to update for a request that ended at `now`.
-
-        `key` has the fields of `SeriesKey`. It is a plain tuple, which is cheaper to build for every message.
-        """
+    def get_series(self, key: SeriesKey, now: float) -> RequestStats:
+        """Return the statistics to update for a request that ended at `now`."""
         if now >= self._slice_ends_at:
             self._advance(now)
         current_slice = self._slices[-1]
-        stats = current_slice.get(key)  # type: ignore[call-overload]
+        stats = current_slice.get(key)
         if stats is None:
-            stats = _find_or_add(current_slice, SeriesKey(*key))
-        return stats  # type: ignore[no-any-return]
+            stats = _find_or_add(current_slice, key)
+        return stats
 
     def get_window(self, now: float) -> StatsWindow:
         self._advance(now)
@@ -135,14 +160,13 @@ class StatsRecorder:
     def _advance(self, now: float) -> None:
         """Append empty slices until the last one covers `now`. The deque drops the slices that leave the window."""
         slice_count = int((now - self._slice_ends_at) // SLICE_SECONDS) + 1
-        self._slices.extend({} for _ in range(min(slice_count, self._slices.maxlen or 0)))
+        self._slices.extend({} for _ in range(min(slice_count, _SLICES_PER_WINDOW)))
         self._slice_ends_at += slice_count * SLICE_SECONDS
 
 
 def _find_or_add(series: dict[SeriesKey, RequestStats], key: SeriesKey) -> RequestStats:
-    """Return the statistics of `key`. Beyond `MAX_SERIES`, new callers and events share one series per topic."""
     if key not in series and len(series) >= MAX_SERIES:
-        key = key._replace(peer="", event="")
+        return series.setdefault(key.overflow_key(), RequestStats())
     return series.setdefault(key, RequestStats())
 
 
@@ -167,6 +191,5 @@ def decode_window(packed_window: bytes) -> StatsWindow:
 
 
 def _truncate_key(key: SeriesKey) -> SeriesKey:
-    return SeriesKey(
-        key.topic[:_MAX_TEXT_LENGTH], key.peer[:_MAX_TEXT_LENGTH], key.event[:_MAX_TEXT_LENGTH], key.is_outbound
-    )
+    texts = {name: value[:_MAX_TEXT_LENGTH] for name, value in structs.asdict(key).items() if isinstance(value, str)}
+    return structs.replace(key, **texts)

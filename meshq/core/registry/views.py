@@ -12,7 +12,6 @@ from typing import Any
 import msgspec
 
 from meshq.core.errors import Code, as_problem_error, problem_error
-from meshq.core.http import HttpResponse, json_response
 from meshq.core.names import Version, format_service, service_as_fields, service_from_fields, topic_name
 from meshq.core.registry.current_version import current_major
 from meshq.core.registry.instances import (
@@ -52,14 +51,6 @@ _STATES_BY_ADMISSION_REASON: Mapping[AdmissionReason, Collection[InstanceState]]
     AdmissionReason.NOT_READY: NOT_READY_STATES,
 }
 """The states in which each reason for taking fewer messages can apply. All other reasons apply only to `READY`."""
-
-
-def services_response(snapshot: Snapshot, body: object) -> HttpResponse:
-    """Return `body` as a response, with the snapshot's revision in `Meshq-Index` for the next blocking query."""
-    response = body if isinstance(body, HttpResponse) else json_response(body)
-    response.headers.append((b"Meshq-Index", b"%d" % snapshot.revision))
-    response.headers.append((b"Meshq-Stale", b"true" if snapshot.stale else b"false"))
-    return response
 
 
 def parse_blocking_query(query: Mapping[str, str], default_seconds: float) -> tuple[int | None, float]:
@@ -122,13 +113,16 @@ def versions_as_json(service: ServiceRecord, split: Sequence[Subset] = ()) -> li
     for instance in service.instances:
         instances_by_version.setdefault(instance.version, []).append(instance)
     rows = [
-        (version.sort_key(), _version_row(service.name, version, instances) | _get_split_fields(split, instances))
+        (
+            version.sort_key(),
+            _make_running_version_row(service.name, version, instances) | _get_split_fields(split, instances),
+        )
         for version, instances in instances_by_version.items()
     ]
     served_majors = {major for instance in service.instances for major in instance.majors}
     for major, last_known_version in service.majors.items():
         if major not in served_majors:
-            row = _make_row(service.name, str(last_known_version), major, instances=[])
+            row = _make_version_row(service.name, str(last_known_version), major, instances=[])
             if service.current is not None and service.current.major == major and service.current.scaled_to_zero:
                 row["scaledToZero"] = True
             rows.append((last_known_version.sort_key(), row))
@@ -160,7 +154,7 @@ def instance_as_json(instance: Instance, service_pauses: Iterable[ServicePause] 
     if instance.endpoints:
         result["endpoints"] = dict(instance.endpoints)
     if instance.state is InstanceState.PAUSED:
-        pause = _latest_pause_as_json(instance, service_pauses)
+        pause = _last_ending_pause_as_json(instance, service_pauses)
         if pause is not None:
             result["pause"] = pause
     return result
@@ -184,9 +178,9 @@ def add_reported_status(instances: Iterable[dict[str, Any]], reports: Sequence[I
     """Add `admission` to each limited instance, `error` to each starting or unhealthy one, and `ejectedBy` to outliers."""
     rows = {(service_from_fields(row), row["id"]): row for row in instances}
     ejections = count_ejections(reports, now_ms)
-    for (service, instance_id), outlier in rows.items():
+    for (service, instance_id), instance_row in rows.items():
         if caller_count := ejections[f"{service}/{instance_id}"]:
-            outlier["ejectedBy"] = caller_count
+            instance_row["ejectedBy"] = caller_count
     for service, instance_id, at_ms, report in reports:
         if (row := rows.get((service, instance_id))) is None:
             continue
@@ -196,16 +190,20 @@ def add_reported_status(instances: Iterable[dict[str, Any]], reports: Sequence[I
             row["admission"] = {**msgspec.structs.asdict(admission), "detail": describe_reasons([admission.reason])}
         if state in NOT_READY_STATES and status is not None:
             # The reported duration is untrusted, so bound it.
-            since_ms = at_ms - round(1000 * min(status.seconds, at_ms / 1000))
+            not_ready_seconds = min(status.seconds, at_ms / 1000)
+            since_ms = at_ms - round(1000 * not_ready_seconds)
             row["error"] = {"reason": status.reason_line, "since": format_unix_ms(since_ms)}
 
 
-def _latest_pause_as_json(instance: Instance, service_pauses: Iterable[ServicePause]) -> dict[str, Any] | None:
+def _last_ending_pause_as_json(instance: Instance, service_pauses: Iterable[ServicePause]) -> dict[str, Any] | None:
     """Return the pause that ends last among those that apply to the instance, as JSON; None if none applies."""
     pauses = [("operator", instance.commands.pause), ("self", instance.pause)]
     candidates = [{**pause_as_json(pause), "by": author} for author, pause in pauses if pause is not None]
     candidates += service_pauses_as_json(instance.service, instance.select_pauses(service_pauses))
-    return max(candidates, key=lambda pause: (pause["until"] is None, pause["until"] or ""), default=None)
+    for candidate in candidates:
+        if candidate["until"] is None:  # it lasts until it is resumed
+            return candidate
+    return max(candidates, key=lambda pause: pause["until"], default=None)
 
 
 def service_pauses_as_json(service: str, pauses_by_selector: Mapping[str, Pause]) -> list[dict[str, Any]]:
@@ -229,9 +227,9 @@ def format_unix_ms(unix_ms: int | None) -> str | None:
     return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _version_row(name: str, version: Version, instances: list[Instance]) -> dict[str, Any]:
+def _make_running_version_row(name: str, version: Version, instances: list[Instance]) -> dict[str, Any]:
     served_majors = {major for instance in instances for major in instance.majors}
-    return _make_row(name, str(version), version.major if served_majors else None, instances)
+    return _make_version_row(name, str(version), version.major if served_majors else None, instances)
 
 
 def _get_split_fields(split: Sequence[Subset], instances: list[Instance]) -> dict[str, Any]:
@@ -240,13 +238,13 @@ def _get_split_fields(split: Sequence[Subset], instances: list[Instance]) -> dic
     is_for_other_major = any(subset.version and subset.version.major not in majors for subset in split)
     if not split or not majors or is_for_other_major:
         return {}
-    sides = sorted({get_side(split, instance) for instance in instances})
-    subsets = [order_by_weight(split)[side] for side in sides]
+    subset_indexes = sorted({get_side(split, instance) for instance in instances})
+    subsets = [order_by_weight(split)[subset_index] for subset_index in subset_indexes]
     share = sum(subset.weight for subset in subsets) / sum(subset.weight for subset in split)
     return {"subsets": [str(subset) for subset in subsets], "share": share}
 
 
-def _make_row(name: str, version: str, major: int | None, instances: list[Instance]) -> dict[str, Any]:
+def _make_version_row(name: str, version: str, major: int | None, instances: list[Instance]) -> dict[str, Any]:
     states = Counter(instance.state for instance in instances)
     return {
         "version": version,

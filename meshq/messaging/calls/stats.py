@@ -12,7 +12,7 @@ from meshq.core.errors import Code
 from meshq.core.grpc import GRPC
 from meshq.core.http import HttpResponse
 from meshq.core.registry.load_reports import OutboundStats
-from meshq.core.registry.request_stats import SeriesKey, add_sample
+from meshq.core.registry.request_stats import NoReplyKey, add_sample
 from meshq.core.streams import BodyStream
 from meshq.messaging.calls.balancer import Balancer, Restriction, Target
 from meshq.messaging.calls.pending import PendingCall
@@ -78,7 +78,7 @@ class CallStats:
         now = self._clock.monotonic()
         topic = call.route.topic
         version = "" if call.holder is None else call.holder.version
-        series = self._sender.stats_recorder.get_series(SeriesKey(topic=topic, peer=version, is_outbound=True), now)
+        series = self._sender.stats_recorder.get_series(NoReplyKey(topic, version), now)
         series.requests += 1
         series.failures += 1
         series.last_failure = code.value

@@ -49,7 +49,7 @@ class PodProbes:
         is_mesh_optional: bool,
         has_started: bool,
     ) -> None:
-        self._run_readiness_checks = run_readiness_checks
+        self._run_sidecar_checks = run_readiness_checks
         self._check_capture = check_capture
         self._app = app
         self._broker = broker
@@ -63,7 +63,7 @@ class PodProbes:
         """Fail until the app's first call can succeed, but wait at most `STARTUP_WAIT_SECONDS` for the servers."""
         if self._has_started:
             return {}
-        all_checks = self._run_readiness_checks()
+        all_checks = self._run_sidecar_checks()
         checks = {name: all_checks[name] for name in ("broker", "registry")}
         errors = "; ".join(filter(None, checks.values()))
         if errors and self._clock.monotonic() < self._startup_deadline:
@@ -83,13 +83,15 @@ class PodProbes:
         A pod that has asked for the mesh, and has never been ready, also stays unready while the broker rejects its
         credentials or its queues. That stops the rollout of a misconfigured sidecar.
         """
-        if startup_checks := self.run_startup_checks():  # for a pod whose startup probe uses another path
-            return startup_checks
-        checks = self._run_readiness_checks()
+        if failed_startup_checks := self.run_startup_checks():  # for a pod whose startup probe uses another path
+            return failed_startup_checks
+        checks = self._run_sidecar_checks()
         if not self._app.is_reachable_only_through_mesh:
             checks.pop("app", None)
-        is_outage = bool(checks["broker"] or checks["registry"]) and not self._broker.state.is_rejected
-        if self._was_ready or self._is_mesh_optional or is_outage:
+        has_server_error = bool(checks["broker"] or checks["registry"])
+        is_outage = has_server_error and not self._broker.state.is_rejected
+        ignores_server_errors = self._was_ready or self._is_mesh_optional or is_outage
+        if ignores_server_errors:
             checks = {name: error for name, error in checks.items() if name not in SERVER_CHECKS}
         if not any(checks.values()):
             self._was_ready = True

@@ -1,7 +1,7 @@
-"""`/v1/requests/<id>`: returns or streams the state of a job, returns its result, or cancels the call.
+"""`/v1/requests/<id>`: returns or streams the state of a job, returns its result, or cancels it.
 
-Calls are recorded in the store, which all instances of the service share. Accepted calls are written in background
-batches, so that no call waits for the store. During a store outage, the sidecar can still report the calls that it
+Jobs are recorded in Redis, which all instances of the service share. Accepted jobs are written in background
+batches, so that no job waits for the store. During a store outage, the sidecar can still report the jobs that it
 accepted itself as pending.
 
 A job has two records. The caller's `RequestRecord` names the callee, and later holds the result. The callee's
@@ -12,6 +12,7 @@ replay or a new submission with the same ID.
 import asyncio
 import json
 import logging
+import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable
 from contextlib import suppress
@@ -61,9 +62,9 @@ from meshq.runtime.tasks import BackgroundTasks
 logger = logging.getLogger(__name__)
 
 REQUESTS_PATH_PREFIX = b"/v1/requests/"
-MAX_UNRECORDED_CALLS = 100_000
+MAX_UNWRITTEN_JOBS = 100_000
 """Maximum number of accepted jobs waiting to be written to the store. Above it, the oldest are dropped."""
-MAX_RECORDED_CALLS = 10_000
+MAX_REMEMBERED_CALLEES = 10_000
 """Number of jobs that stay in memory after they are written to the store, in case it loses data."""
 PENDING_CALL_TTL_SECONDS = 14 * 24 * 3600.0
 """How long the store keeps the record of a job that has no result yet.
@@ -72,13 +73,13 @@ It exceeds the longest possible delivery delay plus the time for all retries.
 """
 FLUSH_INTERVAL_SECONDS = 0.05
 LOOKUP_RETRY_SECONDS = 0.1
-"""Delay before a call that is not in the store is looked up a second time.
+"""Delay before a job that is not in the store is looked up a second time.
 
-Another instance may have just accepted the call and not written its record yet.
+Another instance may have just accepted the job and not written its record yet.
 """
 FLUSH_BATCH_SIZE = 1000
 MAX_CONCURRENT_READS = 16
-"""Maximum number of stored call results that are read concurrently.
+"""Maximum number of stored job results that are read concurrently.
 
 A result can be megabytes in size, and on a gateway any external client can trigger a read.
 """
@@ -90,7 +91,7 @@ EVENT_KEEPALIVE_SECONDS = 15.0
 _KEEPALIVE_COMMENT = b":\n\n"
 
 
-class _AcceptedCall(Struct, frozen=True):
+class _AcceptedJob(Struct, frozen=True):
     callee: str
     accepted_ms: int
 
@@ -101,11 +102,11 @@ class RequestsApi:
     `ApiRouter` authorizes DELETE requests before they reach this class.
 
     Args:
-        store: Holds the calls and their results.
+        store: Holds the jobs and their results.
         clock: Provides the mesh time.
         service: Name of this service.
         claim_check: Provides the bodies that are in the object store.
-        secret: The key from which the object keys of calls are derived (`Broker.secret`).
+        secret: The key from which the object keys of jobs are derived (`Broker.secret`).
         result_ttl: The lifetime of a result, in seconds.
     """
 
@@ -121,18 +122,16 @@ class RequestsApi:
         self._claim_check = claim_check
         self._secret = secret
         self._service = service
-        self._unrecorded_calls: OrderedDict[str, _AcceptedCall] = OrderedDict()
-        """The calls that are not yet in the store, by ID."""
-        self._recorded_calls: OrderedDict[str, str] = OrderedDict()
-        """Maps the IDs of the latest calls that were written to the store to the called service."""
+        self._unwritten_jobs: OrderedDict[str, _AcceptedJob] = OrderedDict()
+        """The jobs that are not yet in the store, by ID."""
+        self._callee_by_job_id: OrderedDict[str, str] = OrderedDict()
+        """The called service of the latest jobs that have left `_unwritten_jobs`."""
         self._read_semaphore = asyncio.Semaphore(MAX_CONCURRENT_READS)
-        self._flush_loop = FlushLoop(
-            "record accepted calls", self._unrecorded_calls, self._flush, FLUSH_INTERVAL_SECONDS
-        )
+        self._flush_loop = FlushLoop("record accepted calls", self._unwritten_jobs, self._flush, FLUSH_INTERVAL_SECONDS)
         self._tasks = BackgroundTasks()
 
     async def close(self) -> None:
-        """Write the remaining accepted calls to the store."""
+        """Write the remaining accepted jobs to the store."""
         await self._tasks.close()
         await self._flush_loop.close()
         await self._job_writer.close()
@@ -146,39 +145,39 @@ class RequestsApi:
     def on_accepted(self, request: Request, callee: str) -> None:
         """Record a job that the broker or the spool has accepted."""
         self._job_writer.put_accepted(request, callee)
-        self._unrecorded_calls[request.id] = _AcceptedCall(callee, request.durable.accepted_ms)
-        if len(self._unrecorded_calls) > MAX_UNRECORDED_CALLS:
-            self._unrecorded_calls.popitem(last=False)
+        self._unwritten_jobs[request.id] = _AcceptedJob(callee, request.durable.accepted_ms)
+        if len(self._unwritten_jobs) > MAX_UNWRITTEN_JOBS:
+            self._unwritten_jobs.popitem(last=False)
         self._flush_loop.wake()
 
-    def get_callee(self, call_id: str) -> str:
-        """Return the service that a call was sent to, or "" if this sidecar did not accept the call."""
-        if call_id in self._unrecorded_calls:
-            return self._unrecorded_calls[call_id].callee
-        return self._recorded_calls.get(call_id, "")
+    def get_callee(self, job_id: str) -> str:
+        """Return the service that a job was sent to, or "" if this sidecar did not accept the job."""
+        if job_id in self._unwritten_jobs:
+            return self._unwritten_jobs[job_id].callee
+        return self._callee_by_job_id.get(job_id, "")
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         method = exchange.request.method
         path, _, _ = target.partition(b"?")
-        call_id = path.removeprefix(REQUESTS_PATH_PREFIX).decode("latin-1")
+        job_id = path.removeprefix(REQUESTS_PATH_PREFIX).decode("latin-1")
         if method not in (b"GET", b"HEAD", b"DELETE"):
             hint = "use GET to read the outcome, or DELETE to cancel"
             exchange.respond(method_not_allowed_response(b"GET, HEAD, DELETE", hint))
             return
-        if not is_valid_message_id(call_id):
-            exchange.respond(_not_found_response(call_id))
+        if not is_valid_message_id(job_id):
+            exchange.respond(_not_found_response(job_id))
             return
         if method == b"DELETE":
-            pending_response = self._cancel(call_id)
+            response_coroutine = self._cancel(job_id)
         elif method == b"HEAD":
-            pending_response = self.get_outcome(call_id)
+            response_coroutine = self.get_outcome(job_id)
         else:
-            pending_response = self.get_status(call_id, get_header(exchange.request.headers, b"accept") or b"")
-        self._tasks.start(self._respond(exchange, call_id, pending_response), "handle /v1/requests")
+            response_coroutine = self.get_status(job_id, get_header(exchange.request.headers, b"accept") or b"")
+        self._tasks.start(self._respond(exchange, job_id, response_coroutine), "handle /v1/requests")
 
-    async def _respond(self, exchange: HttpExchange, call_id: str, pending_response: Awaitable[HttpResponse]) -> None:
+    async def _respond(self, exchange: HttpExchange, job_id: str, response_coroutine: Awaitable[HttpResponse]) -> None:
         try:
-            response = await pending_response
+            response = await response_coroutine
         except StoreUnavailableError as store_error:
             detail = f"the registry server, which stores job results, is unavailable: {store_error}"
             response = Problem(Code.UNAVAILABLE, detail).as_response()
@@ -188,43 +187,43 @@ class RequestsApi:
             response.stream.cancel()
             detail = "the response must be streamed, and this client cannot receive a stream: upgrade the SDK"
             response = Problem(Code.TOO_LARGE, detail).as_response()
-        response.headers.append((b"Meshq-Message-Id", call_id.encode()))
+        response.headers.append((b"Meshq-Message-Id", job_id.encode()))
         exchange.respond(response)
 
-    async def _look_up_record(self, call_id: str) -> RequestRecord | None:
+    async def _read_caller_record_with_retry(self, job_id: str) -> RequestRecord | None:
         """Read the caller's record, and read it again if another instance may be about to write it."""
-        record = await self._read_record(call_id)
-        if record is None and not self.get_callee(call_id):
+        record = await self._read_caller_record(job_id)
+        if record is None and not self.get_callee(job_id):
             await asyncio.sleep(LOOKUP_RETRY_SECONDS)
-            record = await self._read_record(call_id)
+            record = await self._read_caller_record(job_id)
         return record
 
-    async def _read_record(self, call_id: str) -> RequestRecord | None:
-        is_new = call_id in self._unrecorded_calls  # an expired result then belongs to an earlier submission
+    async def _read_caller_record(self, job_id: str) -> RequestRecord | None:
+        is_just_accepted = job_id in self._unwritten_jobs  # an expired result then belongs to an earlier submission
         async with self._read_semaphore:
-            record = await self._store.get_request(self._service, call_id)
-        return record._replace(expired=False) if record is not None and is_new else record
+            record = await self._store.get_request(self._service, job_id)
+        return record._replace(expired=False) if record is not None and is_just_accepted else record
 
-    async def get_status(self, call_id: str, accept: bytes) -> HttpResponse:
+    async def get_status(self, job_id: str, accept: bytes) -> HttpResponse:
         """Return `get_outcome`, or a stream of server-sent events if the Accept header asks for one.
 
         Raises:
             StoreUnavailableError: As for `get_outcome`.
         """
         if b"text/event-stream" not in accept.lower():
-            return await self.get_outcome(call_id)
-        outcome = await self.get_outcome(call_id, with_stored_body=False)
+            return await self.get_outcome(job_id)
+        outcome = await self.get_outcome(job_id, with_blob=False)
         if get_header(outcome.headers, b"meshq-request-status") is None:  # unknown or expired
             return outcome
         if len(self._event_streams) >= MAX_EVENT_STREAMS:
             return Problem(Code.OVERLOADED, "too many status URLs are being streamed: poll instead").as_response()
         stream = BodyStream()
         self._event_streams.add(stream)
-        self._tasks.start(self._write_events(call_id, outcome, stream), "stream the state of a job")
+        self._tasks.start(self._write_events(job_id, outcome, stream), "stream the state of a job")
         headers = [(b"Content-Type", b"text/event-stream"), (b"Cache-Control", b"no-store")]
         return HttpResponse(200, headers, stream=stream)
 
-    async def _write_events(self, call_id: str, outcome: HttpResponse, stream: BodyStream) -> None:
+    async def _write_events(self, job_id: str, outcome: HttpResponse, stream: BodyStream) -> None:
         """Write an event for each change. The last one describes the finished job, and has no result body."""
         last_data = b""
         keepalive_at = 0.0
@@ -233,7 +232,7 @@ class RequestsApi:
                 status = get_header(outcome.headers, b"meshq-request-status")
                 if status is None:  # the record is gone; a reconnecting client gets the error
                     return
-                data = _to_event_data(call_id, outcome, status)
+                data = _to_event_data(job_id, outcome, status)
                 if data != last_data or self._clock.monotonic() >= keepalive_at:
                     stream.write(_KEEPALIVE_COMMENT if data == last_data else b"data: %b\n\n" % data)
                     last_data = data
@@ -245,72 +244,73 @@ class RequestsApi:
                     return
                 await asyncio.sleep(EVENT_POLL_SECONDS)
                 with suppress(StoreUnavailableError):  # the stream continues when the store is back
-                    outcome = await self._read_outcome(call_id, with_stored_body=False)
+                    outcome = await self._read_outcome(job_id, with_blob=False)
         finally:
             self._event_streams.discard(stream)
             stream.abort("the job's state is no longer available from this sidecar")
 
-    async def get_outcome(self, call_id: str, *, with_stored_body: bool = True) -> HttpResponse:
-        """Return the response to `GET /v1/requests/<call_id>`. A body from the object store is its `stream`.
+    async def get_outcome(self, job_id: str, *, with_blob: bool = True) -> HttpResponse:
+        """Return the response to `GET /v1/requests/<job_id>`. A body from the object store is its `stream`.
 
         Raises:
-            StoreUnavailableError: The store is unavailable, and this sidecar did not accept the call itself.
+            StoreUnavailableError: The store is unavailable, and this sidecar did not accept the job itself.
         """
         try:
-            return await self._read_outcome(call_id, with_stored_body=with_stored_body)
+            return await self._read_outcome(job_id, with_blob=with_blob)
         except StoreUnavailableError:
-            if self.get_callee(call_id):
-                return _pending_response(call_id, job_fields={})  # its state is unknown
+            if self.get_callee(job_id):
+                return _pending_response(job_id, job_fields={})  # its state is unknown
             raise
 
-    async def _read_pending_job(self, call_id: str, callee: str, record: RequestRecord | None) -> JobRecord | None:
-        """Return the job's record, or None if the call's stored result is its current outcome."""
+    async def _read_job_unless_final(self, job_id: str, callee: str, record: RequestRecord | None) -> JobRecord | None:
+        """Return the job's record, or None if the job's stored result is its current outcome."""
         if record is None or not _is_finished(record):
-            return await self._read_job(call_id, callee)
-        if not (record.expired or _is_dead_lettered(record)):
+            return await self._read_callee_record(job_id, callee)
+        may_be_reopened = record.expired or _is_dead_lettered(record)
+        if not may_be_reopened:
             return None
-        job = await self._read_job(call_id, callee)
+        job = await self._read_callee_record(job_id, callee)
         has_ended_again = job.state == JobState.FAILED or (record.expired and job.is_finished)
         return job if job.is_reopened and not has_ended_again else None
 
-    async def _read_job(self, call_id: str, callee: str) -> JobRecord:
+    async def _read_callee_record(self, job_id: str, callee: str) -> JobRecord:
         """Return the job's record, including an acceptance that this sidecar has not written to the store yet."""
-        acceptance = self._job_writer.get(callee, self._service, call_id)
-        job = await self._store.get_job(callee, self._service, call_id)
+        acceptance = self._job_writer.get(callee, self._service, job_id)
+        job = await self._store.get_job(callee, self._service, job_id)
         if acceptance is not None:
             job = apply_update(job, acceptance, self._clock.mesh_ms()) or job
         return job or JobRecord()
 
-    async def _read_outcome(self, call_id: str, *, with_stored_body: bool) -> HttpResponse:
-        record = await self._look_up_record(call_id)
-        callee = self.get_callee(call_id) if record is None else record.callee
+    async def _read_outcome(self, job_id: str, *, with_blob: bool) -> HttpResponse:
+        record = await self._read_caller_record_with_retry(job_id)
+        callee = self.get_callee(job_id) if record is None else record.callee
         if not callee:
-            return _not_found_response(call_id)
-        job = await self._read_pending_job(call_id, callee, record)
+            return _not_found_response(job_id)
+        job = await self._read_job_unless_final(job_id, callee, record)
         if job is not None:
             if job.state == JobState.CANCELLED:
                 return _cancelled_response()
             if job.is_finished:  # its result is on the way
                 job = replace(job, state=JobState.RUNNING)
-            return _pending_response(call_id, job.describe(self._clock.mesh_ms()))
+            return _pending_response(job_id, job.describe(self._clock.mesh_ms()))
         assert record is not None
-        self._recorded_calls.pop(call_id, None)
-        return await self._read_result(record, with_stored_body=with_stored_body)
+        self._callee_by_job_id.pop(job_id, None)
+        return await self._read_result(record, with_blob=with_blob)
 
-    async def _read_result(self, record: RequestRecord, *, with_stored_body: bool) -> HttpResponse:
+    async def _read_result(self, record: RequestRecord, *, with_blob: bool) -> HttpResponse:
         if record.expired:
             detail = "the job's result is no longer stored: it is older than MESHQ_RESULT_TTL"
             return problem_response(410, "Gone", detail, Code.RESPONSE_NOT_STORED)
-        if record.status is not None:
+        if record.status is not None:  # only the HTTP status was kept
             return _not_stored_response(record.status)
         assert record.result is not None
         message = _decode_result(record.result)
         blob = get_result_blob(message)
-        if with_stored_body and blob is not None:
-            return await self._open_stored_result(message, blob, record.callee)
+        if with_blob and blob is not None:
+            return await self._open_blob_result(message, blob, record.callee)
         return _result_response(message)
 
-    async def _open_stored_result(self, message: Response | ErrorReply, blob: BlobRef, callee: str) -> HttpResponse:
+    async def _open_blob_result(self, message: Response | ErrorReply, blob: BlobRef, callee: str) -> HttpResponse:
         try:
             stream = await self._claim_check.open_result(blob, callee, message.id)
         except BlobMissingError:
@@ -322,61 +322,62 @@ class RequestsApi:
             return Problem(code, f"cannot read the job's result: {error}").as_response()
         return _result_response(message)._replace(stream=stream)
 
-    async def _cancel(self, call_id: str) -> HttpResponse:
-        record = await self._look_up_record(call_id)
-        callee = self.get_callee(call_id) if record is None else record.callee
+    async def _cancel(self, job_id: str) -> HttpResponse:
+        record = await self._read_caller_record_with_retry(job_id)
+        callee = self.get_callee(job_id) if record is None else record.callee
         if not callee:
-            return _not_found_response(call_id)
-        if record is not None and await self._read_pending_job(call_id, callee, record) is None:
+            return _not_found_response(job_id)
+        if record is not None and await self._read_job_unless_final(job_id, callee, record) is None:
             was_cancelled = record.result and _decode_result(record.result).failure_reason == CANCELLED_REASON
             outcome = CancelOutcome.CANCELLED if was_cancelled else CancelOutcome.FINISHED
         else:
-            await self._job_writer.write_queued(callee, self._service, [call_id])  # it may reopen a failed job
-            outcome = await cancel_job(self._store, callee, self._service, call_id, CANCELLED_BY_CALLER)
+            await self._job_writer.write_queued(callee, self._service, [job_id])  # it may reopen a failed job
+            outcome = await cancel_job(self._store, callee, self._service, job_id, CANCELLED_BY_CALLER)
         if outcome is CancelOutcome.FINISHED:
             return conflict_response("the job has finished and cannot be cancelled")
         if outcome is CancelOutcome.REQUESTED:
-            return json_response({"id": call_id, "status": "pending", "cancelRequested": True}, 202)
-        if self._claim_check.is_enabled:  # the call may have a stored body
-            self._claim_check.delete_soon(str(make_job_blob_key(self._service, self._secret, callee, call_id)))
+            return json_response({"id": job_id, "status": "pending", "cancelRequested": True}, 202)
+        if self._claim_check.is_enabled:  # the job may have a stored body
+            self._claim_check.delete_soon(str(make_job_blob_key(self._service, self._secret, callee, job_id)))
         return HttpResponse(204, headers=[])
 
     async def _flush(self) -> bool:
-        """Write the accepted calls to the store. Return False if the store is unavailable."""
-        for _ in range(0, len(self._unrecorded_calls), FLUSH_BATCH_SIZE):
-            batch = dict(islice(self._unrecorded_calls.items(), FLUSH_BATCH_SIZE))
-            call_ids_by_service: defaultdict[str, list[str]] = defaultdict(list)
-            for call_id, call in batch.items():
-                call_ids_by_service[call.callee].append(call_id)
+        """Write the accepted jobs to the store. Return False if the store is unavailable."""
+        batch_count = math.ceil(len(self._unwritten_jobs) / FLUSH_BATCH_SIZE)
+        for _ in range(batch_count):
+            batch = dict(islice(self._unwritten_jobs.items(), FLUSH_BATCH_SIZE))
+            job_ids_by_callee: defaultdict[str, list[str]] = defaultdict(list)
+            for job_id, job in batch.items():
+                job_ids_by_callee[job.callee].append(job_id)
             try:
-                for callee, call_ids in call_ids_by_service.items():
-                    await self._store.record_accepted(self._service, callee, call_ids, PENDING_CALL_TTL_SECONDS)
+                for callee, job_ids in job_ids_by_callee.items():
+                    await self._store.record_accepted(self._service, callee, job_ids, PENDING_CALL_TTL_SECONDS)
             except StoreFullError:
                 # A full store still accepts results. If a job's acceptance were written after its result had expired,
                 # the job would appear pending. So give up on the jobs that are older than half of a result's lifetime.
                 cutoff_ms = self._clock.mesh_ms() - self._result_ttl * 1000 / 2
-                self._stop_recording(self._list_unrecorded_before(cutoff_ms))
+                self._remove_from_unwritten(self._list_unwritten_before(cutoff_ms))
                 return False
             except StoreUnavailableError as store_error:
                 logger.debug("failed to record accepted calls in the store: %s", store_error)
                 return False
-            self._stop_recording(batch)
+            self._remove_from_unwritten(batch)
         return True
 
-    def _list_unrecorded_before(self, cutoff_ms: float) -> dict[str, _AcceptedCall]:
-        calls = {}
-        for call_id, call in self._unrecorded_calls.items():
-            if call.accepted_ms >= cutoff_ms:
+    def _list_unwritten_before(self, cutoff_ms: float) -> dict[str, _AcceptedJob]:
+        jobs = {}
+        for job_id, job in self._unwritten_jobs.items():
+            if job.accepted_ms >= cutoff_ms:
                 break
-            calls[call_id] = call
-        return calls
+            jobs[job_id] = job
+        return jobs
 
-    def _stop_recording(self, calls: dict[str, _AcceptedCall]) -> None:
-        for call_id, call in calls.items():
-            self._unrecorded_calls.pop(call_id, None)
-            self._recorded_calls[call_id] = call.callee
-        while len(self._recorded_calls) > MAX_RECORDED_CALLS:
-            self._recorded_calls.popitem(last=False)
+    def _remove_from_unwritten(self, jobs: dict[str, _AcceptedJob]) -> None:
+        for job_id, job in jobs.items():
+            self._unwritten_jobs.pop(job_id, None)
+            self._callee_by_job_id[job_id] = job.callee
+        while len(self._callee_by_job_id) > MAX_REMEMBERED_CALLEES:
+            self._callee_by_job_id.popitem(last=False)
 
 
 def _is_finished(record: RequestRecord) -> bool:
@@ -384,7 +385,7 @@ def _is_finished(record: RequestRecord) -> bool:
 
 
 def _is_dead_lettered(record: RequestRecord) -> bool:
-    """Return whether the call's message was dead-lettered."""
+    """Return whether the job's message was dead-lettered."""
     if record.result is not None:
         return _decode_result(record.result).failure_reason not in ("", CANCELLED_REASON)
     return record.status is not None and not is_completed(record.status)
@@ -412,11 +413,11 @@ def _cancelled_response() -> HttpResponse:
     return response
 
 
-def _to_event_data(call_id: str, outcome: HttpResponse, status: bytes) -> bytes:
+def _to_event_data(job_id: str, outcome: HttpResponse, status: bytes) -> bytes:
     """Convert a response of `get_outcome` to one line of JSON. `status` is its Meshq-Request-Status."""
     if status == b"pending":
         return json.dumps(json.loads(outcome.body or b"")).encode()
-    event = {"id": call_id, "status": status.decode()}
+    event = {"id": job_id, "status": status.decode()}
     if state := get_header(outcome.headers, b"meshq-job-state"):
         event["state"] = state.decode()
     if reason := get_header(outcome.headers, b"meshq-request-reason"):
@@ -433,15 +434,15 @@ def _not_stored_response(status: int) -> HttpResponse:
     return response
 
 
-def _pending_response(call_id: str, job_fields: dict[str, Any]) -> HttpResponse:
-    response = json_response({"id": call_id, "status": "pending", **job_fields}, 202)
+def _pending_response(job_id: str, job_fields: dict[str, Any]) -> HttpResponse:
+    response = json_response({"id": job_id, "status": "pending", **job_fields}, 202)
     response.headers.extend([(b"Retry-After", b"1"), (b"Meshq-Request-Status", b"pending")])
     return response
 
 
-def _not_found_response(call_id: str) -> HttpResponse:
+def _not_found_response(job_id: str) -> HttpResponse:
     return problem_response(
         404,
         "No such request",
-        f"this service has sent no job with the id {call_id[:64]!r}, or its record has expired",
+        f"this service has sent no job with the id {job_id[:64]!r}, or its record has expired",
     )

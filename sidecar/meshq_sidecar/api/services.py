@@ -5,10 +5,11 @@ blocking query. A blocked request uses a timer, not a task.
 """
 
 import asyncio
+from typing import NamedTuple
 from urllib.parse import parse_qsl
 
 from meshq.core.errors import Code, Problem, ProblemError, as_problem_error, problem_error
-from meshq.core.http import HttpResponse, SplitHeaders
+from meshq.core.http import HttpResponse, SplitHeaders, json_response
 from meshq.core.names import get_namespace, qualify_name
 from meshq.core.registry import views
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
@@ -24,6 +25,11 @@ Each of them holds a connection to the sidecar, and the app needs connections fo
 """
 
 
+class _BlockingQuery(NamedTuple):
+    service_name: str
+    timeout_timer: asyncio.TimerHandle
+
+
 class ServicesApi:
     """Handles `/v1/services`. Every new registry snapshot must be passed to `on_snapshot`.
 
@@ -34,9 +40,8 @@ class ServicesApi:
         self._namespace = namespace
         self._snapshot = EMPTY_SNAPSHOT
         self._response_cache: dict[str, HttpResponse] = {}
-        """Responses built from the current snapshot, by service name."""
-        self._blocking_queries: dict[HttpExchange, tuple[str, asyncio.TimerHandle]] = {}
-        """Blocked requests, each with the requested service name and its timeout timer."""
+        """Responses built from the current snapshot, by service name. The empty name stands for the list."""
+        self._blocking_queries: dict[HttpExchange, _BlockingQuery] = {}
         self._closed = False
 
     @property
@@ -71,7 +76,7 @@ class ServicesApi:
             )
         else:
             timer = asyncio.get_running_loop().call_later(wait_seconds, self._respond, exchange)
-            self._blocking_queries[exchange] = service_name, timer
+            self._blocking_queries[exchange] = _BlockingQuery(service_name, timer)
             exchange.on_disconnect(lambda: self._remove_query(exchange))
 
     def _get_wait_seconds(self, query: str) -> float:
@@ -106,9 +111,8 @@ class ServicesApi:
         query = self._blocking_queries.pop(exchange, None)
         if query is None:
             return None
-        service_name, timer = query
-        timer.cancel()
-        return service_name
+        query.timeout_timer.cancel()
+        return query.service_name
 
     def _get_response(self, service_name: str) -> HttpResponse:
         snapshot = self._snapshot
@@ -132,5 +136,9 @@ def _build_response(snapshot: Snapshot, service_name: str, namespace: str) -> Ht
             names = sorted(name for name in snapshot.services if get_namespace(name) == namespace)
             body = [views.service_as_json(snapshot.services[name], snapshot) for name in names]
     except ProblemError as error:
-        body = error.problem.as_response()
-    return views.services_response(snapshot, body)
+        response = error.problem.as_response()
+    else:
+        response = json_response(body)
+    response.headers.append((b"Meshq-Index", b"%d" % snapshot.revision))
+    response.headers.append((b"Meshq-Stale", b"true" if snapshot.stale else b"false"))
+    return response

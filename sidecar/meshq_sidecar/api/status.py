@@ -1,6 +1,9 @@
 """The sidecar's status: readiness checks, gauges and `/v1/self`.
 
 The app also uses `/v1/self` to change its metadata and capacity, and to pause itself.
+
+*Capacity* is the number of messages that the app may process concurrently. `maxOpen` is a separate limit on open
+requests, which also counts the responses that are still streaming.
 """
 
 from collections.abc import Callable, Mapping
@@ -128,13 +131,13 @@ class SidecarStatus:
             return None
         return {"url": self.settings.blob_url, "error": self.blob_store.error or "ok"}
 
-    def register_gauges(self, gauges: Metrics) -> None:
+    def register_gauges(self, metrics: Metrics) -> None:
         broker = self.broker
         membership = self.membership
-        register_gauge = gauges.register_gauge
+        register_gauge = metrics.register_gauge
         watcher = membership.watcher
         state_machine = membership.state_machine
-        _count_disconnects(broker, gauges)
+        _count_disconnects(broker, metrics)
         register_gauge(
             "outbound_in_flight", "Outbound calls that are waiting for a reply", lambda: len(self.request_reply_client)
         )
@@ -202,8 +205,8 @@ class SidecarStatus:
             )
             register_gauge("spool_bytes", "Size of the spool on disk, in bytes", lambda: spool.size_bytes)
             register_gauge("spool_lost", "Spooled messages lost to disk corruption", lambda: spool.lost_count)
-        gauges.register_counters("dns_queries", "Queries to mesh DNS by outcome", "result", self.get_dns_query_counts)
-        gauges.register_build_info(
+        metrics.register_counters("dns_queries", "Queries to mesh DNS by outcome", "result", self.get_dns_query_counts)
+        metrics.register_build_info(
             version=__version__,
             service=format_service(self.settings.service),
             service_version=str(self.settings.service_version),

@@ -113,16 +113,7 @@ class SubscriptionsApi:
             previous_record, subscription_json = await self.subscription_manager.put(subscription)
         except SubscriptionConflictError as error:
             return conflict_response(str(error))
-        timeout = subscription.timeout or 0.0
-        if timeout > max(self.drain_timeout, DEFAULT_APP_TIMEOUT_SECONDS):
-            # Injection cannot see a timeout that the app sets at run time.
-            logger.warning(
-                "subscription %s has a timeout of %g s, but a shutdown interrupts its messages after %g s: raise "
-                "MESHQ_DRAIN_TIMEOUT, which in Kubernetes follows terminationGracePeriodSeconds",
-                name,
-                timeout,
-                self.drain_timeout,
-            )
+        self._warn_if_drain_interrupts(name, subscription.timeout or 0.0)
         self.orphan_cleaner.on_subscription_changed()
         if previous_record is not None and previous_record.subscription.source != subscription.source:
             await self.orphan_cleaner.on_subscription_removed(previous_record, replaced=True)
@@ -136,6 +127,17 @@ class SubscriptionsApi:
         response.headers.append((b"Location", PATH + b"/" + name.encode()))
         return response
 
+    def _warn_if_drain_interrupts(self, name: str, timeout: float) -> None:
+        if timeout > max(self.drain_timeout, DEFAULT_APP_TIMEOUT_SECONDS):
+            # The injection webhook cannot allow for a timeout that the app sets at run time.
+            logger.warning(
+                "subscription %s has a timeout of %g s, but a shutdown interrupts its messages after %g s: raise "
+                "MESHQ_DRAIN_TIMEOUT, which in Kubernetes follows terminationGracePeriodSeconds",
+                name,
+                timeout,
+                self.drain_timeout,
+            )
+
     async def _delete(self, name: str) -> HttpResponse:
         try:
             deleted_record = await self.subscription_manager.delete(name)
@@ -145,13 +147,15 @@ class SubscriptionsApi:
             remaining_event_count = await self.orphan_cleaner.remove(name)
         except (BrokerUnavailableError, RegistryUnavailableError) as error:
             raise problem_error(Code.UNAVAILABLE, f"the subscription cannot be removed now: {error}") from error
+        if remaining_event_count is None:  # there is no orphaned subscription with this name either
+            return _not_found_response(name)
         if remaining_event_count:
             return conflict_response(
                 f"no instance declares subscription {name} any more, "
                 f"but its queue still holds events ({remaining_event_count} so far): "
                 "run `meshq subscriptions remove` to drop them"
             )
-        return _not_found_response(name) if remaining_event_count is None else HttpResponse(204, headers=[])
+        return HttpResponse(204, headers=[])
 
 
 def _parse_subscription(name: str, body: bytes | None, namespace: str) -> Subscription:

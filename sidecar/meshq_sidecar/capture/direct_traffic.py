@@ -1,53 +1,56 @@
-"""Detects clients that reach the app without the mesh. Their requests cannot wake it from zero replicas."""
+"""Detects clients that reach the app without the mesh. Their requests cannot wake it from zero replicas.
+
+Open connections are read from /proc/net/tcp. Short connections between two checks are detected by the pod's nftables
+rules (sidecar/capture.nft), which remember for a minute each port that another host has connected to. Without those
+rules, a closed connection is visible only while the app's socket is in TIME_WAIT.
+
+The kubelet and Prometheus also connect to the app, but are not its clients. Such *monitoring hosts* are recognised by
+their connections to the sidecar's admin port.
+"""
 
 from collections.abc import Collection
 
-from meshq_sidecar.capture.rules import iter_tcp_sockets, parse_address, send_to_rules
+from meshq_sidecar.capture import rules
 
-ADD_MONITOR = b"meshq:m\n"
-"""The command that makes the rules ignore the connections from a host (see `rules.send_to_rules`)."""
-IS_VISITED = b"meshq:?\n"
-"""A query, which the rules acknowledge only if another host has connected to the port in the last minute."""
-MAX_MONITORS = 64
-_ANY_PORT = 1
-"""The port for `ADD_MONITOR`, which uses only the address."""
-_LISTENING_REMOTE_PORT = "0000"
+MAX_MONITORING_HOSTS = 64
 
 
 class DirectTraffic:
-    """Asks the capture rules for new connections, and reads the pod's TCP sockets for open ones.
-
-    In a pod without rules, it sees a closed connection only if the app has closed it first (TIME_WAIT).
-    A host that connects to the sidecar's admin port, as the kubelet and Prometheus do, is a *monitor*, not a client.
-    """
+    """Checks the app's ports for connections from other hosts, except for monitoring hosts."""
 
     def __init__(self, admin_port: int) -> None:
-        self._admin_port = f"{admin_port:04X}"
-        self._monitors: set[str] = set()
+        self._admin_port = admin_port
+        self._monitoring_hosts: set[str] = set()
 
-    def is_present(self, app_ports: Collection[int]) -> bool:
-        """Return whether the app has or recently had a direct client. Also report new monitors to the rules."""
-        clients, monitors = self._list_peers(app_ports)
-        for address in monitors - self._monitors:
-            if len(self._monitors) < MAX_MONITORS:
-                self._monitors.add(address)
-                send_to_rules(ADD_MONITOR, (address, _ANY_PORT))
-        if clients - self._monitors:
+    def check(self, app_ports: Collection[int]) -> bool:
+        """Update the monitoring hosts, and return whether the app has or recently had a direct client."""
+        app_peers, admin_peers = self._read_peers(app_ports)
+        self._add_monitoring_hosts(admin_peers)
+        connected_clients = app_peers - self._monitoring_hosts
+        if connected_clients:
             return True
-        return any(send_to_rules(IS_VISITED, ("127.0.0.1", port)) for port in app_ports)
+        return any(rules.had_recent_connection(port) for port in app_ports)
 
-    def _list_peers(self, app_ports: Collection[int]) -> tuple[set[str], set[str]]:
-        """Return the addresses of the other hosts that are connected to the app, and of those on the admin port."""
-        hex_app_ports = {f"{port:04X}" for port in app_ports}
-        clients = set[str]()
-        monitors = set[str]()
-        for tcp_socket in iter_tcp_sockets():
-            local_host, local_port = tcp_socket.local.split(":")
-            remote_host, remote_port = tcp_socket.remote.split(":")
-            if remote_port == _LISTENING_REMOTE_PORT or remote_host == local_host:
+    def _add_monitoring_hosts(self, addresses: set[str]) -> None:
+        for address in addresses - self._monitoring_hosts:
+            if len(self._monitoring_hosts) < MAX_MONITORING_HOSTS:
+                self._monitoring_hosts.add(address)
+                rules.ignore_connections_from(address)
+
+    def _read_peers(self, app_ports: Collection[int]) -> tuple[set[str], set[str]]:
+        """Return the IP addresses of the other hosts that are connected to the app, and of those on the admin port."""
+        app_peers = set[str]()
+        admin_peers = set[str]()
+        for tcp_socket in rules.iter_tcp_sockets():
+            local_host_hex, local_port_hex = tcp_socket.local.split(":")
+            remote_host_hex, remote_port_hex = tcp_socket.remote.split(":")
+            is_listening = remote_port_hex == "0000"
+            is_within_pod = remote_host_hex == local_host_hex
+            if is_listening or is_within_pod:
                 continue
+            local_port = int(local_port_hex, 16)
             if local_port == self._admin_port:
-                monitors.add(remote_host)
-            elif local_port in hex_app_ports:
-                clients.add(remote_host)
-        return set(map(parse_address, clients)), set(map(parse_address, monitors))
+                admin_peers.add(remote_host_hex)
+            elif local_port in app_ports:
+                app_peers.add(remote_host_hex)
+        return set(map(rules.parse_address, app_peers)), set(map(rules.parse_address, admin_peers))

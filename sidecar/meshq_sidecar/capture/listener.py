@@ -62,22 +62,22 @@ class Capture:
         self._redirects = Redirects(settings.service, is_strict=settings.capture == "strict")
         self.stats = CaptureStats(caller.sender)
         self._requests = CapturedRequests(settings, caller, self._redirects, self.stats, self._tasks)
-        self._relays: dict[Pipe, Endpoint] = {}
+        self._passthrough_connections: dict[Pipe, Endpoint] = {}
         self._is_listening = False
-        self._lacks_rules = False
+        self._has_setup_failed = False
 
     @property
     def problem(self) -> str:
         """A key of `REASONS` if this pod does not capture all its calls."""
-        return "no-rules" if self._lacks_rules else self._redirects.problem
+        return "no-rules" if self._has_setup_failed else self._redirects.problem
 
     async def open(self) -> None:
         """Start to capture, if the pod has the rules."""
         if self._settings.capture == "disabled":
             return
         # Test for the rules with a harmless command: the removal of a destination that is never redirected.
-        self._lacks_rules = not rules.send_to_rules(rules.REMOVE, ("127.0.0.1", CAPTURE_PORT))
-        if self._lacks_rules:
+        self._has_setup_failed = not rules.send_to_rules(rules.REMOVE, ("127.0.0.1", CAPTURE_PORT))
+        if self._has_setup_failed:
             return
         hosts = ["127.0.0.1", "::1"] if has_ipv6_loopback() else ["127.0.0.1"]
         try:
@@ -85,7 +85,7 @@ class Capture:
                 await self._server.listen_with_pipes(host, CAPTURE_PORT, self._accept)
         except OSError as error:
             logger.warning("not capturing calls: cannot listen on port %d: %s", CAPTURE_PORT, error)
-            self._lacks_rules = True
+            self._has_setup_failed = True
             return
         self._is_listening = True
         self._watcher.on_change(self._on_snapshot)
@@ -93,13 +93,13 @@ class Capture:
 
     def check_startup(self) -> str:
         """Return why the app must not start yet, or "". A connection that it opened now would escape capture."""
-        caller = self._watcher.snapshot.get_capture_caller(self._settings.service)
-        is_strict = self._settings.capture == "strict" or (caller is not None and caller.is_strict)
+        table_row = self._watcher.snapshot.get_capture_caller(self._settings.service)
+        is_strict = self._settings.capture == "strict" or (table_row is not None and table_row.is_strict)
         if is_strict and self.problem in ("no-rules", "bypassed"):
             return f"meshq.io/capture is strict, but {REASONS[self.problem]}"
-        if is_strict and caller is None:
+        if is_strict and table_row is None:
             return "meshq.io/capture is strict, but there is no capture table yet: check the controller and Redis"
-        is_listed = caller is not None and bool(caller.service)
+        is_listed = table_row is not None and bool(table_row.service)  # the default row names no service
         if self._is_listening and not is_listed and self._clock.monotonic() < self._table_deadline:
             return "waiting for the capture table"
         return ""
@@ -113,9 +113,9 @@ class Capture:
 
     def _accept(self, client: Pipe) -> None:
         endpoint = rules.get_original_destination(client.transport.get_extra_info("socket"))
-        self._start(client, self._serve(client, endpoint))
+        self._start_connection_task(client, self._serve(client, endpoint))
 
-    def _start(self, client: Pipe, coroutine: Coroutine[Any, Any, None]) -> None:
+    def _start_connection_task(self, client: Pipe, coroutine: Coroutine[Any, Any, None]) -> None:
         self._tasks.start(coroutine, "serve a captured connection").add_done_callback(lambda _: client.close())
 
     async def _serve(self, client: Pipe, endpoint: Endpoint | None) -> None:
@@ -140,18 +140,19 @@ class Capture:
                 await self._relay(client, await self._connect(endpoint), endpoint)
 
     def _serve_http(self, client: Pipe, endpoint: Endpoint) -> None:
-        def should_divert(head: RequestHead | None) -> bool:
+        def should_forward(head: RequestHead | None) -> bool:
+            """`head` is None if the HTTP server would reject the request."""
             return (head is None or needs_own_connection(head)) and self._may_forward(endpoint)
 
-        def forward(diverted: Pipe) -> None:
-            self._start(diverted, self._forward(diverted, endpoint))
+        def forward(connection: Pipe) -> None:
+            self._start_connection_task(connection, self._forward(connection, endpoint))
 
         upstream = self._requests.create_upstream(endpoint)
         context = ClientContext(
             partial(self._requests.handle, upstream),
             idle_timeout=IDLE_TIMEOUT_SECONDS,
             stream_filter=partial(self._requests.should_stream, endpoint),
-            diversion=Diversion(should_divert, partial(Pipe, forward)),
+            diversion=Diversion(should_forward, partial(Pipe, forward)),
             is_lenient=True,
             on_http1_close=upstream.on_client_closed,
         )
@@ -171,24 +172,25 @@ class Capture:
         return self._may_pass_through(endpoint) and not is_paused
 
     @contextmanager
-    def _relaying(self, client: Pipe, upstream: Pipe, endpoint: Endpoint) -> Iterator[None]:
+    def _passing_through(self, client: Pipe, upstream: Pipe, endpoint: Endpoint) -> Iterator[None]:
         """Close `upstream` after the block. Until then, a new access rule ends the connection."""
-        self._relays[client] = endpoint
+        self._passthrough_connections[client] = endpoint
         try:
             self._end_if_forbidden(client, endpoint)
             yield
         finally:
-            del self._relays[client]
+            del self._passthrough_connections[client]
             upstream.close()
 
     def _on_snapshot(self, snapshot: Snapshot) -> None:
         self._redirects.on_snapshot(snapshot)
-        for client, endpoint in self._relays.items():
+        for client, endpoint in self._passthrough_connections.items():
             self._end_if_forbidden(client, endpoint)
 
     def _end_if_forbidden(self, client: Pipe, endpoint: Endpoint) -> None:
         """Abort a connection that bypasses the mesh if strict capture or an access rule now applies to it."""
-        if self._requests.get_destination(endpoint).mesh_only in ("strict", "allow", "access"):
+        mesh_only_reason = self._requests.get_destination(endpoint).mesh_only
+        if mesh_only_reason in ("strict", "allow", "access"):
             client.abort()
 
     async def _connect(self, endpoint: Endpoint) -> Pipe:
@@ -221,7 +223,7 @@ class Capture:
 
     async def _relay(self, client: Pipe, upstream: Pipe, endpoint: Endpoint) -> None:
         self.stats.record_connection(endpoint, reason="other-protocol")
-        with self._relaying(client, upstream, endpoint):
+        with self._passing_through(client, upstream, endpoint):
             await relay(client, upstream)
 
     async def _forward(self, client: Pipe, endpoint: Endpoint) -> None:
@@ -230,7 +232,7 @@ class Capture:
             upstream = await self._connect(endpoint)
             self.stats.record_connection(endpoint, reason="own-connection")
             may_continue = partial(self._may_forward, endpoint)
-            with self._relaying(client, upstream, endpoint):
+            with self._passing_through(client, upstream, endpoint):
                 if await forward_requests(client, upstream, self._settings.max_header, may_continue):
                     self._serve_http(client, endpoint)
 

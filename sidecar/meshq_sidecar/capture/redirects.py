@@ -30,7 +30,7 @@ class _Probe(NamedTuple):
     """The sidecar's own test connection, which must arrive at its capture port."""
 
     endpoint: Endpoint
-    arrived: asyncio.Event
+    arrival_event: asyncio.Event
 
 
 class Redirects:
@@ -46,9 +46,9 @@ class Redirects:
         self._is_strict = is_strict
         self._has_snapshot = False
         self._destinations: dict[Endpoint, Destination] = {}
-        self._redirected: set[Endpoint] = set()
-        self._has_redirected = asyncio.Event()
-        self._early_sockets: set[rules.TcpSocket] = set()
+        self._endpoints_in_rules: set[Endpoint] = set()
+        self._first_redirect_event = asyncio.Event()
+        self._early_connections: set[rules.TcpSocket] = set()
         """The connections that were already open when their destination was added."""
         self._probe: _Probe | None = None
         self._is_bypassed = False
@@ -59,25 +59,25 @@ class Redirects:
         """A key of `REASONS` if connections escape capture."""
         if self._is_bypassed:
             return "bypassed"
-        return "early-connections" if self._early_sockets else ""
+        return "early-connections" if self._early_connections else ""
 
     def get_destination(self, endpoint: Endpoint) -> Destination:
         """Return a connection's destination, even if the tables no longer list it."""
         if (destination := self._destinations.get(endpoint)) is not None:
             return destination
-        mesh_only = ""
+        mesh_only_reason = ""
         if self._is_strict:
-            mesh_only = "strict"
+            mesh_only_reason = "strict"
         elif not self._has_snapshot:  # the entry is from an earlier process, which may have known of a restriction
-            mesh_only = "policy-unknown"
+            mesh_only_reason = "policy-unknown"
         address, port = endpoint
-        return Destination(ServicePort(name=address, port=port), obstacle="released", mesh_only=mesh_only)
+        return Destination(ServicePort(name=address, port=port), obstacle="released", mesh_only=mesh_only_reason)
 
     def on_connection(self, endpoint: Endpoint) -> None:
         """Note the arrival of a redirected connection, and stop redirecting its destination if that is obsolete."""
         if self._probe is not None and endpoint == self._probe.endpoint:
-            self._probe.arrived.set()
-        if endpoint not in self._redirected and not self.get_destination(endpoint).is_redirected:
+            self._probe.arrival_event.set()
+        if endpoint not in self._endpoints_in_rules and not self.get_destination(endpoint).is_redirected:
             # An earlier sidecar process added this destination. The set cannot be listed, so only a connection reveals
             # such an entry.
             rules.send_to_rules(rules.REMOVE, endpoint)
@@ -90,51 +90,53 @@ class Redirects:
             endpoint: describe_destination(snapshot, port, caller) for endpoint, port in snapshot.captured_ports.items()
         }
         if not self._is_closed:
-            self._redirect({endpoint for endpoint, each in self._destinations.items() if each.is_redirected})
+            self._update_rules({endpoint for endpoint, target in self._destinations.items() if target.is_redirected})
 
     def close(self) -> None:
-        """Let an app that outlives the sidecar connect directly, except to the destinations that fail closed."""
+        """Let an app that outlives the sidecar connect directly, except to the destinations that require the mesh."""
         self._is_closed = True
-        self._redirect({endpoint for endpoint in self._redirected if self.get_destination(endpoint).mesh_only})
+        self._update_rules(
+            {endpoint for endpoint in self._endpoints_in_rules if self.get_destination(endpoint).mesh_only}
+        )
 
     async def run_checks(self) -> None:
-        await self._has_redirected.wait()
+        await self._first_redirect_event.wait()
         while True:
-            if self._redirected:
-                await self._check_bypass(min(self._redirected))
-            if self._early_sockets:
-                self._early_sockets &= _list_connections(self._redirected)
+            if self._endpoints_in_rules:
+                await self._check_bypass(min(self._endpoints_in_rules))
+            if self._early_connections:
+                self._early_connections &= _list_connections(self._endpoints_in_rules)
             await asyncio.sleep(CHECK_INTERVAL_SECONDS)
 
-    def _redirect(self, endpoints: set[Endpoint]) -> None:
-        removed = self._redirected - endpoints
+    def _update_rules(self, endpoints: set[Endpoint]) -> None:
+        removed = self._endpoints_in_rules - endpoints
         for endpoint in removed:
             rules.send_to_rules(rules.REMOVE, endpoint)
-        missing = endpoints - self._redirected
+        missing = endpoints - self._endpoints_in_rules
         if missing:
-            self._early_sockets |= _list_connections(missing)
+            self._early_connections |= _list_connections(missing)
         # A destination cannot be added if the pod has no route to it. The next snapshot tries again.
         added = {endpoint for endpoint in missing if rules.send_to_rules(rules.ADD, endpoint)}
-        self._redirected = (self._redirected - removed) | added
+        self._endpoints_in_rules = (self._endpoints_in_rules - removed) | added
         if added or removed:
-            logger.info("capturing the calls to %d Service ports", len(self._redirected))
-            self._has_redirected.set()
+            logger.info("capturing the calls to %d Service ports", len(self._endpoints_in_rules))
+            self._first_redirect_event.set()
 
     async def _check_bypass(self, endpoint: Endpoint) -> None:
         """Connect to a redirected destination, and record whether the connection arrives at the sidecar.
 
         It does not arrive if a socket-level load balancer replaces the destination before the rules can see it.
         """
-        arrived = asyncio.Event()
-        self._probe = _Probe(endpoint, arrived)
+        arrival_event = asyncio.Event()
+        self._probe = _Probe(endpoint, arrival_event)
         with suppress(OSError):
             async with asyncio.timeout(BYPASS_CHECK_TIMEOUT_SECONDS):
                 transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, *endpoint)
                 with closing(transport):
-                    await arrived.wait()
-        if not (arrived.is_set() or self._is_bypassed):
+                    await arrival_event.wait()
+        if not (arrival_event.is_set() or self._is_bypassed):
             logger.warning("%s", REASONS["bypassed"])
-        self._is_bypassed = not arrived.is_set()
+        self._is_bypassed = not arrival_event.is_set()
 
 
 def _list_connections(endpoints: set[Endpoint]) -> set[rules.TcpSocket]:

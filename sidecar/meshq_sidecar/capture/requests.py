@@ -123,29 +123,36 @@ class CapturedRequests:
         call = _parse_call(request, destination.port)
         # With this header, the caller asks to wait even if no pod is known to be starting.
         has_timeout_header = get_header(request.headers, b"meshq-timeout") is not None
-        timeout = self._get_timeout(call)
-        deadline = started_at + (DEFAULT_TIMEOUT_MS / 1000 if timeout is None else timeout)
-        is_new = True  # no path has been tried yet
-        while (remaining := deadline - self._clock.monotonic()) > 0:
+        explicit_timeout = self._get_timeout(call)
+        # Without an explicit timeout, the deadline limits only the search for a path, not the wait for a response.
+        deadline = started_at + (DEFAULT_TIMEOUT_MS / 1000 if explicit_timeout is None else explicit_timeout)
+        is_first_try = True
+        while (remaining_seconds := deadline - self._clock.monotonic()) > 0:
             destination = self.get_destination(endpoint)
-            path, reason = self._choose_path(destination, has_timeout_header=has_timeout_header, is_new=is_new)
+            path, reason = self._choose_path(
+                destination, has_timeout_header=has_timeout_header, is_first_try=is_first_try
+            )
             if path is Path.MESH:
-                if timeout is not None and not is_new:
-                    call = replace(call, timeout_ms=max(1, round(1000 * remaining)))
-                if response := await self._call(endpoint, destination, call, has_timeout_header=has_timeout_header):
+                if explicit_timeout is not None and not is_first_try:
+                    call = replace(call, timeout_ms=max(1, round(1000 * remaining_seconds)))
+                response = await self._send_through_mesh(
+                    endpoint, destination, call, has_timeout_header=has_timeout_header
+                )
+                if response is not None:
                     return response
             elif path is Path.FAIL:
                 raise ProblemError(_explain_failure(destination, reason))
             else:  # PASSTHROUGH or WAIT
                 self.activate(destination.port)
                 if path is Path.PASSTHROUGH:
-                    response = await _pass_through(upstream, destination, call, None if timeout is None else remaining)
+                    response_timeout = None if explicit_timeout is None else remaining_seconds
+                    response = await _pass_through(upstream, destination, call, response_timeout)
                     if response is not None:
                         self._stats.record_passthrough(endpoint, reason, response, started_at)
                         return response
-                if not is_new:
-                    await asyncio.sleep(min(RETRY_SECONDS, remaining))
-            is_new = False
+                if not is_first_try:
+                    await asyncio.sleep(min(RETRY_SECONDS, remaining_seconds))
+            is_first_try = False
         raise problem_error(Code.DEADLINE, f"no pod of {_format_port(destination.port)} took the call in time")
 
     def _get_timeout(self, call: Call) -> float | None:
@@ -157,7 +164,7 @@ class CapturedRequests:
             timeout_ms = min(timeout_ms or DEFAULT_TIMEOUT_MS, call.deadline_ms - self._clock.mesh_ms())
         return None if timeout_ms is None else timeout_ms / 1000
 
-    def _choose_path(self, destination: Destination, *, has_timeout_header: bool, is_new: bool) -> Decision:
+    def _choose_path(self, destination: Destination, *, has_timeout_header: bool, is_first_try: bool) -> Decision:
         snapshot = self._sender.snapshots.snapshot
         is_silent = partial(self._caller.request_reply_client.balancer.is_silent, now=self._clock.monotonic())
         return choose_path(
@@ -166,10 +173,10 @@ class CapturedRequests:
             find_reach(snapshot, destination.port, is_silent),
             has_broker=self._sender.has_broker,
             may_wait=has_timeout_header or should_wait_for_pod(snapshot, destination.port, self._clock.mesh_ms()),
-            is_new=is_new,
+            is_new=is_first_try,
         )
 
-    async def _call(
+    async def _send_through_mesh(
         self, endpoint: Endpoint, destination: Destination, call: Call, *, has_timeout_header: bool
     ) -> HttpResponse | None:
         """Send the call through the mesh. Return None if it has left the mesh, to be decided again."""
@@ -179,7 +186,8 @@ class CapturedRequests:
             latest = self.get_destination(endpoint)
             if (latest.port.service, latest.port.target_port) != (port.service, port.target_port):
                 return True
-            return self._choose_path(latest, has_timeout_header=has_timeout_header, is_new=False).path is not Path.MESH
+            decision = self._choose_path(latest, has_timeout_header=has_timeout_header, is_first_try=False)
+            return decision.path is not Path.MESH
 
         options = CaptureOptions(may_pass_through=not destination.mesh_only, should_withdraw=should_withdraw)
         try:

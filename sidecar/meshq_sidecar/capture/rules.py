@@ -29,6 +29,8 @@ from meshq.runtime.tasks import run_with_timeout
 ADD = b"meshq:+\n"
 """The command that starts to redirect new connections to the datagram's destination. `REMOVE` stops that."""
 REMOVE = b"meshq:-\n"
+_IGNORE_HOST = b"meshq:m\n"
+_QUERY_RECENT_CONNECTION = b"meshq:?\n"
 SO_PRIORITY = 12
 """From asm-generic/socket.h."""
 EXEMPT_PRIORITY = 5
@@ -60,6 +62,20 @@ def send_to_rules(command: bytes, endpoint: Endpoint) -> bool:
         except PermissionError:
             return True
     return False
+
+
+def had_recent_connection(local_port: int) -> bool:
+    """Return whether another host has connected to the port in the last minute.
+
+    The rules record such ports in a second set, and acknowledge this query only for a port in that set.
+    """
+    return send_to_rules(_QUERY_RECENT_CONNECTION, ("127.0.0.1", local_port))
+
+
+def ignore_connections_from(address: str) -> None:
+    """Exclude a host's future connections from `had_recent_connection`."""
+    unused_port = 1
+    send_to_rules(_IGNORE_HOST, (address, unused_port))
 
 
 async def connect_directly(

@@ -14,8 +14,8 @@ from meshq.core.http import HttpResponse
 from meshq.core.registry.capture import PASSTHROUGH_REASONS, Endpoint
 from meshq.core.registry.request_stats import (
     MAX_SERIES,
+    CaptureKey,
     RequestStats,
-    SeriesKey,
     StatsRecorder,
     add_sample,
     encode_window,
@@ -29,13 +29,13 @@ WARNING_INTERVAL_SECONDS = 600.0
 
 
 class CaptureStats:
-    """The statistics of the calls that pass through, or that fail without taking either path."""
+    """The statistics of the calls that pass through, or that fail in the sidecar."""
 
     def __init__(self, sender: Sender) -> None:
         self._sender = sender
         self._clock = sender.clock
         self._recorder = StatsRecorder(self._clock.monotonic())
-        self._muted_until: dict[SeriesKey, float] = {}
+        self._muted_until: dict[CaptureKey, float] = {}
 
     def record_connection(self, endpoint: Endpoint, reason: str) -> None:
         """Count a connection that has passed through. `reason` is a key of `PASSTHROUGH_REASONS`."""
@@ -49,17 +49,22 @@ class CaptureStats:
         if response.effective_status >= 500:
             stats.failures += 1
         code = str(response.effective_status)
-        self._sender.metrics.record_call(self._get_service(endpoint), route="passthrough", code=code, seconds=seconds)
+        self._sender.metrics.record_call(
+            self._get_mesh_service(endpoint), route="passthrough", code=code, seconds=seconds
+        )
 
     def record_failure(self, endpoint: Endpoint, code: Code, started_at: float) -> None:
         """Count a request that neither the mesh nor its original destination has taken."""
         now = self._clock.monotonic()
         seconds = now - started_at
-        stats = self._recorder.get_series(SeriesKey(self._get_name(endpoint), code.value, is_outbound=True), now)
+        key = CaptureKey(self._format_destination(endpoint), reason=code.value, is_passthrough=False)
+        stats = self._recorder.get_series(key, now)
         stats.requests += 1
         stats.failures += 1
         add_sample(stats.latency, seconds)
-        self._sender.metrics.record_call(self._get_service(endpoint), route="capture", code=code.value, seconds=seconds)
+        self._sender.metrics.record_call(
+            self._get_mesh_service(endpoint), route="capture", code=code.value, seconds=seconds
+        )
 
     def encode(self) -> bytes:
         """Return the value of `LoadReport.capture_stats`, which has only the busiest series."""
@@ -69,21 +74,26 @@ class CaptureStats:
 
     def _count_passthrough(self, endpoint: Endpoint, reason: str) -> RequestStats:
         now = self._clock.monotonic()
-        name = self._get_name(endpoint)
-        key = SeriesKey(name, reason)
-        if now >= self._muted_until.get(key, now):
-            self._muted_until = {other: until for other, until in self._muted_until.items() if until > now}
-            self._muted_until[key] = now + WARNING_INTERVAL_SECONDS
-            logger.warning("calls to %s bypass the mesh: %s", name, PASSTHROUGH_REASONS.get(reason, reason))
-        self._sender.metrics.record_passthrough(name, reason)
+        destination = self._format_destination(endpoint)
+        key = CaptureKey(destination, reason, is_passthrough=True)
+        self._warn_unless_muted(key, now)
+        self._sender.metrics.record_passthrough(destination, reason)
         stats = self._recorder.get_series(key, now)
         stats.requests += 1
         return stats
 
-    def _get_name(self, endpoint: Endpoint) -> str:
+    def _warn_unless_muted(self, key: CaptureKey, now: float) -> None:
+        if key in self._muted_until and now < self._muted_until[key]:
+            return
+        self._muted_until = {other: until for other, until in self._muted_until.items() if until > now}
+        self._muted_until[key] = now + WARNING_INTERVAL_SECONDS
+        explanation = PASSTHROUGH_REASONS.get(key.reason, key.reason)
+        logger.warning("calls to %s bypass the mesh: %s", key.destination, explanation)
+
+    def _format_destination(self, endpoint: Endpoint) -> str:
         host, port = endpoint
         return self._sender.snapshots.snapshot.captured_port_names.get(endpoint) or f"{host}:{port}"
 
-    def _get_service(self, endpoint: Endpoint) -> str:
+    def _get_mesh_service(self, endpoint: Endpoint) -> str:
         port = self._sender.snapshots.snapshot.captured_ports.get(endpoint)
         return port.service if port is not None and port.service else "unknown"

@@ -1,4 +1,7 @@
-"""Passes the requests of one captured connection through to its original destination."""
+"""Passes the requests of one captured connection through to its original destination.
+
+A *captured* connection is one that the app opened to a Kubernetes Service, and that nftables redirected to the sidecar.
+"""
 
 import asyncio
 from functools import cached_property
@@ -34,25 +37,26 @@ class Upstream:
 
     async def send(self, call: Call, timeout: float | None) -> HttpResponse | RequestFailure:
         """Send a call with its own HTTP version. `timeout` is the time for its response, in seconds."""
-        done: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
+        outcome_future: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
 
         def on_done(outcome: HttpResponse | RequestFailure) -> None:
-            if done.cancelled():
+            if outcome_future.cancelled():
                 _discard(outcome)
             else:
-                done.set_result(outcome)
+                outcome_future.set_result(outcome)
 
         request = HttpRequest(
             call.method.encode(), call.target, call.headers, call.body, call.stream, accepts_stream=True
         )
-        client = self._http2_client if call.protocol else self._get_http1_client()
+        is_http2 = bool(call.protocol)
+        client = self._http2_client if is_http2 else self._get_http1_client()
         cancel = client.request(request, timeout or MAX_APP_TIMEOUT_SECONDS, on_done)
         try:
-            outcome = await done
+            outcome = await outcome_future
         except asyncio.CancelledError:
             cancel()
-            if not done.cancelled():
-                _discard(done.result())
+            if not outcome_future.cancelled():
+                _discard(outcome_future.result())
             raise
         if isinstance(outcome, RequestFailure):
             return outcome

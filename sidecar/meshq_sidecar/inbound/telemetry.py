@@ -29,7 +29,7 @@ from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.protocol.cause import describe_failure
 from meshq.core.protocol.frames import ReleaseReason
 from meshq.core.protocol.message import Request
-from meshq.core.registry.request_stats import SeriesKey, add_sample
+from meshq.core.registry.request_stats import InboundKey, add_sample
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.messaging.sender import Sender
 from meshq_sidecar.inbound.admission.controller import Admission
@@ -192,8 +192,7 @@ class Telemetry:
             return
         else:
             failure = _describe_outcome_or_decision(outcome, result)
-        # The fields of a `SeriesKey`, whose last one is `is_outbound`. A plain tuple is faster to build.
-        series = record.source.topic, record.sender.name, request.event, False
+        series = InboundKey(record.source.topic, record.sender.name, request.event)
         stats = self._stats.get_series(series, now)
         if outcome is not None:
             add_sample(stats.processing, record.duration_seconds)
@@ -202,7 +201,7 @@ class Telemetry:
         if stream is None:
             stats.requests += 1
         else:
-            stream.add_done_callback(partial(self._record_stream_end, SeriesKey(*series), record.upload))
+            stream.add_done_callback(partial(self._record_stream_end, series, record.upload))
         if failure:
             stats.failures += 1
             stats.last_failure = failure
@@ -212,7 +211,7 @@ class Telemetry:
                 add_sample(stats.latency, latency_seconds)
                 add_sample(stats.queue_wait, latency_seconds - record.duration_seconds)
 
-    def _record_stream_end(self, series: SeriesKey, upload: BodyStream | None, body: BodyStream) -> None:
+    def _record_stream_end(self, series: InboundKey, upload: BodyStream | None, body: BodyStream) -> None:
         stats = self._stats.get_series(series, self._clock.monotonic())
         stats.requests += 1
         has_upload_failed = upload is not None and upload.error

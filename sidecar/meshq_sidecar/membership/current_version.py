@@ -1,12 +1,13 @@
 """Writes this service's current major version to the registry.
 
-The *current* major version receives the calls that specify no version.
+The *current* major version receives the calls that specify no version. Unless the route policy pins a version or has
+weights, the version that receives the first such call becomes current.
 """
 
 from collections.abc import Callable
 
 from meshq.core.names import parse_topic
-from meshq.core.registry.current_version import get_first_call_record, get_record_update
+from meshq.core.registry.current_version import get_first_call_record, get_record_update, is_pinned_or_recorded
 from meshq.core.registry.instances import (
     EMPTY_SNAPSHOT,
     CurrentVersionRecord,
@@ -42,19 +43,17 @@ class CurrentVersionWriter:
         if service is None:
             return
         policy = snapshot.get_policy(self._service)
-        # No first-call record is needed once a version is recorded or pinned. `major` does not affect that test.
-        self._is_current_version_decided = (
-            bool(policy.weights) or get_first_call_record(service, policy.current, major=0) is None
-        )
+        self._is_current_version_decided = bool(policy.weights) or is_pinned_or_recorded(service, policy.current)
         if self._is_current_version_decided:
             self._first_called_major = None
-        if service.first_ready_instance_id() == self._instance and self._get_pending_record() is not None:
+        is_leader = service.first_ready_instance_id() == self._instance
+        if is_leader and self._get_pending_record() is not None:
             self._request_sync()
 
     def on_unversioned_call(self, topic: str) -> None:
         """Record that a call that specified no version arrived for `topic`, which may make that version current."""
         if not self._is_current_version_decided and self._first_called_major is None:
-            self._first_called_major = parse_topic(topic)[1]
+            _, self._first_called_major = parse_topic(topic)
             self._request_sync()
 
     async def flush(self) -> None:
@@ -71,8 +70,8 @@ class CurrentVersionWriter:
         service = self._snapshot.services.get(self._service)
         if service is None or self._snapshot.stale:
             return None
-        configured_major = self._snapshot.get_policy(self._service).current
-        record = get_record_update(service, configured_major)
+        pinned_major = self._snapshot.get_policy(self._service).current
+        record = get_record_update(service, pinned_major)
         if record is None and self._first_called_major is not None:
-            record = get_first_call_record(service, configured_major, self._first_called_major)
+            record = get_first_call_record(service, pinned_major, self._first_called_major)
         return record

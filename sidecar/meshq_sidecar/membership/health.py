@@ -25,9 +25,9 @@ Probe = Callable[[], Awaitable[HealthCheckResult]]
 UNHEALTHY_PROBE_INTERVAL_SECONDS = 0.25
 """Probe interval while the app is unhealthy or failing probes. It is short, to detect a recovery quickly."""
 THROTTLED_PROBE_INTERVAL_SECONDS = 1.0
-"""Health probe interval while the app's concurrency limit is reduced. Each successful probe raises the limit."""
+"""Health probe interval while the app's capacity is reduced. Each successful probe raises the capacity."""
 HEALTHY_PROBE_INTERVAL_SECONDS = 5.0
-EXIT_SECONDS = 0.02
+PROCESS_EXIT_SECONDS = 0.02
 """How long a dying process may take to close its listening socket after its connections."""
 
 
@@ -56,7 +56,7 @@ class AppHealthMonitor:
         self._probe = probe
         self._on_change = on_change
         self._adjust_capacity = adjust_capacity
-        self._is_app_throttled = False
+        self._is_capacity_reduced = False
         self._consecutive_failures = 0
         self._consecutive_successes = 0
         self._probe_requested = asyncio.Event()
@@ -73,7 +73,7 @@ class AppHealthMonitor:
 
     async def has_died(self) -> bool:
         """Return whether an app that has just dropped a connection has become unhealthy, or fails a probe."""
-        await asyncio.sleep(EXIT_SECONDS)
+        await asyncio.sleep(PROCESS_EXIT_SECONDS)
         return not self.is_healthy or bool((await self._probe()).error)
 
     def suspend(self) -> None:
@@ -96,21 +96,23 @@ class AppHealthMonitor:
 
     @property
     def _probe_interval(self) -> float:
-        interval = self._settings.app_health_interval
-        if not (self.is_healthy or self._consecutive_successes):
+        configured_interval = self._settings.app_health_interval
+        is_recovering = not self.is_healthy and self._consecutive_successes > 0
+        is_starting_to_fail = self.is_healthy and self._consecutive_failures > 0
+        if is_recovering or is_starting_to_fail:
+            return configured_interval or UNHEALTHY_PROBE_INTERVAL_SECONDS
+        if not self.is_healthy:
             return UNHEALTHY_PROBE_INTERVAL_SECONDS
-        if not self.is_healthy or self._consecutive_failures:
-            return interval or UNHEALTHY_PROBE_INTERVAL_SECONDS
-        if self._is_app_throttled:
+        if self._is_capacity_reduced:
             return THROTTLED_PROBE_INTERVAL_SECONDS
-        return interval or HEALTHY_PROBE_INTERVAL_SECONDS
+        return configured_interval or HEALTHY_PROBE_INTERVAL_SECONDS
 
     def _on_probe_result(self, result: HealthCheckResult) -> None:
         if self._is_suspended:
             return
         if not result.error:
             self._consecutive_failures = 0
-            self._is_app_throttled = self._adjust_capacity(result.overloaded)
+            self._is_capacity_reduced = self._adjust_capacity(result.overloaded)
             self._consecutive_successes += 1
             if self._consecutive_successes >= self._settings.app_health_successes:
                 self._set_health(healthy=True, reason="")

@@ -125,9 +125,9 @@ class Membership:
         """
         self.snapshot = EMPTY_SNAPSHOT
         """The latest snapshot that covers this service: the watcher's, or until then the result of a route lookup."""
-        self.policy_unknown = asyncio.Event()
+        self.policy_unknown_event = asyncio.Event()
         """Set while there is no snapshot, or another instance holds a route policy that the snapshot lacks."""
-        self.policy_unknown.set()
+        self.policy_unknown_event.set()
         self.in_panic_mode = False
         self.operator_commands = OperatorCommands()
         self.watcher = RegistryWatcher(registry, clock, snapshot_cache, settings.service)
@@ -163,16 +163,16 @@ class Membership:
     async def learn_policy(self, look_up: Callable[[], Awaitable[Snapshot | None]]) -> None:
         """Return once this service's route policy is known. If the registry and the cache fail, use route lookups."""
         await self.wait_for_first_snapshot()
-        if self.policy_unknown.is_set():
+        if self.policy_unknown_event.is_set():
             logger.warning("%s; querying the other instances and the control plane", POLICY_UNKNOWN_MESSAGE)
-        while self.policy_unknown.is_set():
+        while self.policy_unknown_event.is_set():
             snapshot = await look_up()
-            if snapshot is not None and self.policy_unknown.is_set():
+            if snapshot is not None and self.policy_unknown_event.is_set():
                 logger.info("using the route policy from a route lookup until the registry provides one")
-                self.watcher.remember(snapshot)
+                self.watcher.adopt_peer_policy(snapshot)
                 if not self.watcher.has_snapshot:
                     self.on_snapshot(snapshot)
-            if self.policy_unknown.is_set():
+            if self.policy_unknown_event.is_set():
                 await asyncio.sleep(LOOKUP_INTERVAL_SECONDS)
 
     async def close(self) -> None:
@@ -194,24 +194,34 @@ class Membership:
         own_record = next((instance for instance in instances if instance.id == self._settings.instance), None)
         if own_record is not None:  # the previous commands stay in effect while the instance is unregistered
             self._apply_commands(own_record, snapshot.stale)
+        self._update_operator_pause(snapshot)
+        self._set_panic_mode(service is not None and is_in_panic_mode(service))
+        self._update_missing_dependencies(snapshot)
+        self._update_policy_status(snapshot)
+
+    def _update_operator_pause(self, snapshot: Snapshot) -> None:
         # A service's pause must apply before this instance has registered, so it is read from the snapshot itself.
         records = snapshot.pauses.get(self._settings.service, ())
         service_pauses = select_pauses(records, self._settings.served_majors, self._settings.service_version)
         self.operator_pause.apply_command(last_ending_pause((self.operator_commands.pause, *service_pauses.values())))
-        self._set_panic_mode(service is not None and is_in_panic_mode(service))
-        if self.missing_dependencies:
-            self.missing_dependencies = find_unready_addresses(self._settings.wait_for, snapshot)
-            if not self.missing_dependencies:
-                logger.info("every service in MESHQ_WAIT_FOR is ready")
-                self.state_machine.update(waiting=False)
+
+    def _update_missing_dependencies(self, snapshot: Snapshot) -> None:
+        if not self.missing_dependencies:
+            return
+        self.missing_dependencies = find_unready_addresses(self._settings.wait_for, snapshot)
+        if not self.missing_dependencies:
+            logger.info("every service in MESHQ_WAIT_FOR is ready")
+            self.state_machine.update(waiting=False)
+
+    def _update_policy_status(self, snapshot: Snapshot) -> None:
         self.registration.set_holds_policy(
             self._settings.service in snapshot.policies, is_lost=self.watcher.holds_lost_policy
         )
         is_unknown = snapshot.is_policy_unknown(self._settings.service)
         if is_unknown:
-            self.policy_unknown.set()
+            self.policy_unknown_event.set()
         else:
-            self.policy_unknown.clear()
+            self.policy_unknown_event.clear()
         self.state_machine.update(policy_unknown=is_unknown)
 
     def _apply_commands(self, own_record: Instance, stale: bool) -> None:
@@ -248,7 +258,8 @@ class Membership:
             return f"{self.watcher.error}; {POLICY_UNKNOWN_MESSAGE}" if is_blocked else self.watcher.error
         if self.state_machine.stop_reason is AdmissionReason.POLICY_UNKNOWN:
             return f"the registry lost data; {POLICY_UNKNOWN_MESSAGE}"
-        if self.registration.fenced or not (self.registration.was_registered or self.watcher.is_snapshot_from_disk):
+        tolerates_outage = self.registration.was_registered or self.watcher.is_snapshot_from_disk
+        if self.registration.fenced or not tolerates_outage:
             return self.registration.error
         return ""
 

@@ -51,6 +51,7 @@ def _get_source_address(address: str) -> str:
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as sock:
             sock.connect((address, _DISCARD_PORT))
-            return str(sock.getsockname()[0]).partition("%")[0]
+            source_address, _, _ipv6_zone = str(sock.getsockname()[0]).partition("%")
+            return source_address
     except OSError:
         return ""

@@ -87,9 +87,9 @@ class Registration:
         """Monotonic time at which `instance.state` last changed, in seconds."""
         self._pause: ActivePause | None = None
         self._reported = _ReportedValues(self.instance.state, pause=None, metadata=self.instance.metadata)
-        self._registered_record = self.instance
+        self._instance_at_registration = self.instance
         self._is_policy_lost = False
-        self._changed_event = asyncio.Event()
+        self._sync_requested = asyncio.Event()
         self._request_lock = asyncio.Lock()
         self._is_deregistering = False
         self._heartbeat_task: asyncio.Task[None] | None = None
@@ -100,20 +100,20 @@ class Registration:
         self.instance = replace(self.instance, address=address, endpoints=endpoints)
 
     def set_majors(self, majors: tuple[int, ...]) -> None:
-        self._set_desired_record(replace(self.instance, majors=majors))
+        self._update_instance(replace(self.instance, majors=majors))
 
     def set_state(self, state: InstanceState) -> None:
         if state is not self.instance.state:
             self.state_changed_at = self.clock.monotonic()
-            self._set_desired_record(replace(self.instance, state=state))
+            self._update_instance(replace(self.instance, state=state))
 
     def set_metadata(self, metadata: Mapping[str, str]) -> None:
-        self._set_desired_record(replace(self.instance, metadata=metadata))
+        self._update_instance(replace(self.instance, metadata=metadata))
 
     def set_pause(self, pause: ActivePause | None) -> None:
         if pause != self._pause:
             self._pause = pause
-            self._changed_event.set()
+            self._sync_requested.set()
 
     def set_commands(self, commands: OperatorCommands) -> None:
         """Remember an operator's latest pause and drain commands, to restore them if the registry loses its data."""
@@ -130,17 +130,17 @@ class Registration:
             self.request_sync()
         self._is_policy_lost = is_lost
 
-    def _set_desired_record(self, desired_record: Instance) -> None:
-        if desired_record != self.instance:
-            self.instance = desired_record
-            self._changed_event.set()
+    def _update_instance(self, instance: Instance) -> None:
+        if instance != self.instance:
+            self.instance = instance
+            self._sync_requested.set()
 
     async def run(self) -> None:
         """Register, send heartbeats and report changes, until cancelled, fenced or deregistered."""
         self._heartbeat_task = asyncio.current_task()
         backoff_seconds = MIN_BACKOFF_SECONDS
         while not self._is_deregistering:
-            self._changed_event.clear()
+            self._sync_requested.clear()
             try:
                 async with self._request_lock:
                     await self._sync_with_registry()
@@ -161,10 +161,10 @@ class Registration:
                 await asyncio.sleep(backoff_seconds * random.uniform(0.5, 1.5))
                 backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
                 continue
-            await wait_for_event(self._changed_event, HEARTBEAT_INTERVAL_SECONDS * random.uniform(0.9, 1.1))
+            await wait_for_event(self._sync_requested, HEARTBEAT_INTERVAL_SECONDS * random.uniform(0.9, 1.1))
 
     def request_sync(self) -> None:
-        self._changed_event.set()
+        self._sync_requested.set()
 
     async def deregister(self) -> None:
         """Wait for any pending registry request, then deregister on a best-effort basis.
@@ -189,20 +189,21 @@ class Registration:
 
     async def _sync_with_registry(self) -> None:
         generation = self.generation
-        must_announce_policy = self._is_policy_lost and not self._registered_record.holds_policy
-        if generation is None or self._registered_record.majors != self.instance.majors or must_announce_policy:
+        must_announce_policy = self._is_policy_lost and not self._instance_at_registration.holds_policy
+        have_majors_changed = self._instance_at_registration.majors != self.instance.majors
+        if generation is None or have_majors_changed or must_announce_policy:
             await asyncio.sleep(self._registration_rate_limiter.reserve(self.clock.monotonic()))
             if self._is_deregistering:  # `deregister` may have been called during the sleep
                 return
             generation = await self._register()
         await self._push_changes(generation)
-        desired_record = self.instance
+        instance = self.instance
         heartbeat = await self.registry.heartbeat(
-            desired_record.service, desired_record.id, generation, self.get_load(), self.build_load_report()
+            instance.service, instance.id, generation, self.get_load(), self.build_load_report()
         )
         if heartbeat is None:  # the registry lost its data or evicted this instance: register again immediately
             self.generation = None
-            self._changed_event.set()
+            self._sync_requested.set()
             return
         self.clock.synchronize(heartbeat.now_ms)
         now = self.clock.monotonic()
@@ -213,35 +214,35 @@ class Registration:
         await self.current_version_writer.flush()
 
     async def _register(self) -> int:
-        desired_record = self.instance
+        instance = self.instance
         pause = self._pause
         # The registry's clock determines when the pause expires, so `_push_changes` sends the remaining duration.
-        record = replace(desired_record, load=self.get_load(), pause=None if pause is None else Pause(pause.reason))
+        record = replace(instance, load=self.get_load(), pause=None if pause is None else Pause(pause.reason))
         generation = await self.registry.register(record)
         self.generation = generation
-        self._registered_record = desired_record
+        self._instance_at_registration = instance
         self.was_registered = True
         indefinite_pause = None if pause is None else ActivePause(pause.reason, ends_at=None)
-        self._reported = _ReportedValues(desired_record.state, indefinite_pause, desired_record.metadata)
+        self._reported = _ReportedValues(instance.state, indefinite_pause, instance.metadata)
         return generation
 
     async def _push_changes(self, generation: int) -> None:
         registry = self.registry
-        desired_record = self.instance
+        instance = self.instance
         pause = self._pause
-        if self._reported.state is not desired_record.state:
-            await registry.set_state(desired_record.service, desired_record.id, generation, desired_record.state)
+        if self._reported.state is not instance.state:
+            await registry.set_state(instance.service, instance.id, generation, instance.state)
         if self._reported.pause != pause:
             if pause is None:
-                await registry.resume(desired_record.service, desired_record.id, generation)
+                await registry.resume(instance.service, instance.id, generation)
             else:
                 remaining_ms = None
                 if pause.ends_at is not None:
                     remaining_ms = max(1, round((pause.ends_at - self.clock.monotonic()) * 1000))
-                await registry.pause(desired_record.service, desired_record.id, pause.reason, remaining_ms, generation)
-        if self._reported.metadata != desired_record.metadata:
-            await registry.set_metadata(desired_record.service, desired_record.id, generation, desired_record.metadata)
-        self._reported = _ReportedValues(desired_record.state, pause, desired_record.metadata)
+                await registry.pause(instance.service, instance.id, pause.reason, remaining_ms, generation)
+        if self._reported.metadata != instance.metadata:
+            await registry.set_metadata(instance.service, instance.id, generation, instance.metadata)
+        self._reported = _ReportedValues(instance.state, pause, instance.metadata)
 
     def _set_error(self, error: str) -> None:
         if error and error != self.error:

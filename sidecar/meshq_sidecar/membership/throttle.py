@@ -7,13 +7,15 @@ class TokenBucket:
     def __init__(self, rate: float, burst: int) -> None:
         self._rate = rate
         self._burst = burst
-        self._tokens = float(burst)
+        self._token_balance = float(burst)
+        """Negative while callers have reserved tokens that the bucket has yet to gain."""
         self._refilled_at: float | None = None
 
     def reserve(self, now: float) -> float:
         """Reserve a token at `now` (monotonic seconds), and return how many seconds to wait before using it."""
         if self._refilled_at is not None:
-            self._tokens = min(self._burst, self._tokens + (now - self._refilled_at) * self._rate)
+            self._token_balance = min(self._burst, self._token_balance + (now - self._refilled_at) * self._rate)
         self._refilled_at = now
-        self._tokens -= 1
-        return max(0.0, -self._tokens / self._rate)
+        self._token_balance -= 1
+        missing_tokens = max(0.0, -self._token_balance)
+        return missing_tokens / self._rate

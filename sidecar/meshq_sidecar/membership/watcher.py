@@ -68,11 +68,11 @@ class RegistryWatcher:
         self.snapshot: Snapshot = EMPTY_SNAPSHOT
         self.error = "no connection to the registry yet"
         """The registry error because of which the snapshot may be out of date; "" if the snapshot is current."""
-        self.available_event = asyncio.Event()
+        self.policy_available_event = asyncio.Event()
         """Set while the registry can provide this service's route policy."""
-        self.unavailable_event = asyncio.Event()
-        """Set while `available_event` is not."""
-        self.unavailable_event.set()
+        self.policy_unavailable_event = asyncio.Event()
+        """Set while `policy_available_event` is not."""
+        self.policy_unavailable_event.set()
         self.is_snapshot_from_disk = False
         self.first_read_attempted = asyncio.Event()
         """Set once the first snapshot has arrived, or the first read has failed and any cached snapshot is in use."""
@@ -80,7 +80,7 @@ class RegistryWatcher:
         self._clock = clock
         self._cache = cache
         self._own_service = own_service
-        self._cached_snapshot: CachedSnapshot | None = None
+        self._disk_entry: CachedSnapshot | None = None
         """The snapshot that was read from disk at startup."""
         self._snapshot_confirmed_at = 0.0
         """Monotonic time at which the registry last confirmed that the snapshot is current."""
@@ -111,7 +111,7 @@ class RegistryWatcher:
         """Register a callback for every new snapshot, including one that has only been marked stale."""
         self._callbacks.append(callback)
 
-    def remember(self, snapshot: Snapshot) -> None:
+    def adopt_peer_policy(self, snapshot: Snapshot) -> None:
         """Keep the route policy and pauses that a peer has provided in effect while the registry lacks them.
 
         They get the oldest timestamp, so that a compromised peer cannot override the operator's records.
@@ -125,13 +125,13 @@ class RegistryWatcher:
         self._recovery.seed(replace(own, policy_updated_ms=policy_updated_ms, pauses=pauses))
         if self.has_snapshot:
             self._set_snapshot(replace(self._recovery.snapshot, stale=self.snapshot.stale))
-            self._set_error(self.error)  # updates the two events, because `holds_lost_policy` may have changed
+            self._update_policy_availability()
 
     async def watch(self) -> None:
         if self._cache is not None:
-            self._cached_snapshot = await asyncio.to_thread(self._cache.load)
-        if self._cached_snapshot is not None:
-            self._recovery.seed(self._cached_snapshot.snapshot)
+            self._disk_entry = await asyncio.to_thread(self._cache.load)
+        if self._disk_entry is not None:
+            self._recovery.seed(self._disk_entry.snapshot)
         backoff_seconds = MIN_BACKOFF_SECONDS
         while True:
             try:
@@ -153,7 +153,9 @@ class RegistryWatcher:
         await self._restorer.restore({} if lost_data is None else {self._own_service: lost_data})
 
     async def run_save_loop(self) -> None:
-        while self._cache is not None:
+        if self._cache is None:
+            return
+        while True:
             await self._save_requested.wait()
             await self.save()
             await asyncio.sleep(SAVE_INTERVAL_SECONDS)
@@ -172,7 +174,8 @@ class RegistryWatcher:
     def _on_snapshot(self, snapshot: Snapshot) -> None:
         now = self._clock.monotonic()
         previous = self.snapshot
-        if self._recovery.on_snapshot(snapshot, now):
+        has_lost_data = self._recovery.on_snapshot(snapshot, now)
+        if has_lost_data:
             logger.warning(
                 "the registry lost data; keeping the lost instances for %g s, so that they can register again",
                 REREGISTRATION_WINDOW_SECONDS,
@@ -204,13 +207,13 @@ class RegistryWatcher:
         if self.has_snapshot:
             if not self.snapshot.stale:
                 self._set_snapshot(replace(self.snapshot, stale=True))
-        elif self._cached_snapshot is not None:
-            age_seconds = max(0.0, (self._clock.mesh_ms() - self._cached_snapshot.saved_ms) / 1000)
+        elif self._disk_entry is not None:
+            age_seconds = max(0.0, (self._clock.mesh_ms() - self._disk_entry.saved_ms) / 1000)
             logger.warning("using the registry snapshot cached on disk (age: %.0f s)", age_seconds)
             self._snapshot_confirmed_at = self._clock.monotonic() - age_seconds
             self.is_snapshot_from_disk = True
-            self._recovery.snapshot = self._cached_snapshot.snapshot
-            self._set_snapshot(self._cached_snapshot.snapshot)
+            self._recovery.snapshot = self._disk_entry.snapshot
+            self._set_snapshot(self._disk_entry.snapshot)
 
     def _set_snapshot(self, snapshot: Snapshot) -> None:
         self.snapshot = snapshot
@@ -223,9 +226,12 @@ class RegistryWatcher:
         elif self.error and not error:
             logger.info("the registry is available (%d services)", len(self.snapshot.services))
         self.error = error
-        if error or self.holds_lost_policy:
-            self.unavailable_event.set()
-            self.available_event.clear()
+        self._update_policy_availability()
+
+    def _update_policy_availability(self) -> None:
+        if self.error or self.holds_lost_policy:
+            self.policy_unavailable_event.set()
+            self.policy_available_event.clear()
         else:
-            self.available_event.set()
-            self.unavailable_event.clear()
+            self.policy_available_event.set()
+            self.policy_unavailable_event.clear()

@@ -29,7 +29,7 @@ class PassthroughProxy:
     def __init__(
         self, create_client: Callable[[str, int], HttpClient], create_http2_client: Callable[[str, int], HttpClient]
     ) -> None:
-        self._pool = ClientPool(create_client, MAX_CLIENTS)
+        self._http1_pool = ClientPool(create_client, MAX_CLIENTS)
         self._http2_pool = ClientPool(create_http2_client, MAX_CLIENTS)
         self._tasks = BackgroundTasks()
 
@@ -38,7 +38,7 @@ class PassthroughProxy:
 
     async def close(self) -> None:
         await self._tasks.close()
-        await self._pool.close()
+        await self._http1_pool.close()
         await self._http2_pool.close()
 
     async def _forward(self, exchange: HttpExchange, host: str, port: int, target: bytes) -> None:
@@ -60,7 +60,8 @@ class PassthroughProxy:
         def on_outcome(outcome: HttpResponse | RequestFailure) -> None:
             _respond(exchange, _to_response(outcome, host))
 
-        pool = self._http2_pool if request.protocol else self._pool
+        is_http2 = bool(request.protocol)
+        pool = self._http2_pool if is_http2 else self._http1_pool
         cancel = pool.request((ip, port), upstream_request, REQUEST_TIMEOUT_SECONDS, on_outcome)
         exchange.on_disconnect(cancel)
 

@@ -52,7 +52,7 @@ class AddressingMode(NamedTuple):
     metric_label: str
     """The value of the `route` label in the metrics for calls that use this addressing mode."""
     transparent: bool
-    """Whether the mode is meant for apps that are unaware of the mesh."""
+    """Whether the mode is meant for apps that are unaware of the mesh. The sidecar then ignores `Prefer`."""
 
 
 BY_PATH = AddressingMode("/v1/call/{address}/{path}", transparent=False)
@@ -176,6 +176,7 @@ class OutboundProxy:
 
     def _route_by_host(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         ignores_host = target.startswith(_HOST_INDEPENDENT_PREFIXES)
+        # The origin check still needs `Host`, because an external name there may be a DNS rebinding attack.
         if ignores_host and not self._checks_origin:
             self._handle_localhost_request(exchange, parsed_headers, target)
             return
@@ -221,8 +222,8 @@ class OutboundProxy:
             raise problem_error(Code.BAD_ADDRESS, f"the gRPC call names no service: {detail}")
         else:
             deadline_ms = parse_deadline_header(parsed_headers.control_headers)
-            if deadline_ms is not None and self._is_propagated_deadline(deadline_ms):
-                # The app copied this deadline from an inbound request. It does not apply to the event.
+            if deadline_ms is not None and self._is_copied_deadline(deadline_ms):
+                # The app copied this deadline from an inbound request. It must not expire an event that it publishes.
                 del parsed_headers.control_headers[b"meshq-deadline"]
             self._api_handler(exchange, parsed_headers, target)
 
@@ -258,13 +259,13 @@ class OutboundProxy:
             # An app that forwards all headers has not asked for ordering, which a request-reply call rejects.
             if inbound_request is not None and call.key == inbound_request.key:
                 call = replace(call, key="")
-        elif call.deadline_ms is not None and self._is_propagated_deadline(call.deadline_ms):
+        elif call.deadline_ms is not None and self._is_copied_deadline(call.deadline_ms):
             call = replace(call, deadline_ms=None)
         exchange.release_request()
         cancel = self._caller.call(call, exchange.respond)
         exchange.on_disconnect(cancel)
 
-    def _is_propagated_deadline(self, deadline_ms: int) -> bool:
+    def _is_copied_deadline(self, deadline_ms: int) -> bool:
         return any(request.deadline_ms == deadline_ms for request in self._get_in_flight_requests())
 
     def _find_inbound_request(self, parsed_headers: SplitHeaders) -> Request | None:
@@ -293,9 +294,12 @@ class OutboundProxy:
         cross_origin = self._is_foreign_origin(origin, self._domain) if origin else is_cross_site(headers)
         if check_host and host and not cross_origin:
             cross_origin = self._is_foreign_origin(f"http://{host}", self._domain)
+        if not cross_origin:
+            return
         # A browser sends certain headers only after a successful CORS preflight, and preflights are rejected here. A
         # request with such a header therefore comes from an app that has copied its own caller's `Origin`.
-        if cross_origin and (is_preflight(exchange.request.method, headers) or not has_preflighted_header(headers)):
+        is_from_app = not is_preflight(exchange.request.method, headers) and has_preflighted_header(headers)
+        if not is_from_app:
             raise problem_error(
                 Code.DENIED,
                 f"a page of another website ({_quote_truncated(origin or host)}) may not call the sidecar; "

@@ -10,7 +10,7 @@ Messages with the same `Meshq-Key` are sent one at a time, because the broker ma
 A restarted broker may not have every queue yet, and a queue that lost its leader rejects messages briefly. Rejections
 are therefore scored per destination, and a message goes to this service's dead-letter queue only when the score reaches
 `MAX_REJECTION_SCORE`. Further messages for that destination get one attempt each, until it accepts one. If
-dead-lettering fails too, the destination is suspended: its messages stay on disk for a while and the others continue. A
+dead-lettering fails too, the destination is suspended: its messages stay on disk for a minute and the others continue. A
 message that fails again after the suspension no longer holds back the others for its destination. An unroutable event
 or result has no recipient, so it is counted and dropped.
 
@@ -26,6 +26,7 @@ import random
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
 
@@ -92,7 +93,18 @@ class _Attempt(NamedTuple):
     record: SpoolRecord
     ordering_scopes: frozenset[OrderingScope]
     dead_letter_detail: str = ""
-    """If not empty, the attempt publishes a dead letter with this detail instead of the message."""
+    """Why the attempt publishes a dead letter instead of the message."""
+
+    @property
+    def is_dead_letter(self) -> bool:
+        return bool(self.dead_letter_detail)
+
+
+class _Restart(Enum):
+    """When to start again from the oldest spooled message."""
+
+    NOW = auto()
+    AFTER_BACKOFF = auto()
 
 
 class _Window:
@@ -134,7 +146,7 @@ class _Suspension:
     sequences: set[int] = field(default_factory=set)
     ends_at: float | None = None
 
-    def skip(self, record: SpoolRecord) -> bool:
+    def add_if_suspended(self, record: SpoolRecord) -> bool:
         """Suspend the message if its destination is suspended, and return whether the message is suspended."""
         if self.destinations and _get_destination(record.publication) in self.destinations:
             self.sequences.add(record.sequence)
@@ -157,7 +169,7 @@ class SpoolForwarder:
         self._clock = clock
         self._metrics = metrics
         self._service, _ = parse_topic(own_topic)
-        self._unreported_key = topology.unreported_dead_letter_key(own_topic)
+        self._unreported_dead_letter_key = topology.unreported_dead_letter_key(own_topic)
         self._dead_letter_queue = topology.dead_letter_queue(own_topic)
         self._identity = identity
         self.spool_counts = SpoolCounts(spool)
@@ -219,19 +231,20 @@ class SpoolForwarder:
         failure_count = 0
         try:
             while True:
-                sending = self._tasks.start(self._send_records(), "send spooled messages")
-                needs_backoff = await self._settle_until_restart()
-                sending.cancel()
-                if self._window.limit > 1:  # only a success widens the window
+                send_task = self._tasks.start(self._send_records(), "send spooled messages")
+                restart = await self._settle_until_restart()
+                send_task.cancel()
+                has_made_progress = self._window.limit > 1  # only a success widens the window
+                if has_made_progress:
                     failure_count = 0
                 restart_at = loop.time()
-                if needs_backoff:
+                if restart is _Restart.AFTER_BACKOFF:
                     max_seconds = backoff_seconds(failure_count, MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
                     restart_at += random.uniform(MIN_BACKOFF_SECONDS, max_seconds)
                     failure_count += 1
                 while self._window:  # further failures are not scored, because they may have the same cause
                     attempt, outcome = await self._window.next_outcome()
-                    self._settle_success(attempt, outcome)
+                    self._complete_if_successful(attempt, outcome)
                 await asyncio.sleep(restart_at - loop.time())
                 self._window.limit = 1
                 self._spool.rewind()
@@ -258,7 +271,7 @@ class SpoolForwarder:
             while not self._window.has_room(attempt):
                 self._capacity_changed.clear()
                 await self._capacity_changed.wait()
-            if self._suspension.skip(attempt.record):
+            if self._suspension.add_if_suspended(attempt.record):
                 return
             if can_publish and await self._try_publish(attempt):
                 return
@@ -287,8 +300,8 @@ class SpoolForwarder:
         await asyncio.sleep(0)  # the dead letter is sent before the next message
         return True
 
-    async def _settle_until_restart(self) -> bool:
-        """Handle outcomes until a message must be resent or the suspension ends. Return whether to back off."""
+    async def _settle_until_restart(self) -> _Restart:
+        """Handle outcomes until a message must be resent or the suspension ends."""
         with suppress(TimeoutError):
             async with asyncio.timeout_at(self._suspension.ends_at) as suspension_timeout:
                 while True:
@@ -296,30 +309,30 @@ class SpoolForwarder:
                     self._capacity_changed.set()
                     self._retry_error = ""
                     was_alone = self._window.limit == 1
-                    if self._settle_success(attempt, outcome):
+                    if self._complete_if_successful(attempt, outcome):
                         self._window.limit = min(self._window.limit + 1, MAX_IN_FLIGHT)
                     elif outcome in NOT_SENT_OUTCOMES or (outcome is PublishOutcome.UNKNOWN and not was_alone):
-                        return True  # the connection or another message may be the cause
-                    elif outcome is PublishOutcome.TOO_LARGE and not attempt.dead_letter_detail:
+                        return _Restart.AFTER_BACKOFF  # the connection or another message may be the cause
+                    elif outcome is PublishOutcome.TOO_LARGE and not attempt.is_dead_letter:
                         self._start_dead_letter(attempt, FAILURE_DETAILS[outcome])
                     elif self._add_rejection(attempt, outcome) < MAX_REJECTION_SCORE:
                         self._retry_error = self._describe_failure(attempt, outcome)
-                        return True
-                    elif attempt.dead_letter_detail:  # the dead letter has been rejected too often as well
+                        return _Restart.AFTER_BACKOFF
+                    elif attempt.is_dead_letter:  # the dead letter has been rejected too often as well
                         self._suspend(attempt.record, self._describe_failure(attempt, outcome))
                         suspension_timeout.reschedule(self._suspension.ends_at)
                     elif was_alone:
                         self._start_dead_letter(attempt, FAILURE_DETAILS[outcome])
                     else:
-                        return False  # resend it alone, to be sure that this message is the cause
+                        return _Restart.NOW  # resend it alone, to be sure that this message is the cause
         self._suspension = _Suspension()
-        return False
+        return _Restart.NOW
 
-    def _settle_success(self, attempt: _Attempt, outcome: PublishOutcome) -> bool:
+    def _complete_if_successful(self, attempt: _Attempt, outcome: PublishOutcome) -> bool:
         """Complete the attempt if it has succeeded, and return whether it has."""
         if outcome is not PublishOutcome.CONFIRMED:
-            is_optional = not attempt.dead_letter_detail and may_be_unroutable(attempt.record.publication)
-            if outcome is not PublishOutcome.UNROUTABLE or not is_optional:
+            may_be_dropped = not attempt.is_dead_letter and may_be_unroutable(attempt.record.publication)
+            if outcome is not PublishOutcome.UNROUTABLE or not may_be_dropped:
                 return False
             is_result = attempt.record.publication.kind == "result"
             self._metrics.count("result_unroutable" if is_result else "event_unrouted")
@@ -335,7 +348,7 @@ class SpoolForwarder:
         self._spool_changed.set()
 
     def _get_attempted_destination(self, attempt: _Attempt) -> ExchangeAndKey:
-        if attempt.dead_letter_detail:
+        if attempt.is_dead_letter:
             return topology.DEAD_LETTER_EXCHANGE, self._dead_letter_queue
         return _get_destination(attempt.record.publication)
 
@@ -351,12 +364,12 @@ class SpoolForwarder:
 
     def _describe_failure(self, attempt: _Attempt, outcome: PublishOutcome) -> str:
         summary = f"failed to forward a message to {attempt.record.publication.routing_key}"
-        if attempt.dead_letter_detail:
+        if attempt.is_dead_letter:
             summary += f" ({attempt.dead_letter_detail}), and dead-lettering it to {self._dead_letter_queue} failed too"
         return f"{summary}: {FAILURE_DETAILS[outcome]}"
 
     def _suspend(self, record: SpoolRecord, failure: str) -> None:
-        """Skip an undeliverable message for a while. On its first failure, skip all others for its destination too."""
+        """Suspend an undeliverable message. On its first failure, suspend all others for its destination too."""
         advice = f"Correct the cause; the sidecar retries every {SUSPENSION_SECONDS:.0f} s"
         error = f"messages stay in the spool: {failure}. {advice}"
         suspension = self._suspension
@@ -394,7 +407,8 @@ class SpoolForwarder:
         max_bytes = self._publisher.broker.max_message_bytes
         if max_bytes is not None and len(body) > max_bytes:
             body = shrink_to_fit(body, max_bytes)
-        key = self._unreported_key if original.reply_to else self._dead_letter_queue
+        caller_awaits_result = bool(original.reply_to)
+        key = self._unreported_dead_letter_key if caller_awaits_result else self._dead_letter_queue
         publication = Publication(
             exchange=topology.DEAD_LETTER_EXCHANGE,
             routing_key=key,

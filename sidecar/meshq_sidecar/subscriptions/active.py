@@ -3,6 +3,7 @@
 New events arrive in the subscription's *main queue*. If several major versions of the service share them, an
 `EventSplitter` forwards each other version's share to its *version queue*. `EventRoutes` decides which version consumes
 which queue. A *split queue* divides one version's share further, for a canary (see `inbound.releases`).
+An *external queue* is not managed by meshq, so its messages are retried through the main queue.
 """
 
 import asyncio
@@ -63,13 +64,21 @@ class ActiveSubscription:
         """The declared queues that hold one major version's share of the events."""
         self.consumed_queues: frozenset[str] = frozenset()
         self.replay_copier: ReplayCopier | None = None
-        self._splitter = EventSplitter(self.queues[0], major, self.rng) if self.declaration.has_traffic_split else None
+        self._splitter = (
+            EventSplitter(self._main_queue, major, self.rng) if self.declaration.has_traffic_split else None
+        )
         self._exit_stack = AsyncExitStack()
 
+    @property
+    def _main_queue(self) -> str:
+        return self.queues[0]
+
     def start(self, create_copier: Callable[[ReplaySpec], ReplayCopier]) -> None:
-        self._exit_stack.callback(self._consume_only, queues=())
+        self._exit_stack.callback(self._cancel_consumers)
         if self.subscription.mode is SubscriptionMode.REPLAY:
-            self.replay_copier = create_copier(build_replay_spec(self.subscription, self.queues[0], self.record.major))
+            self.replay_copier = create_copier(
+                build_replay_spec(self.subscription, self._main_queue, self.record.major)
+            )
             self._exit_stack.push_async_callback(self.replay_copier.release_lease)
             tasks = BackgroundTasks()
             self._exit_stack.push_async_callback(tasks.close)
@@ -93,15 +102,19 @@ class ActiveSubscription:
 
     def consume_assigned_queues(self, routes: EventRoutes, sticky_header: str) -> None:
         if self._splitter is not None:
-            self._splitter.set_weights(routes.consumers(self.queues[0]), sticky_header)
+            self._splitter.set_weights(routes.consumers(self._main_queue), sticky_header)
+        is_broadcast = self.subscription.mode is SubscriptionMode.BROADCAST  # each instance has its own queue
         queues = [
             queue
             for queue in self.queues + self.version_queues
-            if self.subscription.mode is SubscriptionMode.BROADCAST or self.record.major in routes.consumers(queue)
+            if is_broadcast or self.record.major in routes.consumers(queue)
         ]
-        if self.subscription.external_queue and self.queues[0] in queues:
+        if self.subscription.external_queue and self._main_queue in queues:
             queues.append(self.subscription.external_queue)
         self._consume_only(queues)
+
+    def _cancel_consumers(self) -> None:
+        self._consume_only(queues=())
 
     def _consume_only(self, queues: Sequence[str]) -> None:
         for queue in self.consumed_queues.difference(queues):

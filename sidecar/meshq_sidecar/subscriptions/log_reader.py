@@ -48,7 +48,8 @@ class _PendingCopy:
     delivery: Delivery
     offset: int
     publication: Publication
-    confirmed: bool = False
+    is_done: bool = False
+    """Whether the broker has confirmed the copy, or it was skipped as too large."""
     may_be_queued: bool = False
     """Whether a publication got no confirm, so that the copy may have reached the queue."""
 
@@ -80,23 +81,23 @@ class LogReader:
         self._replay_started_ms = replay_started_ms
         self._progress_event = progress_event
         self._routing_key = topology.delay_routing_key(seconds=0, destination=replay_spec.queue)
-        self._unacked_copies: deque[_PendingCopy] = deque()
+        self._awaiting_log_ack: deque[_PendingCopy] = deque()
         """Messages that were read from the event log and are not yet acknowledged, in log order."""
-        self._unsent_copies: deque[_PendingCopy] = deque()
+        self._awaiting_publish: deque[_PendingCopy] = deque()
         self._last_offset = start_position - 1 if isinstance(start_position, int) else -1
-        """The offset of the last message received."""
-        self._in_flight_copies: dict[asyncio.Future[PublishOutcome], _PendingCopy] = {}
-        self._wakeup = asyncio.Event()
+        """The offset of the last message received. It starts one below the first expected offset."""
+        self._awaiting_confirm: dict[asyncio.Future[PublishOutcome], _PendingCopy] = {}
+        self._copies_changed = asyncio.Event()
         self._task = BackgroundTasks().start(self._publish_copies(), f"publish copies to {replay_spec.queue}")
         self.closed = False
-        self._subscription = publisher.broker.subscribe(
+        self._log_consumer = publisher.broker.subscribe(
             replay_spec.log_stream, MAX_UNCONFIRMED_COPIES, self._on_delivery, offset=start_position
         )
 
     @property
     def is_idle(self) -> bool:
         """Whether every message that was read from the event log has been copied and acknowledged."""
-        return not self._unacked_copies
+        return not self._awaiting_log_ack
 
     async def flush(self) -> None:
         """Finish copying the messages that were read before `close`, so that one offset describes the progress."""
@@ -109,26 +110,26 @@ class LogReader:
         None if the copy of the oldest unacknowledged message is not confirmed yet.
         """
         last_offset = None
-        for pending_copy in self._unacked_copies:
-            if not pending_copy.confirmed:
+        for pending_copy in self._awaiting_log_ack:
+            if not pending_copy.is_done:
                 break
             last_offset = pending_copy.offset
         return last_offset
 
     def get_fingerprint(self, offset: int) -> int:
         """Return the fingerprint of an unacknowledged message, for `log_contains`."""
-        return next(_fingerprint(copy.delivery, offset) for copy in self._unacked_copies if copy.offset == offset)
+        return next(_fingerprint(copy.delivery, offset) for copy in self._awaiting_log_ack if copy.offset == offset)
 
     def acknowledge(self, last_offset: int) -> None:
         """Acknowledge messages up to and including `last_offset`, so that the broker delivers more from the log."""
-        while self._unacked_copies and self._unacked_copies[0].offset <= last_offset:
-            self._unacked_copies.popleft().delivery.ack()
+        while self._awaiting_log_ack and self._awaiting_log_ack[0].offset <= last_offset:
+            self._awaiting_log_ack.popleft().delivery.ack()
 
     def close(self) -> None:
         if not self.closed:
             self.closed = True
             self._task.cancel()
-            self._subscription.cancel()
+            self._log_consumer.cancel()
             self._progress_event.set()
 
     def _on_delivery(self, delivery: Delivery) -> None:
@@ -155,43 +156,45 @@ class LogReader:
             reports_late_confirm=True,
         )
         pending_copy = _PendingCopy(delivery, offset, publication)
-        self._unacked_copies.append(pending_copy)
-        self._unsent_copies.append(pending_copy)
-        self._wakeup.set()
+        self._awaiting_log_ack.append(pending_copy)
+        self._awaiting_publish.append(pending_copy)
+        self._copies_changed.set()
 
     async def _publish_copies(self) -> None:
         """Publish each copy until it is confirmed, with a limit on the number in flight.
 
         Each failure halves the limit and each success adds one, because resending a full window would further slow an
-        overloaded broker. A late confirm cancels a resend, and a closed reader only waits for it.
+        overloaded broker. A confirm that arrives after its timeout cancels the resend.
         """
         limit = MAX_UNCONFIRMED_COPIES
-        while not self.closed or not all(copy.confirmed for copy in self._unacked_copies):
+        while not self.closed or not all(copy.is_done for copy in self._awaiting_log_ack):
             self._send_copies(limit)
-            await self._wakeup.wait()
+            await self._copies_changed.wait()
             await self._pause_after_failures()
-            self._wakeup.clear()
+            self._copies_changed.clear()
             for outcome in self._list_finished_publications():
-                copy = self._in_flight_copies.pop(outcome)
+                copy = self._awaiting_confirm.pop(outcome)
                 self._settle_copy(copy, outcome.result())
-                if copy.confirmed:
+                if copy.is_done:
                     limit = min(MAX_UNCONFIRMED_COPIES, limit + 1)
                 else:
                     limit = max(1, limit // 2)
 
     def _send_copies(self, limit: int) -> None:
-        while self._unsent_copies and len(self._in_flight_copies) < limit:
-            copy = self._unsent_copies.popleft()
-            if copy.confirmed or (self.closed and copy.may_be_queued):
+        while self._awaiting_publish and len(self._awaiting_confirm) < limit:
+            copy = self._awaiting_publish.popleft()
+            awaits_late_confirm = self.closed and copy.may_be_queued  # a resend could duplicate the event
+            if copy.is_done or awaits_late_confirm:
                 continue
-            outcome = self._publisher.publish_once(copy.publication, partial(self._mark_confirmed, copy))
-            outcome.add_done_callback(lambda _: self._wakeup.set())
-            self._in_flight_copies[outcome] = copy
-            if outcome.done() and not copy.confirmed:  # it was not sent
+            outcome = self._publisher.publish_once(copy.publication, partial(self._mark_done, copy))
+            outcome.add_done_callback(lambda _: self._copies_changed.set())
+            self._awaiting_confirm[outcome] = copy
+            has_failed_immediately = outcome.done() and not copy.is_done
+            if has_failed_immediately:
                 return
 
     def _list_finished_publications(self) -> list[asyncio.Future[PublishOutcome]]:
-        return [outcome for outcome in self._in_flight_copies if outcome.done()]
+        return [outcome for outcome in self._awaiting_confirm if outcome.done()]
 
     async def _pause_after_failures(self) -> None:
         failures = {outcome.result() for outcome in self._list_finished_publications()} - FINAL_OUTCOMES
@@ -205,16 +208,16 @@ class LogReader:
         if outcome is PublishOutcome.TOO_LARGE:  # only a native AMQP message can be so large
             event_id = copy.publication.message_id
             logger.error("skipping event %s in a stream replay: it is larger than the broker accepts", event_id)
-            self._mark_confirmed(copy)
-        elif not copy.confirmed:
+            self._mark_done(copy)
+        elif not copy.is_done:
             if outcome is PublishOutcome.UNKNOWN:
                 copy.may_be_queued = True
-            self._unsent_copies.append(copy)
+            self._awaiting_publish.append(copy)
 
-    def _mark_confirmed(self, copy: _PendingCopy) -> None:
-        copy.confirmed = True
-        self._wakeup.set()
-        if self._unacked_copies and copy is self._unacked_copies[0]:
+    def _mark_done(self, copy: _PendingCopy) -> None:
+        copy.is_done = True
+        self._copies_changed.set()
+        if self._awaiting_log_ack and copy is self._awaiting_log_ack[0]:
             self._progress_event.set()
 
 

@@ -103,7 +103,7 @@ class SubscriptionManager:
         Failures are not raised. They are reported in `broker.state` or in the `error` property.
         """
         async with self._change_lock:
-            await self._start_subscriptions(subscriptions)
+            await self._start_configured_and_reconcile(subscriptions)
 
     async def close(self) -> None:
         """Stop all subscriptions. Their queues remain on the broker."""
@@ -115,13 +115,14 @@ class SubscriptionManager:
 
     async def run(self) -> None:
         """Reconcile the queues whenever the route policy or the service's major versions change, until cancelled."""
-        is_polling = True
         while True:
-            await wait_for_event(self._reconcile_needed, POLL_INTERVAL_SECONDS if is_polling else None)
+            timeout = POLL_INTERVAL_SECONDS if self._reconciler.needs_polling else None
+            await wait_for_event(self._reconcile_needed, timeout)
             self._reconcile_needed.clear()
             async with self._change_lock:
-                await self._start_subscriptions([subscription for subscription, _ in self._blocked.values()])
-            is_polling = await self._reconciler.detect_stopped_versions(tuple(self._active.values()))
+                blocked_subscriptions = [subscription for subscription, _ in self._blocked.values()]
+                await self._start_configured_and_reconcile(blocked_subscriptions)
+            await self._reconciler.update_stopped_versions(tuple(self._active.values()))
 
     @property
     def service_record(self) -> ServiceRecord:
@@ -182,7 +183,7 @@ class SubscriptionManager:
                 if previous is not None:
                     await self._remove(previous)
             self._blocked.pop(subscription.name, None)
-            await self._activate([active])
+            await self._start_and_reconcile([active])
             await self._sync_with_registry(active.record)
             self._reconcile_needed.set()
             previous_record = None if previous is None else previous.record
@@ -228,7 +229,7 @@ class SubscriptionManager:
     def _is_consumed(self, queue: str) -> bool:
         return any(queue in active.consumed_queues for active in self._active.values())
 
-    async def _start_subscriptions(self, subscriptions: Iterable[Subscription]) -> None:
+    async def _start_configured_and_reconcile(self, subscriptions: Iterable[Subscription]) -> None:
         """Start the configured subscriptions that have no conflict, and reconcile all queues."""
         created = []
         for subscription in subscriptions:
@@ -245,13 +246,13 @@ class SubscriptionManager:
         # Declare each topology separately, so that it can be withdrawn separately, but concurrently to save round
         # trips. There is no timeout, because an instance that became ready before its bindings would miss events.
         await asyncio.gather(*map(self.broker.declare, topologies))
-        await self._activate(created)
+        await self._start_and_reconcile(created)
 
     def _build(self, subscription: Subscription, *, created_by_app: bool) -> ActiveSubscription:
         record = SubscriptionRecord(self.major, subscription, created_by_app)
         return ActiveSubscription(record, self.identity, self.broker, self.consumers, self.rng)
 
-    async def _activate(self, subscriptions: Iterable[ActiveSubscription]) -> None:
+    async def _start_and_reconcile(self, subscriptions: Iterable[ActiveSubscription]) -> None:
         for active in subscriptions:
             self._active[active.subscription.name] = active
             active.start(self._create_copier)
@@ -319,7 +320,7 @@ class SubscriptionManager:
         confirmed = await run_with_timeout(self.broker.declare(active.topology), BROKER_TIMEOUT_SECONDS)
         error = views.describe_rejection(active, self.broker.state)
         if not error:
-            error = await self._check_external_queue(active)
+            error = await self._find_external_queue_error(active)
         if not error:
             return confirmed
         await active.undeclare(lambda: self.service_record)
@@ -327,7 +328,7 @@ class SubscriptionManager:
             raise problem_error(Code.DENIED, error)
         raise SubscriptionConflictError(error)
 
-    async def _check_external_queue(self, active: ActiveSubscription) -> str:
+    async def _find_external_queue_error(self, active: ActiveSubscription) -> str:
         """Return why the subscription's external queue cannot be consumed, or ""."""
         queue = active.subscription.external_queue
         if not queue:

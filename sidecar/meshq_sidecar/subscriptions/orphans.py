@@ -1,8 +1,8 @@
 """Cleans up orphaned subscriptions: those that no instance declares any more after a rename or removal.
 
 The queue of an orphaned subscription keeps collecting events that are never consumed. Every instance therefore reports
-its subscriptions to the registry periodically. A subscription that has not been reported for a while is removed from
-the broker if its queue is empty. Otherwise an error is logged until it is removed or declared again.
+its subscriptions to the registry periodically. A subscription that has not been reported for `ORPHANED_AFTER_MS` is
+removed from the broker if its queue is empty. Otherwise an error is logged until it is removed or declared again.
 
 Only ready instances clean up, so a new version that never becomes ready removes nothing. Each major version removes
 only its own declarations, and queues remain while another major version declares them.
@@ -78,7 +78,8 @@ class OrphanCleaner:
         the app.
         """
         own_queues, _ = self._split_own_and_shared_queues(record)
-        if not await self.broker.stats(own_queues):
+        remaining_queues = await self.broker.stats(own_queues)  # omits the queues that do not exist
+        if not remaining_queues:
             with suppress(RegistryUnavailableError):
                 await self.registry.remove_subscription(self._service, record)
         elif replaced:
@@ -111,19 +112,22 @@ class OrphanCleaner:
         orphans = [record for record in records if record.is_orphaned]
         for record in orphans:
             backlog_count = await self._count_backlog(record)
-            replaced = record.is_dispatched_by_event and self._is_app_fully_subscribed
-            if backlog_count and replaced:
+            if backlog_count is None:  # unknown, or still being consumed
+                continue
+            is_superseded = record.is_dispatched_by_event and self._is_app_fully_subscribed
+            if backlog_count == 0:
+                if is_superseded or not self._may_resubscribe(record):
+                    with suppress(BrokerUnavailableError):  # a later sweep tries again
+                        await self._delete_orphan(record)
+            elif is_superseded:
                 logger.info(
                     "delivering %d events that an earlier release left in subscription %s",
                     backlog_count,
                     record.record_key,
                 )
                 await self._start_draining(record)
-            elif backlog_count:
+            else:
                 self._log_orphan(record, backlog_count)
-            elif backlog_count == 0 and (replaced or not self._may_resubscribe(record)):
-                with suppress(BrokerUnavailableError):  # a later sweep tries again
-                    await self._delete_orphan(record)
 
     def _may_resubscribe(self, record: SubscriptionRecord) -> bool:
         """Return whether the app may still resubscribe, and would miss events if the subscription were removed."""
@@ -148,9 +152,9 @@ class OrphanCleaner:
     ) -> bool:
         if latest_record is None:
             return True
-        elapsed_seconds = self.clock.monotonic() - started_at
+        last_reported_at = self.clock.monotonic() - latest_record.idle_ms / 1000
         # The margin excludes a report that was already on its way when the drain began.
-        is_declared_again = latest_record.idle_ms < 1000 * (elapsed_seconds - REPORT_INTERVAL_SECONDS / 2)
+        is_declared_again = last_reported_at > started_at + REPORT_INTERVAL_SECONDS / 2
         if is_declared_again:
             return True
         if not latest_record.is_orphaned:
@@ -238,6 +242,7 @@ class OrphanCleaner:
             shared_bindings = tuple(binding for binding in bindings if binding.destination in shared_queues)
             await self.broker.undeclare(Topology(bindings=shared_bindings))
         except BrokerUnavailableError:
+            # Restore the record, so that a later sweep tries again.
             await self.registry.sync_subscriptions(self._service, [record])
             raise
         logger.warning(

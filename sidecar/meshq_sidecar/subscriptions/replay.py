@@ -2,7 +2,7 @@
 
 The copy is needed because streams do not support competing consumers.
 
-That instance, the *leader*, renews a lease in the store. If it dies, another takes over within `LEASE_SECONDS`. Each
+That instance, the *leader*, renews a lease in Redis. If it dies, another takes over within `LEASE_SECONDS`. Each
 message is read from the event log, published to the queue and confirmed. Its offset is then stored, and only then is it
 acknowledged so that the log sends more. A crash therefore loses no message, and duplicates at most one window of
 messages. A graceful shutdown stores the exact offset and causes no duplicates.
@@ -35,6 +35,7 @@ CopyProgressCallback = Callable[[str, Mapping[str, int] | None], Awaitable[None]
 """`Registry.put_replay_progress`, bound to this service.
 
 It takes the subscription's queue, and a mapping from each event log to the number of messages copied from it.
+None in place of the mapping removes the report.
 """
 
 LEASE_SECONDS = 15.0
@@ -54,14 +55,24 @@ FLUSH_TIMEOUT_SECONDS = 10.0
 """Time allowed for outstanding confirms at a handover. It ends before the lease expires."""
 
 NO_OFFSET = -1
-"""The value stored as the event log offset while no message has been copied.
-
-A lower value is a negated Unix time in milliseconds: a replay from `next` started then and has copied nothing yet.
-"""
+"""The value stored as the event log offset while no message has been copied."""
 NO_START_TIME = 0
 """The value stored as the start time of a stream replay that has not begun."""
 COPY_INCOMPLETE_MARKER = -1
 """The value reported to the registry instead of a message count while the event log has uncopied messages."""
+
+
+def _encode_time_position(unix_ms: int) -> int:
+    """Encode a time for storage in place of an offset. Its negative sign distinguishes it from one."""
+    return -unix_ms
+
+
+def _decode_position(stored_value: int) -> ReplayStart:
+    """Return a stored offset unchanged, or a stored time as a timestamp in whole seconds, as RabbitMQ requires."""
+    if stored_value >= 0:
+        return stored_value
+    unix_ms = -stored_value
+    return format_timestamp(datetime.fromtimestamp(unix_ms // 1000, UTC))
 
 
 class ReplayCopier:
@@ -99,7 +110,7 @@ class ReplayCopier:
         self._position = ReplayPosition(store, replay_spec, cache)
         self._was_leader = False
         """Whether the latest attempt to acquire the lease succeeded. The lease may have expired since."""
-        self._reported_count: int | None = None
+        self._reported_progress: int | None = None
         self._lease_expires_at = clock.monotonic()
         self._changed_event = asyncio.Event()
         self._reader: LogReader | None = None
@@ -113,7 +124,7 @@ class ReplayCopier:
         self._changed_event.set()
 
     async def run(self) -> None:
-        await self._position.load()
+        await self._position.load_from_disk()
         had_outage = False
         while True:
             try:
@@ -140,17 +151,17 @@ class ReplayCopier:
         if self._is_leader:
             with suppress(StoreUnavailableError):
                 await run_with_timeout(self._hand_over(), RELEASE_TIMEOUT_SECONDS)
-        await self._position.save()
+        await self._position.save_to_disk()
 
     async def _hand_over(self) -> None:
         if self._reader is not None:
             await self._store_offset(self._reader)
-            await self._position.restore()
-        await self._acquire_lease(RELEASED_LEASE_SECONDS)
+            await self._position.restore_lost_keys()
+        await self._expire_lease()
 
     async def _store_offset(self, reader: LogReader) -> None:
         if (last_offset := reader.confirmed_offset) is not None:
-            await self._position.put(self._replay_spec.store_key, last_offset + 1)
+            await self._position.put(self._replay_spec.offset_key, last_offset + 1)
             await self._position.put(self._replay_spec.fingerprint_key, reader.get_fingerprint(last_offset))
             reader.acknowledge(last_offset)
 
@@ -167,12 +178,12 @@ class ReplayCopier:
             await self._reset_position()
             with suppress(RegistryUnavailableError):
                 await self._on_progress(self._replay_spec.queue, None)
-            await self._acquire_lease(RELEASED_LEASE_SECONDS)
+            await self._expire_lease()
 
     async def _reset_position(self) -> None:
-        await self._position.put(self._replay_spec.store_key, NO_OFFSET)
+        await self._position.put(self._replay_spec.offset_key, NO_OFFSET)
         await self._position.put(self._replay_spec.started_at_key, NO_START_TIME)
-        await self._position.save()
+        await self._position.save_to_disk()
 
     async def _reset_if_start_changed(self) -> None:
         """Restart the stream replay if this major version's subscription now has a different start position.
@@ -194,10 +205,13 @@ class ReplayCopier:
 
     async def _acquire_lease(self, lease_seconds: float) -> bool:
         requested_at = self._clock.monotonic()
-        acquired = await self._store.acquire_lease(self._replay_spec.store_key, self._lease_owner, lease_seconds)
+        acquired = await self._store.acquire_lease(self._replay_spec.lease_key, self._lease_owner, lease_seconds)
         self._lease_expires_at = requested_at + lease_seconds if acquired else requested_at
         self._was_leader = acquired
         return acquired
+
+    async def _expire_lease(self) -> None:
+        await self._acquire_lease(RELEASED_LEASE_SECONDS)
 
     async def _run_as_leader(self) -> None:
         """Copy the event log to the subscription's queue until this instance loses the lease.
@@ -226,16 +240,17 @@ class ReplayCopier:
             if not (self._broker.state.can_consume and self._is_leader):
                 return
             logger.warning("the restored offset does not match %s; copying the whole log", self._replay_spec.log_stream)
-            await self._position.put(self._replay_spec.store_key, value=0)
-        await self._position.restore()
+            await self._position.put(self._replay_spec.offset_key, value=0)
+        await self._position.restore_lost_keys()
         await self._reset_if_start_changed()
         start_position = self._get_start_position()
         if start_position == "next":
-            await self._position.put(self._replay_spec.store_key, -self._clock.mesh_ms())  # see `NO_OFFSET`
+            # A later leader must resume from this moment, not from its own "next".
+            await self._position.put(self._replay_spec.offset_key, _encode_time_position(self._clock.mesh_ms()))
         started_ms = await self._ensure_start_time_ms()
         has_nothing_to_copy = start_position == "next" or log_stats[0].ready == 0
-        log_length = log_stats[0].ready if has_nothing_to_copy else None
-        await self._report_progress(COPY_INCOMPLETE_MARKER if log_length is None else log_length)
+        idle_log_length = log_stats[0].ready if has_nothing_to_copy else None
+        await self._report_progress(COPY_INCOMPLETE_MARKER if idle_log_length is None else idle_log_length)
         self._set_status("copying")
         reader = LogReader(
             publisher=self._publisher,
@@ -247,7 +262,7 @@ class ReplayCopier:
         )
         self._reader = reader
         try:
-            await self._track_progress(reader, log_length)
+            await self._track_progress(reader, idle_log_length)
         finally:
             reader.close()
 
@@ -262,22 +277,18 @@ class ReplayCopier:
             self._set_status(f"waiting for the stream {spec.log_stream}, which does not exist", logging.WARNING)
 
     def _get_start_position(self) -> ReplayStart:
-        offset = self._position.get(self._replay_spec.store_key)
+        offset = self._position.get(self._replay_spec.offset_key)
         if offset is None or offset == NO_OFFSET:
             return self._replay_spec.start_position
-        if offset >= 0:
-            return offset
-        started_ms = -offset
-        # In whole seconds, rounded down: RabbitMQ knows no finer times.
-        return format_timestamp(datetime.fromtimestamp(started_ms // 1000, UTC))
+        return _decode_position(offset)
 
     async def _can_trust_offset(self) -> bool:
         """Check an offset that the store has lost against the event log, which may have been recreated too."""
         spec = self._replay_spec
         position = self._position
         lost_keys = await position.refresh(was_leader=True)
-        offset = position.get(spec.store_key) or 0
-        if spec.store_key not in lost_keys or offset <= 0:
+        offset = position.get(spec.offset_key) or 0
+        if spec.offset_key not in lost_keys or offset <= 0:
             return True
         fingerprint = position.get(spec.fingerprint_key)
         return fingerprint is not None and await log_contains(self._broker, spec.log_stream, fingerprint)
@@ -292,10 +303,10 @@ class ReplayCopier:
         await self._position.put(self._replay_spec.started_at_key, started_ms)
         return started_ms
 
-    async def _track_progress(self, reader: LogReader, log_length: int | None) -> None:
+    async def _track_progress(self, reader: LogReader, idle_log_length: int | None) -> None:
         """Store offsets, renew the lease and report progress until the reader closes or the lease is lost.
 
-        `log_length` is the number of messages in the event log if all of them are copied, otherwise None.
+        `idle_log_length` is the log's length at the last check, or None if messages were then waiting to be copied.
         """
         get_time = self._clock.monotonic
         poll_at = get_time() + POLL_INTERVAL_SECONDS
@@ -305,8 +316,11 @@ class ReplayCopier:
                 poll_at = get_time() + POLL_INTERVAL_SECONDS
                 if not await self._acquire_lease(LEASE_SECONDS):
                     return
-                await self._position.restore()
-                log_length = await self._poll_log_length(log_length) if reader.is_idle else None
+                await self._position.restore_lost_keys()
+                if reader.is_idle:
+                    idle_log_length = await self._poll_log_length(idle_log_length)
+                else:
+                    idle_log_length = None
             elif reader.confirmed_offset is None:
                 await self._wait_for_change(poll_at - get_time())
 
@@ -318,11 +332,11 @@ class ReplayCopier:
             await self._report_progress(log_length)
         return log_length
 
-    async def _report_progress(self, copied_count: int) -> None:
-        if copied_count != self._reported_count:
+    async def _report_progress(self, progress: int) -> None:
+        if progress != self._reported_progress:
             with suppress(RegistryUnavailableError):  # the next poll reports it again
-                await self._on_progress(self._replay_spec.queue, {self._replay_spec.log_stream: copied_count})
-                self._reported_count = copied_count
+                await self._on_progress(self._replay_spec.queue, {self._replay_spec.log_stream: progress})
+                self._reported_progress = progress
 
     async def _wait_for_change(self, seconds: float) -> None:
         """Wait up to `seconds` for the broker's state to change or for the log reader to make progress."""

@@ -1,8 +1,8 @@
 """The position of a stream replay, which survives the loss of the store's data.
 
-The position consists of four numbers in the store, whose keys `ReplaySpec` describes. Every instance keeps a copy in
-memory and, if it has a cache, on disk (`load`, `save`). The *leader*, which holds the replay's lease and copies the
-events, writes back any value that the store loses (`restore`).
+The position consists of four numbers in the store (Redis): the next offset to copy, the replay's start time, a checksum
+of its configured start, and a fingerprint of the last copied event. Every instance keeps them in memory and, if it has a
+cache, on disk. The *leader*, which holds the replay's lease and copies the events, writes back any that the store loses.
 """
 
 import asyncio
@@ -23,14 +23,14 @@ class OffsetCache(Protocol):
 
 
 class ReplayPosition:
-    """This instance's copy of a stream replay's keys in the store. Only the lease holder may `put` and `restore`."""
+    """This instance's copy of a stream replay's keys in the store. Only the leader may write to the store."""
 
     def __init__(self, store: Store, spec: ReplaySpec, cache: OffsetCache | None) -> None:
         self._store = store
         self._spec = spec
         self._cache = cache
         self._values: dict[str, int] = {}
-        self._saved_values: dict[str, int] = {}
+        self._values_on_disk: dict[str, int] = {}
 
     def get(self, key: str) -> int | None:
         return self._values.get(key)
@@ -46,7 +46,7 @@ class ReplayPosition:
         the lower offset, because the leader may have reset it for a recreated event log.
         """
         spec = self._spec
-        keys = spec.store_key, spec.started_at_key, spec.start_position_key, spec.fingerprint_key
+        keys = spec.offset_key, spec.started_at_key, spec.start_position_key, spec.fingerprint_key
         stored = {}
         for key in keys:
             value = await self._store.get_offset(key)
@@ -54,24 +54,25 @@ class ReplayPosition:
                 stored[key] = value
         is_same_replay = stored.get(spec.started_at_key) == self.get(spec.started_at_key)
         # With these defaults, the store is not behind if neither side has an offset.
-        is_store_behind = stored.get(spec.store_key, 0) < self._values.get(spec.store_key, -1)
+        is_store_behind = stored.get(spec.offset_key, 0) < self._values.get(spec.offset_key, -1)
         if was_leader and is_same_replay and is_store_behind:
-            stored.pop(spec.store_key, None)
+            stored.pop(spec.offset_key, None)
             stored.pop(spec.fingerprint_key, None)
         self._values |= stored
-        await self.save()
+        await self.save_to_disk()
         return [key for key in keys if key in self._values and key not in stored]
 
-    async def restore(self) -> None:
-        for key in await self.refresh(was_leader=True):
+    async def restore_lost_keys(self) -> None:
+        lost_keys = await self.refresh(was_leader=True)
+        for key in lost_keys:
             await self.put(key, self._values[key])
             logger.warning("the store lost %s; restored from this process's copy", key)
 
-    async def load(self) -> None:
+    async def load_from_disk(self) -> None:
         if self._cache is not None:
             self._values = await asyncio.to_thread(self._cache.load_offsets, self._spec.queue)
 
-    async def save(self) -> None:
-        if self._cache is not None and self._values != self._saved_values:
-            self._saved_values = dict(self._values)
-            await asyncio.to_thread(self._cache.save_offsets, self._spec.queue, self._saved_values)
+    async def save_to_disk(self) -> None:
+        if self._cache is not None and self._values != self._values_on_disk:
+            self._values_on_disk = dict(self._values)
+            await asyncio.to_thread(self._cache.save_offsets, self._spec.queue, self._values_on_disk)

@@ -15,22 +15,27 @@ class ReplaySpec(NamedTuple):
     """The event's topic, or "" for an external stream (not managed by meshq)."""
     start_position: ReplayStart
     major: int
-    """The major version of this service whose subscription specifies `start`."""
+    """The major version of this service whose subscription specifies `start_position`."""
 
     @property
-    def store_key(self) -> str:
-        """Store key of the stream replay's lease and offset, which all major versions share."""
+    def lease_key(self) -> str:
+        """Store key of the lease for copying the log, which all major versions share."""
+        return f"replay:{self.queue}"
+
+    @property
+    def offset_key(self) -> str:
+        """Store key of the next offset to copy. The store keeps leases and offsets in separate key spaces."""
         return f"replay:{self.queue}"
 
     @property
     def start_position_key(self) -> str:
         """Store key of a checksum of the start position that this major version last used, for detecting changes."""
-        return f"{self.store_key}:start:{self.major}"
+        return f"{self.offset_key}:start:{self.major}"
 
     @property
     def fingerprint_key(self) -> str:
         """Store key of the last copied event's fingerprint, which identifies the event log."""
-        return f"{self.store_key}:fingerprint"
+        return f"{self.offset_key}:fingerprint"
 
     @property
     def source_name(self) -> str:
@@ -39,7 +44,7 @@ class ReplaySpec(NamedTuple):
     @property
     def started_at_key(self) -> str:
         """Store key of the time at which the stream replay started."""
-        return f"started:{self.store_key}"
+        return f"started:{self.offset_key}"
 
 
 def build_replay_spec(subscription: Subscription, queue: str, major: int) -> ReplaySpec:

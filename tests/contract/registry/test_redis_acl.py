@@ -153,9 +153,9 @@ async def test_service_acl_allows_all_sidecar_operations(users: ServiceUsers) ->
             await callers_store.put_result("shop", "r", "orders", b"result", 200)
             assert await callers_store.get_request("shop", "r") == RequestRecord(b"result", "orders")
             replay = build_replay_spec(PAID.subscription, PAID_QUEUE, 2)
-            assert await store.acquire_lease(replay.store_key, "a", LONG_TTL_SECONDS)
+            assert await store.acquire_lease(replay.lease_key, "a", LONG_TTL_SECONDS)
             for name in (
-                replay.store_key,
+                replay.offset_key,
                 replay.started_at_key,
                 replay.start_position_key,
                 "attempts:meshq.orders.v2.key.3:id",

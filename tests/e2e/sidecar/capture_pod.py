@@ -104,11 +104,11 @@ def detect_direct_traffic(enter: list[str]) -> list[bool]:
     def connect(source: str, port: int, then: str) -> bool:
         code = f"import socket; s = socket.create_connection(('{POD_IP}', {port}), None, ('{source}', 0)); {then}"
         subprocess.run([*enter, sys.executable, "-S", "-c", code], check=True)
-        return traffic.is_present([8080])
+        return traffic.check([8080])
 
     probe = r"s.send(b'GET /livez HTTP/1.0\r\n\r\n'); s.makefile().read()"
     return [
-        traffic.is_present([8080]),
+        traffic.check([8080]),
         connect(V4, 3701, probe),
         connect(V4, 8080, probe),
         connect(OTHER, 8080, "s.close()"),

@@ -31,7 +31,7 @@ from meshq.registry.embedded.store import EmbeddedStore
 from meshq.runtime.clock import ManualClock, SystemClock
 from meshq.runtime.tls import SYSTEM_TLS_FILES
 from meshq.scaling.sampler import Sampler
-from meshq_sidecar.capture import direct_traffic, rules
+from meshq_sidecar.capture import rules
 from tests.support.harness import cli
 from tests.support.harness.cli import CliResult
 from tests.support.harness.faults import Disk, FaultInjector, ServerProxy
@@ -347,7 +347,8 @@ class Harness:
                 patch.setattr(os, "urandom", random.Random(seed).randbytes)
                 patch.setattr(random, "_urandom", os.urandom)  # the source of the module `secrets`
                 patch.setattr(rules, "SOCKET_TABLES", ())  # the machine's sockets are not the pod's
-                patch.setattr(direct_traffic, "send_to_rules", lambda *_: False)
+                patch.setattr(rules, "had_recent_connection", lambda _: False)
+                patch.setattr(rules, "ignore_connections_from", lambda _: None)
             patch.setattr(meshq_sidecar.app, "read_nameservers", tuple)
             recorder = logging.Handler()
             recorder.emit = self._record  # type: ignore[method-assign]

@@ -9,7 +9,7 @@ import pytest
 
 from meshq.core.registry.instances import InstanceLoad, InstanceState
 from meshq.core.registry.load_reports import LoadReport
-from meshq.core.registry.request_stats import MAX_SERIES, StatsRecorder, decode_window, encode_window
+from meshq.core.registry.request_stats import MAX_SERIES, InboundKey, StatsRecorder, decode_window, encode_window
 from tests.support.control import register
 from tests.support.harness import Harness
 
@@ -128,10 +128,10 @@ def _window(*row: Any) -> bytes:
         b"\xc1",
         msgpack.packb((float("nan"), {})),
         msgpack.packb((60, {"a": 1})),
-        _window("shop.v1", "web", "", False, 1, 2, 0, "", {}, {}, {}),
-        _window("shop.v1", "web", "", False, 1, 0, 0, "", {10**6: 1}, {}, {}),
-        _window("shop.v1", "web", "", False, 1, 0, 0, "", {"a": 1}, {}, {}),
-        pytest.param(_window("shop.v1", "web", "", False, 1, 0, 0, "x" * 300_000, {}, {}, {}), id="too-large"),
+        _window("inbound", "shop.v1", "web", "", 1, 2, 0, "", {}, {}, {}),
+        _window("inbound", "shop.v1", "web", "", 1, 0, 0, "", {10**6: 1}, {}, {}),
+        _window("inbound", "shop.v1", "web", "", 1, 0, 0, "", {"a": 1}, {}, {}),
+        pytest.param(_window("inbound", "shop.v1", "web", "", 1, 0, 0, "x" * 300_000, {}, {}, {}), id="too-large"),
     ],
 )
 async def test_rate_is_unknown_without_readable_statistics(harness: Harness, request_stats: bytes) -> None:
@@ -147,7 +147,7 @@ async def test_rate_is_unknown_without_readable_statistics(harness: Harness, req
 def test_number_of_series_is_bounded_and_no_request_is_lost() -> None:
     recorder = StatsRecorder(0)
     for number in range(1000):
-        recorder.get_series(("shop.v1", f"caller-{number}", "", False), number / 20).requests += 1
+        recorder.get_series(InboundKey("shop.v1", f"caller-{number}", event=""), number / 20).requests += 1
 
     series = decode_window(encode_window(recorder.get_window(50))).series
 

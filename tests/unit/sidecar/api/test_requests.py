@@ -201,8 +201,8 @@ async def test_during_a_store_outage_only_the_sidecar_that_accepted_a_call_repor
 async def test_number_of_accepted_calls_kept_in_memory_is_limited(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(requests, "MAX_UNRECORDED_CALLS", 2)
-    monkeypatch.setattr(requests, "MAX_RECORDED_CALLS", 1)
+    monkeypatch.setattr(requests, "MAX_UNWRITTEN_JOBS", 2)
+    monkeypatch.setattr(requests, "MAX_REMEMBERED_CALLEES", 1)
     _, checkout = await start_pods(harness)
 
     with harness.faults.outage("store"):
