@@ -24,18 +24,19 @@ class FlushLoop:
         self._buffer = buffer
         self._flush = flush
         self._interval_seconds = interval_seconds
-        self._may_start = True
+        self._is_running = False
+        self._is_closed = False
         self._tasks = BackgroundTasks()
 
     def wake(self) -> None:
         """Start the loop unless it is running. Call this after adding an item to the buffer."""
-        if self._may_start:
-            self._may_start = False
+        if not self._is_running and not self._is_closed:
+            self._is_running = True
             self._tasks.start(self._run(), self._name)
 
     async def close(self) -> None:
         """Stop the loop and flush once more."""
-        self._may_start = False
+        self._is_closed = True
         await self._tasks.close()
         await self._flush()
 
@@ -45,4 +46,4 @@ class FlushLoop:
                 succeeded = await self._flush()
                 await asyncio.sleep(self._interval_seconds if succeeded else FLUSH_RETRY_SECONDS)
         finally:
-            self._may_start = True
+            self._is_running = False
