@@ -52,7 +52,7 @@ def estimate_percentile(histogram: Histogram, percent: float) -> float | None:
     return None
 
 
-class InboundKey(Struct, frozen=True, array_like=True, tag="inbound"):
+class InboundKey(Struct, frozen=True, kw_only=True, array_like=True, tag="inbound"):
     """Identifies the requests that this instance received from one caller for one topic, such as `orders.v2`."""
 
     topic: str
@@ -62,10 +62,10 @@ class InboundKey(Struct, frozen=True, array_like=True, tag="inbound"):
     """The event topic; "" for calls."""
 
     def overflow_key(self) -> "InboundKey":
-        return InboundKey(self.topic, caller="", event="")
+        return InboundKey(topic=self.topic, caller="", event="")
 
 
-class NoReplyKey(Struct, frozen=True, array_like=True, tag="no-reply"):
+class NoReplyKey(Struct, frozen=True, kw_only=True, array_like=True, tag="no-reply"):
     """Identifies this instance's calls to one topic that got no reply."""
 
     topic: str
@@ -73,10 +73,10 @@ class NoReplyKey(Struct, frozen=True, array_like=True, tag="no-reply"):
     """The version of the instance that received the calls; "" if it is unknown."""
 
     def overflow_key(self) -> "NoReplyKey":
-        return NoReplyKey(self.topic, callee_version="")
+        return NoReplyKey(topic=self.topic, callee_version="")
 
 
-class CaptureKey(Struct, frozen=True, order=True, array_like=True, tag="capture"):
+class CaptureKey(Struct, frozen=True, kw_only=True, order=True, array_like=True, tag="capture"):
     """Identifies the intercepted calls to one Kubernetes Service port that did not use the mesh, for one reason."""
 
     destination: str
@@ -191,5 +191,8 @@ def decode_window(packed_window: bytes) -> StatsWindow:
 
 
 def _truncate_key(key: SeriesKey) -> SeriesKey:
-    texts = {name: value[:_MAX_TEXT_LENGTH] for name, value in structs.asdict(key).items() if isinstance(value, str)}
-    return structs.replace(key, **texts)
+    fields = structs.asdict(key)
+    for name, value in fields.items():
+        if isinstance(value, str):
+            fields[name] = value[:_MAX_TEXT_LENGTH]
+    return type(key)(**fields)

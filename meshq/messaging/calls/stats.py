@@ -78,7 +78,7 @@ class CallStats:
         now = self._clock.monotonic()
         topic = call.route.topic
         version = "" if call.holder is None else call.holder.version
-        series = self._sender.stats_recorder.get_series(NoReplyKey(topic, version), now)
+        series = self._sender.stats_recorder.get_series(NoReplyKey(topic=topic, callee_version=version), now)
         series.requests += 1
         series.failures += 1
         series.last_failure = code.value

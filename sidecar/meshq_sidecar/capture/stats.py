@@ -57,7 +57,7 @@ class CaptureStats:
         """Count a request that neither the mesh nor its original destination has taken."""
         now = self._clock.monotonic()
         seconds = now - started_at
-        key = CaptureKey(self._format_destination(endpoint), reason=code.value, is_passthrough=False)
+        key = CaptureKey(destination=self._format_destination(endpoint), reason=code.value, is_passthrough=False)
         stats = self._recorder.get_series(key, now)
         stats.requests += 1
         stats.failures += 1
@@ -75,7 +75,7 @@ class CaptureStats:
     def _count_passthrough(self, endpoint: Endpoint, reason: str) -> RequestStats:
         now = self._clock.monotonic()
         destination = self._format_destination(endpoint)
-        key = CaptureKey(destination, reason, is_passthrough=True)
+        key = CaptureKey(destination=destination, reason=reason, is_passthrough=True)
         self._warn_unless_muted(key, now)
         self._sender.metrics.record_passthrough(destination, reason)
         stats = self._recorder.get_series(key, now)

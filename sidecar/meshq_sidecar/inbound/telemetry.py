@@ -192,7 +192,7 @@ class Telemetry:
             return
         else:
             failure = _describe_outcome_or_decision(outcome, result)
-        series = InboundKey(record.source.topic, record.sender.name, request.event)
+        series = InboundKey(topic=record.source.topic, caller=record.sender.name, event=request.event)
         stats = self._stats.get_series(series, now)
         if outcome is not None:
             add_sample(stats.processing, record.duration_seconds)

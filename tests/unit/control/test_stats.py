@@ -147,7 +147,7 @@ async def test_rate_is_unknown_without_readable_statistics(harness: Harness, req
 def test_number_of_series_is_bounded_and_no_request_is_lost() -> None:
     recorder = StatsRecorder(0)
     for number in range(1000):
-        recorder.get_series(InboundKey("shop.v1", f"caller-{number}", event=""), number / 20).requests += 1
+        recorder.get_series(InboundKey(topic="shop.v1", caller=f"caller-{number}", event=""), number / 20).requests += 1
 
     series = decode_window(encode_window(recorder.get_window(50))).series
 
