@@ -54,7 +54,7 @@ class ClusterClient(ControlApiClient):
         self._connect()
 
     def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
-        """Send a request. If a GET fails after an earlier request succeeded, retry it on another pod."""
+        """Send a request. If a GET fails after an earlier request succeeded, retry it, preferably on another pod."""
         clock = SystemClock()
         deadline = clock.monotonic() + RECONNECT_TIMEOUT_SECONDS
         last_message = ""

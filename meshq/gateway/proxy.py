@@ -8,8 +8,9 @@ CORS preflights and status URLs (see async_results.py) end here.
 3. `_forward` chooses a backend, applies the request filters, and sends the call.
 4. `_PendingRequest.on_response` applies the response filters, and responds.
 
-A request that waits holds a `_RequestReservation`, which is released when its last reference is dropped. Some functions
-therefore take a reservation only to keep it alive.
+A request that waits holds a `_RequestReservation`: its share of the limits on pending requests and memory. No step
+releases it explicitly. CPython does so as soon as the last callback or task that refers to it is dropped, whether the
+request has succeeded, failed or lost its client.
 
 External input never becomes a `Meshq-*` header, because those headers control the mesh. Responses reveal neither which
 instance handled the request nor the details of a mesh error.
@@ -86,6 +87,8 @@ REQUEST_OVERHEAD_BYTES = 8 * 1024
 
 _NO_BACKEND = ""
 """The service name under which requests that wait for no backend are counted, such as those to status URLs."""
+_ADDRESS_NOT_CHOSEN = Address(service="")
+"""The placeholder address of a call that is only inspected, before its backend is chosen."""
 
 
 class _RoutedRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -183,7 +186,7 @@ class GatewayProxy:
             return False
         call = parse_call(
             request,
-            Address(service=""),
+            _ADDRESS_NOT_CHOSEN,
             request.target,
             prefix=b"",
             presplit_headers=SplitHeaders(headers, control_headers={}, inspected_headers={}),
@@ -296,6 +299,7 @@ class GatewayProxy:
         """Send the guard's rejection, unless downloading the token issuer's keys may change it. Raises ProblemError."""
         assert rule.access_guard is not None
         keys = rule.access_guard.key_set
+        # The guard returns 503 only if the token's key is unknown and the cached keys are missing or may be outdated.
         is_signing_key_unknown = rejection.status == 503
         if is_signing_key_unknown and keys is not None and keys.may_have_new_key:
             size = len(exchange.request.body or b"") + _measure_headers(forwarding.headers)
@@ -347,7 +351,7 @@ class GatewayProxy:
         exchange.respond(rule.apply_response_policy(response, exchange.request.headers))
 
     def _retry_after_jwks_refresh(
-        self, keys: "JwksKeySet", exchange: HttpExchange, reservation: object, handle: HttpHandler
+        self, keys: "JwksKeySet", exchange: HttpExchange, reservation: "_RequestReservation", handle: HttpHandler
     ) -> None:
         """Download the issuer's keys, and then handle the request again, holding `reservation` until then.
 
@@ -356,7 +360,7 @@ class GatewayProxy:
         disconnected = asyncio.Event()
         exchange.on_disconnect(disconnected.set)
 
-        async def refresh_and_handle(_reservation: object) -> None:
+        async def refresh_and_handle(_keep_alive: _RequestReservation) -> None:
             await keys.refresh()
             if not disconnected.is_set():
                 handle(exchange)
@@ -406,7 +410,9 @@ class GatewayProxy:
         if isinstance(decision, HttpResponse):
             self._reject(routed.exchange, routed.rule, decision)
             return
-        reservation.release_request_memory()  # `_forward` makes its own reservation
+        # `_forward` makes a second reservation, for the backend, so the headers and body must not be counted here too.
+        # The request does occupy two gateway slots until this callback is dropped.
+        reservation.release_request_memory()
         try:
             self._forward(routed, split_headers(decision.request_headers), decision)
         except ProblemError as error:
@@ -538,7 +544,10 @@ class _RequestReservation:
     def hold_for(self, stream: BodyStream) -> None:
         """Release the memory of the request's headers and body, and keep the rest until `stream` has ended."""
         self.release_request_memory()
-        stream.add_done_callback(lambda _: self)  # the reference delays `__del__`
+        stream.add_done_callback(self._keep_alive)
+
+    def _keep_alive(self, _: object) -> None:
+        """Do nothing. While a stream holds this bound method as a callback, `__del__` cannot run."""
 
     def __del__(self) -> None:
         self._gateway_slots.release(self._client_id)

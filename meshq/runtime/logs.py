@@ -1,4 +1,4 @@
-"""Logging setup for meshq's servers: one line per record on stderr, as text or JSON."""
+"""Logging setup for meshq's servers: records go to stderr, as text or as one line of JSON each."""
 
 import json
 import logging

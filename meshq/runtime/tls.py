@@ -108,7 +108,7 @@ class ReloadingTlsContext:
 
 
 def get_file_fingerprint(file: Path) -> tuple[int, int, int] | None:
-    """Return the file's (inode, size, modification time), or None if it does not exist.
+    """Return the file's (inode, size, modification time), or None if it is missing or inaccessible.
 
     The result changes when the file is rewritten, and when a symbolic link is repointed.
     """

@@ -59,7 +59,11 @@ class DeadLetterJobs:
                 await self.store.update_jobs(callee, job.caller, {job.id: acceptance})
 
     async def record_drop(self, letter: DeadLetterEntry) -> None:
-        """Cancel an unroutable job, whose failure no sidecar has seen. May raise `StoreUnavailableError`."""
+        """Cancel the job of a dropped dead letter if it was unroutable. May raise `StoreUnavailableError`.
+
+        An unroutable job has reached no sidecar, so its record is still open. Other drops need no update, because a
+        sidecar records a job's failure when it dead-letters the job.
+        """
         callee = topology.parse_job_service(letter.queue)
         job = self._find_job(letter, letter.records)
         if self.store and callee and job and letter.stored_in == topology.LOST_QUEUE:
@@ -68,16 +72,19 @@ class DeadLetterJobs:
     def _find_job(self, letter: DeadLetterEntry, messages: Sequence[Record]) -> Request | None:
         """Return the job in the decoded `messages`, unless its sender may have claimed another caller's name.
 
+        `messages` is the body of the dead letter or of its replay. The sender's identity always comes from `letter`.
+
         The sender writes `job.caller`, whereas the broker authenticates `letter.sender`. Without comparing them, a
-        service could have the operator reopen or cancel another caller's job.
+        service could have the control API reopen or cancel another caller's job.
         """
-        if letter.request is None:  # it does not hold exactly one request
+        if letter.request is None:  # the dead letter does not hold exactly one request
             return None
         job = messages[0]
         if not isinstance(job, Request) or not job.is_job or not re.fullmatch(SERVICE_ID_PATTERN, job.caller):
             return None
         sender = letter.sender
-        # The callee publishes retries and the operator publishes replays. Both record the original sender.
+        # The callee publishes retries and the control API or the CLI publishes replays as `OPERATOR_NAME`.
+        # Both record the original sender.
         is_republished = sender in (topology.parse_job_service(letter.queue), OPERATOR_NAME)
         if is_republished and letter.request.verified_caller:
             sender = letter.request.verified_caller

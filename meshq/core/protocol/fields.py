@@ -31,7 +31,11 @@ PositiveCount = Annotated[int, Meta(ge=1, lt=2**53)]
 MeshTime = Count
 """Unix milliseconds by the registry's clock, which all sidecars follow."""
 CallNumber = Annotated[int, Meta(ge=0, le=2**63 - 1)]
-"""A caller's number for each copy of a call, and each grant to run it (`meshq.core.delivery.appointments`)."""
+"""A serial number that lets sidecars recognise duplicate messages about a request-reply call.
+
+The calling sidecar takes a new one each time it publishes the call or permits an instance to run it
+(see `meshq.core.delivery.appointments`).
+"""
 
 HeaderList = Annotated[Headers, Meta(max_length=MAX_HTTP_HEADERS)]
 Trailers = Annotated[Sequence[tuple[bytes, bytes]], Meta(max_length=MAX_HTTP_HEADERS)]

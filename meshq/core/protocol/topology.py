@@ -21,6 +21,8 @@ DEAD_LETTER_EXCHANGE = "meshq.dead"
 DELAY_EXCHANGE = "meshq.delay"
 RETURN_EXCHANGE = "meshq.return"
 LOST_QUEUE = "meshq.lost"
+PARTITION_INFIX = ".key."
+"""Separates the topic from the partition in the routing key of an ordered job, such as `orders.v2.key.5`."""
 FAST_PATH_KIND = "fast-path"
 """The AMQP `type` of a caller's message to one instance. It is published at once, and returned if it is unroutable."""
 CONSUMER_TAG = "meshq"
@@ -138,7 +140,7 @@ def key_queue(topic: str, partition: int) -> str:
 
 
 def partition_routing_key(topic: str, partition: int) -> str:
-    return f"{topic}.key.{partition}"
+    return f"{topic}{PARTITION_INFIX}{partition}"
 
 
 def results_queue(service: str) -> str:

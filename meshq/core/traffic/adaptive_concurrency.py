@@ -59,7 +59,7 @@ class AdaptiveConcurrencyLimit:
         return self.limit if self._seconds_per_message is not None and self.limit < self._max_concurrency else None
 
     def on_start(self) -> None:
-        """Count a message as in flight, until `on_finish` or `on_cancel` is called for it."""
+        """Count a message as in flight, until `on_finish` or `on_stop_unmeasured` is called for it."""
         average_seconds = self._seconds_per_message
         was_fast = average_seconds is not None and average_seconds * self._max_concurrency <= self._target_seconds
         if was_fast and not self._in_flight:
@@ -110,7 +110,7 @@ class AdaptiveConcurrencyLimit:
         step = 1.0 if is_slow_start else ADDITIVE_INCREASE_STEP
         self._proven_concurrency = min(self._proven_concurrency + step, self._max_concurrency)
 
-    def on_cancel(self) -> None:
+    def on_stop_unmeasured(self) -> None:
         """Remove a message from the in-flight count without using its latency to adjust the limit."""
         self._in_flight -= 1
 

@@ -127,7 +127,7 @@ class CaptureReconciler:
             namespace
             for namespace in services.keys() | pods.keys()
             if self._cluster.is_enabled(namespace)
-            or (namespace in still_meshed and not self._cluster.is_disabled(namespace))
+            or (namespace in still_meshed and not self._cluster.has_opted_out(namespace))
         ]
         for namespace in namespaces:
             if self._cluster.get_capture_choice(namespace) == "disabled":

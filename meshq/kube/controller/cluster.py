@@ -1,8 +1,8 @@
 """The Kubernetes objects that the controller watches, and status conditions.
 
 `Cluster` is the view that all reconcilers share: MeshServices (meshq's custom resource for one service's routing,
-scaling and access), namespaces, and pods with a sidecar. A check returns a false `Condition`, ready for an object's
-status, or None if it passes.
+scaling and access), namespaces, and pods with a sidecar. A `check_*` function returns None if the check passes.
+Otherwise it returns the rejection, as a `Condition` with `is_true=False` for an object's status.
 """
 
 import logging
@@ -106,6 +106,7 @@ def check_name(name: str) -> Condition | None:
         validate_service_name(name)
     except InvalidNameError as error:
         return Condition(is_true=False, reason="InvalidName", message=str(error))
+    # The registry stores capture tables (the addresses whose traffic sidecars intercept) under service names.
     if name == OPERATOR_NAME or is_table_name(name):
         return Condition(
             is_true=False,
@@ -208,11 +209,15 @@ class Cluster:
                 excess.add((namespace, name))
         return excess
 
-    def is_disabled(self, namespace: str) -> bool:
-        """Return whether the namespace is labelled `disabled`. Without any label, its services keep their users."""
+    def has_opted_out(self, namespace: str) -> bool:
+        """Return whether the namespace is labelled `disabled`, which removes its services' users.
+
+        A namespace without the label is neither enabled nor opted out: it keeps its users, but gets no new ones.
+        """
         return self._get_label(namespace, INJECT_METADATA_KEY) == "disabled"
 
     def get_capture_choice(self, namespace: str) -> str:
+        """Return the namespace's setting for capture: the transparent interception of its pods' outbound traffic."""
         return get_capture_choice(self._get_namespace(namespace))
 
     def is_privileged(self, namespace: str) -> bool:

@@ -4,8 +4,8 @@ A service is requested by a pod with a sidecar or by a MeshService, and is ident
 of `Provisioner.reconcile`:
 
 1. reads the existing users from both servers;
-2. decides which services get users (`_admit`);
-3. removes obsolete users, and writes each admitted service's users and Secret;
+2. decides which services get users (`_select_services`);
+3. removes obsolete users, and writes each selected service's users and Secret;
 4. removes queue bindings to events that another namespace has stopped sharing;
 5. reports each result, as a warning Event on pods without credentials and through `get_result`.
 
@@ -131,7 +131,7 @@ class Provisioner:
         pods_by_service = self._list_requested_services()
         access = self.read_access_rules()
         revisions = {get_service_id(obj): get_revision(obj) for obj in self._cluster.list_mesh_services()}
-        namespace_uids, results = self._admit(pods_by_service)
+        namespace_uids, results = self._select_services(pods_by_service)
         if not server_failure:
             server_failure = await self._prune_users_and_write_redis_users(namespace_uids)
 
@@ -159,7 +159,7 @@ class Provisioner:
         results: dict[str, Condition],
         server_failure: Condition | None,
     ) -> Condition | None:
-        """Write each admitted service's RabbitMQ user and Secret, and add its outcome to `results`.
+        """Write each selected service's RabbitMQ user and Secret, and add its outcome to `results`.
 
         Once a server is unavailable, the remaining services are skipped, so that they do not each wait for a timeout.
 
@@ -204,7 +204,7 @@ class Provisioner:
             pods_by_service[service] += pods
         return pods_by_service
 
-    def _admit(self, requested_services: Mapping[str, object]) -> tuple[dict[str, str], dict[str, Condition]]:
+    def _select_services(self, requested_services: Mapping[str, object]) -> tuple[dict[str, str], dict[str, Condition]]:
         """Return the services that get users, with their namespace's UID, and why each other one gets none.
 
         A service keeps its users without pods, so that it can start while the controller or a server is unavailable.
@@ -214,25 +214,30 @@ class Provisioner:
         namespace_uids: dict[str, str] = {}
         rejections: dict[str, Condition] = {}
         counts: Counter[str] = Counter()
-        for service in {**requested_services, **own_services}:
+        for service in {**requested_services, **own_services}:  # requested services get the quota first
             name, _, namespace = service.rpartition("_")
             namespace_uid = self._cluster.get_namespace_uid(namespace)
-            has_valid_users = own_services.get(service) == namespace_uid and not self._cluster.is_disabled(namespace)
+            is_same_namespace = own_services.get(service) == namespace_uid
+            has_valid_users = is_same_namespace and not self._cluster.has_opted_out(namespace)
             if service in requested_services and namespace_uid:
-                rejection = (
-                    self._cluster.check_quota(namespace, name) if has_valid_users else self._check_new(name, namespace)
-                )
+                if has_valid_users:
+                    rejection = self._cluster.check_quota(namespace, name)
+                else:
+                    rejection = self._check_may_create_users(name, namespace)
                 if rejection:
                     rejections[service] = rejection
                     continue
             elif not has_valid_users or counts[namespace] >= MAX_SERVICES_PER_NAMESPACE:
-                continue
+                continue  # nothing requests the service, or its namespace is gone, so no rejection is reported
             namespace_uids[service] = namespace_uid
             counts[namespace] += 1
         return namespace_uids, rejections
 
-    def _check_new(self, name: str, namespace: str) -> Condition | None:
-        """Return the reason why a service that has no users yet gets none, if there is one."""
+    def _check_may_create_users(self, name: str, namespace: str) -> Condition | None:
+        """Return the reason why a service without valid users gets none, if there is one.
+
+        The service is new, or its users date from before its namespace was recreated or disabled.
+        """
         if invalid_name := check_name(name):
             return invalid_name
         is_gateway = name == GATEWAY_NAME and namespace == self._options.namespace
@@ -366,9 +371,11 @@ class Provisioner:
         """Explain to a service's pods why they get no credentials, unless they have them from another source."""
         if not pods or result.is_true or result.is_transient:
             return
-        may_have_own_secret = result.reason not in ("InvalidName", _SECRET_CONFLICT)
+        # An existing Secret is assumed to hold credentials. But an invalid name cannot be looked up, and in a conflict
+        # the existing Secret is itself the problem.
+        is_existing_secret_enough = result.reason not in ("InvalidName", _SECRET_CONFLICT)
         check_secret = partial(self._secret_exists, service)
-        if may_have_own_secret and await self._call_cached(("exists", service), inputs=None, call=check_secret):
+        if is_existing_secret_enough and await self._call_cached(("exists", service), inputs=None, call=check_secret):
             return
         warned_pods = pods[-MAX_WARNED_PODS:]
         await self._call_cached(

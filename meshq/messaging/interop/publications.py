@@ -157,8 +157,12 @@ def describe_destination(exchange: str, key: str) -> str:
 # --- differences from publications in meshq's format ------------------------------------------------------------------
 
 
-def may_be_unroutable(publication: Publication) -> bool:
-    """Return whether the message is an event, which may have no subscribers, or a result, whose caller may be gone."""
+def may_drop_if_unroutable(publication: Publication) -> bool:
+    """Return whether it is normal for the message to reach no queue.
+
+    An event may have no subscribers, and a result's caller may be gone. But a native event for the default exchange
+    ("") names one queue, which must exist.
+    """
     if publication.native_properties is None:
         return publication.exchange in (topology.EVENTS_EXCHANGE, topology.REPLIES_EXCHANGE)
     return publication.kind == "event" and bool(publication.exchange)
@@ -171,7 +175,7 @@ def get_ordering_scopes(publication: Publication) -> frozenset[OrderingScope]:
     if publication.native_properties is not None:
         ordering_key = publication.native_properties.get("headers", {}).get(ORDERING_KEY_HEADER)
         return frozenset() if ordering_key is None else frozenset([OrderingScope(exchange, routing_key, ordering_key)])
-    is_ordered_job = exchange == topology.CALLS_EXCHANGE and ".key." in routing_key
+    is_ordered_job = exchange == topology.CALLS_EXCHANGE and topology.PARTITION_INFIX in routing_key
     if exchange != topology.EVENTS_EXCHANGE and not is_ordered_job:
         return frozenset()
     try:

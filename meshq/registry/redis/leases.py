@@ -1,4 +1,4 @@
-"""The lease sweep, which processes expired leases and pauses and evicts instances.
+"""The lease sweep, which evicts instances that have stopped sending heartbeats. It also ends expired pauses.
 
 Redis key expiry is not used. Instead, the mesh-wide state records when the next lease or pause expires. The first
 process to read the state after that time runs a sweep: it collects the changes of every service and decides which
@@ -7,9 +7,13 @@ instances to evict, for the mesh as a whole (core/registry/instances.py).
 Readers derive the `suspect` state from the lease's expiry time, without a sweep; only `down` is written. Redis users
 that are restricted to one service's keys (core/acl/permissions.py) never sweep.
 
-Missing heartbeats may be the fault of Redis or the network, so evictions are postponed in three cases: while too many
-leases have expired (*self-preservation*), after a Redis restart (the *guard* period), and after an expired lease is
-renewed (the *grace* period). Readers see all three as `self_preservation`.
+Missing heartbeats may be the fault of Redis or the network, so evictions are postponed in three cases:
+
+- Too many leases have expired (*self-preservation*).
+- Redis has just restarted (the *guard* period). The Lua scripts enforce this for each service.
+- An expired lease has just been renewed, so others may follow (the *grace* period). `sweep` enforces this mesh-wide.
+
+Both periods last `eviction_grace_ms`. Readers see all three cases as `self_preservation`.
 """
 
 import random
@@ -112,18 +116,18 @@ class LeaseSweeper:
             for candidate in candidates
             if now_ms >= candidate.get_eviction_time_ms(is_self_preserving, grace_until_ms)
         ]
-        evicted, eviction_ms_by_service = await self._evict(due_candidates, lease_count)
+        attempted, eviction_ms_by_service = await self._attempt_evictions(due_candidates, lease_count)
 
         is_in_guard_period = any(reply.is_in_guard_period for reply in replies.values())
         is_in_grace_period = bool(candidates) and now_ms < grace_until_ms
-        are_too_many_expired = should_self_preserve(lease_count - len(evicted), expired_count - len(evicted))
+        are_too_many_expired = should_self_preserve(lease_count - len(attempted), expired_count - len(attempted))
         empty_services = [name for name, reply in replies.items() if not reply.has_data]
         due_times_ms = [reply.next_sweep_ms for reply in replies.values()]
-        if len(evicted) < len(candidates) or empty_services:
+        if len(attempted) < len(candidates) or empty_services:
             # Sweep again soon, to handle the remaining candidates and any further empty services.
             due_times_ms.append(now_ms + SECOND_MS)
 
-        changed_ids = _list_changed_ids(replies, evicted)
+        changed_ids = _list_changed_ids(replies, attempted)
         await self.change_log.finish_sweep(
             changed_subjects=[subject for name, ids in changed_ids.items() for subject in format_subjects(name, ids)],
             due_ms=get_earliest_ms(due_times_ms),
@@ -134,7 +138,8 @@ class LeaseSweeper:
         await self._mark_logged(changed_ids, until_ms=scan_ms_by_service | eviction_ms_by_service)
 
     async def _scan_services(self) -> dict[str, _SweepReply]:
-        services = (await self.change_log.read_changes(since=LogCursor(full_read=True))).subjects
+        state = await self.change_log.read_changes(since=LogCursor(full_read=True))
+        services = state.subjects  # a full read lists the service names instead of the changed records
         args = (self.eviction_grace_ms, DOWN_RETENTION_MS, PAUSE_RETENTION_MS)
         calls = {
             name: FunctionCall("service/sweep", self._keys.service_and_policy_keys(name), args) for name in services
@@ -157,15 +162,16 @@ class LeaseSweeper:
         with suppress(RegistryUnavailableError):  # on failure, the next sweep retries
             await self._script_runner.run_skipping_corrupt_data(calls)
 
-    async def _evict(
+    async def _attempt_evictions(
         self, due_candidates: list[EvictionCandidate], lease_count: int
     ) -> tuple[list[EvictionCandidate], dict[str, int]]:
-        """Evict as many candidates as the rate limit allows.
+        """Try to evict as many candidates as the rate limit allows.
 
         They are chosen at random, so that evictions are spread across services.
 
         Returns:
-            The evicted instances, and a mapping from service name to the time of the eviction.
+            The candidates whose eviction was attempted, and the time of the attempt by service name. The script
+            silently spares an instance if it has renewed its lease since the scan, or Redis has just restarted.
         """
         if not due_candidates:
             return [], {}
@@ -183,14 +189,16 @@ class LeaseSweeper:
         eviction_ms_by_service = {
             name: time_ms for name, time_ms in zip(ids_by_service, replies, strict=True) if time_ms is not None
         }
-        evicted = [candidate for candidate in chosen_candidates if candidate.service in eviction_ms_by_service]
-        return evicted, eviction_ms_by_service
+        attempted = [candidate for candidate in chosen_candidates if candidate.service in eviction_ms_by_service]
+        return attempted, eviction_ms_by_service
 
 
-def _list_changed_ids(replies: Mapping[str, _SweepReply], evicted: Iterable[EvictionCandidate]) -> dict[str, list[str]]:
+def _list_changed_ids(
+    replies: Mapping[str, _SweepReply], attempted: Iterable[EvictionCandidate]
+) -> dict[str, list[str]]:
     """Return the sorted IDs of the changed instances, for each service that has any."""
     changed_ids = {name: set(map(_decode_instance_id, reply.changed_ids)) for name, reply in replies.items()}
-    for candidate in evicted:
+    for candidate in attempted:
         changed_ids[candidate.service].add(candidate.instance_id)
     return {name: sorted(ids) for name, ids in changed_ids.items() if ids}
 

@@ -112,7 +112,7 @@ class RegistryWatcher:
         self._callbacks.append(callback)
 
     def adopt_peer_policy(self, snapshot: Snapshot) -> None:
-        """Keep the route policy and pauses that a peer has provided in effect while the registry lacks them.
+        """Use the route policy and pauses from a peer's snapshot until the registry has its own.
 
         They get the oldest timestamp, so that a compromised peer cannot override the operator's records.
         """
@@ -131,6 +131,7 @@ class RegistryWatcher:
         if self._cache is not None:
             self._disk_entry = await asyncio.to_thread(self._cache.load)
         if self._disk_entry is not None:
+            # Cached policies and pauses apply even if the registry responds, because it may have lost them.
             self._recovery.seed(self._disk_entry.snapshot)
         backoff_seconds = MIN_BACKOFF_SECONDS
         while True:
@@ -212,6 +213,8 @@ class RegistryWatcher:
             logger.warning("using the registry snapshot cached on disk (age: %.0f s)", age_seconds)
             self._snapshot_confirmed_at = self._clock.monotonic() - age_seconds
             self.is_snapshot_from_disk = True
+            # `seed` did not take the cached instances. Now that they are in use, the registry's first snapshot must be
+            # compared with this one to detect a data loss.
             self._recovery.snapshot = self._disk_entry.snapshot
             self._set_snapshot(self._disk_entry.snapshot)
 

@@ -39,7 +39,7 @@ from meshq.core.traffic.limits import shrink_to_fit
 from meshq.interfaces import Clock, Metrics, Publication, PublishOutcome, Spool, SpoolOutcome, SpoolRecord
 from meshq.messaging.durable.send import DEADLINE_PASSED_DETAIL
 from meshq.messaging.interop.dead_letters import to_replayable_body
-from meshq.messaging.interop.publications import OrderingScope, get_ordering_scopes, may_be_unroutable
+from meshq.messaging.interop.publications import OrderingScope, get_ordering_scopes, may_drop_if_unroutable
 from meshq.messaging.publisher import Publisher, RetryWindow
 from meshq.runtime.tasks import BackgroundTasks, TimeLimit, wait_for_event
 from meshq_sidecar.outbound.spool_counts import SpoolCounts
@@ -331,7 +331,7 @@ class SpoolForwarder:
     def _complete_if_successful(self, attempt: _Attempt, outcome: PublishOutcome) -> bool:
         """Complete the attempt if it has succeeded, and return whether it has."""
         if outcome is not PublishOutcome.CONFIRMED:
-            may_be_dropped = not attempt.is_dead_letter and may_be_unroutable(attempt.record.publication)
+            may_be_dropped = not attempt.is_dead_letter and may_drop_if_unroutable(attempt.record.publication)
             if outcome is not PublishOutcome.UNROUTABLE or not may_be_dropped:
                 return False
             is_result = attempt.record.publication.kind == "result"

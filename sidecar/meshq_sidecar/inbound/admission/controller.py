@@ -2,18 +2,19 @@
 
 A job or an event needs a *slot*, one of the app's concurrent requests. It calls `request_slot`, waits if necessary,
 runs, and releases the slot, whereupon its outcome adjusts the limits. Request-reply calls take the same slots through
-`CallLine`. Some messages get special treatment:
+`CallLine`. The lowest applicable limit wins:
 
-- A *suspect* was in flight during a crash. Suspects wait in a separate line (the quarantine) and run one at a time.
-- The *trial* is the single message that a half-open circuit breaker admits.
-- A *long job* has a timeout above the default. After `SLOW_JOB_SECONDS` it is a *slow job*, and reduces the prefetch.
-- A *parked* job is waiting for child jobs that it has sent. It frees its slot, because the children may need it.
+    Limit            Source                                     Applies to
+    ---------------  -----------------------------------------  --------------------------------------------
+    max_concurrency  MESHQ_APP_CONCURRENCY                      jobs, events, some calls (*)
+    capacity         max_concurrency, unless the app lowers it  jobs, events, some calls (*)
+    max_open         MESHQ_APP_MAX_OPEN                         all requests and streamed responses together
+    connections      how many connections the app accepts       all requests
+    memory           half of MESHQ_MAX_MEMORY                   all requests
+    adaptive limit   the app's latency and timeouts             jobs, events
+    circuit breaker  the app's consecutive failures             jobs, events
 
-Three numbers bound the slots. `max_concurrency` is configured. The *capacity* is the part of it that the app accepts
-now. `max_open` limits all open requests, including the streams and parked jobs that need no slot.
-
-RabbitMQ counts a message toward the prefetch of the consumer that fetched it. So a new subscription starts with an
-unused prefetch, although slow or parked jobs are still unacknowledged. Raising `Prefetch.generation` requests that.
+(*) Only if MESHQ_APP_CONCURRENCY is set, the app limits its capacity, or the service has a scaling policy.
 """
 
 import asyncio
@@ -60,7 +61,11 @@ class Prefetch(NamedTuple):
     limit: int
     """0 if the queue must not be consumed."""
     generation: int = 0
-    """Changes with the slow and the parked jobs, which count toward the prefetch of the consumer that fetched them."""
+    """Incremented to make the consumer resubscribe even if `limit` is unchanged.
+
+    RabbitMQ counts an unacknowledged message only toward the prefetch of the consumer that fetched it. So a new
+    consumer has its whole prefetch available, although earlier jobs are still running.
+    """
 
 
 class Slot:
@@ -103,9 +108,7 @@ class Slot:
 class Admission:
     """Decides how many messages this instance fetches and runs, and knows the reason.
 
-    The limit is the minimum of the app's capacity, its connections, the open streams and the memory budget. Jobs and
-    events are also subject to the adaptive limit and the circuit breaker. The app's capacity applies to calls only if it
-    is set, or the service has a scaling policy. Consumers follow it through `on_change`.
+    Consumers follow its decisions through `on_change`.
     """
 
     def __init__(
@@ -139,12 +142,13 @@ class Admission:
         self._durable_prefetch = compute_prefetch(concurrency, service_time_seconds=None)
         self._waiting_line: OrderedDict[Slot, None] = OrderedDict()
         self._suspect_line: OrderedDict[Slot, None] = OrderedDict()
-        """Messages that were in flight when the app crashed. They run one at a time, which isolates the cause."""
+        """A *suspect* is a message that was in flight during a crash. Suspects run one at a time, to isolate the cause."""
         self._running: dict[Slot, None] = {}
         self._running_suspect: Slot | None = None
         self._trial: Slot | None = None
         """The one message that the half-open circuit has admitted."""
         self._slow_jobs: set[Slot] = set()
+        """The long jobs (those with a timeout above the default) that have been running for `SLOW_JOB_SECONDS`."""
         self._prefetch_generation = 0
         self.parked: dict[Slot, float] = {}
         """The running jobs that wait for their children, and since when (monotonic seconds). They occupy no slot."""
@@ -194,7 +198,8 @@ class Admission:
                 await self._service_time.wait_for_sample()
                 self._service_time.sample(has_long_jobs=bool(self._get_long_jobs()))
                 self.memory.tick()
-                self._update_slow_jobs(is_app_slow=(self._service_time.seconds or 0.0) >= SLOW_JOB_SECONDS)
+                is_app_slow = (self._service_time.seconds or 0.0) >= SLOW_JOB_SECONDS
+                self._update_slow_jobs(may_lift_limit=not is_app_slow)
                 self._update()
         finally:
             self._timers.close()
@@ -321,7 +326,7 @@ class Admission:
 
     @contextmanager
     def park(self, lease: Lease) -> Iterator[None]:
-        """Free a running job's slot for the duration of the block, and then take it back, even beyond the limit."""
+        """Free a job's slot for its child jobs during the block, and then take it back, even beyond the limit."""
         slot = next((slot for slot in self._running if slot.message.lease is lease), None)
         if slot is None:
             yield
@@ -330,10 +335,10 @@ class Admission:
         self._parking_budget.add(slot.message.request)
         self._parked_in_prefetch.add(slot)
         self._end_isolation(slot)
-        self.adaptive_limit.on_cancel()
+        self.adaptive_limit.on_stop_unmeasured()
         self.slots.release()
         if slot in self._slow_jobs:
-            self._update_slow_jobs(is_app_slow=True)
+            self._update_slow_jobs(may_lift_limit=False)
         self._update()
         try:
             yield
@@ -385,15 +390,16 @@ class Admission:
         elif outcome is not None and outcome.kind is FailureKind.TIMEOUT:
             self.adaptive_limit.on_finish(slot.concurrency, seconds=None)
         else:
-            self.adaptive_limit.on_cancel()
+            self.adaptive_limit.on_stop_unmeasured()
         if outcome is not None and not is_deferral(slot.message.request, outcome, self._clock.mesh_ms()):
             self._update_circuit(outcome)
 
     def _on_slow_job_end(self) -> None:
-        # Resubscribing is expensive, so it waits for the next sample unless there is no consumer, or no next sample.
-        has_consumer = len(self._slow_jobs) < (self.limit_during_slow_jobs or 0)
-        if not has_consumer or not self._get_long_jobs():
-            self._update_slow_jobs(is_app_slow=True)
+        # Resubscribing is expensive, so it waits for the next sample in `run`, unless the prefetch is 0, which has
+        # stopped the shared queues' consumers, or no long job remains, so that there may be no next sample.
+        remaining_prefetch = (self.limit_during_slow_jobs or 0) - len(self._slow_jobs)
+        if remaining_prefetch <= 0 or not self._get_long_jobs():
+            self._update_slow_jobs(may_lift_limit=False)
             self._update()
 
     def _end_isolation(self, slot: Slot) -> None:
@@ -431,13 +437,17 @@ class Admission:
             slot for slot in self._running if slot.timeout > DEFAULT_APP_TIMEOUT_SECONDS and slot not in self.parked
         ]
 
-    def _update_slow_jobs(self, *, is_app_slow: bool) -> None:
-        """Update `limit_during_slow_jobs` and the slow jobs: the long jobs that have run for `SLOW_JOB_SECONDS`."""
+    def _update_slow_jobs(self, *, may_lift_limit: bool) -> None:
+        """Update `_slow_jobs` and `limit_during_slow_jobs`.
+
+        Args:
+            may_lift_limit: Whether to remove the limit if no slow job remains. True if a new sample shows a fast app.
+        """
         cutoff = self._clock.monotonic() - SLOW_JOB_SECONDS
         slow_jobs = {slot for slot in self._get_long_jobs() if slot.started_at <= cutoff}
         limit = None
         # The limit also holds between two slow jobs, so that the same messages are not fetched and requeued each time.
-        if slow_jobs or (self.limit_during_slow_jobs is not None and is_app_slow):
+        if slow_jobs or (self.limit_during_slow_jobs is not None and not may_lift_limit):
             is_trial = self.circuit_breaker.state is CircuitState.HALF_OPEN
             limit = 1 if is_trial else max(1, min(self.adaptive_limit.limit, self.slots.limit))
         if (slow_jobs, limit) != (self._slow_jobs, self.limit_during_slow_jobs):
