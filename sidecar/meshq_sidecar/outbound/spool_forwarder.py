@@ -242,14 +242,17 @@ class SpoolForwarder:
                     max_seconds = backoff_seconds(failure_count, MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
                     restart_at += random.uniform(MIN_BACKOFF_SECONDS, max_seconds)
                     failure_count += 1
-                while self._window:  # further failures are not scored, because they may have the same cause
-                    attempt, outcome = await self._window.next_outcome()
-                    self._complete_if_successful(attempt, outcome)
+                await self._empty_window()
                 await asyncio.sleep(restart_at - loop.time())
                 self._window.limit = 1
                 self._spool.rewind()
         finally:
             await self._tasks.close()
+
+    async def _empty_window(self) -> None:
+        while self._window:  # further failures are not scored, because they may have the same cause
+            attempt, outcome = await self._window.next_outcome()
+            self._complete_if_successful(attempt, outcome)
 
     async def _send_records(self) -> None:
         while True:
