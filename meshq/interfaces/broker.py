@@ -290,7 +290,10 @@ class Broker(Protocol):
         """The broker's maximum message size; None until the broker has rejected a message as too large."""
 
     def accepts_size(self, size: int) -> bool:
-        """Return whether the broker is known to accept a message of `size` bytes. If that is unknown, find it out."""
+        """Return whether the broker is known to accept a message of `size` bytes.
+
+        If that is unknown, return False and test the size in the background.
+        """
 
     def send(self, publication: Publication) -> bool:
         """Publish a request-reply call, or a message to a reply queue, whose `kind` is `reply`.
@@ -358,7 +361,8 @@ class Broker(Protocol):
         """Read up to `max_messages` messages from the head of a queue without removing them.
 
         The caller must call the result's `release`. Until then, another `browse` continues behind these messages.
-        It is sure to skip no message only if this call returned at most `SMALL_BROWSE_SIZE`.
+        If this call asks for more than `SMALL_BROWSE_SIZE`, it may hold large messages without returning them, and the
+        next `browse` then skips those.
 
         A queue that does not exist is treated as empty.
 

@@ -337,6 +337,7 @@ class _TableBuilder:
 
     def _list_callers(self, reason: str) -> tuple[CaptureCaller, ...]:
         """Return a row for each known service, and a default row with the name "". `reason`, if set, applies to all."""
+        # The controller does not know what a user from `meshq policy` may call, so none of its calls is captured.
         callees = {**self._namespace.access.callees, **dict.fromkeys(self._policy_services, ())}
         templates: dict[str, list[Template]] = {service: [] for service in ("", *callees)}
         for group in self._groups:

@@ -175,7 +175,12 @@ class Caller:
         return self._finish(call, call_id, client, started_at=now, outcome=response, route=route)
 
     def _identify_job(self, call: Call, route: Route, job: JobOptions) -> _CallIdentity:
-        """Return a random identity, or one whose ID is the same for each submission with the job's idempotency key."""
+        """Return a random identity, or one whose ID is the same for each submission with the job's idempotency key.
+
+        The ID contains a hash of the proof, which only the job's message carries, so a service that learns the ID
+        cannot forge the job. It ends with a MAC under this service's broker secret, so a result cannot name another
+        callee or callback. `meshq.core.protocol.job_ids` has the layout.
+        """
         caller = self.sender.service
         callee = call.address.service
         secret = self.sender.broker.secret

@@ -3,7 +3,7 @@
 In a Redis cluster, a service's keys and the mesh-wide keys can be on different servers, so a change takes three steps:
 
 1. A function on the service's keys updates the record and marks the change as unlogged.
-2. `append_change` adds the change to the mesh's log.
+2. `append_change` adds the change to the mesh's log. This is the only step that this module performs.
 3. lua/service/mark_reported.lua removes the mark.
 
 If the append fails, this process retries it before its next query. Any other process that finds the mark also appends
@@ -115,7 +115,7 @@ class ChangeLog:
     def __init__(self, scripts: ScriptRunner, keys: RegistryKeys) -> None:
         self._script_runner = scripts
         self._keys = keys
-        self._due_ms_by_unlogged_subject: dict[str, int] = {}
+        self._pending_appends: dict[str, int] = {}
         """The changed subjects that are not in the log yet, each with the time of its next lease or pause expiry."""
 
     async def read_changes(self, service: str = "", since: LogCursor | None = None) -> MeshState:
@@ -162,7 +162,7 @@ class ChangeLog:
         )
 
     async def _retry_failed_appends(self) -> None:
-        if self._due_ms_by_unlogged_subject:
+        if self._pending_appends:
             await self.append_change(op="again")
 
     async def append_change(
@@ -180,10 +180,8 @@ class ChangeLog:
             The new registry revision.
         """
         if subject:
-            self._due_ms_by_unlogged_subject[subject] = get_earliest_ms(
-                (due_ms, self._due_ms_by_unlogged_subject.get(subject, NOTHING_DUE))
-            )
-        unlogged_changes = dict(self._due_ms_by_unlogged_subject)
+            self._pending_appends[subject] = get_earliest_ms((due_ms, self._pending_appends.get(subject, NOTHING_DUE)))
+        unlogged_changes = dict(self._pending_appends)
         change_id = await self._run_script(
             "append_change", op, " ".join(unlogged_changes), get_earliest_ms(unlogged_changes.values()), removed_service
         )
@@ -202,8 +200,8 @@ class ChangeLog:
             empty_services: Services without any data, which are removed from the list of services.
         """
         for subject in changed_subjects:
-            self._due_ms_by_unlogged_subject.setdefault(subject, NOTHING_DUE)
-        unlogged_changes = dict(self._due_ms_by_unlogged_subject)
+            self._pending_appends.setdefault(subject, NOTHING_DUE)
+        unlogged_changes = dict(self._pending_appends)
         await self._run_script(
             "finish_sweep", " ".join(unlogged_changes), due_ms, int(self_preservation), *empty_services
         )
@@ -223,8 +221,8 @@ class ChangeLog:
     def _forget_logged(self, unlogged_changes: dict[str, int]) -> None:
         """Drop the subjects that were appended, except those whose due time has changed during the append."""
         for subject, due_ms in unlogged_changes.items():
-            if self._due_ms_by_unlogged_subject.get(subject) == due_ms:
-                del self._due_ms_by_unlogged_subject[subject]
+            if self._pending_appends.get(subject) == due_ms:
+                del self._pending_appends[subject]
 
     async def _run_script(self, name: str, *args: object) -> Any:
         epoch = f"{random.getrandbits(64):016x}"  # used if Redis has no registry epoch yet, or to start a new one
