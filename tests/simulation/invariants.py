@@ -72,6 +72,8 @@ def nothing_is_lost(history: History) -> Iterator[Finding]:
         has_ended = 200 in message.statuses or message.is_dead or analysis.was_cancellation_requested(message)
         if has_ended or analysis.is_left_waiting(history, message):
             continue
+        if message.parent and message.final_state == message.parent.final_state == "cancelled":
+            continue  # a purge counts only the parent, whose cancellation extends to its children
         if purged_count and analysis.may_be_purged(history, message):
             purged_count -= 1
         else:
