@@ -145,7 +145,9 @@ class SubscriptionsApi:
                 await self.orphan_cleaner.on_subscription_removed(deleted_record)
                 return HttpResponse(204, headers=[])
             remaining_event_count = await self.orphan_cleaner.remove(name)
-        except (BrokerUnavailableError, RegistryUnavailableError) as error:
+        except RegistryUnavailableError:  # this instance has no such subscription, and knows of no orphans
+            remaining_event_count = None
+        except BrokerUnavailableError as error:
             raise problem_error(Code.UNAVAILABLE, f"the subscription cannot be removed now: {error}") from error
         if remaining_event_count is None:  # there is no orphaned subscription with this name either
             return _not_found_response(name)

@@ -22,7 +22,6 @@ from tests.contract.delivery.helpers import (
     wait_for_requests,
 )
 from tests.support.harness import Harness, Pod
-from tests.support.harness.faults import Dependency
 
 URL = "/v1/subscriptions/settled"
 QUEUE = topology.subscription_queue("shop", "settled", f"{EVENT}.v1")
@@ -124,15 +123,12 @@ async def test_orphaned_subscription_with_queued_events_is_kept_and_logged_once(
     assert await harness.depth(QUEUE) == (1, 0)
 
 
-@pytest.mark.parametrize("dependency", ["registry", "broker"])
-async def test_deleting_an_orphaned_subscription_returns_503_during_an_outage(
-    harness: Harness, dependency: Dependency
-) -> None:
+async def test_deleting_an_orphaned_subscription_returns_503_during_a_broker_outage(harness: Harness) -> None:
     shop = await rename_subscription(harness)
     await pause(shop)  # so that the sidecar does not remove it first
     await asyncio.sleep(ORPHAN_REMOVAL_SECONDS)
 
-    with harness.faults.outage(dependency, shop):
+    with harness.faults.outage("broker", shop):
         assert (await shop.api(f"DELETE {URL}")).status == 503
 
 
