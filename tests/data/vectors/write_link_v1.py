@@ -177,7 +177,7 @@ VALID: list[tuple[str, bytes]] = [
     ("goodbye", frames.encode_goodbye()),
     ("ping", frames.encode_ping(6)),
     ("pong: all is well", frames.encode_pong(6, Pong())),
-    ("pong: with a fault, and wanting less", frames.encode_pong(6, Pong("the database is away", True))),
+    ("pong: with an error and backpressure", frames.encode_pong(6, Pong("the database is unavailable", True))),
     ("hello: with a lower size limit for unstreamed bodies", frames.encode_hello(Hello(4096, stream_above=4 * 2**20))),
     ("request: accepts a stream", frames.encode_request(1, MINIMAL_REQUEST._replace(accepts_stream=True))),
     *(

@@ -307,12 +307,12 @@ async def test_callback_exception_does_not_affect_other_requests(caplog: pytest.
 
 
 async def test_ping_returns_peer_health() -> None:
-    right = Link(RecordingLinkHandler(), get_health=lambda: Pong("the database is away", True))
+    right = Link(RecordingLinkHandler(), get_health=lambda: Pong("the database is unavailable", True))
     left = Link(RecordingLinkHandler())
     joined = TransportPair(left, right)
     ping_task = asyncio.ensure_future(left.ping(2))
     await joined.settle()
-    assert await ping_task == Pong("the database is away", True)
+    assert await ping_task == Pong("the database is unavailable", True)
 
 
 async def test_ping_returns_none_on_timeout_or_closed_link() -> None:

@@ -171,7 +171,7 @@ async def test_transient_messages_and_exclusive_queues_do_not_survive_restart(tm
     async with open_broker(path) as broker:
         mine = Topology(queues=(QueueSpec("mine", (), durable=False, exclusive=True),))
         await broker.declare(queue(NAME) + mine)
-        assert broker.send(message(NAME, b"a waited call"))
+        assert broker.send(message(NAME, b"a request-reply call"))
         to_mine = replace(message(NAME), exchange="", routing_key="mine")
         assert await publish_all(broker, message(NAME, b"durable"), to_mine) == [PublishOutcome.CONFIRMED] * 2
     async with open_broker(path) as broker:
@@ -234,7 +234,7 @@ async def test_durable_messages_are_rejected_only_while_disk_is_full(tmp_path: P
             assert state.can_publish
             assert str(tmp_path) in state.error
             assert "free some disk space" in state.error
-            assert broker.send(message(NAME, b"waited call")), "transient messages need no disk"
+            assert broker.send(message(NAME, b"request-reply call")), "transient messages need no disk"
             for delivery in await inbox.wait_for_count(2):
                 delivery.ack()
             # This publish is rejected in the same commit as the acknowledgement, which proves that the latter was
@@ -242,7 +242,7 @@ async def test_durable_messages_are_rejected_only_while_disk_is_full(tmp_path: P
             assert await publish_all(broker, message(NAME, b"lost")) == [PublishOutcome.REJECTED]
         await states.wait_until(lambda seen: seen[-1] == BrokerState(True, True, ""))
         assert await publish_all(broker, message(NAME, b"after")) == [PublishOutcome.CONFIRMED]
-        assert [d.body for d in await inbox.wait_for_count(3)] == [b"before", b"waited call", b"after"]
+        assert [d.body for d in await inbox.wait_for_count(3)] == [b"before", b"request-reply call", b"after"]
 
     async with open_broker(path) as broker:
         assert [d.body for d in await drain(broker, 1)] == [b"after"], "the acknowledgement was kept and written later"
