@@ -209,7 +209,6 @@ class Gateway:
         client = self.sidecar.caller.request_reply_client
         for calls in (client.calls, client.inbox.external_calls):
             calls.set_limits(max_pending_requests, self._max_pending_bytes)
-            calls.enable_load_shedding()
         self._proxy.set_max_pending(max_pending_requests)
         self._proxy.live_uploads.configured_limit = loaded_config.config.limits.live_uploads
         max_body_bytes = loaded_config.config.limits.max_body

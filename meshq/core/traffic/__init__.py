@@ -1,1 +1,1 @@
-"""Traffic management: routing, external AMQP destinations, size limits, load shedding and concurrency limits."""
+"""Traffic management: routing, external AMQP destinations, size limits and concurrency limits."""

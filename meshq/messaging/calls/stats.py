@@ -1,7 +1,7 @@
 """Records the outcomes of a caller's request-reply calls.
 
-They feed outlier detection (`Balancer`), load shedding (`CallTable`), the golden metrics (requests, failures and
-latency) and the load reports that drive autoscaling. A call's *holder* is the instance that was appointed to run it.
+They feed outlier detection (`Balancer`), the golden metrics (requests, failures and latency) and the load reports
+that drive autoscaling. A call's *holder* is the instance that was appointed to run it.
 """
 
 from collections import Counter
@@ -47,8 +47,6 @@ class CallStats:
 
     def record_response(self, call: PendingCall, response: HttpResponse) -> None:
         now = self._clock.monotonic()
-        if call.app_request.stream is None:  # the duration of an upload depends on its client
-            self._calls.record_reply(call, now)
         holder = call.holder
         if holder is None:
             return

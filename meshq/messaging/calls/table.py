@@ -10,7 +10,6 @@ from typing import Generic, TypeVar
 from msgspec import Struct
 
 from meshq.core.errors import Code, Problem
-from meshq.core.traffic.load_shedding import LoadShedder
 from meshq.interfaces import Clock
 from meshq.messaging.calls.pending import DEADLINE_PASSED, AwaitedCall
 
@@ -124,15 +123,8 @@ class CallTable(DeadlineTable[CallT]):
         self.on_deadline: Callable[[CallT], None] = lambda call: call.post(DEADLINE_PASSED)
         self._clock = clock
         self._count_by_service: Counter[str] = Counter()
-        self._load_shedders: dict[str, LoadShedder] | None = None
-        """By service; None while load shedding is disabled."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline = math.inf
-
-    def enable_load_shedding(self) -> None:
-        """Reject the calls that their service is unlikely to complete before their timeout."""
-        if self._load_shedders is None:
-            self._load_shedders = {}
 
     def admit(self, call: CallT) -> Problem | None:
         """Add a call, which must be passed to `release` at its end, or return why it is rejected."""
@@ -141,12 +133,6 @@ class CallTable(DeadlineTable[CallT]):
         pending_count = self._count_by_service[service]
         if pending_count >= self._max_calls * MAX_SHARE_PER_SERVICE:
             return Problem(Code.OVERLOADED, f"{pending_count} calls to {service} are already waiting for a reply")
-        if self._load_shedders is not None:
-            if service not in self._load_shedders:
-                self._load_shedders[service] = LoadShedder(call.started_at)
-            if retry_after := self._load_shedders[service].get_retry_after(pending_count, timeout, call.started_at):
-                detail = f"{service} is unlikely to respond in time: {pending_count} calls are already waiting for it"
-                return Problem(Code.OVERLOADED, detail, retry_after=retry_after)
         try:
             self.add(call.id, call.started_at + timeout, len(call.encoded_message), call)
         except CallTableFullError:
@@ -154,10 +140,6 @@ class CallTable(DeadlineTable[CallT]):
         self._count_by_service[service] = pending_count + 1
         self._schedule(call.started_at + timeout)
         return None
-
-    def record_reply(self, call: CallT, now: float) -> None:
-        if self._load_shedders is not None:
-            self._load_shedders[call.service].record_reply(call.started_at, now)
 
     def release(self, call: CallT) -> None:
         """End an admitted call. Until then it counts against its service's share, even if it has left the table."""

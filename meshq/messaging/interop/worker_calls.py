@@ -46,9 +46,7 @@ class WorkerClient:
                 event = await call.receive()  # the outbox wakes the call when it should try again
                 if isinstance(event, Problem):
                     raise ProblemError(event)
-            response = await self._await_reply(call, worker)
-            self._calls.record_reply(call, self._sender.clock.monotonic())
-            return response
+            return await self._await_reply(call, worker)
         except ProblemError as error:
             if error.problem is not DEADLINE_PASSED:
                 raise

@@ -297,21 +297,6 @@ async def test_total_size_of_pending_calls_is_limited(harness: Harness, monkeypa
     assert (await checkout.call("orders", "POST /", body=bytes(6000))).status == 200
 
 
-async def test_load_shedding_rejects_only_calls_that_would_time_out_in_the_queue(harness: Harness) -> None:
-    orders, checkout = await start_pods(harness, MESHQ_APP_CONCURRENCY="1")
-    checkout._sidecar.caller.request_reply_client.calls.enable_load_shedding()  # as the gateway does
-    orders.app.respond_with(200, after=0.1)
-    calls = [checkout.call("orders") for _ in range(35)]
-    for _ in range(2):  # the rate is known after two periods of ten responses
-        await asyncio.sleep(1.15)
-        calls.append(checkout.call("orders", headers={"Meshq-Timeout": "3s"}))
-
-    response = await checkout.call("orders", headers={"Meshq-Timeout": "1s"})
-
-    assert (response.error, response.headers["Retry-After"]) == ("overloaded", "1")
-    assert {(await call).status for call in calls} == {200}
-
-
 async def test_call_with_an_overlong_method_gets_400(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
 
