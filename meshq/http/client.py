@@ -23,9 +23,11 @@ connections becomes `Client.app_connection_limit`. A timer then tests higher lim
 """
 
 import asyncio
+import math
 import threading
 from collections.abc import Callable
 from functools import lru_cache
+from itertools import takewhile
 from typing import cast
 
 import msgspec
@@ -60,7 +62,7 @@ such an app, the client switches to short keep-alive mode, in which it reuses a 
 """
 _ACCEPT_POLL_SECONDS = 0.002
 SHORT_KEEPALIVE_MODE_SECONDS = 60.0
-"""How long the client shortens keep-alive after it finds a connection stuck in the app's listen backlog."""
+"""How long the client shortens keep-alive after its own connections have kept another in the app's listen backlog."""
 MIN_LIMIT_INCREASE_DELAY_SECONDS = 0.2
 """Start of the backoff between attempts to raise `Client.app_connection_limit`."""
 MAX_LIMIT_INCREASE_DELAY_SECONDS = 5.0
@@ -346,6 +348,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
         response = self.reader.start_stream()
         assert response.stream is not None
         self._client.progress_count += 1
+        self._client.last_progress_at = self._get_loop_time()
         self._record_stream_activity()
         if (on_done := pending_request.on_done) is not None:
             pending_request.detach()
@@ -432,9 +435,11 @@ class _ClientConnection(asyncio.BufferedProtocol):
             or pending_request.uses_connection_auth
             or _is_connection_auth_challenge(outcome)
         )
+        now = self._get_loop_time()
+        self._client.last_progress_at = now
         if is_reusable and not unsent_bytes and not self._transport.is_closing():
             self.is_reused = True
-            self._client.return_to_pool(self, self.reader.keep_alive_timeout, self._get_loop_time())
+            self._client.return_to_pool(self, self.reader.keep_alive_timeout, now)
         else:
             self.close()
         if stream is None:
@@ -548,6 +553,10 @@ class Client:
         """Connections that are closing. They no longer count towards the limit."""
         self._sibling_client = sibling
         self._short_keepalive_until = 0.0
+        self._accepted_when_stuck = max_connections
+        """How many connections the app had accepted when another was last stuck in its listen backlog."""
+        self.last_progress_at = -math.inf
+        """The event loop's time of the latest response or piece of a streamed response."""
         self.progress_count = 0
         """The number of responses and pieces of streamed responses received, which shows that the app is running."""
         self.app_connection_limit: int | None = None
@@ -706,18 +715,19 @@ class Client:
                 )
 
     def _check_listen_backlog(self, progress_count_when_scheduled: int) -> None:
-        """Check whether a connection is stuck in the app's listen backlog, and close idle connections if so.
+        """Check whether a connection is stuck in the app's listen backlog, and make way for it if so.
 
         The backlog is a FIFO queue, so only the oldest unaccepted connection is checked. This takes one kernel query,
         regardless of how many connections are waiting.
         """
         loop = asyncio.get_running_loop()
-        oldest_unaccepted = next(
-            (connection for connection in self._open_connections if not connection.is_accepted), None
-        )
-        if oldest_unaccepted is None:
+        accepted_count = self.count_connections_before_backlog()
+        if accepted_count > self._accepted_when_stuck:
+            self._short_keepalive_until = 0.0  # the app was only slow to accept
+        if accepted_count == len(self._open_connections):
             self._backlog_check_timer = None
             return
+        oldest_unaccepted = list(self._open_connections)[accepted_count]
         count_at_connect = oldest_unaccepted.progress_count_at_connect
         remaining_seconds = oldest_unaccepted.connected_at + ACCEPT_CHECK_DELAY_SECONDS - loop.time()
         if remaining_seconds > _ACCEPT_POLL_SECONDS:
@@ -731,13 +741,41 @@ class Client:
         app_limits_connections = (
             progress_count_when_scheduled > count_at_connect or self.progress_count > count_at_connect + 1
         )
-        has_accepted_connections = oldest_unaccepted is not next(iter(self._open_connections))
-        if self.app_connection_limit is None and app_limits_connections and has_accepted_connections:
-            # The connections are counted before the idle ones close.
-            self._record_app_connection_limit(self._accepted_connection_count)
-        self.close_idle_connections()
-        if self._sibling_client is not None:
-            self._sibling_client.close_idle_connections()
+        is_blocked = self.make_way(oldest_unaccepted.connected_at, accepted_count)
+        if self.app_connection_limit is None and is_blocked and app_limits_connections and accepted_count:
+            self._record_app_connection_limit(accepted_count)
+        if (sibling := self._sibling_client) is not None:
+            sibling.make_way(oldest_unaccepted.connected_at, sibling.count_connections_before_backlog())
+
+    def count_connections_before_backlog(self) -> int:
+        """Return how many connections are older than the first one that the app has not accepted."""
+        return len(list(takewhile(lambda connection: connection.is_accepted, self._open_connections)))
+
+    def make_way(self, stuck_since: float, accepted_count: int) -> bool:
+        """Shorten keep-alive if this client's connections may be keeping another in the app's listen backlog.
+
+        A paused app has a backlog too. But it sends no responses, closing connections does not help, and afterwards it
+        accepts more connections than it had.
+
+        Args:
+            stuck_since: The event loop's time at which the stuck connection was opened.
+            accepted_count: How many of this client's connections the app has accepted.
+
+        Returns:
+            Whether keep-alive was shortened.
+        """
+        previous_count = self._accepted_when_stuck
+        self._accepted_when_stuck = max(1, accepted_count)  # every app accepts one
+        if accepted_count > previous_count:
+            return False
+        # An earlier response may have been sent just before a pause.
+        is_app_running = self.last_progress_at > stuck_since + ACCEPT_CHECK_DELAY_SECONDS / 2
+        if is_app_running or self._idle_connections:
+            self.close_idle_connections()
+            return True
+        if accepted_count < previous_count:  # closing connections has not helped
+            self._short_keepalive_until = 0.0
+        return False
 
     def close_idle_connections(self) -> None:
         """Close idle connections and temporarily shorten keep-alive, because an idle one may be blocking the app."""

@@ -138,6 +138,45 @@ async def test_probe_reaches_single_threaded_app_despite_idle_keepalive_connecti
         assert (await probe(started.port, "/", WAIT_TIMEOUT_SECONDS, sibling=client)).healthy
 
 
+@pytest.mark.parametrize("is_probe", [False, True])
+async def test_connections_are_reused_after_the_app_has_paused(monkeypatch: pytest.MonkeyPatch, is_probe: bool) -> None:
+    check_seconds = 0.01
+    monkeypatch.setattr("meshq.http.client.ACCEPT_CHECK_DELAY_SECONDS", check_seconds)
+    loop = asyncio.get_running_loop()
+
+    async def pause() -> None:
+        for _ in range(6):  # separate timers, so that the client's checks run in between even on a busy machine
+            await asyncio.sleep(check_seconds)
+
+    async def serve(connection: socket.socket) -> None:
+        assert await with_timeout(loop.sock_recv(connection, 1000)), "the client has closed the connection"
+        await loop.sock_sendall(connection, b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+
+    async def accept_and_serve() -> socket.socket:
+        connection, _ = await with_timeout(loop.sock_accept(listening))
+        await serve(stack.enter_context(connection))
+        return connection
+
+    async with contextlib.AsyncExitStack() as stack:
+        listening = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        listening.setblocking(False)
+        port = listening.getsockname()[1]
+        client = Client("127.0.0.1", port, max_response=1000, idle_timeout=600.0)
+        stack.push_async_callback(client.close)
+        if is_probe:  # it finds an idle connection, which could be the cause
+            await asyncio.gather(send_get(client), accept_and_serve())
+            probing = asyncio.create_task(probe(port, "/", WAIT_TIMEOUT_SECONDS, sibling=client))
+            await pause()
+            await asyncio.gather(probing, accept_and_serve())
+        call = asyncio.create_task(send_get(client))
+        if not is_probe:
+            await pause()
+        _, connection = await asyncio.gather(call, accept_and_serve())
+
+        await pause()
+        await asyncio.gather(send_get(client), serve(connection))
+
+
 async def test_app_connection_limit_is_detected_and_lifted_when_app_adds_threads() -> None:
     async with running_app() as (client, started), generate_load(client) as changed:
         while client.app_connection_limit != 1:
