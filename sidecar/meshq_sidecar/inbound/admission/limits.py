@@ -94,7 +94,11 @@ SAMPLE_INTERVAL_SECONDS = 1.0
 FIRST_SAMPLE_CHECK_COUNT = 16
 """Number of checks, during the first sample interval, of whether the app has handled enough messages to sample."""
 SERVICE_TIME_DECAY = 0.8
-"""Fraction of the service time estimate retained per sample, so that one fast message has little effect."""
+"""Fraction of the service time estimate retained per round of messages, so that one fast message has little effect.
+
+A round is one message per slot, up to `MAX_ROUND_MESSAGES`. A sample counts as at least one round.
+"""
+MAX_ROUND_MESSAGES = 16
 
 
 SLOW_JOB_SECONDS = 2.0
@@ -157,7 +161,9 @@ class ServiceTime:
         completed_count = handled_count - self._previous_handled_count
         if completed_count:
             mean_seconds = (busy_seconds - self._previous_busy_seconds) / completed_count
-            self.seconds = max(mean_seconds, SERVICE_TIME_DECAY * (self.seconds or 0.0))
+            # Many fast messages outweigh a stall immediately. Otherwise its backlog would drain without a lookahead.
+            round_count = max(1, completed_count / min(self._max_concurrency, MAX_ROUND_MESSAGES))
+            self.seconds = max(mean_seconds, SERVICE_TIME_DECAY**round_count * (self.seconds or 0.0))
         elif self.seconds is None and has_long_jobs:
             # Assume a slow app. A lower first estimate would prefetch messages, only to requeue them a second later.
             self.seconds = 2 * MAX_PREFETCH_SECONDS

@@ -129,6 +129,19 @@ async def test_prefetch_shrinks_while_the_app_is_stuck_but_not_while_it_is_idle(
     assert {request.attempt for request in orders.app.requests} == {1}
 
 
+async def test_prefetch_recovers_as_soon_as_the_backlog_of_a_stall_is_handled(harness: Harness) -> None:
+    orders, checkout = await start_fast(harness, 2)
+    await send_jobs(harness, checkout, 40)
+    await asyncio.sleep(2.5)
+    respond_to_all(orders)
+    await asyncio.sleep(1)
+
+    orders.app.respond_with(200, after=10)
+    await send_jobs(harness, checkout, 12)
+
+    assert await count_unacked(harness) == 12
+
+
 @pytest.mark.parametrize(("completed", "prefetched"), [(4, 2 + 64), (3, 2)])
 async def test_prefetch_grows_early_once_the_app_has_completed_twice_its_concurrency_limit_in_calls(
     harness: Harness, completed: int, prefetched: int
