@@ -32,6 +32,7 @@ from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.protocol.message import Request
 from meshq.core.streams import BodyStream
 from meshq.messaging.calls.streams import BODY_TOO_LARGE_ERROR
+from meshq.runtime.tasks import wait_for_event
 from meshq_sidecar.inbound.admission.call_line import MAX_WAIT_SECONDS
 from meshq_sidecar.inbound.calls.grpc import run_grpc_call
 from meshq_sidecar.inbound.context import InboundContext
@@ -40,7 +41,7 @@ from meshq_sidecar.inbound.message import Attempt, Message, Serve
 logger = logging.getLogger(__name__)
 
 SUSPECT_DELAY_SECONDS = 0.25
-"""How long a suspected poison request waits for the app to be idle, and then runs before the next one may start."""
+"""How long a suspected poison request waits for the app to be idle, and then at most delays the next one."""
 SUSPECT_POLL_SECONDS = 0.05
 
 
@@ -142,6 +143,9 @@ class IsolatePoisonRequests:
         self._list_running = list_running
         self._detector = PoisonRequestDetector()
         self._last_suspect_at = 0.0
+        """When the latest suspect started; 0 once the app has responded to it."""
+        self._waiting_suspects: dict[asyncio.Event, None] = {}
+        """The events that wake the waiting suspects, oldest first."""
 
     def __call__(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         has_recent_crash = self._detector.has_recent_crash(self._clock.monotonic())
@@ -174,22 +178,41 @@ class IsolatePoisonRequests:
             )
 
     async def _run_suspect(self, inner: Serve, message: Message) -> Attempt:
-        """Poll until the suspect is either blocked or allowed to start."""
+        request = message.request
+        await self._wait_for_turn(message)
+        now = self._clock.monotonic()
+        if block_reason := self._detector.get_block_reason(request, now):
+            return Attempt(request, Problem(Code.BAD_GATEWAY, block_reason, retryable=False), started_at=now)
+        if not self._detector.get_crash_count(request):
+            return await self._run(inner, message)
+        self._last_suspect_at = now
+        attempt = await self._run(inner, message)
+        if isinstance(attempt.outcome, HttpResponse) and self._last_suspect_at == now:
+            # A crash can leave hundreds of suspects, so they follow each other at the app's own speed.
+            self._last_suspect_at = 0.0
+            if self._waiting_suspects:
+                next(iter(self._waiting_suspects)).set()
+        return attempt
+
+    async def _wait_for_turn(self, message: Message) -> None:
+        """Poll until the suspect is cleared, blocked or allowed to start."""
         request = message.request
         arrived_at = self._clock.monotonic()
         assert message.call is not None
-        while True:
-            block_reason = self._detector.get_block_reason(request, self._clock.monotonic())
-            if block_reason:
-                problem = Problem(Code.BAD_GATEWAY, block_reason, retryable=False)
-                return Attempt(request, problem, started_at=self._clock.monotonic())
-            if self._may_start_suspect(request, arrived_at):
-                self._last_suspect_at = self._clock.monotonic()
-                return await self._run(inner, message)
-            # Free the place, so that other calls can use it during the wait. Only the first `leave` has an effect, and
-            # `admit` rejoins the line when the suspect starts.
-            message.call.place.leave()
-            await asyncio.sleep(SUSPECT_POLL_SECONDS)
+        wakeup = asyncio.Event()
+        self._waiting_suspects[wakeup] = None
+        try:
+            while self._detector.get_crash_count(request):
+                block_reason = self._detector.get_block_reason(request, self._clock.monotonic())
+                if block_reason or self._may_start_suspect(request, arrived_at):
+                    return
+                # Free the place, so that other calls can use it during the wait. Only the first `leave` has an effect,
+                # and `admit` rejoins the line when the suspect starts.
+                message.call.place.leave()
+                await wait_for_event(wakeup, SUSPECT_POLL_SECONDS)
+                wakeup.clear()
+        finally:
+            del self._waiting_suspects[wakeup]
 
     def _may_start_suspect(self, request: Request, arrived_at: float) -> bool:
         """Return whether the app is idle and has responded since its crash, or the suspect has waited long enough.

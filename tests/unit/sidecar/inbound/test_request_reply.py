@@ -369,6 +369,24 @@ async def test_suspected_poison_request_waits_for_a_call_that_is_on_its_last_att
     assert [request.target for request in orders.app.in_flight] == ["/other", "/crash"]
 
 
+@pytest.mark.parametrize(("target", "seconds"), [("/same", 0.3), ("/orders/{}", 0.005)])
+async def test_calls_that_a_crash_has_interrupted_finish_soon_after_the_restart(
+    harness: Harness, target: str, seconds: float
+) -> None:
+    orders, checkout = await start(harness)
+    calls = [checkout.call("orders", f"GET {target.format(number)}") for number in range(30)]
+    await orders.app.next_requests(30)
+    orders.app.crash()
+    checkout.call("orders", "POST /keeps-the-app-busy")
+    while (request := await orders.app.next_request()).target != "/keeps-the-app-busy":
+        request.respond()
+    orders.app.respond_with(200, after=seconds)
+    restarted_at = harness.now
+
+    assert {response.status for response in await asyncio.gather(*calls)} == {200}
+    assert harness.now - restarted_at < 1.2
+
+
 # --- redelivery -------------------------------------------------------------------------------------------------------
 
 
