@@ -50,32 +50,6 @@ def _may_be_in_delay_queue(history: History, wait: Wait, at: float) -> bool:
     return wait.due_at > at or _has_met_limit(history, wait, at) or bool(wait.message.version)
 
 
-# --- overload ---------------------------------------------------------------------------------------------------------
-
-
-@known_defect(invariants.overloaded_service_stays_useful, seed=0, options="overload")
-def overload_times_out_every_call(_: History, finding: Finding) -> bool:
-    """Calls start in order, and so too late to finish."""
-    return any(
-        each.started_at + each.message.seconds > each.message.sent_at + each.message.timeout
-        for each in finding.attempts
-    )
-
-
-@known_defect(
-    invariants.free_capacity_is_used,
-    seed=1100,
-    options="overload,queued-calls,app-crash,broker-freeze,jobs,ordered,deadline,delay,idempotency",
-)
-def overload_ejects_healthy_instance(history: History, finding: Finding) -> bool:
-    """Calls that start too late count as failures of their instance, which is then left idle."""
-    timeouts = [each for each in history.attempts if each.message.name.startswith("overload") and not each.status]
-    recent = [each.replica for each in timeouts if finding.at - 30 < each.ended_at <= finding.at]
-    idle = [each for each in history.list_ready("work", finding.at) if not analysis.is_full(history, each, finding.at)]
-    has_peer = len(history.list_ready("work", finding.at)) > 1
-    return has_peer and not finding.message.is_durable and any(recent.count(replica) >= 3 for replica in idle)
-
-
 # --- limits, child jobs and job records -------------------------------------------------------------------------------
 
 

@@ -12,7 +12,7 @@ the first of two duplicates counts. The header itself is end-to-end and crosses 
 
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import lru_cache
 from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
@@ -71,6 +71,8 @@ class CaptureOptions(NamedTuple):
     """Whether the call may bypass the mesh, and go directly to the Service."""
     should_withdraw: Callable[[], bool]
     """Returns whether the call should leave the mesh. It is polled for as long as that is safe."""
+    group: Hashable
+    """Equal for calls that have the same destination and options, so that one can be polled on behalf of all."""
 
 
 class Call(Struct, frozen=True, kw_only=True):

@@ -42,10 +42,12 @@ class CallFrame(WireStruct, frozen=True, kw_only=True):
 # --- appointing a holder ----------------------------------------------------------------------------------------------
 
 
-class Claim(CallFrame, frozen=True, tag="claim"):
+class Claim(CallFrame, frozen=True, kw_only=True, tag="claim"):
     """The instance has taken a copy from the queue. The caller responds with `Grant` or `Reset`."""
 
     from_caller: ClassVar[bool] = False
+    overload_timeout_ms: Count | None = None
+    """If the queue's calls are starting too late to succeed: the time after which they give up."""
 
 
 class Grant(CallFrame, frozen=True, kw_only=True, tag="grant"):
@@ -145,14 +147,14 @@ class Ack(CallFrame, frozen=True, kw_only=True, tag="ack"):
 
 
 class Waiting(WireStruct, frozen=True, kw_only=True, tag="waiting"):
-    """`count` calls wait at the caller for this instance, which responds with `Room` when it has capacity.
-
-    Calls wait there instead of in the shared queue if only some instances may take them. This frame also frees any
-    capacity that is left from the previous `Room`.
-    """
+    """`count` calls wait at the caller for this instance, which responds with `Room` when it has capacity."""
 
     from_caller: ClassVar[bool] = True
     count: Count
+    spare_only: bool = False
+    """Whether the calls should get only capacity that nothing else wants."""
+    ends_offer: bool = False
+    """Whether this follows the calls that were sent for a `Room`, and frees the rest of its capacity."""
 
 
 class Room(WireStruct, frozen=True, kw_only=True, tag="room"):
@@ -162,6 +164,8 @@ class Room(WireStruct, frozen=True, kw_only=True, tag="room"):
     service: ServiceId
     inbox: Count
     count: Count
+    is_spare: bool = False
+    """Whether nothing else wants this capacity."""
 
 
 class Ping(WireStruct, frozen=True, tag="ping"):

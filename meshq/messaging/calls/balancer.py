@@ -9,28 +9,26 @@ The candidates narrow in four steps:
 - *Available*: the eligible instances that respond, and have room for another call from this caller.
 
 A call that finds no available instance waits in its topic's queue, from which an instance *claims* it, or at the
-caller. See client.py.
+caller. See backlog.py.
 """
 
 import logging
 import math
 import random
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec import Struct
 
 from meshq.core.names import format_service, parse_topic, topic_name
 from meshq.core.registry.capture import ServicePort
 from meshq.core.registry.instances import Instance, InstanceState
+from meshq.core.registry.route_policy import Subset
 from meshq.core.selectors import Selector
 from meshq.core.traffic.eligibility import HEAVIER, Eligibility, hash_key, pick_side
 from meshq.core.traffic.outliers import Health
 from meshq.interfaces import Metrics
 from meshq.messaging.sender import SnapshotSource
-
-if TYPE_CHECKING:
-    from meshq.messaging.calls.pending import PendingCall
 
 logger = logging.getLogger(__name__)
 
@@ -40,6 +38,8 @@ OVERDUE_SECONDS = 0.5
 """An instance that has been silent for this long gets no further calls until it responds."""
 SILENT_SECONDS = 3.0
 """After this long, a silent instance no longer holds its subset's share of the calls, although it is still registered."""
+UNREACHABLE_SECONDS = 0.5
+"""How long an instance's queue counts as missing after the broker has returned a message. Pings keep renewing this."""
 
 
 class Restriction(NamedTuple):
@@ -94,18 +94,17 @@ class Target:
     instance: Instance | None = None
     """None if the instance is missing from the snapshot."""
     health: Health = field(default_factory=Health)
-    calls_awaiting_room: dict["PendingCall", None] = field(default_factory=dict)
-    """The calls that wait at the caller until this instance or another has room, oldest first."""
-    room_requested_at: float = -math.inf
-    """When the instance was last asked for room; minus infinity if the next waiting call must ask at once."""
+    unreachable_until: float = 0.0
+    has_overflow: bool = False
+    """Whether calls wait at this caller for room at the instance. A new call must not overtake them."""
+
+    def is_reachable(self, now: float) -> bool:
+        return now >= self.unreachable_until and not self.is_silent(now)
 
     def is_available(self, now: float) -> bool:
         is_responsive = now - self.owes_response_since <= OVERDUE_SECONDS
         return (
-            self.held_call_count < self.window
-            and now >= self.backoff_until
-            and is_responsive
-            and not self.calls_awaiting_room
+            self.held_call_count < self.window and now >= self.backoff_until and is_responsive and not self.has_overflow
         )
 
     @property
@@ -138,6 +137,13 @@ class Target:
         self.window = max(1, self.held_call_count - 1)
         if self.held_call_count == 1:
             self.backoff_until = now + BACKOFF_SECONDS
+
+
+class Assignment(NamedTuple):
+    """What assigns calls to the sides of a traffic split, and sessions to instances."""
+
+    split: tuple[Subset, ...]
+    session_targets: list[Target]
 
 
 class Balancer:
@@ -186,11 +192,25 @@ class Balancer:
         excluded = [target for target in ejected if now < target.health.ejected_until or target.held_call_count]
         return [target for target in peers if target not in excluded]
 
-    def may_share_queue(self, topic: str, restriction: Restriction, now: float) -> bool:
-        """Return whether a call can wait in its topic's queue, because every ready instance may take it."""
-        if restriction is UNRESTRICTED and not self._ejected:
-            return True
-        eligible = self.list_eligible(topic, restriction, now)
+    def get_side(self, topic: str, restriction: Restriction) -> int:
+        """Return the call's side of the traffic split. A selector overrides the split, so its side is fixed."""
+        if restriction is UNRESTRICTED or restriction.selector is not None:
+            return HEAVIER
+        return pick_side(self._snapshots.snapshot.get_policy(_get_service(topic)).split, restriction.draw)
+
+    def find_session_target(self, topic: str, restriction: Restriction, now: float) -> Target | None:
+        eligible = self.list_eligible(topic, restriction, now) if restriction.session else []
+        return eligible[0] if eligible else None
+
+    def get_assignment(self, topic: str, restriction: Restriction, now: float) -> Assignment | None:
+        """Return a value that changes whenever the result of `get_side` or `find_session_target` may change."""
+        if restriction is UNRESTRICTED:
+            return None
+        peers = self._list_peers(topic, restriction, now) if restriction.session else []
+        return Assignment(self._snapshots.snapshot.get_policy(_get_service(topic)).split, peers)
+
+    def may_share_queue(self, topic: str, restriction: Restriction, eligible: list[Target]) -> bool:
+        """Return whether a call can wait in its topic's queue, because every ready instance is `eligible` for it."""
         if self._snapshot.stale and not eligible:  # only the queue leads to instances that have started since
             return True
         if restriction.selector is not None and self._snapshot.get_policy(_get_service(topic)).split:
@@ -219,11 +239,7 @@ class Balancer:
         if restriction is UNRESTRICTED:
             return ready
         selector = restriction.selector
-        if selector is None:
-            service, _, _ = topic.partition(".")
-            side = pick_side(self._snapshot.get_policy(service).split, restriction.draw)
-        else:
-            side = HEAVIER  # the selector decides instead of the split, so one fixed side serves as the cache key
+        side = self.get_side(topic, restriction)
         key = _PeersKey(
             topic=topic,
             selector=selector,
@@ -286,6 +302,9 @@ class Balancer:
                 ejection_seconds,
                 100 * health.failure_rate,
             )
+
+    def is_ejected(self, target: Target) -> bool:
+        return target in self._ejected
 
     def list_ejected(self) -> tuple[str, ...]:
         """Return the ejected instances as `<service>/<instance ID>`, for load reports."""

@@ -6,16 +6,18 @@ instance that it appoints is the call's *holder*. There are three ways to find o
 - The caller sends the call directly to an instance that has free capacity (the *fast path*).
 - It publishes a *copy* of the call to the called version's queue. The instance that consumes the copy sends a *claim*,
   which the caller accepts with a *grant* or rejects with a *reset*.
-- If only some of that queue's consumers may take the call, it waits at the caller until one of them offers *room*.
+- The call waits at the caller, in its *overflow*, until an instance offers *room*. backlog.py decides which calls do.
 
 The caller then repeats the grant as a liveness *probe*, until the holder responds, *releases* (returns) the call, or is
 lost. A *captured* call, which the app had addressed to a Kubernetes Service, may also be *withdrawn* from the mesh in
 order to *pass through* to that Service.
 """
 
+import asyncio
 import math
 from collections.abc import Awaitable
 from enum import Enum, auto
+from functools import partial
 
 from meshq.core.backoff import backoff_seconds
 from meshq.core.errors import Code, Problem, ProblemError
@@ -25,6 +27,7 @@ from meshq.core.protocol.frames import ReleaseReason
 from meshq.core.protocol.topology import call_destination
 from meshq.core.traffic.routing import explain_unroutable
 from meshq.messaging.calls import problems
+from meshq.messaging.calls.backlog import Backlog, Backlogs
 from meshq.messaging.calls.balancer import BACKOFF_SECONDS, Balancer, Target
 from meshq.messaging.calls.dispatcher import Dispatcher
 from meshq.messaging.calls.encoder import CallEncoder
@@ -82,7 +85,6 @@ class RequestReplyClient:
         self.balancer = Balancer(sender.snapshots, sender.metrics)
         self.inbox = Inbox(sender, self.calls, self.balancer)
         self.outbox = Outbox(sender)
-        self.stats = CallStats(sender, self.calls, self.balancer)
         self._timers = CallTimers(sender, self.calls, self.balancer, self.inbox, self.outbox)
         self._dispatcher = Dispatcher(
             sender,
@@ -93,8 +95,11 @@ class RequestReplyClient:
             outbox=self.outbox,
             timers=self._timers,
         )
+        self.backlogs = Backlogs(partial(Backlog, sender, self.balancer, self.inbox, self._dispatcher, self._timers))
+        self.stats = CallStats(sender, self.calls, self.balancer, self.backlogs)
+        self._timers.on_tick = self.backlogs.tick
         self.calls.on_deadline = self._timers.on_deadline
-        self.inbox.on_room = self._dispatcher.on_room
+        self.inbox.on_room = self.backlogs.on_room
 
     def open(self, serve: Serve | None = None) -> None:
         """Request the reply queue. `serve` receives what callers send there, if this process serves calls."""
@@ -133,21 +138,24 @@ class RequestReplyClient:
             if target_to_ping is not None:
                 await self._send_after_ping(call, target_to_ping)
             while response is None:
-                if call.holder is None and self._dispatcher.may_use_queue(call):
-                    response = await self._await_claim(call)
-                if response is None and call.holder is None:
-                    response = await self._await_room(call)
-                if response is None and call.holder is not None:
+                if call.holder is None:
+                    response = await self._await_holder(call)
+                else:
                     response = await self._follow_holder(call)
             self.stats.record_response(call, response)
             return response
         except ProblemError as error:
             problem = error.problem
-            self.stats.record_holder_failure(call)
             self.stats.record_failure(call, problem.code)
             if problem is DEADLINE_PASSED:
+                self.stats.record_timeout(call)
                 problem = problems.explain_timeout(call, self._sender)
+            else:
+                self.stats.record_holder_failure(call)
             return problem.as_response()
+        except asyncio.CancelledError:
+            self.stats.record_disconnect(call)
+            raise
         finally:
             self.calls.release(call)
             if response is None:
@@ -172,9 +180,23 @@ class RequestReplyClient:
         elif (holder := self._dispatcher.select_target(call, now)) is not None:
             self._dispatcher.send_directly(call, holder, now)
 
+    async def _await_holder(self, call: PendingCall) -> HttpResponse | None:
+        """Wait in the queue or the overflow, as the backlog decides, until the call has a holder or another route."""
+        response = None
+        route = call.route
+        backlog = self.backlogs.get(call.service)
+        with backlog.waiting(call):
+            while response is None and call.holder is None and call.route is route:
+                call.timer_due_at = math.inf
+                if call.is_queued:
+                    response = await self._await_claim(call, backlog)
+                else:
+                    response = await self._await_room(call)
+        return response
+
     # --- in the queue -------------------------------------------------------------------------------------------------
 
-    async def _await_claim(self, call: PendingCall) -> HttpResponse | None:
+    async def _await_claim(self, call: PendingCall, backlog: Backlog) -> HttpResponse | None:
         """Keep a copy of the call in its queue until an instance claims it, and appoint the instance if eligible.
 
         A copy cannot start without a grant, so sending another one is always safe.
@@ -184,7 +206,7 @@ class RequestReplyClient:
         copy_state = _CopyState.DUE
         sent_count = 0
         try:
-            while call.holder is None:
+            while call.holder is None and call.is_queued:
                 if copy_state is _CopyState.DUE and self._dispatcher.try_enqueue(call):
                     copy_state = _CopyState.QUEUED
                     sent_count += 1
@@ -192,17 +214,21 @@ class RequestReplyClient:
                     self._timers.wake_at(call, self._clock.monotonic() + WAITING_REPEAT_SECONDS)
                 event = await call.receive()
                 if isinstance(event, Signal):
+                    if call.holder is not None:  # it has been sent to an instance that offered room
+                        break
                     _withdraw_if_asked(call)
                 match event:
                     case HttpResponse():
                         return event
                     case Problem():
                         raise ProblemError(event)
-                    case frames.Claim() if self._dispatcher.may_claim(call, event):
-                        self._dispatcher.on_claim(call, event, oldest_valid_copy)
-                    case frames.Claim():  # by an instance that may not take the call, which now waits at the caller
-                        self.inbox.send_reset(call.id, event.address)
-                        break
+                    case frames.Claim():
+                        if call.holder is None:
+                            backlog.review_claim(call, event)
+                        if call.is_queued:
+                            self._dispatcher.on_claim(call, event, oldest_valid_copy)
+                        else:
+                            self.inbox.send_reset(call.id, event.address)
                     case Signal.TIMER if copy_state is not _CopyState.DUE and self._try_reroute(call):
                         break
                     case Signal.TIMER if copy_state is _CopyState.BACKING_OFF:
@@ -241,28 +267,24 @@ class RequestReplyClient:
     # --- at the caller ------------------------------------------------------------------------------------------------
 
     async def _await_room(self, call: PendingCall) -> HttpResponse | None:
-        """Wait here for room at one of the instances that may take the call, until it can use the queue again.
-
-        In the queue, any idle instance that may not take the call would keep claiming it.
-        """
-        try:
-            while call.holder is None:
-                self._try_reroute(call)
-                self._dispatcher.ask_for_room(call)
-                match event := await call.receive():
-                    case HttpResponse():
-                        return event
-                    case Problem():
-                        raise ProblemError(event)
-                    case frames.Claim():  # of an obsolete copy
-                        self.inbox.send_reset(call.id, event.address)
-                    case Signal() if call.holder is None:
-                        _withdraw_if_asked(call)
-                        if event is Signal.TIMER and self._dispatcher.may_use_queue(call):
-                            break
-            return None
-        finally:
-            call.stop_waiting_for_room()
+        """Wait in the overflow until the backlog sends the call to an instance or to the queue."""
+        while call.holder is None and not call.is_queued:
+            match event := await call.receive():
+                case HttpResponse():
+                    return event
+                case Problem():
+                    raise ProblemError(event)
+                case frames.Claim():  # of an obsolete copy
+                    self.inbox.send_reset(call.id, event.address)
+                case Signal.TIMER if call.holder is None:
+                    _withdraw_if_asked(call)
+                    if self._try_reroute(call):
+                        break
+                    if problem := self._dispatcher.check_selector(call):
+                        raise ProblemError(problem)
+        if call.holder is None:
+            self._encoder.renumber(call)
+        return None
 
     # --- at the holder ------------------------------------------------------------------------------------------------
 
@@ -306,6 +328,8 @@ class RequestReplyClient:
                 holder.backoff_until = now + BACKOFF_SECONDS
                 self._sender.metrics.count("fast_path_fallback:unroutable")
                 call.dismiss_holder()
+            case Signal.MOVED:  # another event has already ended the wait
+                pass
             case Signal.HOLDER_UNREACHABLE:
                 holder.backoff_until = now + BACKOFF_SECONDS
                 watch.unreachable_since = min(watch.unreachable_since, now)

@@ -5,17 +5,14 @@ A call reaches its holder in one of three ways, each with a section below:
 - Directly, in a batch to the instance's own queue. The message itself is the appointment.
 - As a *copy* in the shared queue. The instance that consumes the copy sends a *claim*, and the caller responds with a
   *grant*, which appoints the instance, or with a *reset*, which makes it drop the copy.
-- After waiting at the caller, which notifies the instances that may take the call until one offers *room*.
+- After waiting at the caller, when an instance offers *room* (backlog.py).
 """
 
-import math
 from functools import partial
-from heapq import nlargest
 
 from meshq.core.delivery.appointments import Appointment, ClaimDecision, decide_claim
 from meshq.core.errors import Problem, ProblemError
 from meshq.core.protocol import frames
-from meshq.core.protocol.call import PRIORITIES
 from meshq.core.protocol.frames import CallAddress
 from meshq.core.protocol.topology import CALLS_EXCHANGE, FAST_PATH_KIND, fast_path_routing_key
 from meshq.core.selectors import Address, major_selector
@@ -30,7 +27,7 @@ from meshq.messaging.calls.outbox import Outbox
 from meshq.messaging.calls.pending import PendingCall, Signal
 from meshq.messaging.calls.streams import CALLER_GONE
 from meshq.messaging.calls.table import CallTable
-from meshq.messaging.calls.timers import FIRST_PROBE_SECONDS, WAITING_REPEAT_SECONDS, CallTimers
+from meshq.messaging.calls.timers import FIRST_PROBE_SECONDS, CallTimers
 from meshq.messaging.sender import Sender
 
 
@@ -113,12 +110,6 @@ class Dispatcher:
 
     # --- through the queue --------------------------------------------------------------------------------------------
 
-    def may_use_queue(self, call: PendingCall) -> bool:
-        # Without the broker, no instance can be asked for room. The queue's `Outbox` handles the outage.
-        if not self._inbox.can_send_frames:
-            return True
-        return self._balancer.may_share_queue(call.route.topic, call.restriction, self._clock.monotonic())
-
     def try_enqueue(self, call: PendingCall) -> bool:
         """Publish a copy to the call's queue, as `Outbox.try_publish` does."""
         return self._outbox.try_publish(call, partial(self._build_copy, call))
@@ -159,37 +150,32 @@ class Dispatcher:
 
     # --- after an offer of room ---------------------------------------------------------------------------------------
 
-    def ask_for_room(self, call: PendingCall) -> None:
-        """Let the call wait for each instance that may take it. Raise `ProblemError` if none matches its selector."""
-        now = self._clock.monotonic()
-        targets = self._balancer.list_eligible(call.route.topic, call.restriction, now)
-        if not targets and (problem := check_selector(call.app_request.address, self._sender.snapshots.snapshot)):
-            raise ProblemError(problem)
-        call.wait_for_room(targets)
-        for target in targets:
-            if now >= target.room_requested_at + WAITING_REPEAT_SECONDS and self._inbox.can_send_frames:
-                target.room_requested_at = now
-                target.on_sent(now)
-                self._inbox.send_frame(target, frames.Waiting(count=len(target.calls_awaiting_room)))
-        self._timers.wake_at(call, now + WAITING_REPEAT_SECONDS)
+    def send_after_wait(self, call: PendingCall, holder: Target, now: float) -> None:
+        """Send a waiting call directly, and wake its coroutine. Any copy in the queue becomes obsolete."""
+        self._encoder.renumber(call)
+        if problem := self._encoder.fit_to_broker(call):
+            call.post(problem)
+        else:
+            self.send_directly(call, holder, now)
+            call.post(Signal.MOVED)
 
-    def on_room(self, target: Target, count: int) -> None:
-        """Send the most urgent, oldest calls to an instance that has offered room, and then report how many remain."""
-        now = self._clock.monotonic()
-        for call in nlargest(count, target.calls_awaiting_room, key=_get_priority):
-            del target.calls_awaiting_room[call]
-            if call.holder or target not in self._balancer.list_eligible(call.route.topic, call.restriction, now):
-                continue
-            self._encoder.renumber(call)
-            if problem := self._encoder.fit_to_broker(call):
-                call.post(problem)
-            else:
-                self.send_directly(call, target, now)
-                call.post(Signal.APPOINTED)
+    def flush(self) -> None:
         self._batcher.flush()
-        # Once no call waits, the next one must notify the instance without delay.
-        target.room_requested_at = now if target.calls_awaiting_room else -math.inf
-        self._inbox.send_frame(target, frames.Waiting(count=len(target.calls_awaiting_room)))
+
+    def must_leave_line(self, call: PendingCall) -> bool:
+        """Return whether a waiting call should be withdrawn, rerouted, or failed because of its selector."""
+        capture = call.app_request.capture
+        if capture is not None and capture.should_withdraw():
+            return True
+        return self.find_other_route(call) is not None or self.check_selector(call) is not None
+
+    def check_selector(self, call: PendingCall) -> Problem | None:
+        """Return an error if no version matches the call's selector any longer."""
+        if call.restriction.selector is None:
+            return None
+        if self._balancer.list_eligible(call.route.topic, call.restriction, self._clock.monotonic()):
+            return None
+        return check_selector(call.app_request.address, self._sender.snapshots.snapshot)
 
     def find_other_route(self, call: PendingCall) -> Route | None:
         """For a captured call that no instance of its topic may take, find a major version that its Service selects.
@@ -217,6 +203,7 @@ class Dispatcher:
         call.holder = holder
         call.appointment = appointment
         call.batch_number = None
+        call.waited_seconds = now - call.started_at
         holder.held_call_count += 1
         holder.on_sent(now)
         self._timers.wake_at(call, now + FIRST_PROBE_SECONDS)
@@ -238,10 +225,6 @@ class Dispatcher:
             was_sent_directly = call.batch_number is not None
             if was_claimed or was_sent_directly:
                 self._inbox.send_reset(call.id, _get_address(call, appointment))
-
-
-def _get_priority(call: PendingCall) -> int:
-    return call.app_request.priority or PRIORITIES[b"normal"]
 
 
 def _get_address(call: PendingCall, appointment: Appointment) -> CallAddress:

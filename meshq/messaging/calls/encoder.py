@@ -77,6 +77,7 @@ class CallEncoder:
             deadline_ms=now_ms + timeout_ms,
             timeout_ms=timeout_ms,
             started_at=message.started_at,
+            sequence=number,
             copy_number=number,
             is_idempotent=is_safe_to_retry(request),
             is_timeout_extensible=is_timeout_extensible,

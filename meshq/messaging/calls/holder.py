@@ -143,7 +143,9 @@ class Holder:
             return None
         return self._start(key, origin, on_reset)
 
-    async def claim(self, origin: Origin, request: Request, on_reset: Callable[[], None]) -> Hold | None:
+    async def claim(
+        self, origin: Origin, request: Request, on_reset: Callable[[], None], overload_timeout_ms: int | None
+    ) -> Hold | None:
         """Ask the caller of a queued copy for its appointment. Return None if the copy is to be dropped.
 
         A silent caller must not block the queue, so its copy is dropped. The call is not lost: a caller that grants the
@@ -158,7 +160,8 @@ class Holder:
             resolve_future(duplicate.hold_future, result=None)
         claim = _PendingClaim(origin.user, on_reset, loop.create_future())
         self._claims[key] = claim
-        record = encode(frames.Claim(id=request.id, address=self._get_address(request.call.number)))
+        address = self._get_address(request.call.number)
+        record = encode(frames.Claim(id=request.id, address=address, overload_timeout_ms=overload_timeout_ms))
         self._sender.metrics.count("call_claimed")
         try:
             if origin.reply_to not in self._silent_caller_addresses:
@@ -344,11 +347,10 @@ class Holder:
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    def send_room(self, reply_to: str, count: int) -> None:
+    def send_room(self, reply_to: str, count: int, *, is_spare: bool) -> None:
         """Invite a caller to send `count` of the calls that are waiting there."""
-        self.peers.send_reply(
-            reply_to, encode(frames.Room(service=self._sender.service, inbox=self._sender.inbox, count=count))
-        )
+        room = frames.Room(service=self._sender.service, inbox=self._sender.inbox, count=count, is_spare=is_spare)
+        self.peers.send_reply(reply_to, encode(room))
 
     def _get_address(self, number: int) -> CallAddress:
         return CallAddress(service=self._sender.service, inbox=self._sender.inbox, number=number)

@@ -31,7 +31,7 @@ from meshq.core.protocol.topology import CALLS_EXCHANGE, call_routing_key, fast_
 from meshq.core.protocol.wire import DecodeError
 from meshq.core.streams import BodyStream
 from meshq.interfaces import Delivery
-from meshq.messaging.calls.balancer import Balancer, Target
+from meshq.messaging.calls.balancer import UNREACHABLE_SECONDS, Balancer, Target
 from meshq.messaging.calls.peers import PeerAddress, PeerSender
 from meshq.messaging.calls.pending import AwaitedCall, NativeReply, PendingCall, Signal
 from meshq.messaging.calls.streams import CALLER_GONE, Stream, StreamEndpoint
@@ -76,7 +76,7 @@ class Inbox:
     """Implements `interfaces.ReplyHandler`. It turns messages and broker failures into the events of pending calls."""
 
     def __init__(self, sender: Sender, calls: CallTable[PendingCall], balancer: Balancer) -> None:
-        self.on_room: Callable[[Target, int], None] = noop
+        self.on_room: Callable[[Target, frames.Room], None] = noop
         """Receives an instance's offer of *room*: free capacity for a number of calls."""
         self.external_calls: CallTable[AwaitedCall] = CallTable(sender.clock)
         """The calls to external AMQP workers."""
@@ -233,7 +233,7 @@ class Inbox:
         if target is not None:
             target.on_heard()
             if isinstance(frame, frames.Room):
-                self.on_room(target, frame.count)
+                self.on_room(target, frame)
 
     def _on_call_frame(self, frame: frames.CallFrame) -> None:
         """Pass a frame to its call's stream, or else to the call itself.
@@ -327,6 +327,8 @@ class Inbox:
 
     def _on_instance_unroutable(self, service: str, inbox: int, batch_number: int) -> None:
         """Notify the calls whose holder's queue is missing. Those in the returned batch have certainly not arrived."""
+        if (target := self._balancer.find(service, inbox)) is not None:
+            target.unreachable_until = self._sender.clock.monotonic() + UNREACHABLE_SECONDS
         for call in self._calls:
             if call.holder is not None and (call.holder.service, call.holder.inbox) == (service, inbox):
                 is_returned = call.batch_number == batch_number

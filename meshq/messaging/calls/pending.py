@@ -6,8 +6,9 @@ in a broker queue, or at the caller for an instance to offer *room* (free capaci
 """
 
 import asyncio
+import math
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -26,12 +27,15 @@ from meshq.interfaces import Delivery
 from meshq.messaging.calls.balancer import Restriction, Target
 from meshq.runtime.tasks import resolve_future
 
+if TYPE_CHECKING:
+    from meshq.messaging.calls.waiting_line import WaitingLine
+
 
 class Signal(Enum):
     """An event that the broker or a timer causes."""
 
     TIMER = auto()
-    APPOINTED = auto()  # an instance has offered room, and the call has been sent to it
+    MOVED = auto()  # a waiting call has been sent to a holder, or may now enter its queue
     BROKER_CHANGED = auto()  # a call that could not be published should try again
     BROKER_WORKS = auto()  # the broker has just delivered a message
     UNROUTABLE = auto()  # a copy for the call's queue has reached no queue
@@ -95,6 +99,8 @@ class PendingCall(AwaitedCall, kw_only=True):
     """Whether the call is exempt from the default timeouts once it has started, as gRPC calls are."""
     is_timeout_extensible: bool
     """Whether the timeout restarts whenever the request's upload makes progress, or while an open-ended call runs."""
+    sequence: int
+    """Orders the calls of one caller by age."""
     copy_number: int
     """The number of the latest copy. A call that is sent again gets a higher one."""
     crash_count: int = 0
@@ -104,10 +110,16 @@ class PendingCall(AwaitedCall, kw_only=True):
     """Identifies the choice of `holder` in frames. Both are set and cleared together."""
     batch_number: int | None = None
     """The serial number of the message that has carried the call directly to `holder`."""
-    timer_due_at: float = 0.0
+    timer_due_at: float = math.inf
     """The monotonic time from which the call gets `Signal.TIMER` at every tick."""
-    awaited_targets: list[Target] | None = None
-    """While the call waits at its caller instead of in its queue, the instances that may offer it room."""
+    line: "WaitingLine | None" = None
+    """The line in which the call waits for a holder, or last did."""
+    is_queued: bool = False
+    """Whether the waiting call keeps a copy in its queue. Otherwise it is in its line's overflow."""
+    is_invited: bool = False
+    """Whether the call was queued for spare capacity, and so may start although it is late."""
+    waited_seconds: float = 0.0
+    """The time from `started_at` to the latest appointment."""
 
     @property
     def may_retry(self) -> bool:
@@ -122,19 +134,6 @@ class PendingCall(AwaitedCall, kw_only=True):
             self.holder.held_call_count -= 1
             self.holder = None
             self.appointment = None
-
-    def wait_for_room(self, targets: list[Target]) -> None:
-        """Replace `awaited_targets`. The call keeps its place in line at each instance that remains."""
-        for target in set(self.awaited_targets or ()).difference(targets):
-            target.calls_awaiting_room.pop(self, None)
-        for target in targets:
-            target.calls_awaiting_room[self] = None
-        self.awaited_targets = targets
-
-    def stop_waiting_for_room(self) -> None:
-        for target in self.awaited_targets or ():
-            target.calls_awaiting_room.pop(self, None)
-        self.awaited_targets = None
 
     def decode_request(self) -> Request:
         (request,) = decode(self.encoded_message)

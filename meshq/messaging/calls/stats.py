@@ -7,6 +7,7 @@ that drive autoscaling. A call's *holder* is the instance that was appointed to 
 from collections import Counter
 from dataclasses import dataclass
 from functools import partial
+from http import HTTPStatus
 
 from meshq.core.errors import Code
 from meshq.core.grpc import GRPC
@@ -14,6 +15,8 @@ from meshq.core.http import HttpResponse
 from meshq.core.registry.load_reports import OutboundStats
 from meshq.core.registry.request_stats import NoReplyKey, add_sample
 from meshq.core.streams import BodyStream
+from meshq.core.traffic.overload import has_started_late
+from meshq.messaging.calls.backlog import Backlogs
 from meshq.messaging.calls.balancer import Balancer, Restriction, Target
 from meshq.messaging.calls.pending import PendingCall
 from meshq.messaging.calls.table import CallTable
@@ -31,7 +34,8 @@ class _TopicCounts:
 class CallStats:
     """The statistics of one caller's request-reply calls within the mesh."""
 
-    def __init__(self, sender: Sender, calls: CallTable[PendingCall], balancer: Balancer) -> None:
+    def __init__(self, sender: Sender, calls: CallTable[PendingCall], balancer: Balancer, backlogs: Backlogs) -> None:
+        self._backlogs = backlogs
         self._sender = sender
         self._clock = sender.clock
         self._calls = calls
@@ -50,6 +54,12 @@ class CallStats:
         holder = call.holder
         if holder is None:
             return
+        if call.line is not None:
+            if response.effective_status == HTTPStatus.GATEWAY_TIMEOUT:  # the holder has noticed the deadline first
+                self.record_timeout(call)
+                holder.on_reply()
+                return
+            call.line.detector.record_response()
         topic = call.route.topic
         if response.stream is not None and call.app_request.protocol == GRPC:  # its status is in its trailers
             response.stream.add_done_callback(partial(self._record_grpc_stream, holder, topic, call.restriction))
@@ -61,6 +71,19 @@ class CallStats:
     def _record_grpc_stream(self, holder: Target, topic: str, restriction: Restriction, body: BodyStream) -> None:
         has_failed = body.grpc_status.http_status >= 500
         self._balancer.record_outcome(holder, topic, restriction, has_failed, self._clock.monotonic())
+
+    def record_timeout(self, call: PendingCall) -> None:
+        """Count a timeout toward an overload if the call has started late or never, and else against its holder."""
+        now = self._clock.monotonic()
+        if call.line is not None:
+            call.line.record_timeout(call, now)
+        if not has_started_late(call.waited_seconds, now - call.started_at):
+            self.record_holder_failure(call)
+
+    def record_disconnect(self, call: PendingCall) -> None:
+        """Count a disconnect toward an overload, because it is how a client without a deadline times out."""
+        if call.line is not None:
+            call.line.record_timeout(call, self._clock.monotonic())
 
     def record_holder_failure(self, call: PendingCall) -> None:
         """Count a missing response against the call's holder, if it has one."""
@@ -95,7 +118,7 @@ class CallStats:
     def get_by_topic(self) -> dict[str, OutboundStats]:
         now = self._clock.monotonic()
         pending_counts = Counter(call.route.topic for call in self._calls)
-        waiting_at_caller_counts = Counter(call.route.topic for call in self._calls if call.awaited_targets is not None)
+        waiting_at_caller_counts = self._backlogs.count_overflow()
         oldest_starts: dict[str, float] = {}
         for call in self._calls:
             oldest_starts.setdefault(call.route.topic, call.started_at)

@@ -12,6 +12,7 @@ holder has died, so the caller detects that itself:
 import asyncio
 import math
 import random
+from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -19,12 +20,13 @@ from msgspec import Struct
 
 from meshq.core.protocol import frames
 from meshq.core.registry.capture import ServicePort
-from meshq.messaging.calls.balancer import Balancer, Target
+from meshq.messaging.calls.balancer import Balancer, Restriction, Target
 from meshq.messaging.calls.inbox import Inbox
 from meshq.messaging.calls.outbox import Outbox
 from meshq.messaging.calls.pending import DEADLINE_PASSED, PendingCall, Signal
 from meshq.messaging.calls.table import CallTable, CallTableFullError
 from meshq.messaging.sender import Sender
+from meshq.runtime.tasks import noop
 
 TICK_SECONDS = 0.25
 """The interval of the shared timer. A holder that has not responded is probed at every tick."""
@@ -93,12 +95,14 @@ class CallTimers:
         self._balancer = balancer
         self._inbox = inbox
         self._outbox = outbox
+        self.on_tick: Callable[[], None] = noop
+        self._ports_to_check: dict[ServicePort, None] = {}
         self._is_tick_scheduled = False
 
     def wake_at(self, call: PendingCall, at: float) -> None:
         """Wake the call at every tick from the monotonic time `at` on."""
         call.timer_due_at = at
-        self._schedule_tick()
+        self.schedule_tick()
 
     def schedule_resend(self, call: PendingCall, delay_seconds: float) -> None:
         """Wake the call once, unless it has a holder by then."""
@@ -108,7 +112,12 @@ class CallTimers:
     def ping(self, target: Target) -> None:
         target.on_sent(self._clock.monotonic())
         self._inbox.send_frame(target, frames.Ping())
-        self._schedule_tick()
+        self.schedule_tick()
+
+    def ping_pods(self, restriction: Restriction) -> None:
+        """For a waiting call that may pass through to its Kubernetes Service, test whether the mesh reaches the pods."""
+        if restriction.may_pass_through and restriction.port is not None:
+            self._ports_to_check[restriction.port] = None
 
     def on_deadline(self, call: PendingCall) -> None:
         """Handle a call that has expired and left the table: time it out, or put it back with a later deadline.
@@ -146,7 +155,7 @@ class CallTimers:
         if call is not None and call.holder is None:
             call.post(Signal.TIMER)
 
-    def _schedule_tick(self) -> None:
+    def schedule_tick(self) -> None:
         if not self._is_tick_scheduled:
             self._is_tick_scheduled = True
             asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)
@@ -156,41 +165,31 @@ class CallTimers:
         self._is_tick_scheduled = False
         now = self._clock.monotonic()
         self._balancer.refresh()
-        ports_to_check = self._wake_due_calls(now)
+        self.on_tick()
+        self._wake_due_calls(now)
         self._ping_unresponsive_instances()
         if self._inbox.can_send_frames:
-            for port in ports_to_check:
-                self._ping_pods(port, now)
+            for port in self._ports_to_check:
+                self._ping_port(port, now)
+        self._ports_to_check.clear()
 
-    def _wake_due_calls(self, now: float) -> list[ServicePort]:
-        """Wake the calls that are due, and return the Kubernetes Service ports whose pods should be pinged.
-
-        A *captured* call was addressed to such a port, and diverted into the mesh. While it has no holder, it may be
-        allowed to *pass through* to the Service instead, so its caller must learn whether the mesh reaches the pods.
-        """
-        ports_to_check: dict[ServicePort, None] = {}
+    def _wake_due_calls(self, now: float) -> None:
+        if self._calls:
+            self.schedule_tick()
         for call in self._calls:
-            captured_port = call.restriction.port
-            needs_probe = call.holder is not None
-            waits_at_caller = call.awaited_targets is not None
-            if not needs_probe and not waits_at_caller and captured_port is None:
-                continue  # an ordinary call in a broker queue has nothing to do until an instance takes it
-            self._schedule_tick()
             if now >= call.timer_due_at:
                 call.post(Signal.TIMER)
-                may_pass_through = call.holder is None and call.restriction.may_pass_through
-                if may_pass_through and captured_port is not None:
-                    ports_to_check[captured_port] = None
-        return list(ports_to_check)
+                if call.holder is None:
+                    self.ping_pods(call.restriction)
 
     def _ping_unresponsive_instances(self) -> None:
         for target in self._balancer.list_owing_response():
-            self._schedule_tick()
+            self.schedule_tick()
             is_probed_by_calls = target.held_call_count != 0
             if not is_probed_by_calls and self._inbox.can_send_frames:
                 self.ping(target)
 
-    def _ping_pods(self, port: ServicePort, now: float) -> None:
+    def _ping_port(self, port: ServicePort, now: float) -> None:
         """Find out whether calls wait because a Service's pods are busy, or because they are unreachable."""
         targets = self._balancer.list_pods(port)
         if targets and not any(target.is_overdue(now) for target in targets):

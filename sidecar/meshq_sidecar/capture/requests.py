@@ -189,7 +189,11 @@ class CapturedRequests:
             decision = self._choose_path(latest, has_timeout_header=has_timeout_header, is_first_try=False)
             return decision.path is not Path.MESH
 
-        options = CaptureOptions(may_pass_through=not destination.mesh_only, should_withdraw=should_withdraw)
+        options = CaptureOptions(
+            may_pass_through=not destination.mesh_only,
+            should_withdraw=should_withdraw,
+            group=(endpoint, port.target_port, destination.mesh_only, has_timeout_header),
+        )
         try:
             response = await self._caller.call_captured(
                 replace(call, address=Address(port.service, port=port), capture=options)

@@ -1,70 +1,123 @@
-"""Offers room to callers whose calls cannot wait in the queue, because only some instances may take them.
+"""Offers room to callers whose calls wait in their own sidecar (their *overflow*) instead of in the queue.
 
-Such calls wait in the caller's sidecar. The exchange has three steps:
+The exchange has three steps:
 
 - The caller reports how many calls are waiting (`on_waiting`).
 - Once the app has capacity (*room*), this instance reserves places in its `CallLine`, and sends their number.
-- The caller sends calls, each of which takes a reserved place (`take_place`). Its next report answers the offer.
+- The caller sends calls, each of which takes a reserved place (`take_place`). It then ends the offer with a new report.
 
-Unused places are freed after that answer, or after `MAX_UNUSED_SECONDS`.
+Unused places are freed at that end, or after `MAX_UNUSED_SECONDS`.
+
+Callers take turns with each other and with the queues. A caller may instead ask only for *spare* room, which is room
+that nothing else wants.
 """
 
 import asyncio
 from dataclasses import dataclass, field
 
+from meshq.core.protocol import frames
 from meshq.messaging.calls.holder import Holder
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
-from meshq_sidecar.inbound.admission.call_line import MAX_CALL_PREFETCH, MAX_UNUSED_SECONDS, CallLine, Place
+from meshq_sidecar.inbound.admission.call_line import MAX_UNUSED_SECONDS, CallLine, Place
 
 MAX_WAITING_CALLERS = 10_000
+SPARE_POLL_SECONDS = 0.05
+"""Spare room is sampled. Reacting to each freed slot would take it in the instant before a queue or a caller asks."""
 
 
 @dataclass(slots=True)
 class _Offer:
-    waiting_count: int
-    """How many waiting calls the caller has reported since the last offer."""
-    places: list[Place] = field(default_factory=list)
+    places: list[Place]
     """The places that are being held for the caller."""
-    answer_event: asyncio.Event = field(default_factory=asyncio.Event)
+    end_event: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class RoomOffers:
-    """Keeps one place in the line for each caller that has waiting calls, so that callers and queues take turns."""
+    """Makes one offer at a time to each waiting caller. Callers are identified by their reply addresses."""
 
     def __init__(self, line: CallLine, holder: Holder) -> None:
         self._line = line
         self._holder = holder
+        self._reports: dict[str, frames.Waiting] = {}
+        """The reports that have had no offer yet, in the order in which their callers began to wait."""
+        self._active_callers: set[str] = set()
+        """The callers that have an offer, or are waiting for their turn."""
         self._offers: dict[str, _Offer] = {}
-        """By the caller's reply address."""
+        self._is_polling = False
         self.tasks = BackgroundTasks()
 
-    def on_waiting(self, reply_to: str, waiting_count: int) -> None:
-        if (offer := self._offers.get(reply_to)) is not None:
-            offer.waiting_count = waiting_count
-            offer.answer_event.set()
-        elif waiting_count and len(self._offers) < MAX_WAITING_CALLERS:
-            offer = _Offer(waiting_count)
-            self._offers[reply_to] = offer
-            self.tasks.start(self._make_offers(reply_to, offer), "offer room to a caller")
+    def on_waiting(self, reply_to: str, report: frames.Waiting) -> None:
+        if report.ends_offer and reply_to in self._offers:
+            self._offers[reply_to].end_event.set()
+        if not report.count or not self._line.is_open:  # the caller repeats its report
+            self._reports.pop(reply_to, None)
+            return
+        is_known = reply_to in self._reports or reply_to in self._active_callers
+        if not is_known and max(len(self._reports), len(self._active_callers)) >= MAX_WAITING_CALLERS:
+            return
+        self._reports[reply_to] = report
+        if report.spare_only:
+            if not self._is_polling:
+                self._is_polling = True
+                self.tasks.start(self._offer_spare_room(), "offer spare room to callers")
+        elif reply_to not in self._active_callers:
+            self._activate(reply_to)
 
     def take_place(self, reply_to: str) -> Place | None:
         """Return a place that is being held for this caller."""
         offer = self._offers.get(reply_to)
         return offer.places.pop(0) if offer is not None and offer.places else None
 
-    async def _make_offers(self, reply_to: str, offer: _Offer) -> None:
-        """Wait for room, offer it, and free the places that the caller has not used, while it reports waiting calls."""
-        while offer.waiting_count:
+    def _activate(self, reply_to: str) -> None:
+        self._active_callers.add(reply_to)
+        self.tasks.start(self._take_turns(reply_to), "offer room to a caller")
+
+    async def _take_turns(self, reply_to: str) -> None:
+        """Await the end of any current offer, and then make one in each of the caller's turns."""
+        await self._finish_offer(reply_to)
+        while self._wants_turn(reply_to):
             first_place = Place(self._line)
             await self._line.reserve(first_place, timeout=None)
-            offered_count = min(offer.waiting_count, MAX_CALL_PREFETCH, 1 + self._line.room)  # 1 for `first_place`
-            offer.waiting_count = 0
-            offer.places = [first_place]
-            if offered_count > 0 and self._line.is_open:
-                offer.places += [self._line.enter() for _ in range(offered_count - 1)]
-                offer.answer_event.clear()
-                self._holder.send_room(reply_to, offered_count)
-                await wait_for_event(offer.answer_event, MAX_UNUSED_SECONDS)
-            while offer.places:
-                offer.places.pop().leave()
+            if not self._line.is_open:
+                self._reports.pop(reply_to, None)
+            if self._wants_turn(reply_to):
+                self._make_offer(reply_to, first_place)
+                await self._finish_offer(reply_to)
+            else:
+                first_place.leave()
+        self._active_callers.remove(reply_to)
+
+    def _wants_turn(self, reply_to: str) -> bool:
+        return reply_to in self._reports and not self._reports[reply_to].spare_only
+
+    async def _offer_spare_room(self) -> None:
+        """Serve the latest callers first: under overload, their calls have the most time left."""
+        while any(report.spare_only for report in self._reports.values()):
+            await asyncio.sleep(SPARE_POLL_SECONDS)
+            if not self._line.is_open:
+                self._reports.clear()
+            for reply_to in reversed(list(self._reports)):
+                if not self._line.has_room:
+                    break
+                if reply_to not in self._active_callers:
+                    self._activate(reply_to)
+                    self._make_offer(reply_to, self._line.enter())
+        self._is_polling = False
+
+    def _make_offer(self, reply_to: str, first_place: Place) -> None:
+        report = self._reports.pop(reply_to)
+        # Full offers to many callers would admit more calls than can start in time.
+        share = max(1, self._line.offer_size // len(self._active_callers))
+        count = min(report.count, share)
+        places = [first_place] + [self._line.enter() for _ in range(count - 1)]
+        self._offers[reply_to] = _Offer(places)
+        self._holder.send_room(reply_to, count, is_spare=report.spare_only)
+
+    async def _finish_offer(self, reply_to: str) -> None:
+        offer = self._offers.get(reply_to)
+        if offer is None:
+            return
+        await wait_for_event(offer.end_event, MAX_UNUSED_SECONDS)
         del self._offers[reply_to]
+        while offer.places:
+            offer.places.pop().leave()

@@ -50,6 +50,7 @@ from meshq_sidecar.inbound.admission.call_line import LOOKAHEAD_SECONDS, Place
 from meshq_sidecar.inbound.calls.call import InboundCall, wait_until_done
 from meshq_sidecar.inbound.calls.hashed_body import HashedBody
 from meshq_sidecar.inbound.calls.offers import RoomOffers
+from meshq_sidecar.inbound.calls.overload import QueueOverload
 from meshq_sidecar.inbound.calls.queue import CallQueue
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.identity import SenderIdentity
@@ -84,6 +85,7 @@ class CallReceiver:
         self._served_by = str(context.identity)
         self.holder = holder
         self._offers = RoomOffers(self._line, holder)
+        self._overload = QueueOverload(context.clock)
         self._run_layers = serve
         self._messages: dict[InboundCall, Message] = {}
         """Long-running coroutines look a message up here instead of keeping it, so that `_stream` can free its body."""
@@ -115,6 +117,7 @@ class CallReceiver:
                 return
             queue.acknowledge(call.lease.delivery, has_backlog)
             decision = await self._serve_held(call, hold)
+            self._overload.record_outcome(call, self._messages[call], decision)
             if isinstance(decision, Release):
                 self._context.counters.record_requeue(self._messages[call].source.topic)
         except ClaimFailedError:
@@ -171,7 +174,8 @@ class CallReceiver:
         if is_denied:
             call.place.leave()
             delivery.ack()
-        return await call.place.keep_during(self.holder.claim(origin, request, call.cancel))
+        claim = self.holder.claim(origin, request, call.cancel, self._overload.get_timeout_ms())
+        return await call.place.keep_during(claim)
 
     async def _serve_held(self, call: InboundCall, hold: Hold) -> CallDecision:
         """Pass the call to the app, and reply to its caller."""
@@ -279,7 +283,7 @@ class CallReceiver:
                 case frames.Ping():
                     self.holder.on_ping(origin.reply_to)
                 case frames.Waiting() if origin.reply_to and self._context.policy.check_caller(sender) is None:
-                    self._offers.on_waiting(origin.reply_to, frame.count)
+                    self._offers.on_waiting(origin.reply_to, frame)
 
     def _on_direct_calls(
         self, source: QueueSource, requests: list[tuple[Request, Selector | None]], delivery: Delivery
@@ -324,6 +328,8 @@ class CallReceiver:
         sent_ms = request.call.sent_ms or get_sent_ms(request)
         self._messages[call] = message
         has_backlog = sent_ms is not None and self._clock.mesh_ms() - sent_ms >= LOOKAHEAD_SECONDS * 1000
+        if not has_backlog:
+            self._overload.reset()
         self._tasks.start(self._serve_queued(call, self._queues[source.topic], has_backlog), "serve a call")
 
     def _build_message(
@@ -455,6 +461,7 @@ class CallReceiver:
     # --- the instance -------------------------------------------------------------------------------------------------
 
     def reconcile(self) -> None:
+        self._overload.set_serving(not self._context.admission.stop_reason)
         for queue in self._queues.values():
             queue.reconcile()
         if self._context.admission.stop_reason:

@@ -1,0 +1,60 @@
+"""Detects that waiting calls no longer start in time.
+
+In a queue that is served in order, an overload makes every call start just before its client gives up, so that none
+succeeds. The remedy is to serve the newest calls first for as long as that lasts: adaptive LIFO (Maurer, "Fail at
+Scale", ACM Queue 13(8), 2015).
+
+Facebook detects the overload by a fixed queueing delay. Here, a long wait is normal, and many clients send no deadline.
+So the evidence is that calls *give up* (time out or disconnect), and the time after which they do is their *timeout*.
+"""
+
+from math import inf
+
+MIN_CONSECUTIVE_TIMEOUTS = 2
+"""One impatient client is not an overload."""
+LATE_FRACTION = 0.25
+"""A call is *late* once it has waited for this fraction of its timeout. The rest is left for the app."""
+
+
+def has_started_late(waited_seconds: float, total_seconds: float) -> bool:
+    """Return whether a call that gave up after `total_seconds` did so because of its wait, and not its instance."""
+    return waited_seconds > LATE_FRACTION * total_seconds
+
+
+class OverloadDetector:
+    """The state of one waiting line. Times are monotonic, in seconds."""
+
+    def __init__(self) -> None:
+        self._consecutive_timeouts = 0
+        self._timeout_seconds = 0.0
+        self._overloaded_until = -inf
+
+    def record_response(self) -> None:
+        self._consecutive_timeouts = 0
+
+    def record_timeout(self, timeout_seconds: float, now: float) -> None:
+        """Record that a call at the front of the line has given up, `timeout_seconds` after it was made."""
+        self._consecutive_timeouts += 1
+        if self._consecutive_timeouts >= MIN_CONSECUTIVE_TIMEOUTS or self.is_overloaded(now):
+            self.declare_overload(timeout_seconds, now)
+
+    def declare_overload(self, timeout_seconds: float, now: float) -> None:
+        """Begin or extend an overload. It lasts until every call that is waiting now could have given up."""
+        if now + timeout_seconds > self._overloaded_until:
+            self._timeout_seconds = timeout_seconds
+            self._overloaded_until = now + timeout_seconds
+
+    def reset(self) -> None:
+        self._consecutive_timeouts = 0
+        self._overloaded_until = -inf
+
+    def is_overloaded(self, now: float) -> bool:
+        return now < self._overloaded_until
+
+    def get_timeout(self, now: float) -> float | None:
+        """Return the seconds after which calls are giving up, or None without an overload."""
+        return self._timeout_seconds if self.is_overloaded(now) else None
+
+    def is_late(self, made_at: float, now: float) -> bool:
+        """Return whether a waiting call should leave the capacity to newer ones. None should without an overload."""
+        return self.is_overloaded(now) and has_started_late(now - made_at, self._timeout_seconds)

@@ -1,0 +1,326 @@
+"""Decides where a caller's calls wait, and which one starts next (docs/internals/calls.md, "Waiting calls").
+
+Up to `MAX_QUEUED_CALLS` calls per topic are *queued*: they have a copy in the replicated queue. The others wait here,
+in the *overflow*, as do the calls that only some instances may take. The caller reports its overflow to the instances,
+which respond with *offers* of room. The calls are then sent directly, in batches, at the cost of the fast path.
+
+Under overload, the newest calls go first. They avoid the queue, because it delivers the oldest first.
+
+Decisions are made per `WaitingLine`, so their cost does not grow with the number of waiting calls.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from meshq.core.protocol import frames
+from meshq.core.protocol.call import PRIORITIES
+from meshq.messaging.calls.balancer import UNRESTRICTED, Balancer, Target
+from meshq.messaging.calls.dispatcher import Dispatcher
+from meshq.messaging.calls.inbox import Inbox
+from meshq.messaging.calls.pending import PendingCall, Signal
+from meshq.messaging.calls.timers import WAITING_REPEAT_SECONDS, CallTimers
+from meshq.messaging.calls.waiting_line import LineKey, WaitingLine
+from meshq.messaging.sender import Sender
+from meshq.runtime.tasks import noop
+
+MAX_QUEUED_CALLS = 128
+"""How many calls one caller keeps in one queue. A queued call costs several times as much as a direct one."""
+
+
+class _RoomRequest(NamedTuple):
+    """The last `Waiting` frame to an instance."""
+
+    spare_only: bool
+    sent_at: float
+
+
+class Backlog:
+    """The waiting calls to one service. An instance can serve several topics, and its offers are for all of them."""
+
+    def __init__(
+        self, sender: Sender, balancer: Balancer, inbox: Inbox, dispatcher: Dispatcher, timers: CallTimers
+    ) -> None:
+        self._sender = sender
+        self._clock = sender.clock
+        self._balancer = balancer
+        self._inbox = inbox
+        self._dispatcher = dispatcher
+        self._timers = timers
+        self.lines: dict[LineKey, WaitingLine] = {}
+        self._requests: dict[Target, _RoomRequest] = {}
+        self._is_update_scheduled = False
+
+    @contextmanager
+    def waiting(self, call: PendingCall) -> Iterator[None]:
+        """Keep a call in its line, and set `call.is_queued`. The call gets `Signal.MOVED` when it moves on."""
+        now = self._clock.monotonic()
+        line = self._find_line(call, now)
+        call.is_queued = self._may_queue_new_call(line, now)
+        call.is_invited = False
+        if not line.overflow:
+            line.refill_due_at = now + WAITING_REPEAT_SECONDS
+        line.add(call)
+        self._timers.schedule_tick()
+        self._schedule_update()
+        try:
+            yield
+        finally:
+            self._remove(call)
+            self._schedule_update()
+
+    def review_claim(self, call: PendingCall, claim: frames.Claim) -> None:
+        """Move a queued call to the overflow if it is late, or if the instance that claims it may not take it."""
+        now = self._clock.monotonic()
+        line = call.line
+        assert line is not None
+        if claim.overload_timeout_ms is not None:
+            line.detector.declare_overload(claim.overload_timeout_ms / 1000, now)
+        # A late call needs an offer, so it is withheld only from an instance that can be asked for one.
+        can_offer = self._balancer.find(call.service, claim.address.inbox) in line.targets
+        is_late = line.detector.is_late(call.started_at, now) and can_offer and not call.is_invited
+        if is_late or not self._dispatcher.may_claim(call, claim):
+            line.set_queued(call, is_queued=False)
+            line.refill_due_at = now + WAITING_REPEAT_SECONDS
+            self._schedule_update()
+
+    def tick(self) -> None:
+        """Repeat the requests for room, and wake the overflow calls that should no longer wait for their instances."""
+        self._update()
+        for line in self.lines.values():
+            if not line.overflow:
+                continue
+            oldest = line.overflow[0]
+            self._timers.ping_pods(oldest.restriction)
+            if self._dispatcher.must_leave_line(oldest):
+                for call in line.overflow:
+                    call.post(Signal.TIMER)
+
+    def _schedule_update(self) -> None:
+        """Update once for all the changes of this event loop iteration. Queued calls need nothing."""
+        if self._is_update_scheduled:
+            return
+        if self._requests or any(line.overflow for line in self.lines.values()):
+            self._is_update_scheduled = True
+            asyncio.get_running_loop().call_soon(self._update)
+
+    def _update(self) -> None:
+        self._is_update_scheduled = False
+        now = self._clock.monotonic()
+        self._refresh_lines(now)
+        self._refill_queues(now)
+        self._request_room(now)
+
+    # --- lines --------------------------------------------------------------------------------------------------------
+
+    def _find_line(self, call: PendingCall, now: float) -> WaitingLine:
+        """Return the call's line, to which it must be added at once."""
+        topic = call.route.topic
+        restriction = call.restriction
+        capture = call.app_request.capture
+        key = LineKey(
+            topic=topic,
+            priority=call.app_request.priority or PRIORITIES[b"normal"],
+            fast_path=call.route.fast_path,
+            is_restricted=restriction is not UNRESTRICTED,
+            has_session=bool(restriction.session),
+            selector=restriction.selector,
+            side=self._balancer.get_side(topic, restriction),
+            session_target=self._balancer.find_session_target(topic, restriction, now),
+            capture_group=None if capture is None else capture.group,
+        )
+        line = self.lines.get(key)
+        if line is None:
+            line = WaitingLine(key, self._balancer.get_assignment(topic, restriction, now))
+            self.lines[key] = line
+            self._find_targets(line, call, now)
+        return line
+
+    def _remove(self, call: PendingCall) -> None:
+        line = call.line
+        assert line is not None
+        line.discard(call)
+        if not line.calls and self.lines.get(line.key) is line:
+            del self.lines[line.key]
+
+    def _refresh_lines(self, now: float) -> None:
+        """Apply changes of the instances and of the traffic split, which can move calls to other lines."""
+        for line in list(self.lines.values()):
+            assignment = self._balancer.get_assignment(line.key.topic, line.calls[0].restriction, now)
+            if assignment == line.assignment:
+                continue
+            line.assignment = assignment
+            for call in list(line.calls):
+                new_line = self._find_line(call, now)
+                if new_line is not line:
+                    self._remove(call)
+                    new_line.add(call)
+        for line in self.lines.values():
+            self._find_targets(line, line.calls[0], now)
+
+    def _find_targets(self, line: WaitingLine, call: PendingCall, now: float) -> None:
+        """Update `targets` and `may_queue` from any call of the line."""
+        topic = line.key.topic
+        if not self._inbox.can_send_frames:
+            line.targets = []
+            line.may_queue = True  # the queue's `Outbox` handles the outage
+        else:
+            owner = line.key.session_target
+            eligible = self._balancer.list_eligible(topic, call.restriction, now) if owner is None else [owner]
+            line.targets = [target for target in eligible if target.is_reachable(now)]
+            line.may_queue = self._balancer.may_share_queue(topic, call.restriction, eligible)
+        if not line.targets:
+            line.record_outage(now)
+
+    # --- the queue ----------------------------------------------------------------------------------------------------
+
+    def _count_free_copies(self, topic: str) -> int:
+        return MAX_QUEUED_CALLS - sum([line.queued_count for line in self.lines.values() if line.key.topic == topic])
+
+    def _may_queue_new_call(self, line: WaitingLine, now: float) -> bool:
+        if not line.may_queue or line.detector.is_overloaded(now):
+            return False
+        for other in self.lines.values():
+            is_ahead = other.key.topic == line.key.topic and other.key.priority >= line.key.priority
+            if is_ahead and other.overflow and other.may_queue:
+                return False
+        return self._count_free_copies(line.key.topic) > 0
+
+    def _refill_queues(self, now: float) -> None:
+        lines = [line for line in self.lines.values() if self._should_refill(line, now)]
+        for line in lines:
+            line.refill_due_at = now + WAITING_REPEAT_SECONDS
+        while lines:
+            line = min(lines, key=lambda each: (-each.key.priority, each.get_next_overflow(now).sequence))
+            if line.is_late(now) or not self._try_enqueue_next(line, now) or not line.overflow:
+                lines.remove(line)
+
+    def _should_refill(self, line: WaitingLine, now: float) -> bool:
+        if not line.overflow or not line.may_queue:
+            return False
+        if not line.key.fast_path or not line.targets:
+            return True
+        # A backlog that moves this slowly costs little in the queue, where any instance can find it.
+        avoids_queue = line.detector.is_overloaded(now) and not self._is_snapshot_stale
+        return now >= line.refill_due_at and not avoids_queue
+
+    def _try_enqueue_next(self, line: WaitingLine, now: float) -> bool:
+        if self._count_free_copies(line.key.topic) <= 0:
+            return False
+        call = line.get_next_overflow(now)
+        call.is_invited = line.is_late(now)
+        line.set_queued(call, is_queued=True)
+        call.post(Signal.MOVED)
+        return True
+
+    @property
+    def _is_snapshot_stale(self) -> bool:
+        """Whether instances may have started to which only the queue leads."""
+        return self._sender.snapshots.snapshot.stale
+
+    # --- offers -------------------------------------------------------------------------------------------------------
+
+    def _request_room(self, now: float) -> None:
+        """Report the overflow to each instance for which it has changed, or which may have missed the last report."""
+        wanting_room = {target: None for line in self.lines.values() if line.wants_room(now) for target in line.targets}
+        wanting_turn = {target for line in self.lines.values() if line.wants_turn(now) for target in line.targets}
+        for target in [target for target in self._requests if target not in wanting_room]:
+            self._send_waiting(target, now)
+        for target in wanting_room:
+            last = self._requests.get(target)
+            spare_only = target not in wanting_turn
+            if last is None or last.spare_only != spare_only or now >= last.sent_at + WAITING_REPEAT_SECONDS:
+                self._send_waiting(target, now)
+
+    def _send_waiting(self, target: Target, now: float, *, ends_offer: bool = False) -> None:
+        lines = [line for line in self.lines.values() if target in line.targets and line.wants_room(now)]
+        spare_only = not any(line.wants_turn(now) for line in lines)
+        target.has_overflow = bool(lines)
+        if lines:
+            self._requests[target] = _RoomRequest(spare_only, now)
+            target.on_sent(now)
+        else:
+            self._requests.pop(target, None)
+        if self._inbox.can_send_frames:
+            count = sum([len(line.calls) for line in lines])
+            self._inbox.send_frame(target, frames.Waiting(count=count, spare_only=spare_only, ends_offer=ends_offer))
+
+    def on_room(self, target: Target, room: frames.Room) -> None:
+        """Send the next calls to an instance that has offered room, and then report how many remain."""
+        now = self._clock.monotonic()
+        self._refresh_lines(now)
+        lines = [line for line in self.lines.values() if target in line.targets]
+        # An ejected instance is probed with one call at a time.
+        count = min(1, room.count) if self._balancer.is_ejected(target) else room.count
+        direct_lines = [line for line in lines if line.may_send_directly]
+        late_lines = [line for line in lines if not line.may_send_directly and line.wants_room(now)]
+        count -= self._send_directly(direct_lines, target, count, is_spare=room.is_spare)
+        if room.is_spare:
+            self._invite_late_calls(late_lines, count, now)
+        self._send_waiting(target, now, ends_offer=True)
+
+    def _send_directly(self, lines: list[WaitingLine], target: Target, max_count: int, *, is_spare: bool) -> int:
+        """Send calls by priority and age, and return their number. A queued call is not overtaken, but sent too."""
+        now = self._clock.monotonic()
+        may_use_offer = WaitingLine.wants_room if is_spare else WaitingLine.wants_turn
+        count = 0
+        while count < max_count and any(may_use_offer(line, now) for line in lines):
+            line = min(
+                [line for line in lines if line.calls],
+                key=lambda each: (-each.key.priority, each.is_late(now), each.get_next(now).sequence),
+            )
+            if not self._is_snapshot_stale:
+                line.refill_due_at = now + WAITING_REPEAT_SECONDS
+            call = line.get_next(now)
+            self._remove(call)
+            self._dispatcher.send_after_wait(call, target, now)
+            count += 1
+        self._dispatcher.flush()
+        return count
+
+    def _invite_late_calls(self, lines: list[WaitingLine], count: int, now: float) -> None:
+        """Use spare room for calls that must pass through the queue (`fastPath: false`)."""
+        for line in sorted(lines, key=lambda each: -each.key.priority):
+            while count > 0 and line.overflow and self._try_enqueue_next(line, now):
+                count -= 1
+
+
+class Backlogs:
+    """The backlogs of one caller, by service.
+
+    Attributes:
+        on_overflow: Called at every tick while any call is in an overflow.
+    """
+
+    def __init__(self, create_backlog: Callable[[], Backlog]) -> None:
+        self.on_overflow: Callable[[], None] = noop
+        self._create_backlog = create_backlog
+        self._by_service: dict[str, Backlog] = {}
+
+    def get(self, service: str) -> Backlog:
+        if service not in self._by_service:
+            self._by_service[service] = self._create_backlog()
+        return self._by_service[service]
+
+    def count_overflow(self) -> Counter[str]:
+        """Return, by topic, the number of waiting calls that the broker does not have."""
+        counts: Counter[str] = Counter()
+        for backlog in self._by_service.values():
+            for line in backlog.lines.values():
+                if line.overflow:
+                    counts[line.key.topic] += len(line.overflow)
+        return counts
+
+    def on_room(self, target: Target, room: frames.Room) -> None:
+        backlog = self._by_service.get(target.service) or self._create_backlog()  # an empty one declines the offer
+        backlog.on_room(target, room)
+
+    def tick(self) -> None:
+        for service, backlog in list(self._by_service.items()):
+            backlog.tick()
+            if not backlog.lines:
+                del self._by_service[service]
+        if self.count_overflow():
+            self.on_overflow()

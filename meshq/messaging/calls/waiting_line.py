@@ -1,0 +1,129 @@
+"""The waiting calls of one caller that have the same priority, and that the same instances may take."""
+
+import math
+from bisect import bisect_left, insort
+from collections.abc import Hashable
+from operator import attrgetter
+
+from msgspec import Struct
+
+from meshq.core.selectors import Selector
+from meshq.core.traffic.overload import OverloadDetector, has_started_late
+from meshq.messaging.calls.balancer import Assignment, Target
+from meshq.messaging.calls.pending import PendingCall
+
+_get_sequence = attrgetter("sequence")
+
+
+class LineKey(Struct, frozen=True, kw_only=True):
+    """What the calls in a line have in common. Any decision about one of them holds for all."""
+
+    topic: str
+    priority: int
+    fast_path: bool
+    is_restricted: bool
+    has_session: bool
+    selector: Selector | None
+    side: int
+    """The subset of a traffic split."""
+    session_target: Target | None
+    """The instance to which the calls' sessions belong."""
+    capture_group: Hashable
+    """`CaptureOptions.group`, or None."""
+
+
+class WaitingLine:
+    """Orders calls that have no holder. A line exists only while it has calls, so an overload ends with its backlog.
+
+    A call is either *queued*, with a copy in the broker, or in the *overflow*, where only its caller has it.
+    """
+
+    def __init__(self, key: LineKey, assignment: Assignment | None) -> None:
+        self.key = key
+        self.assignment = assignment
+        """What the key's side and session target were derived from."""
+        self.calls: list[PendingCall] = []
+        """Oldest first."""
+        self.overflow: list[PendingCall] = []
+        """The calls that are not queued, oldest first."""
+        self.targets: list[Target] = []
+        """The reachable instances that may take the calls."""
+        self.may_queue = False
+        """Whether every consumer of the queue may take the calls."""
+        self.refill_due_at = 0.0
+        """The monotonic time at which overflow calls move to the queue, unless an offer comes first."""
+        self.detector = OverloadDetector()
+        self._last_outage_at = -math.inf
+
+    @property
+    def queued_count(self) -> int:
+        return len(self.calls) - len(self.overflow)
+
+    @property
+    def may_send_directly(self) -> bool:
+        return self.key.fast_path or not self.may_queue
+
+    def add(self, call: PendingCall) -> None:
+        """Insert a call by its age, so that one that an instance has released regains its position."""
+        call.line = self
+        insort(self.calls, call, key=_get_sequence)
+        if not call.is_queued:
+            insort(self.overflow, call, key=_get_sequence)
+
+    def discard(self, call: PendingCall) -> None:
+        _discard(self.calls, call)
+        _discard(self.overflow, call)
+
+    def set_queued(self, call: PendingCall, *, is_queued: bool) -> None:
+        self.discard(call)
+        call.is_queued = is_queued
+        self.add(call)
+
+    # --- order --------------------------------------------------------------------------------------------------------
+
+    def get_next(self, now: float) -> PendingCall:
+        """Return the call that should start next: the oldest, or under overload the newest."""
+        return self.calls[-1] if self.detector.is_overloaded(now) else self.calls[0]
+
+    def get_next_overflow(self, now: float) -> PendingCall:
+        return self.overflow[-1] if self.detector.is_overloaded(now) else self.overflow[0]
+
+    def is_late(self, now: float) -> bool:
+        """Return whether even the newest overflow call is late."""
+        return bool(self.overflow) and self.detector.is_late(self.overflow[-1].started_at, now)
+
+    def wants_room(self, now: float) -> bool:
+        """Return whether the line has calls that the queue might not bring to an instance."""
+        if self.may_send_directly:
+            return bool(self.overflow)
+        return self.is_late(now) and not self.queued_count
+
+    def wants_turn(self, now: float) -> bool:
+        """Return whether it competes for room. Calls that are late, or behind queued ones, get only spare room."""
+        if not self.wants_room(now) or self.is_late(now):
+            return False
+        return not (self.may_queue and self.get_next(now).is_queued)
+
+    # --- overload -----------------------------------------------------------------------------------------------------
+
+    def record_outage(self, now: float) -> None:
+        """Record that no instance is serving. The calls that wait through this are no evidence of an overload."""
+        self._last_outage_at = now
+        self.detector.reset()
+
+    def record_timeout(self, call: PendingCall, now: float) -> None:
+        """Record that a call has given up, in this line or after leaving it for a holder."""
+        seconds = now - call.started_at
+        if call.holder is None:
+            # A call that gives up behind an older one is merely less patient.
+            was_too_late = not self.calls or call.sequence < self.calls[0].sequence
+        else:
+            was_too_late = has_started_late(call.waited_seconds, seconds)
+        if was_too_late and call.started_at > self._last_outage_at:
+            self.detector.record_timeout(seconds, now)
+
+
+def _discard(calls: list[PendingCall], call: PendingCall) -> None:
+    index = bisect_left(calls, call.sequence, key=_get_sequence)
+    if index < len(calls) and calls[index] is call:
+        del calls[index]

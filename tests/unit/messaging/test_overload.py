@@ -1,0 +1,199 @@
+"""Waiting calls: where they wait, in which order they start, and how many succeed under overload."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import cycle
+from random import Random
+from typing import Any
+
+import pytest
+
+from meshq.messaging.calls import backlog
+from tests.support.harness import Harness, Pod, Response
+
+CALL_SECONDS = 0.25
+TIMEOUT_SECONDS = 2
+TIMEOUT = {"Meshq-Timeout": f"{TIMEOUT_SECONDS}s"}
+MIN_GOODPUT = 0.85
+SPLIT = [{"match": {"version": "1.0.0"}, "weight": 50}, {"match": {"version": "1.1.0"}, "weight": 50}]
+
+
+@pytest.fixture
+def queue_of_four(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backlog, "MAX_QUEUED_CALLS", 4)
+
+
+async def start_orders(harness: Harness, version: str = "1.0.0", seconds: float | None = CALL_SECONDS) -> Pod:
+    orders = harness.create("orders", version, MESHQ_APP_CONCURRENCY="1")
+    if seconds is not None:
+        orders.app.respond_with(after=seconds)
+    await orders.app.start()
+    await orders.start()
+    await harness.until(orders.is_ready)
+    await harness.sync()
+    return orders
+
+
+async def overload(harness: Harness, call: Callable[[], Awaitable[Response]], factor: float, slots: int = 1) -> float:
+    """Offer `factor` times the capacity, and return the share of it that succeeded once the backlog had built up."""
+    measured_seconds = 8
+    measured_from = harness.now + 6
+    successes = []
+
+    async def call_once() -> None:
+        with suppress(TimeoutError):
+            if (await call()).status == 200 and harness.now > measured_from:
+                successes.append(harness.now)
+
+    rng = Random(1)
+    while harness.now < measured_from + measured_seconds:
+        harness.spawn(call_once())
+        await asyncio.sleep(rng.expovariate(factor * slots / CALL_SECONDS))
+    return len(successes) * CALL_SECONDS / (slots * measured_seconds)
+
+
+def call_in_order(shop: Pod, count: int, **options: Any) -> "list[asyncio.Task[Response]]":
+    return [shop.call("orders", f"POST /{number}", **options) for number in range(count)]
+
+
+def list_numbers(orders: Pod) -> list[int]:
+    return [int(request.target[1:]) for request in orders.app.requests if request.target != "/"]
+
+
+def count_copies(caller: Pod) -> int:
+    return sum(publication.routing_key == "orders.v1.call" for publication in caller.broker.published)
+
+
+# --- overload ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("factor", [1.5, 3])
+async def test_overloaded_service_keeps_succeeding(harness: Harness, factor: float) -> None:
+    await start_orders(harness)
+    shop = await harness.start_client("shop")
+    assert await overload(harness, lambda: shop.call("orders", "POST /", headers=TIMEOUT), factor) >= MIN_GOODPUT
+
+
+async def test_overload_is_detected_from_disconnects(harness: Harness) -> None:
+    await start_orders(harness)
+    shop = await harness.start_client("shop")
+    goodput = await overload(harness, lambda: asyncio.wait_for(shop.call("orders"), TIMEOUT_SECONDS), factor=2)
+    assert goodput >= MIN_GOODPUT
+
+
+async def test_overload_without_the_fast_path_sends_every_call_through_the_queue(harness: Harness) -> None:
+    await start_orders(harness)
+    shop = await harness.start_client("shop")
+    await harness.set_route("orders", fastPath=False)
+    assert await overload(harness, lambda: shop.call("orders", headers=TIMEOUT), factor=2) >= MIN_GOODPUT
+    assert await shop.metric("meshq_fast_path_sent_total") == 0
+
+
+@pytest.mark.parametrize("policy", [{"split": SPLIT}, {"affinity": "header:user"}], ids=["canary", "sessions"])
+async def test_restricted_calls_keep_succeeding_under_overload(harness: Harness, policy: dict[str, Any]) -> None:
+    await start_orders(harness)
+    await start_orders(harness, "1.1.0")
+    shop = await harness.start_client("shop")
+    await harness.set_route("orders", **policy)
+    headers = cycle([{"User": str(user), **TIMEOUT} for user in range(200)])
+    assert await overload(harness, lambda: shop.call("orders", headers=next(headers)), factor=2, slots=2) >= MIN_GOODPUT
+
+
+async def test_overload_from_many_callers_with_one_call_each(harness: Harness) -> None:
+    await start_orders(harness)
+    callers = cycle([await harness.start_client("shop") for _ in range(24)])
+    assert await overload(harness, lambda: next(callers).call("orders", headers=TIMEOUT), factor=2) >= MIN_GOODPUT
+
+
+async def test_high_priority_calls_all_succeed_under_overload(harness: Harness) -> None:
+    await start_orders(harness)
+    shop = await harness.start_client("shop")
+    harness.spawn(overload(harness, lambda: shop.call("orders", headers=TIMEOUT), factor=3))
+    await asyncio.sleep(5)
+    responses = await asyncio.gather(*call_in_order(shop, 5, headers={"Meshq-Priority": "high", **TIMEOUT}))
+    assert {response.status for response in responses} == {200}
+
+
+@pytest.mark.parametrize("fast_path", [True, False])
+async def test_late_calls_use_the_capacity_when_the_overload_ends(harness: Harness, fast_path: bool) -> None:
+    orders = await start_orders(harness)
+    shop = await harness.start_client("shop")
+    await harness.set_route("orders", fastPath=fast_path)
+    await overload(harness, lambda: shop.call("orders", headers=TIMEOUT), factor=3)
+    started_count = len(orders.app.requests)
+    await asyncio.sleep(TIMEOUT_SECONDS)
+    assert len(orders.app.requests) - started_count >= 4  # only two can start before all are late
+
+    await asyncio.gather(*call_in_order(shop, 6))
+    assert list_numbers(orders) == list(range(6))
+
+
+async def test_timeouts_during_a_restart_do_not_reverse_the_order(harness: Harness) -> None:
+    await (await start_orders(harness)).terminate()
+    shop = await harness.start_client("shop")
+    impatient = [shop.call("orders", headers={"Meshq-Timeout": "10s"}) for _ in range(3)]
+    calls = call_in_order(shop, 6)
+    await asyncio.gather(*impatient)
+    orders = await start_orders(harness)
+    await asyncio.gather(*calls)
+    assert list_numbers(orders) == list(range(6))
+
+
+async def test_impatient_calls_behind_patient_ones_do_not_reverse_the_order(harness: Harness) -> None:
+    orders = await start_orders(harness)
+    shop = await harness.start_client("shop")
+    calls = call_in_order(shop, 16)
+    await asyncio.gather(*calls, *[shop.call("orders", headers=TIMEOUT) for _ in range(3)])
+    assert list_numbers(orders) == list(range(16))
+
+
+# --- the overflow -----------------------------------------------------------------------------------------------------
+
+
+async def test_calls_beyond_128_bypass_the_queue_and_keep_their_order(harness: Harness) -> None:
+    orders = await start_orders(harness, seconds=None)
+    shop = await harness.start_client("shop")
+    calls = call_in_order(shop, 200)
+    await asyncio.sleep(3)
+    orders.app.respond_with(after=0.001)
+    orders.app.in_flight[0].respond()
+    assert {response.status for response in await asyncio.gather(*calls)} == {200}
+    assert list_numbers(orders) == list(range(200))
+    assert count_copies(shop) == 128
+
+
+@pytest.mark.usefixtures("queue_of_four")
+@pytest.mark.parametrize(("fast_path", "seconds"), [(True, 1), (False, 0.01)])
+async def test_queue_is_refilled_for_a_slow_app_or_without_the_fast_path(
+    harness: Harness, fast_path: bool, seconds: float
+) -> None:
+    orders = await start_orders(harness, seconds=seconds)
+    shop = await harness.start_client("shop")
+    await harness.set_route("orders", fastPath=fast_path)
+    await asyncio.gather(*call_in_order(shop, 12))
+    assert list_numbers(orders) == list(range(12))
+    assert count_copies(shop) >= 11
+
+
+@pytest.mark.usefixtures("queue_of_four")
+async def test_high_priority_call_overtakes_the_overflow(harness: Harness) -> None:
+    orders = await start_orders(harness)
+    shop = await harness.start_client("shop")
+    call_in_order(shop, 12)
+    await shop.call("orders", headers={"Meshq-Priority": "high"})
+    assert len(list_numbers(orders)) <= 3
+
+
+@pytest.mark.usefixtures("queue_of_four")
+async def test_overflow_reaches_an_instance_that_starts_during_a_registry_outage(harness: Harness) -> None:
+    old = await start_orders(harness, seconds=None)
+    shop = await harness.start_client("shop")
+    harness.faults.outage("registry")
+    await old.kill()
+    calls = call_in_order(shop, 12)
+    orders = harness.create("orders")
+    orders.app.respond_with()
+    await orders.app.start()
+    await orders.start()
+    assert {response.status for response in await asyncio.gather(*calls)} == {200}
