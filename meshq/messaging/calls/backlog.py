@@ -60,6 +60,7 @@ class Backlog:
         line = self._find_line(call, now)
         call.is_queued = self._may_queue_new_call(line, now)
         call.is_invited = False
+        call.is_displaced = bool(line.calls) and call.sequence < line.calls[-1].sequence
         if not line.overflow:
             line.refill_due_at = now + WAITING_REPEAT_SECONDS
         line.add(call)
@@ -81,9 +82,11 @@ class Backlog:
         # A late call needs an offer, so it is withheld only from an instance that can be asked for one.
         can_offer = self._balancer.find(call.service, claim.address.inbox) in line.targets
         is_late = line.detector.is_late(call.started_at, now) and can_offer and not call.is_invited
-        if is_late or not self._dispatcher.may_claim(call, claim):
+        is_eligible = self._dispatcher.may_claim(call, claim)
+        if not is_eligible:
+            line.refill_paused_until = now + WAITING_REPEAT_SECONDS
+        if is_late or not is_eligible:
             line.set_queued(call, is_queued=False)
-            line.refill_due_at = now + WAITING_REPEAT_SECONDS
             self._schedule_update()
 
     def tick(self) -> None:
@@ -102,7 +105,8 @@ class Backlog:
         """Update once for all the changes of this event loop iteration. Queued calls need nothing."""
         if self._is_update_scheduled:
             return
-        if self._requests or any(line.overflow for line in self.lines.values()):
+        now = self._clock.monotonic()
+        if self._requests or any(line.overflow or line.wants_room(now) for line in self.lines.values()):
             self._is_update_scheduled = True
             asyncio.get_running_loop().call_soon(self._update)
 
@@ -194,11 +198,12 @@ class Backlog:
             line.refill_due_at = now + WAITING_REPEAT_SECONDS
         while lines:
             line = min(lines, key=lambda each: (-each.key.priority, each.get_next_overflow(now).sequence))
-            if line.is_late(now) or not self._try_enqueue_next(line, now) or not line.overflow:
+            is_late = line.detector.is_late(line.get_next_overflow(now).started_at, now)
+            if is_late or not self._try_enqueue_next(line, now) or not line.overflow:
                 lines.remove(line)
 
     def _should_refill(self, line: WaitingLine, now: float) -> bool:
-        if not line.overflow or not line.may_queue:
+        if not line.overflow or not line.may_queue or now < line.refill_paused_until:
             return False
         if not line.key.fast_path or not line.targets:
             return True

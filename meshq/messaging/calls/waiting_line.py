@@ -52,6 +52,8 @@ class WaitingLine:
         """Whether every consumer of the queue may take the calls."""
         self.refill_due_at = 0.0
         """The monotonic time at which overflow calls move to the queue, unless an offer comes first."""
+        self.refill_paused_until = 0.0
+        """Set when an instance claims a call that it may not take. It would claim the next copy at once."""
         self.detector = OverloadDetector()
         self._last_outage_at = -math.inf
 
@@ -89,20 +91,21 @@ class WaitingLine:
         return self.overflow[-1] if self.detector.is_overloaded(now) else self.overflow[0]
 
     def is_late(self, now: float) -> bool:
-        """Return whether even the newest overflow call is late."""
-        return bool(self.overflow) and self.detector.is_late(self.overflow[-1].started_at, now)
+        """Return whether even the newest call is late."""
+        return self.detector.is_late(self.calls[-1].started_at, now)
 
     def wants_room(self, now: float) -> bool:
-        """Return whether the line has calls that the queue might not bring to an instance."""
+        """Return whether the line has calls that the queue will not bring to an instance in their turn."""
         if self.may_send_directly:
-            return bool(self.overflow)
-        return self.is_late(now) and not self.queued_count
+            return bool(self.overflow) or (bool(self.calls) and self.calls[0].is_displaced)
+        return bool(self.overflow) and not self.queued_count and self.is_late(now)
 
     def wants_turn(self, now: float) -> bool:
         """Return whether it competes for room. Calls that are late, or behind queued ones, get only spare room."""
         if not self.wants_room(now) or self.is_late(now):
             return False
-        return not (self.may_queue and self.get_next(now).is_queued)
+        call = self.get_next(now)
+        return not (self.may_queue and call.is_queued) or call.is_displaced
 
     # --- overload -----------------------------------------------------------------------------------------------------
 
