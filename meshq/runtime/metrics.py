@@ -56,7 +56,7 @@ EVENT_COUNTERS = {
     "fast_path_fallback": (
         "fast_path_fallbacks",
         (
-            "Fast-path calls that were resent to the shared queue, by reason: "
+            "Fast-path calls that returned to their caller to wait, by reason: "
             "not-ready, selector, retry, lost or unroutable"
         ),
     ),

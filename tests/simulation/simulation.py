@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from meshq.messaging.calls import backlog
 from tests.simulation import apps, operations, workload
 from tests.simulation.cluster import Cluster, Deployment, run_autoscaler, run_orders_service
 from tests.simulation.faults import FAULTS
@@ -87,6 +88,8 @@ async def _deploy(cluster: Cluster, patch: pytest.MonkeyPatch, volume: str) -> N
     # The registry shares this clock, so following its delayed responses would set the time back again and again.
     cluster.harness.clock.synchronize(cluster.harness.now_ms)
     patch.setattr(cluster.harness.clock, "synchronize", lambda _: None)
+    if cluster.scenario.seed % 2:  # the workload is too small to reach the overflow otherwise
+        patch.setattr(backlog, "MAX_QUEUED_CALLS", 3)
     cluster.harness.jitter = rng.random()
     if latency := rng.choice((0, 0.002, 0.03)):  # without it, no store request would overlap another event
         cluster.harness.faults.latency("store", latency)

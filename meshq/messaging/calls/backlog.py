@@ -60,7 +60,6 @@ class Backlog:
         line = self._find_line(call, now)
         call.is_queued = self._may_queue_new_call(line, now)
         call.is_invited = False
-        call.is_displaced = bool(line.calls) and call.sequence < line.calls[-1].sequence
         if not line.overflow:
             line.refill_due_at = now + WAITING_REPEAT_SECONDS
         line.add(call)
@@ -73,21 +72,30 @@ class Backlog:
             self._schedule_update()
 
     def review_claim(self, call: PendingCall, claim: frames.Claim) -> None:
-        """Move a queued call to the overflow if it is late, or if the instance that claims it may not take it."""
+        """Move a queued call to the overflow if the instance that claims it may not take it, or should take another."""
         now = self._clock.monotonic()
         line = call.line
         assert line is not None
         if claim.overload_timeout_ms is not None:
             line.detector.declare_overload(claim.overload_timeout_ms / 1000, now)
-        # A late call needs an offer, so it is withheld only from an instance that can be asked for one.
-        can_offer = self._balancer.find(call.service, claim.address.inbox) in line.targets
-        is_late = line.detector.is_late(call.started_at, now) and can_offer and not call.is_invited
+        target = self._balancer.get(line.key.topic, claim.address.inbox)
         is_eligible = self._dispatcher.may_claim(call, claim)
         if not is_eligible:
             line.refill_paused_until = now + WAITING_REPEAT_SECONDS
-        if is_late or not is_eligible:
+        if not is_eligible or self._should_give_way(call, line, target, now):
             line.set_queued(call, is_queued=False)
             self._schedule_update()
+
+    def _should_give_way(self, call: PendingCall, line: WaitingLine, target: Target, now: float) -> bool:
+        if target not in line.targets:  # the instance cannot be asked for an offer instead
+            return False
+        if line.detector.is_late(call.started_at, now) and not call.is_invited:
+            return True
+        # RabbitMQ's priorities are not strict before version 4.3, and do not cover the overflow.
+        return line.may_send_directly and any(
+            other.key.priority > line.key.priority and other.may_send_directly and target in other.targets
+            for other in self.lines.values()
+        )
 
     def tick(self) -> None:
         """Repeat the requests for room, and wake the overflow calls that should no longer wait for their instances."""

@@ -117,7 +117,7 @@ class PendingCall(AwaitedCall, kw_only=True):
     is_queued: bool = False
     """Whether the waiting call keeps a copy in its queue. Otherwise it is in its line's overflow."""
     is_displaced: bool = False
-    """Whether an instance has released the call after newer ones began to wait, so that their copies are ahead."""
+    """Whether the call is queued behind newer ones, for example because an instance has released it."""
     is_invited: bool = False
     """Whether the call was queued for spare capacity, and so may start although it is late."""
     waited_seconds: float = 0.0

@@ -68,6 +68,7 @@ class WaitingLine:
     def add(self, call: PendingCall) -> None:
         """Insert a call by its age, so that one that an instance has released regains its position."""
         call.line = self
+        call.is_displaced = call.is_queued and _count_newer(self.calls, call) > _count_newer(self.overflow, call)
         insort(self.calls, call, key=_get_sequence)
         if not call.is_queued:
             insort(self.overflow, call, key=_get_sequence)
@@ -124,6 +125,10 @@ class WaitingLine:
             was_too_late = has_started_late(call.waited_seconds, seconds)
         if was_too_late and call.started_at > self._last_outage_at:
             self.detector.record_timeout(seconds, now)
+
+
+def _count_newer(calls: list[PendingCall], call: PendingCall) -> int:
+    return len(calls) - bisect_left(calls, call.sequence, key=_get_sequence)
 
 
 def _discard(calls: list[PendingCall], call: PendingCall) -> None:

@@ -182,7 +182,7 @@ async def test_high_priority_call_overtakes_the_overflow(harness: Harness) -> No
     shop = await harness.start_client("shop")
     call_in_order(shop, 12)
     await shop.call("orders", headers={"Meshq-Priority": "high"})
-    assert len(list_numbers(orders)) <= 3
+    assert orders.app.requests[1].target == "/"
 
 
 @pytest.mark.usefixtures("queue_of_four")
