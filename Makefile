@@ -164,6 +164,7 @@ migration: $(test-packages) need-servers $(addprefix build/migration/,celery nod
 
 # Each suite and its prerequisites. docs/reference/benchmarks.md describes them.
 bench.messaging := build/bench/.installed build/moleculer/node_modules build/job-peers need-servers need-nginx
+bench.overload := build/bench/.installed need-servers need-nginx
 bench.streams := build/bench/.installed need-servers
 bench.scaling := $(all-packages)
 $(foreach suite,idle jobs registry,$(eval bench.$(suite) := need-servers))

@@ -33,7 +33,7 @@ def main() -> None:
     # Exit normally, to stop child processes and remove temporary directories.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # for the connections of the stall workload
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # for the connections of the burst workload
     with start_environment(arguments.seconds, arguments.count) as bench:
         idle_sidecar, startup_seconds = calls.start_idle_sidecar(bench)
         samples = run_rounds(bench, workloads, arguments.rounds, arguments.seed)

@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from benchmarks import baseline, mesh, stall
+from benchmarks import baseline, mesh
 from benchmarks.measure import BODY, Host, Sample, expect_line, python_command, run_client, wait_until
 from benchmarks.mesh import SidecarProcess
 from benchmarks.rounds import (
@@ -22,7 +22,6 @@ from benchmarks.rounds import (
     PIKA,
     QUEUED,
     SDK,
-    STALL,
     BenchEnvironment,
     Case,
     Measurement,
@@ -61,11 +60,10 @@ class Load(NamedTuple):
     seconds: float = 0
     """The duration of an open loop."""
 
-    def to_arguments(self, bench: BenchEnvironment, app_pid: int) -> list[str]:
+    def to_arguments(self, bench: BenchEnvironment) -> list[str]:
         if self.rate:
             return [f"--rate={self.rate}", f"--seconds={self.seconds}"]
-        options = [f"--concurrency={self.concurrency}", f"--body-bytes={self.body_bytes}", f"--seconds={bench.seconds}"]
-        return [*options, f"--stall={app_pid}"] if self.app == STALL else options
+        return [f"--concurrency={self.concurrency}", f"--body-bytes={self.body_bytes}", f"--seconds={bench.seconds}"]
 
 
 class App(NamedTuple):
@@ -81,9 +79,7 @@ def _measure_http(
     pids: Mapping[str, Sequence[int]],
     *options: str,
 ) -> Sample:
-    command = python_command(
-        "benchmarks.http_load", path, *map(str, ports), *options, *load.to_arguments(bench, pids["apps"][0])
-    )
+    command = python_command("benchmarks.http_load", path, *map(str, ports), *options, *load.to_arguments(bench))
     if load.app == RESTART:  # only the app, so that its proxy or sidecar keeps running
         with _start_app_to_restart(bench).restarting():
             return run_client(command, {**pids, "apps": []})
@@ -120,8 +116,6 @@ _start_app_to_restart = cache(RestartableApp)
 def _start_app(bench: BenchEnvironment, name: str) -> App:
     # The app is idle between its measurements, and must not close a connection just as the next one starts.
     uvicorn = ("uvicorn", "benchmarks.fastapi_app:app", "--log-level=warning", "--timeout-keep-alive=3600", "--port")
-    if name == STALL:
-        return _run_app(bench, ECHO_APP, str(stall.SERVICE_SECONDS), str(stall.SLOTS))
     if name == BURST:
         return _run_app(bench, ECHO_APP, *map(str, (BURST_SERVICE_SECONDS, BURST_SLOTS, BURST_MAX_REQUESTS)))
     if name == RESTART:
@@ -188,7 +182,7 @@ def _prepare_mesh(load: Load, bench: BenchEnvironment, is_queued: bool = False) 
         sample.fast_path_share = (sum(caller.count_fast_path_calls() for caller in callers) - before) / sample.messages
         return sample
 
-    return measure if is_queued or load.app == STALL or load.rate else measure_fast_path
+    return measure if is_queued or load.rate else measure_fast_path
 
 
 @cache
@@ -284,7 +278,7 @@ def _prepare_amqp_client(
 ) -> Measurement:
     url, pid = _start_amqp_server(bench, program)
     wait_for_replicas(bench.cluster, url, queues)
-    command = [*program, "call", url, f"--callers={load.callers}", *load.to_arguments(bench, pid)]
+    command = [*program, "call", url, f"--callers={load.callers}", *load.to_arguments(bench)]
     return partial(run_client, command, {"apps": [pid], "redis": []})
 
 
@@ -293,7 +287,7 @@ def _start_nginx(bench: BenchEnvironment, upstream_ports: tuple[int, ...], numbe
     """`role` is the end of a mutual TLS connection, `client` or `server`, or "" for a proxy without TLS."""
     folder = Path(bench.stack.enter_context(TemporaryDirectory()))
     tls = {f"{role}_tls": bench.certificates} if role else {}
-    return bench.stack.enter_context(running_nginx(upstream_ports, folder, **tls))
+    return bench.stack.enter_context(running_nginx(upstream_ports, folder, max_conns=0, **tls))
 
 
 def _prepare_nginx(load: Load, bench: BenchEnvironment) -> Measurement:
@@ -380,12 +374,6 @@ WORKLOADS = (
         "callers",
         "Request-reply, 32 concurrent, eight callers",
         _build_cases(Load(32, callers=8), PIKA, MESH, MOLECULER, NGINX),
-    ),
-    Workload(
-        STALL,
-        f"Recovery after a {stall.STALL_SECONDS} s stall at {stall.UTILIZATION:.0%} load",
-        _build_cases(Load(stall.MAX_IN_FLIGHT, app=STALL, slots=stall.SLOTS), "direct", MESH),
-        max_rounds=1,
     ),
     Workload("large", "Request-reply, 1 MB bodies", _build_cases(Load(8, body_bytes=1_000_000), PIKA, MESH, NGINX)),
     Workload("fastapi", "Request-reply, FastAPI app", _build_cases(Load(32, app=FASTAPI), "direct", MESH, NGINX)),

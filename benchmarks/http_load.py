@@ -16,7 +16,6 @@ from hpack import Encoder
 
 from benchmarks.arrivals import run_arrivals
 from benchmarks.measure import BODY, build_body, run_closed_loop
-from benchmarks.stall import run_open_loop
 from meshq.http.connection import HTTP2_PREFACE
 
 DATA, HEADERS, SETTINGS, WINDOW_UPDATE = 0, 1, 4, 8
@@ -164,8 +163,6 @@ async def generate_load(arguments: argparse.Namespace) -> None:
     messages = arguments.batch or 1
     if arguments.count:
         await repeat_calls(calls, -(-arguments.count // messages))
-    elif arguments.stall:
-        await run_open_loop(calls, arguments.seconds, arguments.stall)
     else:
         await run_closed_loop(calls, arguments.seconds, messages)
 
@@ -177,7 +174,6 @@ def main() -> None:
     parser.add_argument("--body-bytes", type=int, default=len(BODY))
     parser.add_argument("--concurrency", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=5.0)
-    parser.add_argument("--stall", type=int, metavar="PID", help="run an open loop, and stall this process")
     parser.add_argument("--rate", type=float, help="run an open loop with this many calls per second")
     parser.add_argument(
         "--durable", action="store_true", help="expect 202; single messages are sent with Prefer: respond-async"

@@ -2,20 +2,18 @@
 
 A client is a process that prints `measuring` when the measurement starts, and then its result as one line of JSON with
 the keys `calls` (number of measured messages), `warm_up_calls`, `seconds`, `cpu` (its own CPU seconds), `p50_ms` and
-`p99_ms`. The percentiles are null for a client that measures no latency. The keys `recovery` and
-`failures` are optional.
+`p99_ms`. The percentiles are null for a client that measures no latency. The key `failures` is optional.
 """
 
 import asyncio
 import json
 import os
-import signal
 import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 
 from tests.support.servers.processes import wait_for
 
@@ -30,19 +28,6 @@ def build_body(size: int) -> bytes:
 
 
 BODY = build_body(256)
-
-
-@dataclass
-class Recovery:
-    """How a case coped with a stall of its app."""
-
-    arrival_rate: float
-    seconds: float
-    """The time from the end of the stall until the latency was at most twice `before_ms`; infinite if it never was."""
-    before_ms: float
-    after_ms: float
-    """Mean latency before the stall, and at the end of the measurement."""
-    failures: int
 
 
 @dataclass
@@ -62,7 +47,6 @@ class Sample:
     """CPU steal time: the share taken by other guests of the host. A round with a high value is unreliable."""
     fast_path_share: float | None = None
     """The share of the messages that took the fast path, from 0 to 1. None if the fast path is disabled."""
-    recovery: Recovery | None = None
     failures: int = 0
 
 
@@ -84,7 +68,6 @@ class Host:
             yield process
         finally:
             process.terminate()
-            process.send_signal(signal.SIGCONT)  # the run may have been interrupted during a stall
             process.wait(10)
             if process.stdout is not None:
                 process.stdout.close()
@@ -162,7 +145,6 @@ def collect_sample(
         result["p99_ms"],
         {role: seconds * 1e6 / result["calls"] for role, seconds in cpu.items() if roles[role] or role == "apps"},
         100 * stolen / (total or 1),
-        recovery=result.get("recovery") and Recovery(**result["recovery"]),
         failures=result.get("failures", 0),
     )
 
@@ -201,13 +183,11 @@ def print_result(
     cpu: float,
     p50_ms: float | None,
     p99_ms: float | None,
-    recovery: Recovery | None = None,
     failures: int = 0,
 ) -> None:
     result = {
         "calls": calls,
         "warm_up_calls": warm_up_calls,
-        "recovery": recovery and asdict(recovery),
         "failures": failures,
     }
     print(json.dumps({**result, "seconds": seconds, "cpu": cpu, "p50_ms": p50_ms, "p99_ms": p99_ms}), flush=True)
@@ -241,7 +221,7 @@ def print_latencies(
 ) -> None:
     latencies.sort()
     p50_ms, p99_ms = (latencies[int(len(latencies) * quantile)] * 1000 for quantile in (0.5, 0.99))
-    print_result(len(latencies) * messages, warm_up_calls * messages, seconds, cpu, p50_ms, p99_ms, None, failures)
+    print_result(len(latencies) * messages, warm_up_calls * messages, seconds, cpu, p50_ms, p99_ms, failures)
 
 
 def wait_until(predicate: Callable[[], bool], description: str) -> float:

@@ -81,9 +81,9 @@ class SidecarProcess:
 
     def wait_ready(self) -> float:
         """Wait until the sidecar is ready, and return the elapsed seconds."""
-        return wait_until(self._is_ready, "a ready sidecar")
+        return wait_until(self.is_ready, "a ready sidecar")
 
-    def _is_ready(self) -> bool:
+    def is_ready(self) -> bool:
         if self.process.poll() is not None:
             raise RuntimeError(f"the sidecar exited with status {self.process.returncode}")
         try:

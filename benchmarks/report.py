@@ -4,8 +4,7 @@ from collections.abc import Iterable, Sequence
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.rounds import MESH, NGINX, STALL, Samples, Workload
-from benchmarks.stall import AFTER_SECONDS
+from benchmarks.rounds import MESH, NGINX, Samples, Workload
 
 _CPU_ROLES = {"sidecars": "Sidecars", "broker": "Broker", "redis": "Redis"}
 
@@ -49,24 +48,6 @@ def _compute_ratios(workload: Workload, case: str, samples: Samples) -> list[flo
     return [sample.rate / baselines[index].rate for index, sample in enumerate(samples.get((workload.name, case), ()))]
 
 
-def _format_recovery(workload: Workload, samples: Samples) -> str:
-    rows = []
-    for name, case in workload.cases.items():
-        rounds = [sample.recovery for sample in samples[workload.name, name] if sample.recovery]
-        rows.append(
-            (
-                case.label,
-                _format_median((each.arrival_rate for each in rounds), ",.0f"),
-                format_spread([each.seconds for each in rounds]).replace("inf", f"over {AFTER_SECONDS:g}"),
-                _format_median((each.before_ms for each in rounds), ",.1f"),
-                _format_median((each.after_ms for each in rounds), ",.1f"),
-                f"{sum(each.failures for each in rounds):,}",
-            )
-        )
-    latency = ("Latency before (ms)", "Latency at the end (ms)")
-    return format_table(("Case", "Arrivals/s", "Recovery (s)", *latency, "Failed calls, all rounds"), rows)
-
-
 def _format_open_loop(workload: Workload, samples: Samples) -> str:
     rows = []
     for name, case in workload.cases.items():
@@ -87,8 +68,6 @@ def _format_open_loop(workload: Workload, samples: Samples) -> str:
 
 def format_workload(workload: Workload, samples: Samples) -> str:
     """Format all cases of one workload."""
-    if workload.name == STALL:
-        return _format_recovery(workload, samples)
     if workload.is_open_loop:
         return _format_open_loop(workload, samples)
     rows = []

@@ -22,8 +22,6 @@ from tests.support.servers.redis import RedisServer
 
 PIKA, MESH, QUEUED, SDK, MOLECULER, NGINX = "pika", "mesh", "queued", "sdk", "moleculer", "nginx"
 """The names of the cases that several workloads have."""
-STALL = "stall"
-"""The name of the workload whose result is a `Recovery` instead of a rate."""
 
 
 @dataclass(frozen=True, eq=False)

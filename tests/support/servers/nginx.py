@@ -11,7 +11,7 @@ from tests.support.servers.requirements import require_program
 START_TIMEOUT_SECONDS = 60.0
 CONFIG_TEMPLATE = """
 error_log stderr; pid nginx.pid; daemon off; master_process off;
-events {{ worker_connections 4096; }}
+events {{ worker_connections 20000; }}
 http {{
   access_log off; client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
   keepalive_requests 1000000000;
@@ -38,15 +38,20 @@ class Nginx(NamedTuple):
 
 @contextmanager
 def running_nginx(
-    app_ports: Sequence[int], folder: Path, client_tls: Path | None = None, server_tls: Path | None = None
+    app_ports: Sequence[int],
+    folder: Path,
+    client_tls: Path | None = None,
+    server_tls: Path | None = None,
+    max_conns: int = 0,
 ) -> Iterator[Nginx]:
     """Run a single nginx process with keep-alive connections to the app's instances. Its files are written to `folder`.
 
     `client_tls` and `server_tls` enable mutual TLS toward the instances or on the listener. Each is a folder with a
-    self-signed mutual.crt for `localhost`, and mutual.key.
+    self-signed mutual.crt for `localhost`, and mutual.key. `max_conns` limits the concurrent requests to each instance,
+    unless it is 0. nginx returns 502 while all instances are at the limit.
     """
     port = free_port()
-    servers = " ".join(f"server 127.0.0.1:{app_port};" for app_port in app_ports)
+    servers = " ".join(f"server 127.0.0.1:{app_port} max_conns={max_conns};" for app_port in app_ports)
     tls = (CLIENT_TLS.format(client_tls) if client_tls else "") + (SERVER_TLS.format(server_tls) if server_tls else "")
     listen, scheme = "ssl" if server_tls else "", "https" if client_tls else "http"
     config = CONFIG_TEMPLATE.format(port=port, servers=servers, listen=listen, tls=tls, scheme=scheme)
