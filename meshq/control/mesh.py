@@ -38,6 +38,7 @@ from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import decode
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.registry.load_reports import InstanceReport
+from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.request_stats import StatsWindow
 from meshq.core.selectors import Address
 from meshq.interfaces import BlobStore, Broker, Clock, Metrics, Publication, QueueStats, Registry, Store, Tracer
@@ -50,6 +51,7 @@ from meshq.messaging.durable.events import EventPublisher
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.jobs import JobWriter
 from meshq.messaging.message import Acceptance
+from meshq.messaging.overflow_reporter import OverflowReporter
 from meshq.messaging.queue_depths import report_all_queues
 from meshq.messaging.sender import Sender
 from meshq.messaging.stacks import build_call_stack, build_event_stack
@@ -151,6 +153,8 @@ class ControlledMesh:
         durable_sender = DurableSender(sender.publisher)
         client = RequestReplyClient(sender)
         client.open()
+        if self._registry is not None:
+            client.backlogs.on_overflow = OverflowReporter(sender, client, self._registry, self._tasks).on_overflow
         # The control API has no result store, so a job returns its receipt but never its result.
         record_job = None if self._job_writer is None else self._job_writer.put_accepted
         send_call = build_call_stack(
@@ -257,6 +261,7 @@ class ControlledMesh:
         snapshot = EMPTY_SNAPSHOT
         expected_queue_names: list[str] = []
         reports: Sequence[InstanceReport] = ()
+        overflows: Sequence[Overflow] = ()
         listed_stats = await self._list_queues_or_empty()
         try:
             snapshot = await self.registry_cache.fetch()
@@ -264,12 +269,14 @@ class ControlledMesh:
             if self._queue_listing_error:
                 expected_queue_names += get_subscription_queues(snapshot)
             reports = await self.get_reports(REPORT_CACHE_SECONDS)
+            overflows = await self.registry_cache.get_overflows()
         except UnavailableError as error:
             logger.warning("cannot read the registry: %s; showing only the queues that the broker lists", error)
         listed_names = {stats.queue for stats in listed_stats}
         queried_stats = await broker.stats([queue for queue in expected_queue_names if queue not in listed_names])
         pending_retries = queues.count_pending_retries(reports)
         all_stats = queues.add_unqueued_calls([*listed_stats, *queried_stats], reports)
+        all_stats = queues.add_overflows(all_stats, overflows)
         rows = queues.build_rows(all_stats, include_all, pending_retries, snapshot)
         queues.add_admission_reasons(rows, snapshot, reports)
         return rows
@@ -291,9 +298,12 @@ class ControlledMesh:
             instance.last_seen_ms for other in snapshot.services.values() for instance in other.instances
         ]
         started_ms = max([self.clock.mesh_ms(), *heartbeat_times])
+        assert self._sender is not None
         purge = Purge(
             service=service,
             broker=broker,
+            publisher=self._sender.publisher,
+            registry_cache=self.registry_cache,
             store=self.store,
             claim_check=self._claim_check,
             clock=self.clock,

@@ -2,25 +2,44 @@
 
 AMQP's Queue.Purge would not reveal which jobs it removed. So the messages are fetched in batches, and each batch is
 acknowledged only after its jobs are marked. A failure therefore never removes a job that still appears to be waiting.
+
+A request-reply call is owned by its caller, which may keep it in its *overflow* instead of in the queue. Each caller
+that has reported an overflow or has a message in the queue therefore gets a `Purged` frame, and fails its waiting calls.
 """
 
+import asyncio
 import logging
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from meshq.control.errors import UnavailableError
+from meshq.control.registry_cache import RegistryCache
 from meshq.core import names
 from meshq.core.delivery.claim_check import BlobKey, BlobKind
-from meshq.core.protocol import topology
+from meshq.core.protocol import frames, topology
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import decode
+from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.protocol.wire import DecodeError
 from meshq.core.registry.instances import ServiceRecord
+from meshq.core.registry.overflows import Overflow, count_by_queue
 from meshq.core.subscriptions.model import SubscriptionMode
-from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Delivery, QueueStats, Store, StoreUnavailableError
+from meshq.interfaces import (
+    Broker,
+    BrokerUnavailableError,
+    Clock,
+    Delivery,
+    Publication,
+    PublishOutcome,
+    QueueStats,
+    Store,
+    StoreUnavailableError,
+)
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.jobs import record_purged
+from meshq.messaging.publisher import Publisher, RetryWindow
 
 logger = logging.getLogger(__name__)
 
@@ -28,6 +47,12 @@ BATCH_MESSAGES = 2000
 """The number of messages that are held in memory at a time. The broker adapter also limits their size to 64 MiB."""
 BUDGET_SECONDS = 120.0
 """The time after which a purge starts no further batch, so that its request gets a response."""
+NOTIFICATION_RETRY = RetryWindow({PublishOutcome.FULL: 10.0})
+"""A service can have more callers than the broker connection allows unconfirmed messages."""
+NOT_OPERATOR_MESSAGE = (
+    f"calls are still waiting at their callers, which accept a purge only from the broker user {names.OPERATOR_NAME}: "
+    "purge through the control API"
+)
 
 
 def list_purgeable_queues(service: ServiceRecord, majors: Sequence[int]) -> dict[str, bool]:
@@ -74,38 +99,73 @@ class Purge:
 
     service: str
     broker: Broker
+    publisher: Publisher
+    registry_cache: RegistryCache
     store: Store
     claim_check: ClaimCheck
     clock: Clock
     started_ms: int
-    _removed_by_queue: dict[str, int] = field(default_factory=dict)
+    _removed_by_queue: Counter[str] = field(default_factory=Counter)
     _errors: list[str] = field(default_factory=list)
 
     async def run(self, has_single_consumer_by_queue: dict[str, bool], *, dry_run: bool) -> dict[str, Any]:
         """Purge the result of `list_purgeable_queues`, and return the fields of the control API's response.
 
-        A dry run reads only the queue statistics. A failure is reported in `errors`, next to the partial result.
+        A dry run reads only statistics. A failure is reported in `errors`, next to the partial result.
         """
         deadline = self.clock.monotonic() + BUDGET_SECONDS
-        counts = {}
+        overflows = await self._read_overflows(has_single_consumer_by_queue)
+        counts = Counter[str]()
         for stats in await self.broker.stats(list(has_single_consumer_by_queue)):
             if count := self._count_purgeable(stats, has_single_consumer_by_queue[stats.queue]):
                 counts[stats.queue] = count
         if dry_run:
-            self._removed_by_queue = counts
+            self._removed_by_queue = counts + count_by_queue(overflows)
         else:
             try:
+                for queue, count in count_by_queue(overflows).items():
+                    callers = [each.reply_to for each in overflows if topology.call_queue(each.topic) == queue]
+                    await self._notify_callers(queue, callers)
+                    if NOT_OPERATOR_MESSAGE not in self._errors:
+                        self._removed_by_queue[queue] += count
                 for queue, count in counts.items():
                     await self._purge_queue(queue, count, deadline)
             except (BrokerUnavailableError, StoreUnavailableError, TimeoutError) as error:
                 self._errors.append(f"the purge stopped early: {error}. Run it again to remove the remaining messages")
             finally:
-                logger.info("operator: purged the queues of %s (messages=%s)", self.service, self._removed_by_queue)
+                logger.info(
+                    "operator: purged the queues of %s (messages=%s)", self.service, dict(self._removed_by_queue)
+                )
         return {
             "messages": sum(self._removed_by_queue.values()),
             "queues": [{"queue": queue, "messages": count} for queue, count in self._removed_by_queue.items()],
             "errors": self._errors,
         }
+
+    async def _read_overflows(self, queues: Container[str]) -> list[Overflow]:
+        try:
+            overflows = await self.registry_cache.get_overflows([self.service])
+        except UnavailableError as error:
+            self._errors.append(f"cannot find the calls that wait at their callers: {error}")
+            return []
+        return [overflow for overflow in overflows if topology.call_queue(overflow.topic) in queues]
+
+    async def _notify_callers(self, queue: str, reply_keys: Sequence[str]) -> None:
+        """Make callers fail their waiting calls. Raise `BrokerUnavailableError` if a notification may be lost."""
+        body = encode(frames.Purged(queue=queue))
+        confirms = []
+        for reply_key in filter(_is_reply_queue_key, dict.fromkeys(reply_keys)):
+            if topology.requires_authentication(reply_key) and self.broker.user != names.OPERATOR_NAME:
+                if NOT_OPERATOR_MESSAGE not in self._errors:
+                    self._errors.append(NOT_OPERATOR_MESSAGE)
+                continue
+            publication = Publication(
+                exchange=topology.REPLIES_EXCHANGE, routing_key=reply_key, body=body, message_id="purged", kind="reply"
+            )
+            confirms.append(self.publisher.publish(publication, NOTIFICATION_RETRY))
+        for outcomes in await asyncio.gather(*confirms):
+            if outcomes[-1] not in (PublishOutcome.CONFIRMED, PublishOutcome.UNROUTABLE):  # a caller may be gone
+                raise BrokerUnavailableError("the broker did not confirm the notification of a caller")
 
     def _count_purgeable(self, stats: QueueStats, has_single_consumer: bool) -> int:
         """Return the number of messages to remove from a queue. If it cannot be purged, record why and return 0."""
@@ -150,11 +210,13 @@ class Purge:
                 old_deliveries.append(delivery)
                 genuine_requests += (request for request in requests if self._is_genuine(request, delivery))
         await record_purged(self.store, self.service, genuine_requests)
+        if topology.is_call_queue(queue):
+            await self._notify_callers(queue, [delivery.reply_to for delivery in old_deliveries])
         for delivery in old_deliveries:
             if not delivery.can_settle:
                 raise BrokerUnavailableError("the connection to the broker was lost")
             delivery.ack()
-            self._removed_by_queue[queue] = self._removed_by_queue.get(queue, 0) + 1
+            self._removed_by_queue[queue] += 1
         for request in genuine_requests:
             await self._delete_body(request)
         return len(old_deliveries)
@@ -175,6 +237,12 @@ class Purge:
             with suppress(ValueError):  # not a key that meshq wrote
                 if BlobKey.parse(call.blob.key).belongs_to(call.caller, BlobKind.CALL, self.service, call.id):
                     await self.claim_check.delete(call.blob.key)
+
+
+def _is_reply_queue_key(key: str) -> bool:
+    """Return whether a sender's `reply_to` is `<service>.<instance>.<epoch>`. A mirrored or native call's is not."""
+    service = topology.parse_reply_service(key)
+    return bool(service) and key != f"{service}.results"
 
 
 def _decode_requests(delivery: Delivery) -> Iterator[Request]:

@@ -4,7 +4,7 @@ A topic is one major version of a service or an event. The broker's statistics a
 that the sidecars write to the registry. Unknown values are None, never 0.
 """
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -15,6 +15,7 @@ from meshq.core.protocol import topology
 from meshq.core.protocol.topology import QueueName, parse_queue_name
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState, Snapshot
 from meshq.core.registry.load_reports import InboundStats, InstanceReport
+from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.views import get_admission_limit
 from meshq.core.subscriptions.routing import get_queue_consumers, primary_major
 from meshq.core.traffic.admission import AdmissionStatus
@@ -97,14 +98,11 @@ def build_rows(
 def add_unqueued_calls(all_stats: Iterable[QueueStats], reports: Iterable[InstanceReport]) -> list[QueueStats]:
     """Add to each call queue's statistics the calls that only the load reports show.
 
-    Calls that wait in the caller's sidecar count as ready, and calls in progress that the broker does not track count
-    as in flight. Calls that went straight to an instance (the fast path) are added to the rates.
+    Calls in progress that the broker does not track count as in flight. Calls that went straight to an instance (the
+    fast path) are added to the rates.
     """
-    waiting_by_queue = Counter[str]()
     inbound_by_queue = defaultdict[str, list[InboundStats]](list)
     for entry in reports:
-        for topic, outbound_stats in entry.report.outbound_stats.items():
-            waiting_by_queue[topology.call_queue(topic)] += outbound_stats.waiting_calls
         for topic, inbound_stats in entry.report.inbound_stats.items():
             if names.get_topic_service(topic) == entry.service:
                 inbound_by_queue[topology.call_queue(topic)].append(inbound_stats)
@@ -113,16 +111,25 @@ def add_unqueued_calls(all_stats: Iterable[QueueStats], reports: Iterable[Instan
         uncounted_in_flight = sum(inbound.uncounted_in_flight for inbound in inbound_by_queue[stats.queue])
         fast_path_rate = sum(inbound.fast_path_rate for inbound in inbound_by_queue[stats.queue])
         return stats._replace(
-            ready=None if stats.ready is None else stats.ready + waiting_by_queue[stats.queue],
             in_flight=None if stats.in_flight is None else stats.in_flight + uncounted_in_flight,
             in_rate=(stats.in_rate or 0.0) + fast_path_rate if fast_path_rate else stats.in_rate,
             out_rate=(stats.out_rate or 0.0) + fast_path_rate if fast_path_rate else stats.out_rate,
         )
 
-    return [
-        add_reported_calls(stats) if stats.queue in inbound_by_queue or stats.queue in waiting_by_queue else stats
-        for stats in all_stats
-    ]
+    return [add_reported_calls(stats) if stats.queue in inbound_by_queue else stats for stats in all_stats]
+
+
+def add_overflows(all_stats: Iterable[QueueStats], overflows: Iterable[Overflow]) -> list[QueueStats]:
+    """Count the calls that wait at their callers as ready messages of their queue, unless its depth is unknown."""
+    stats_by_queue = {stats.queue: stats for stats in all_stats}
+    for overflow in overflows:
+        stats = stats_by_queue.get(topology.call_queue(overflow.topic))
+        if stats is not None and stats.ready is not None:
+            stats_by_queue[stats.queue] = stats._replace(
+                ready=stats.ready + overflow.waiting_calls,
+                oldest_age_seconds=max(stats.oldest_age_seconds or 0.0, overflow.oldest_seconds),
+            )
+    return list(stats_by_queue.values())
 
 
 def add_admission_reasons(

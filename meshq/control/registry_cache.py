@@ -8,7 +8,7 @@ API request that waits for a new revision. Three things refresh the cache, throu
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -17,6 +17,7 @@ from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.errors import Code, problem_error
 from meshq.core.names import format_service
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
+from meshq.core.registry.overflows import Overflow, select_allowed
 from meshq.core.registry.recovery import SnapshotRecovery
 from meshq.interfaces import Registry, RegistryUnavailableError
 from meshq.messaging.route_lookup import reply_to_lookups
@@ -151,6 +152,11 @@ class RegistryCache:
                 if self.snapshot is not EMPTY_SNAPSHOT:
                     self.snapshot = replace(self.snapshot, stale=True)
                 await asyncio.sleep(RETRY_INTERVAL_SECONDS)
+
+    async def get_overflows(self, callees: Collection[str] | None = None) -> list[Overflow]:
+        """Return the current reports of calls that wait at their callers. Raise `UnavailableError` in an outage."""
+        with translate_registry_errors():
+            return select_allowed(await self.registry.get_overflows(callees), self.snapshot)
 
     async def close(self) -> None:
         await self._tasks.close()

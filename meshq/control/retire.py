@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from meshq.control.errors import UnavailableError, broker_not_ready_error
+from meshq.control.queues import add_overflows
 from meshq.control.registry_cache import RegistryCache
 from meshq.control.retire_obstacles import (
     Obstacle,
@@ -97,6 +98,7 @@ class VersionRetirer:
             if stats not in version_queues
         ]
         live_stats = await self._require_broker().stats([stats.queue for stats in version_queues + forwarding_queues])
+        live_stats = add_overflows(live_stats, await self.registry_cache.get_overflows([version.service]))
         callers = await self.registry_cache.registry.get_callers(version.service)
         since_ms = _estimate_registry_time_ms(snapshot, self.clock) - min_idle_ms
         obstacles = [

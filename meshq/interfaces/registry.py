@@ -1,6 +1,6 @@
 """The interface of the service registry."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from enum import Enum
 from typing import Protocol
 
@@ -15,6 +15,7 @@ from meshq.core.registry.instances import (
     Snapshot,
 )
 from meshq.core.registry.load_reports import InstanceReport, LoadReport
+from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
 from meshq.core.subscriptions.records import SubscriptionRecord
@@ -236,6 +237,12 @@ class Registry(Protocol):
 
     async def get_queue_depths(self, scope: str) -> Mapping[str, int | None] | None:
         """Return the report that `put_queue_depths` stored, or None if it is absent, expired or unreadable."""
+
+    async def put_overflows(self, caller: str, instance: str, overflows: Sequence[Overflow]) -> None:
+        """Replace the reports of one process, which need not be registered. They expire after `OVERFLOW_TTL_MS`."""
+
+    async def get_overflows(self, callees: Collection[str] | None = None) -> Sequence[Overflow]:
+        """Return the current reports of calls that wait for these services or, with None, for any service."""
 
     async def broadcast(self, channel: BroadcastChannel, messages: Sequence[str]) -> None:
         """Send messages to all readers of a channel.

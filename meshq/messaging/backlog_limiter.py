@@ -5,25 +5,33 @@ import logging
 from dataclasses import dataclass
 
 from meshq.core.errors import Code, Problem
-from meshq.interfaces import BrokerUnavailableError
+from meshq.core.protocol.topology import is_call_queue
+from meshq.core.registry.overflows import OVERFLOW_REPORT_SECONDS, Overflow, count_by_queue, select_allowed
+from meshq.interfaces import BrokerUnavailableError, Registry, RegistryUnavailableError
+from meshq.messaging.overflow_reporter import OverflowReporter
 from meshq.messaging.queue_depths import GetQueueStats
-from meshq.messaging.sender import SnapshotSource
+from meshq.messaging.sender import Sender
 
 logger = logging.getLogger(__name__)
 
 
 DEFAULT_BACKLOG_LIMIT = 100_000
-"""Maximum number of ready messages in a queue, unless the service's route policy sets another limit."""
+"""Maximum number of waiting messages per queue, unless the service's route policy sets another limit."""
 POLL_INTERVAL_SECONDS = 2.0
 MAX_IDLE_POLLS = 5
 """Number of consecutive polls without a message sent to a queue, after which its length is no longer polled."""
 MAX_TRACKED_QUEUES = 1000
 STATS_TIMEOUT_SECONDS = 10.0
+MAX_REPORTS_PER_SECOND = 100
+"""Paces the reads of overflow reports. Every caller reads every other's, so their cost would otherwise be quadratic."""
 
 
 @dataclass(slots=True)
 class _QueueDepth:
+    service: str
     ready_count: int | None = None
+    others_overflow_count: int = 0
+    """The calls that wait at other callers instead of in this queue."""
     idle_polls: int = 0
 
 
@@ -31,12 +39,18 @@ class BacklogLimiter:
     """Rejects messages as `overloaded` when their queue has reached its backlog limit.
 
     Queue lengths are polled periodically, and only for queues in use, so a queue can exceed the limit between polls.
-    Messages to a queue of unknown length are accepted.
+    Messages to a queue of unknown length are accepted. The calls in all callers' overflows count toward their queue.
     """
 
-    def __init__(self, get_queue_stats: GetQueueStats, snapshots: SnapshotSource) -> None:
+    def __init__(
+        self, sender: Sender, get_queue_stats: GetQueueStats, registry: Registry, overflow_reporter: OverflowReporter
+    ) -> None:
+        self._sender = sender
         self._get_queue_stats = get_queue_stats
-        self._snapshot_source = snapshots
+        self._registry = registry
+        self._overflow_reporter = overflow_reporter
+        self._backlogs = overflow_reporter.client.backlogs
+        self._snapshot_source = sender.snapshots
         self._queue_depths: dict[str, _QueueDepth] = {}
 
     def __call__(self, service: str, queue: str) -> Problem | None:
@@ -44,17 +58,20 @@ class BacklogLimiter:
         depth = self._queue_depths.get(queue)
         if depth is None:
             if len(self._queue_depths) < MAX_TRACKED_QUEUES:
-                self._queue_depths[queue] = _QueueDepth()
+                self._queue_depths[queue] = _QueueDepth(service)
             return None
         depth.idle_polls = 0
-        if depth.ready_count is None:
+        waiting_count = (depth.ready_count or 0) + depth.others_overflow_count
+        if self._overflow_reporter.is_reporting:  # saves the count on the fast path
+            waiting_count += self._backlogs.count_overflow(service, queue)
+        if depth.ready_count is None and not waiting_count:
             return None
         policy = self._snapshot_source.snapshot.policies.get(service)
         limit = DEFAULT_BACKLOG_LIMIT if policy is None or policy.backlog_limit is None else policy.backlog_limit
-        if depth.ready_count < limit:
+        if waiting_count < limit:
             return None
         return Problem(
-            Code.OVERLOADED, f"{depth.ready_count} messages are already waiting in {queue}; the limit is {limit}"
+            Code.OVERLOADED, f"{waiting_count} messages are already waiting in {queue}; the limit is {limit}"
         )
 
     async def watch(self) -> None:
@@ -76,3 +93,30 @@ class BacklogLimiter:
             depth.idle_polls += 1
             if depth.idle_polls > MAX_IDLE_POLLS:
                 del self._queue_depths[queue]
+
+    async def watch_overflows(self) -> None:
+        """Read the other callers' overflows, but only for the services for which calls are known to wait."""
+        while True:
+            overflows = []
+            if services := {depth.service for queue, depth in self._queue_depths.items() if self._has_calls(queue)}:
+                overflows = await self._read_others_overflows(services)
+                counts = count_by_queue(overflows)
+                for queue, depth in self._queue_depths.items():
+                    depth.others_overflow_count = counts[queue]
+            await asyncio.sleep(max(OVERFLOW_REPORT_SECONDS, len(overflows) / MAX_REPORTS_PER_SECOND))
+
+    def _has_calls(self, queue: str) -> bool:
+        depth = self._queue_depths[queue]
+        if depth.ready_count:
+            return is_call_queue(queue)
+        return depth.others_overflow_count > 0 or self._backlogs.count_overflow(depth.service, queue) > 0
+
+    async def _read_others_overflows(self, services: set[str]) -> list[Overflow]:
+        try:
+            overflows = await self._registry.get_overflows(services)
+        except RegistryUnavailableError as error:
+            logger.debug("failed to read the overflow reports: %s", error)
+            return []
+        own_name = (self._sender.service, self._sender.instance)
+        others = (overflow for overflow in overflows if (overflow.caller, overflow.instance) != own_name)
+        return select_allowed(others, self._snapshot_source.snapshot)

@@ -27,6 +27,7 @@ from meshq.core.protocol.topology import (
 )
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState, Snapshot
 from meshq.core.registry.load_reports import InboundStats, LoadReport, OutboundStats
+from meshq.core.registry.overflows import Overflow, select_allowed
 from meshq.core.scaling.model import NO_OTHER_WORK, ScalingPolicies
 from meshq.interfaces import QueueStats
 from meshq.scaling.subscriptions import AttributedStats
@@ -118,6 +119,13 @@ class ReportIndex:
             if get_topic_service(topic_name) == service:
                 self.inbound_stats_by_topic[topic_name][f"{instance_id} {topic_name}"] = stats
 
+    def add_overflow(self, overflow: Overflow) -> None:
+        """Add the statistics of a caller that the load reports miss, such as the control API."""
+        self.call_stats_by_topic[overflow.topic].setdefault(
+            f"{overflow.caller}/{overflow.instance} {overflow.topic}",
+            OutboundStats(expired=overflow.expired, oldest_pending_seconds=overflow.oldest_seconds),
+        )
+
 
 class MeshStats:
     """The queue statistics and load reports of one sample.
@@ -127,6 +135,7 @@ class MeshStats:
         reports: The instances' load reports; None if the registry did not respond.
         subscription_stats: Statistics of the durable subscription queues, attributed to topics.
         snapshot: Provides the route policies, and the Kubernetes Service ports (capture tables).
+        overflows: The reports of calls that wait at their callers.
     """
 
     def __init__(
@@ -135,6 +144,7 @@ class MeshStats:
         reports: ReportsByInstance | None,
         subscription_stats: Iterable[AttributedStats] = (),
         snapshot: Snapshot = EMPTY_SNAPSHOT,
+        overflows: Iterable[Overflow] = (),
     ) -> None:
         self.has_queue_stats = queues is not None
         self.queues = QueueIndex(queues or (), subscription_stats)
@@ -144,6 +154,13 @@ class MeshStats:
         ports = [port for table in snapshot.capture_tables.values() for port in table.ports]
         self.public_services = {port.service for port in ports if port.is_public}
         """The services that clients outside the cluster can reach."""
+        self._overflows_by_topic: dict[str, list[Overflow]] = defaultdict(list)
+        for overflow in select_allowed(overflows, snapshot):
+            self._overflows_by_topic[overflow.topic].append(overflow)
+            self.report_index.add_overflow(overflow)
+
+    def list_overflows(self, workload: Workload) -> list[Overflow]:
+        return [overflow for topic in workload.served_topics for overflow in self._overflows_by_topic[topic]]
 
 
 def count_shared_messages(
@@ -166,18 +183,13 @@ def count_shared_messages(
     queues += [
         mesh_stats.queues.others_by_name[name] for name in external_queues if name in mesh_stats.queues.others_by_name
     ]
-    # The load reports have two counts that the broker lacks: calls in progress that are not unacknowledged deliveries,
-    # and calls that wait in the caller's sidecar because only some instances may take them.
+    # The broker misses the calls in progress that are not unacknowledged deliveries, and those that wait at a caller.
     uncounted_in_flight = sum(
         stats.uncounted_in_flight
         for name in workload.served_topics
         for stats in mesh_stats.report_index.inbound_stats_by_topic[name].values()
     )
-    at_callers = sum(
-        stats.waiting_calls
-        for name in workload.served_topics
-        for stats in mesh_stats.report_index.call_stats_by_topic[name].values()
-    )
+    at_callers = sum(overflow.waiting_calls for overflow in mesh_stats.list_overflows(workload))
     ready = _sum_if_known([queue.ready for queue in queues])
     in_flight = _sum_if_known([queue.in_flight for queue in queues])
     dequeued = None

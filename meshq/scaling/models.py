@@ -30,7 +30,7 @@ class _Decision(CamelCaseModel):
     replicas: int | None
     desired: int | None = Field(description="While the statistics are stale, the replica count that is being kept.")
     reason: str
-    ready: int | None = Field(description="Messages that are waiting in the queues.")
+    ready: int | None = Field(description="Messages that are waiting in the queues or at their callers.")
     in_flight: int | None
     arrival_rate: float | None = Field(description="The forecast arrival rate, in messages per second.")
     service_seconds: float | None = Field(description="The estimated mean service time.")

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, LIVE_STATES, InstanceState, Snapshot
 from meshq.core.registry.load_reports import InboundStats, InstanceReport, LoadReport, OutboundStats
+from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.views import get_admission_limit
 from meshq.core.scaling.counters import CounterSum, DequeueCounter, QueueDistribution
 from meshq.core.scaling.model import STALE_AFTER_SECONDS, Sample
@@ -39,6 +40,7 @@ class Observation(NamedTuple):
     queues: Sequence[QueueStats] | None
     snapshot: Snapshot | None
     reports: Sequence[InstanceReport] | None
+    overflows: Sequence[Overflow] = ()
 
 
 class _ThrottlingReading(NamedTuple):
@@ -112,7 +114,7 @@ class SampleBuilder:
         subscription_stats = []
         if observation.queues is not None:
             subscription_stats = self.subscriptions.attribute(observation.queues, self._snapshot, observation.at)
-        mesh_stats = MeshStats(observation.queues, reports, subscription_stats, self._snapshot)
+        mesh_stats = MeshStats(observation.queues, reports, subscription_stats, self._snapshot, observation.overflows)
         external_queues = self._assign_external_queues(workloads, mesh_stats)
         samples = {
             workload.name: self._build_sample(
@@ -238,6 +240,7 @@ class SampleBuilder:
         single_consumer_queues, parallel_share = state.distribution.update(
             depth, counts.dequeued, counts.single_consumer_depths
         )
+        overflows = mesh_stats.list_overflows(workload)
         oldest_call_seconds = None
         if counts.waiting_calls > 0 and counts.waiting_calls == counts.waiting:
             callers = _get_caller_stats(workload, mesh_stats).values()
@@ -256,6 +259,8 @@ class SampleBuilder:
             parallel_share=parallel_share,
             age_is_upper_bound=counts.waiting_calls > 0,
             oldest_call_seconds=oldest_call_seconds,
+            overflow=sum(overflow.waiting_calls for overflow in overflows),
+            oldest_overflow_seconds=max((overflow.oldest_seconds for overflow in overflows), default=0.0),
             queues_changed=queues_changed,
         )
 

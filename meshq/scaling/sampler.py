@@ -21,6 +21,7 @@ from typing import TypeVar
 from meshq.core import names
 from meshq.core.registry.instances import Snapshot, select_pauses
 from meshq.core.registry.load_reports import InstanceReport
+from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.recovery import SnapshotRecovery
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
 from meshq.interfaces import BroadcastChannel, Clock, QueueStats, Registry, RegistryUnavailableError
@@ -155,10 +156,11 @@ class Sampler:
         """Take one sample of the mesh, decide on every topic's replica count, and notify the `on_change` callbacks."""
         started_at = self.clock.monotonic()
         self._replicator.on_sample()
-        queues, snapshot, reports, _ = await asyncio.gather(
+        queues, snapshot, reports, overflows, _ = await asyncio.gather(
             self._query("queues", self.list_queues),
             self._query("registry", self.registry.snapshot),
             self._query("reports", self.registry.get_reports),
+            self._query("overflows", self.registry.get_overflows),
             self._poll_peer_decisions(),
         )
         if snapshot is None:
@@ -167,7 +169,9 @@ class Sampler:
             self._recovery.on_snapshot(snapshot, self.clock.monotonic())
             if self._registry_available_since is None:
                 self._registry_available_since = self.clock.monotonic()
-        self._compute_decisions(queues, snapshot, reports)
+        if overflows is None:  # empty queues then prove nothing, and unknown reports prevent a scale-down
+            reports = None
+        self._compute_decisions(queues, snapshot, reports, overflows or ())
         if (broadcast := self._replicator.followed_broadcast) is not None:
             # Adopt them before any await, so that no client sees this process's own decisions.
             self._decision_table.adopt(broadcast.desired_by_topic)
@@ -185,12 +189,16 @@ class Sampler:
             await self._update_scaled_to_zero()
 
     def _compute_decisions(
-        self, queues: Sequence[QueueStats] | None, snapshot: Snapshot | None, reports: Sequence[InstanceReport] | None
+        self,
+        queues: Sequence[QueueStats] | None,
+        snapshot: Snapshot | None,
+        reports: Sequence[InstanceReport] | None,
+        overflows: Sequence[Overflow],
     ) -> None:
         """Update the decision table. An argument is None if its query failed."""
         workloads = list_workloads(self.snapshot)
         recovered_snapshot = None if snapshot is None else self.snapshot
-        observation = Observation(self.clock.monotonic(), queues, recovered_snapshot, reports)
+        observation = Observation(self.clock.monotonic(), queues, recovered_snapshot, reports, overflows)
         startup_times = {
             workload.name: self._decision_table.get_startup_seconds(workload.name) for workload in workloads
         }

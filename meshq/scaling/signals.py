@@ -100,7 +100,7 @@ LABELS = ("service", "version", "topic")
 GAUGES = {
     "desired_replicas": "Desired number of replicas; absent while unknown",
     "replicas": "Instances that are running or have been requested",
-    "ready_messages": "Messages waiting in the topic's queues",
+    "ready_messages": "Messages waiting in the topic's queues or at its callers",
     "in_flight_messages": "Messages delivered to instances and not yet settled",
     "open_streams": "Streamed responses and WebSockets that are open",
     "arrival_rate": "Forecast arrival rate, in messages per second",

@@ -216,6 +216,8 @@ def _merge_samples(version_samples: Sequence[Sample], counters: Mapping[str, Any
         parallel_share=min(sample.parallel_share for sample in version_samples),
         age_is_upper_bound=any(sample.age_is_upper_bound for sample in version_samples),
         oldest_call_seconds=_combine_if_known(max, (sample.oldest_call_seconds for sample in samples_with_backlog)),
+        overflow=sum(sample.overflow for sample in version_samples),
+        oldest_overflow_seconds=max(sample.oldest_overflow_seconds for sample in version_samples),
         queues_changed=any(sample.queues_changed for sample in version_samples),
         starting=any(sample.starting for sample in version_samples),
         open_streams=sum(sample.open_streams for sample in version_samples),

@@ -36,6 +36,7 @@ from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.durable.events import EventPublisher
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.interop.workers import DivertToSinks, DivertToWorkers
+from meshq.messaging.overflow_reporter import OverflowReporter
 from meshq.messaging.queue_depths import QueueDepths
 from meshq.messaging.route_lookup import fetch_snapshot, reply_to_lookups
 from meshq.messaging.sender import Sender
@@ -168,6 +169,7 @@ class Sidecar:
         self._init_dns()
         self._init_sender(tracer)
         self._init_outbound()
+        self._init_backlog_tracking()
         self._init_inbound(rng)
         self._init_subscriptions(rng)
         self._init_status()
@@ -190,7 +192,6 @@ class Sidecar:
         clock = self._clock
         tasks = self._tasks
         self._queue_depths = QueueDepths(broker, self._registry)
-        self._backlog_limiter = BacklogLimiter(self._queue_depths.get, self.watcher)
         self._blob_store = backends.create_blob_store(settings.blob_url, settings.mesh)
         claim_check = ClaimCheck(settings.service, self._blob_store, settings.stream_idle_seconds, settings.result_ttl)
         self._sender = Sender(
@@ -200,7 +201,6 @@ class Sidecar:
             snapshots=self.watcher,
             clock=clock,
             metrics=self.metrics,
-            check_backlog=self._backlog_limiter,
             usage=self._membership.topic_usage,
             tracer=tracer,
             inbox=self._membership.inbox,
@@ -264,6 +264,15 @@ class Sidecar:
         )
         self.caller = Caller(sender, client, send_call, tasks, settings.call)
         self._send_event = build_event_stack(sender, durable, sinks)
+
+    def _init_backlog_tracking(self) -> None:
+        sender = self._sender
+        client = self.caller.request_reply_client
+        # The extra heartbeats keep the load report's count of expired calls as current as the overflow.
+        reporter = OverflowReporter(sender, client, self._registry, self._tasks, self.registration.request_sync)
+        client.backlogs.on_overflow = reporter.on_overflow
+        self._backlog_limiter = BacklogLimiter(sender, self._queue_depths.get, self._registry, reporter)
+        sender.check_backlog = self._backlog_limiter
 
     def _activate_dependencies(self, _: Snapshot) -> None:
         for topic in self._membership.awaited_topics:
@@ -527,6 +536,7 @@ class Sidecar:
         await self._store.open()
         await self._membership.open(self._tasks)
         self._tasks.start(self._backlog_limiter.watch(), "monitor queue backlogs")
+        self._tasks.start(self._backlog_limiter.watch_overflows(), "monitor other callers' overflows")
         self._tasks.start(self._shovel.run(), "move messages from stopped versions")
         self._tasks.start(self._admission.run(), "measure the app's service time")
         await self._broker.open()

@@ -150,7 +150,7 @@ def list_waits(history: History) -> Iterator[Wait]:
         if message.id:
             waits = _list_durable_waits(history, message)
             yield from (wait for wait in waits if not any(wait.started_at <= at for at in message.replayed_at))
-        elif not message.is_durable and (message.attempts or not may_be_purged(history, message)):
+        elif not message.is_durable:
             ended_at = message.attempts[0].started_at if message.attempts else message.submissions[0].ended_at
             yield Wait(message, started_at=message.sent_at, due_at=message.sent_at, ended_at=ended_at)
 
@@ -177,8 +177,14 @@ def list_waiting(history: History, since: float, until: float) -> list[Wait]:
 
 
 def list_counted_waits(history: History, at: float) -> list[Wait]:
-    """Return the waits that are long enough to appear in the broker's statistics and the sidecars' heartbeats."""
-    return list_waiting(history, since=at - 10, until=at + 1)
+    """Return the waits that are long enough to appear in the broker's statistics and the sidecars' reports.
+
+    An overflow must appear within 2 s. A call that starts later may be at an instance, whose heartbeat takes longer.
+    """
+    waits = list_waiting(history, since=at - 2, until=at + 1)
+    return [
+        wait for wait in waits if wait.started_at <= at - 10 or not (wait.message.is_durable or wait.message.attempts)
+    ]
 
 
 def is_limit_reached(history: History, job: Message, at: float) -> bool:

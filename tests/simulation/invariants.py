@@ -361,12 +361,16 @@ def _is_error_justified(history: History, message: Message, submission: Submissi
     lacks_broker = any(period.replica in (None, submission.sender) for period in broker_faults)
     has_spool = message.is_durable and submission.sender.service == "front" and history.scenario.has("spool")
     lacks_store = message.has_idempotency_key and not message.is_durable and history.had(REDIS_DOWN, since, until)
+    is_purged = not message.is_durable and history.had({"purge"}, until - PROPAGATION_SECONDS, until)
     is_justified = {
         **dict.fromkeys(TIMEOUTS, True),  # invariants 3 and 5 check where the time has gone
         "denied": message.is_forbidden,
         "disconnected": submission.sender.stopping_at <= until,
         "no-such-version": bool(message.version),
-        "unavailable": (lacks_broker and not has_spool) or lacks_store or submission.sender.stopping_at <= until,
+        "unavailable": (lacks_broker and not has_spool)
+        or lacks_store
+        or is_purged
+        or submission.sender.stopping_at <= until,
         "bad-gateway": _was_instance_lost(history, message)
         or history.had(BROKER_DOWN, since, until)
         or any(each.fault for each in message.attempts),
@@ -477,6 +481,20 @@ def purge_removes_waiting_jobs(history: History) -> Iterator[Finding]:
             job = wait.message
             if purge.is_complete and job.kind == "job" and not history.had(REDIS_FAULTS, job.sent_at, wait.ended_at):
                 yield Finding(purge.started_at, f"survived a purge, until {wait.ended_at:.0f} s", job, wait)
+
+
+@invariant(8)
+def purge_ends_waiting_calls(history: History) -> Iterator[Finding]:
+    """Only a pause makes the instances return the calls that they have accepted ahead of time."""
+    for purge in history.purges:
+        since = purge.started_at - PROPAGATION_SECONDS
+        pauses = history.find_periods({"confirmed-pause"}, purge.started_at, purge.started_at)
+        is_paused = any(pause.started_at < since for pause in pauses)
+        lacks_server = history.had(REDIS_FAULTS | BROKER_FAULTS, since - LEASE_SECONDS, purge.ended_at + 1)
+        if purge.is_complete and is_paused and not lacks_server:
+            for wait in analysis.list_waiting(history, since=purge.started_at - 1, until=purge.ended_at + 1):
+                if not wait.message.is_durable:
+                    yield Finding(purge.started_at, f"survived a purge, until {wait.ended_at:.0f} s", wait.message)
 
 
 # --- 9. The label does no harm ----------------------------------------------------------------------------------------

@@ -94,6 +94,18 @@ PLANTED_BUGS = {
         "meshq.control.purge.Purge._purge_queue",
         _skip,
     ),
+    "overflow is not reported": PlantedBug(
+        invariants.backlog_is_counted,
+        Scenario.parse(seed=0, options="overload,watch"),
+        "meshq.messaging.overflow_reporter.OverflowReporter.on_overflow",
+        lambda *_: None,
+    ),
+    "callers ignore a purge": PlantedBug(
+        invariants.purge_ends_waiting_calls,
+        Scenario.parse(seed=1, options="calls,pause,purge"),
+        f"{CALLS}.inbox.Inbox._on_purged",
+        lambda *_: None,
+    ),
     "captured call never passes through": PlantedBug(
         invariants.captured_call_works,
         Scenario.parse(seed=1, options="capture,broker-outage"),

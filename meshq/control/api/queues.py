@@ -66,7 +66,7 @@ async def list_queues(
 
 @read_router.get("/v1/purge/{address}", response_model=models.Purge, responses=error_responses(404))
 async def preview_purge(address: ServiceOrVersion, mesh: Mesh) -> Any:
-    """Count the messages that a purge would remove. This reads only the queue statistics."""
+    """Count the messages that a purge would remove. This reads only statistics."""
     service, major = parse_service_or_version(address)
     result = await mesh.purge(service, major, dry_run=True)
     return {"address": address, "dryRun": True, **result}

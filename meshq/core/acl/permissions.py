@@ -370,6 +370,7 @@ def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tupl
         f"~mq:{{{mesh}:{service_name}}}:*",
         f"%R~mq:{{{mesh}:*",  # the instances and policies of all services
         f"~mq:{{{mesh}:*}}:callers",  # to register as a caller of other services
+        f"~mq:{{{mesh}}}:overflows",  # the index of overflow reports, which needs PEXPIRE
         f"({shared_key_commands} ~mq:{{{mesh}}}:*)",
     ]
     rules += [f"{store_key_prefix}:{kind}:{{{service_name}}}:*" for kind in ("dedup", "req", "result", "rate")]

@@ -17,7 +17,7 @@ from typing import Annotated, ClassVar
 from msgspec import Meta, Struct
 
 from meshq.core.http import are_valid_headers
-from meshq.core.protocol.fields import CallNumber, Count, MessageId, Payload, ServiceId, Trailers, WireStruct
+from meshq.core.protocol.fields import AmqpName, CallNumber, Count, MessageId, Payload, ServiceId, Trailers, WireStruct
 from meshq.core.protocol.wire import DecodeError
 
 MAX_ERROR_LENGTH = 1000
@@ -182,4 +182,14 @@ class Pong(WireStruct, frozen=True, kw_only=True, tag="pong"):
     inbox: Count
 
 
-Frame = Claim | Grant | Running | Release | Reset | Head | Data | End | Ack | Waiting | Room | Ping | Pong
+# --- from the operator to a caller ------------------------------------------------------------------------------------
+
+
+class Purged(WireStruct, frozen=True, kw_only=True, tag="purged"):
+    """An operator has purged a call queue, so the caller fails all its calls to that queue that have no holder."""
+
+    from_caller: ClassVar[bool] = False
+    queue: AmqpName
+
+
+Frame = Claim | Grant | Running | Release | Reset | Head | Data | End | Ack | Waiting | Room | Ping | Pong | Purged

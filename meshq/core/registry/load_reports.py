@@ -69,13 +69,11 @@ class OutboundStats(Struct, frozen=True, kw_only=True, array_like=True):
     sent: Count = 0
     """The cumulative number of calls sent."""
     expired: Count = 0
-    """The cumulative number of calls that timed out."""
+    """The cumulative number of calls that gave up waiting, and that neither the broker nor an instance counts."""
     pending_calls: Count = 0
     """The number of calls currently waiting for a reply."""
     oldest_pending_seconds: Quantity = 0.0
     """The age of the oldest pending call."""
-    waiting_calls: Count = 0
-    """How many pending calls wait at the caller and not in the queue, because only some instances may take them."""
 
 
 class NotReadyStatus(Struct, frozen=True, kw_only=True, array_like=True):

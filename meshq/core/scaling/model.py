@@ -121,6 +121,9 @@ class Sample:
 
     None if unknown, or if other kinds of message are waiting too.
     """
+    overflow: int = 0
+    """How many of the `waiting` messages are calls that wait at their callers instead of in a queue."""
+    oldest_overflow_seconds: float = 0.0
     queues_changed: bool = False
     """Whether the set of queues changed since the last sample, which makes the arrivals since then unknown."""
     starting: bool = False

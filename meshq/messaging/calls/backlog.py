@@ -10,13 +10,13 @@ Decisions are made per `WaitingLine`, so their cost does not grow with the numbe
 """
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
 from meshq.core.protocol import frames
 from meshq.core.protocol.call import PRIORITIES
+from meshq.core.protocol.topology import call_queue
 from meshq.messaging.calls.balancer import UNRESTRICTED, Balancer, Target
 from meshq.messaging.calls.dispatcher import Dispatcher
 from meshq.messaging.calls.inbox import Inbox
@@ -317,14 +317,15 @@ class Backlogs:
             self._by_service[service] = self._create_backlog()
         return self._by_service[service]
 
-    def count_overflow(self) -> Counter[str]:
-        """Return, by topic, the number of waiting calls that the broker does not have."""
-        counts: Counter[str] = Counter()
-        for backlog in self._by_service.values():
-            for line in backlog.lines.values():
-                if line.overflow:
-                    counts[line.key.topic] += len(line.overflow)
-        return counts
+    def list_overflowing_lines(self) -> list[WaitingLine]:
+        return [line for backlog in self._by_service.values() for line in backlog.lines.values() if line.overflow]
+
+    def count_overflow(self, service: str, queue: str) -> int:
+        """Return the number of calls that wait here instead of in one of the service's queues."""
+        backlog = self._by_service.get(service)
+        if backlog is None:
+            return 0
+        return sum([len(line.overflow) for line in backlog.lines.values() if call_queue(line.key.topic) == queue])
 
     def on_room(self, target: Target, room: frames.Room) -> None:
         backlog = self._by_service.get(target.service) or self._create_backlog()  # an empty one declines the offer
@@ -335,5 +336,5 @@ class Backlogs:
             backlog.tick()
             if not backlog.lines:
                 del self._by_service[service]
-        if self.count_overflow():
+        if self.list_overflowing_lines():
             self.on_overflow()

@@ -6,6 +6,7 @@ Each sidecar has one exclusive reply queue. It receives:
   become events for the call's coroutine in client.py. A call's *holder* is the instance appointed to run it.
 - Replies to jobs and route lookups, which are collected by `expect_replies`.
 - Replies from external AMQP workers.
+- An operator's notifications of a purge.
 - Calls and frames from this sidecar's own callers, which are passed on to `serve`.
 
 Other sidecars address the queue by a service name and a random number, which is the `inbox` in their records.
@@ -31,6 +32,7 @@ from meshq.core.protocol.topology import CALLS_EXCHANGE, call_routing_key, fast_
 from meshq.core.protocol.wire import DecodeError
 from meshq.core.streams import BodyStream
 from meshq.interfaces import Delivery
+from meshq.messaging.calls import problems
 from meshq.messaging.calls.balancer import UNREACHABLE_SECONDS, Balancer, Target
 from meshq.messaging.calls.peers import PeerAddress, PeerSender
 from meshq.messaging.calls.pending import AwaitedCall, NativeReply, PendingCall, Signal
@@ -180,6 +182,9 @@ class Inbox:
                 case frames.Room() | frames.Pong():
                     if self._authenticate(record.service, delivery):
                         self._on_room_or_pong(record)
+                case frames.Purged():
+                    if self._authenticate(OPERATOR_NAME, delivery):
+                        self._on_purged(record.queue)
                 case frames.CallFrame() if not record.from_caller:
                     if self._authenticate(record.address.service, delivery):
                         self._on_call_frame(record)
@@ -234,6 +239,11 @@ class Inbox:
             target.on_heard()
             if isinstance(frame, frames.Room):
                 self.on_room(target, frame)
+
+    def _on_purged(self, queue: str) -> None:
+        for call in self._calls:
+            if call.holder is None and call.destination.queue == queue:
+                call.post(problems.PURGED)
 
     def _on_call_frame(self, frame: frames.CallFrame) -> None:
         """Pass a frame to its call's stream, or else to the call itself.

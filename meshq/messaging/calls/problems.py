@@ -12,6 +12,7 @@ ORDERING_NEEDS_JOB = Problem(
     "Meshq-Key orders only jobs and events: to wait for the response of an ordered job, add "
     "`Prefer: respond-async, wait=30` (on an intercept port, `Meshq-Async: wait=30`), or use the SDK's `send`",
 )
+PURGED = Problem(Code.UNAVAILABLE, "an operator has purged the waiting calls to this service", retryable=False)
 STREAMED_BODY_UNSUPPORTED = Problem(
     Code.TOO_LARGE,
     "a body above MESHQ_MAX_BODY or a WebSocket must be streamed, which an external AMQP client (MESHQ_CALL) and "

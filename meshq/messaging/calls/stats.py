@@ -4,7 +4,7 @@ They feed outlier detection (`Balancer`), the golden metrics (requests, failures
 that drive autoscaling. A call's *holder* is the instance that was appointed to run it.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
@@ -13,6 +13,7 @@ from meshq.core.errors import Code
 from meshq.core.grpc import GRPC
 from meshq.core.http import HttpResponse
 from meshq.core.registry.load_reports import OutboundStats
+from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.request_stats import NoReplyKey, add_sample
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.overload import has_started_late
@@ -20,6 +21,7 @@ from meshq.messaging.calls.backlog import Backlogs
 from meshq.messaging.calls.balancer import Balancer, Restriction, Target
 from meshq.messaging.calls.pending import PendingCall
 from meshq.messaging.calls.table import CallTable
+from meshq.messaging.calls.waiting_line import WaitingLine
 from meshq.messaging.sender import Sender
 from meshq.messaging.topic_usage import MAX_TRACKED_TOPICS
 
@@ -28,7 +30,7 @@ from meshq.messaging.topic_usage import MAX_TRACKED_TOPICS
 class _TopicCounts:
     sent_count: int = 0
     expired_count: int = 0
-    """The calls that have timed out without a holder."""
+    """The calls that have timed out without a holder, or whose client has disconnected while they were in overflow."""
 
 
 class CallStats:
@@ -84,6 +86,9 @@ class CallStats:
         """Count a disconnect toward an overload, because it is how a client without a deadline times out."""
         if call.line is not None:
             call.line.record_timeout(call, self._clock.monotonic())
+        # The copy of a queued call stays in the broker, which counts it when an instance discards it.
+        if call.holder is None and not call.is_queued and call.route.topic in self._counts_by_topic:
+            self._counts_by_topic[call.route.topic].expired_count += 1
 
     def record_holder_failure(self, call: PendingCall) -> None:
         """Count a missing response against the call's holder, if it has one."""
@@ -115,10 +120,28 @@ class CallStats:
         self._sender.usage.forget(call.route.topic)
         self._counts_by_topic.pop(call.route.topic, None)
 
+    def list_overflows(self) -> list[Overflow]:
+        """Return one report for each topic that has calls in the overflow."""
+        now = self._clock.monotonic()
+        lines_by_topic = defaultdict[str, list[WaitingLine]](list)
+        for line in self._backlogs.list_overflowing_lines():
+            lines_by_topic[line.key.topic].append(line)
+        return [
+            Overflow(
+                topic=topic,
+                caller=self._sender.service,
+                instance=self._sender.instance,
+                reply_to=self._sender.broker.reply_to,
+                waiting_calls=sum(len(line.overflow) for line in lines),
+                oldest_seconds=now - min(line.overflow[0].started_at for line in lines),
+                expired=self._counts_by_topic.get(topic, _TopicCounts()).expired_count,
+            )
+            for topic, lines in lines_by_topic.items()
+        ]
+
     def get_by_topic(self) -> dict[str, OutboundStats]:
         now = self._clock.monotonic()
         pending_counts = Counter(call.route.topic for call in self._calls)
-        waiting_at_caller_counts = self._backlogs.count_overflow()
         oldest_starts: dict[str, float] = {}
         for call in self._calls:
             oldest_starts.setdefault(call.route.topic, call.started_at)
@@ -128,7 +151,6 @@ class CallStats:
                 expired=counts.expired_count,
                 pending_calls=pending_counts[topic],
                 oldest_pending_seconds=max(0.0, now - oldest_starts.get(topic, now)),
-                waiting_calls=waiting_at_caller_counts[topic],
             )
             for topic, counts in self._counts_by_topic.items()
         }

@@ -10,7 +10,7 @@ import asyncio
 import json
 import logging
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -37,6 +37,7 @@ from meshq.core.registry.instances import (
     lowest_ready_version,
 )
 from meshq.core.registry.load_reports import InstanceReport, LoadReport
+from meshq.core.registry.overflows import OVERFLOW_TTL_MS, Overflow
 from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.route_policy_codec import decode_policy, encode_policy
@@ -57,6 +58,11 @@ class _Broadcast(NamedTuple):
 
 class _DepthReport(NamedTuple):
     depths: Mapping[str, int | None]
+    expires_at: float
+
+
+class _OverflowReport(NamedTuple):
+    overflows: Sequence[Overflow]
     expires_at: float
 
 
@@ -93,6 +99,7 @@ class EmbeddedRegistry:
         """The time of the latest call, by service and then by (major version, caller)."""
         self._current_versions: dict[str, CurrentVersionRecord] = {}
         self._queue_depths: dict[str, _DepthReport] = {}
+        self._overflows: dict[tuple[str, str], _OverflowReport] = {}
         self._replay_progress: dict[tuple[str, str], InstanceReport] = {}
         self._majors: dict[str, dict[int, Version]] = {}
         """The known major versions by service. A service that has had an instance may have an empty entry."""
@@ -356,6 +363,17 @@ class EmbeddedRegistry:
         if report is None or self._clock.monotonic() >= report.expires_at:
             return None
         return report.depths
+
+    async def put_overflows(self, caller: str, instance: str, overflows: Sequence[Overflow]) -> None:
+        now = self._clock.monotonic()
+        self._overflows = {key: report for key, report in self._overflows.items() if now < report.expires_at}
+        self._overflows[caller, instance] = _OverflowReport(overflows, expires_at=now + OVERFLOW_TTL_MS / 1000)
+
+    async def get_overflows(self, callees: Collection[str] | None = None) -> Sequence[Overflow]:
+        now = self._clock.monotonic()
+        reports = [report for report in self._overflows.values() if now < report.expires_at]
+        overflows = [overflow for report in reports for overflow in report.overflows]
+        return [overflow for overflow in overflows if callees is None or overflow.callee in callees]
 
     async def broadcast(self, channel: BroadcastChannel, messages: Sequence[str]) -> None:
         self._broadcast_count += 1

@@ -20,6 +20,7 @@ class RegistryKeys:
         self.change_log_key = f"mq:{{{mesh}}}:log"
         self.service_list_key = f"mq:{{{mesh}}}:services"
         self.mesh_keys = [self.state_key, self.change_log_key, self.service_list_key]
+        self.overflow_index_key = f"mq:{{{mesh}}}:overflows"
         self.acl_test_lease_key = f"mq:{{{mesh}:}}:lease"
         """A dummy lease key. read_changes.lua checks write access to it to find out if the user can write all leases.
         """
@@ -42,6 +43,9 @@ class RegistryKeys:
         """Return the key of a queue depth report. `scope` is a service (`orders`) or a major version (`orders.v2`)."""
         service, _, _ = scope.partition(".")
         return f"mq:{{{self._mesh_name}:{service}}}:depths:{scope}"
+
+    def overflows_key(self, caller: str) -> str:
+        return f"mq:{{{self._mesh_name}:{caller}}}:overflows"
 
     def caller_keys(self, service: str) -> list[str]:
         return [f"mq:{{{self._mesh_name}:{service}}}:callers"]

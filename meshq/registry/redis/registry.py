@@ -10,7 +10,7 @@ script's header lists its arguments, in which "" stands for an absent value.
 import asyncio
 import logging
 import random
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -31,6 +31,7 @@ from meshq.core.registry.instances import (
     Snapshot,
 )
 from meshq.core.registry.load_reports import InstanceReport, LoadReport, decode_report, encode_report
+from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
 from meshq.core.subscriptions.records import SubscriptionRecord
@@ -46,6 +47,7 @@ from meshq.registry.redis.change_log import NOTHING_DUE, ChangeLog, format_servi
 from meshq.registry.redis.connection import RedisCommand, TlsContextFactory, connect
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.leases import LeaseSweeper
+from meshq.registry.redis.overflows import read_overflows, write_overflows
 from meshq.registry.redis.quota import read_within_quota
 from meshq.registry.redis.scripts import (
     CALL_TIMEOUT_SECONDS,
@@ -431,6 +433,12 @@ class RedisRegistry:
             }
         except (ValueError, AttributeError):  # not a msgpack map
             return None
+
+    async def put_overflows(self, caller: str, instance: str, overflows: Sequence[Overflow]) -> None:
+        await write_overflows(self._script_runner, self._keys, caller, instance, overflows)
+
+    async def get_overflows(self, callees: Collection[str] | None = None) -> Sequence[Overflow]:
+        return await read_overflows(self._script_runner, self._keys, callees)
 
     async def broadcast(self, channel: BroadcastChannel, messages: Sequence[str]) -> None:
         """Append the messages to the channel's stream as one entry.

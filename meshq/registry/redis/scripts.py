@@ -37,6 +37,7 @@ READ_ONLY_FUNCTIONS = frozenset(
     (
         "service/snapshot",
         "service/read_instances",
+        "service/read_expiring",
         "service/read_policy",
         "service/reports",
         "service/read_subscriptions",

@@ -51,7 +51,9 @@ def update_arrivals(arrivals: ArrivalHistory, sample: Sample) -> ArrivalHistory:
     now = sample.at if sample.counted_at is None else sample.counted_at
     depth = (sample.waiting or 0) + (sample.in_flight or 0)
     if not arrivals.times:
-        return ArrivalHistory(times=(now,), totals=(0.0,), dequeued_total=sample.dequeued, depth=depth)
+        return ArrivalHistory(
+            times=(now,), totals=(0.0,), dequeued_total=sample.dequeued, depth=depth, overflow=sample.overflow
+        )
     elapsed = now - arrivals.times[-1]
     if elapsed <= 0:
         return arrivals
@@ -60,6 +62,7 @@ def update_arrivals(arrivals: ArrivalHistory, sample: Sample) -> ArrivalHistory:
         dequeued_count = 0.0
         balance = (arrivals.smoothed_rate or 0.0) * elapsed
     else:
+        dequeued_count = max(0.0, dequeued_count - arrivals.unreported_departures)
         balance = dequeued_count + depth - arrivals.depth - arrivals.overcounted_arrivals
 
     # The broker reads the depth and the dequeued count at different moments, so a sample can count a message in both.
@@ -69,16 +72,21 @@ def update_arrivals(arrivals: ArrivalHistory, sample: Sample) -> ArrivalHistory:
     # Only recently dequeued messages can have been counted twice. Any larger shortfall is due to expired or deleted
     # messages.
     max_overcount = max(arrivals.overcounted_arrivals, arrivals.last_dequeued_increase + dequeued_count)
+    overcount = min(shortfall, max_overcount)
+    # An instance reports the calls that it took from an overflow up to a heartbeat later. They are not new arrivals.
+    unreported_departures = min(shortfall - overcount, max(0, arrivals.overflow - sample.overflow))
 
     start_index = bisect_left(arrivals.times, now - ARRIVAL_HISTORY_SECONDS)
     return ArrivalHistory(
         times=(*arrivals.times[start_index:], now),
         totals=(*arrivals.totals[start_index:], arrivals.totals[-1] + arrival_count),
-        overcounted_arrivals=min(shortfall, max_overcount),
+        overcounted_arrivals=overcount,
         smoothed_rate=_smooth_rate(arrivals.smoothed_rate, arrival_count / elapsed, elapsed),
         dequeued_total=sample.dequeued,
         depth=depth,
         last_dequeued_increase=dequeued_count,
+        overflow=sample.overflow,
+        unreported_departures=unreported_departures,
     )
 
 

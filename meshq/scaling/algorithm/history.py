@@ -35,6 +35,10 @@ class ArrivalHistory:
     """The number of waiting and in-flight messages in the last sample that reported a dequeued count."""
     last_dequeued_increase: float = 0.0
     """The increase of `dequeued_total` between the last two samples."""
+    overflow: int = 0
+    """The part of `depth` that was waiting at callers."""
+    unreported_departures: float = 0.0
+    """The calls that have left an overflow, but that were still missing from `dequeued_total` in the last sample."""
 
 
 class ThroughputSample(NamedTuple):

@@ -248,7 +248,9 @@ def _estimate_age(history: ScalingHistory, sample: Sample) -> float | None:
     upper_bounds = [estimate_oldest_age(history.arrivals, sample.waiting or 0, sample.at), sample.oldest_call_seconds]
     if history.last_empty_at is not None and sample.at - history.last_empty_at <= ARRIVAL_HISTORY_SECONDS:
         upper_bounds.append(sample.at - history.last_empty_at)
-    return min((bound for bound in upper_bounds if bound is not None), default=None)
+    estimate = min((bound for bound in upper_bounds if bound is not None), default=None)
+    # Under overload the newest calls start first, so the oldest one is older than the FIFO estimate.
+    return None if estimate is None else max(estimate, sample.oldest_overflow_seconds)
 
 
 def _initial_estimates(sample: Sample, current_replicas: int) -> ReplicaEstimates:

@@ -142,6 +142,11 @@ class SidecarStatus:
             "outbound_in_flight", "Outbound calls that are waiting for a reply", lambda: len(self.request_reply_client)
         )
         register_gauge(
+            "outbound_overflow",
+            "Outbound calls that are waiting in this sidecar instead of in their queue",
+            lambda: sum(overflow.waiting_calls for overflow in self.request_reply_client.stats.list_overflows()),
+        )
+        register_gauge(
             "outbound_unconfirmed",
             "Jobs and events that the broker has not confirmed",
             lambda: len(self.durable_sender),

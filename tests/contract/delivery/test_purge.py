@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from meshq.control import purge
+from meshq.messaging.calls import backlog
 from tests.contract.delivery.brokers import all_brokers_in_gate
 from tests.contract.delivery.helpers import (
     get_numbers,
@@ -21,6 +22,7 @@ from tests.contract.delivery.helpers import (
 )
 from tests.support.harness import Harness, Pod
 
+CALL_QUEUE = "meshq.orders.v1.call"
 WORK_QUEUE = "meshq.orders.v1.work"
 KEY_QUEUE = "meshq.orders.v1.key.3"
 """The partition of the ordering key `a`."""
@@ -131,3 +133,25 @@ async def test_purge_deletes_the_stored_body_of_a_job(harness: Harness, tmp_path
     await harness.control("POST /v1/purge/orders")
 
     assert not stored_body.exists()
+
+
+@all_brokers_in_gate
+async def test_purge_fails_queued_and_overflow_calls_and_frees_their_places(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backlog, "MAX_QUEUED_CALLS", 2)
+    orders, shop = await start_paused(harness)
+    await wait_for_consumers(harness, CALL_QUEUE, 0)
+    calls = [orders.call("orders"), *[shop.call("orders") for _ in range(5)]]
+
+    async def is_previewed() -> bool:
+        return bool((await harness.control("GET /v1/purge/orders")).json()["messages"] == len(calls))
+
+    await harness.until(is_previewed)
+    result = (await harness.control("POST /v1/purge/orders")).json()
+
+    assert (result["queues"], result["errors"]) == ([{"queue": CALL_QUEUE, "messages": 6}], [])
+    assert {(each.error, each.json()["retryable"]) for each in await asyncio.gather(*calls)} == {("unavailable", False)}
+    await wait_for_depth(harness, CALL_QUEUE)
+    shop.call("orders")
+    await wait_for_depth(harness, CALL_QUEUE, ready=1)

@@ -22,6 +22,7 @@ from meshq.core.jobs import JobQuery, JobState
 from meshq.core.names import OPERATOR_NAME, InvalidNameError
 from meshq.core.registry.instances import CurrentVersionRecord, InstanceLoad, InstanceState
 from meshq.core.registry.load_reports import LoadReport
+from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
 from meshq.core.subscriptions.parser import parse_short_form
@@ -447,3 +448,18 @@ async def test_service_reads_all_queue_depths_but_reports_only_its_own(users: Se
             with pytest.raises(RegistryUnavailableError):
                 await evil.put_queue_depths(scope, {}, 600)
         assert await evil.get_queue_depths("orders.v1") == {"meshq.orders.v1.work": 7}
+
+
+async def test_service_reads_all_overflows_but_reports_only_its_own(users: ServiceUsers) -> None:
+    overflow = Overflow(
+        topic="billing.v1", caller="orders", instance="a", reply_to="", waiting_calls=7, oldest_seconds=1, expired=0
+    )
+    async with users.sidecar(OPERATOR_NAME) as (control, _):
+        await control.snapshot()  # loads the functions
+    async with users.sidecar("orders") as (orders, _), users.sidecar("evil") as (evil, _):
+        await orders.put_overflows("orders", "a", [overflow])
+
+        with pytest.raises(RegistryUnavailableError):
+            await evil.put_overflows("orders", "b", [overflow])
+        await evil.put_overflows("evil", "b", [overflow])
+        assert await evil.get_overflows() == [overflow]

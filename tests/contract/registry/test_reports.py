@@ -5,9 +5,11 @@ import logging
 
 import pytest
 
+from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol import topology
 from meshq.core.registry.instances import InstanceLoad, InstanceState
 from meshq.core.registry.load_reports import InboundStats, InstanceReport, LoadReport, NotReadyStatus, OutboundStats
+from meshq.core.registry.overflows import Overflow
 from meshq.interfaces import BROADCAST_START, BroadcastChannel, Registry
 from tests.contract.registry.backends import (
     DOWN_AFTER_TTLS,
@@ -306,3 +308,41 @@ async def test_queue_depths_are_shared_between_clients(registries: RegistryBacke
     await owner.put_queue_depths("log", {}, 600)
 
     assert [await reader.get_queue_depths(scope) for scope in ("orders.v1", "log", "orders")] == [depths, {}, None]
+
+
+def make_overflow(topic: str, caller: str, instance: str) -> Overflow:
+    return Overflow(
+        topic=topic, caller=caller, instance=instance, reply_to="", waiting_calls=7, oldest_seconds=1.5, expired=2
+    )
+
+
+async def test_overflows_are_replaced_per_process_and_read_by_callee(registries: RegistryBackend) -> None:
+    registry = await registries.connect()
+    orders = make_overflow("orders_shop.v1", "web_front", "a")
+    billing = make_overflow("billing_shop.v2", "web_front", "a")
+    operator = make_overflow("orders_shop.v1", OPERATOR_NAME, "b")
+    assert await registry.get_overflows() == []
+
+    await registry.put_overflows("web_front", "a", [orders, billing])
+    await registry.put_overflows(OPERATOR_NAME, "b", [operator])
+
+    assert set(await registry.get_overflows()) == {orders, billing, operator}
+    assert await registry.get_overflows(["billing_shop"]) == [billing]
+    await registry.put_overflows("web_front", "a", [])
+    assert await registry.get_overflows() == [operator]
+
+
+async def test_overflow_expires_while_other_instances_keep_reporting(
+    registries: RegistryBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    registry = await registries.connect()
+    alive = make_overflow("orders.v1", "web", "alive")
+    with monkeypatch.context() as patch:
+        patch.setattr("meshq.registry.redis.overflows.OVERFLOW_TTL_MS", 50)
+        patch.setattr("meshq.registry.embedded.registry.OVERFLOW_TTL_MS", 0)
+        await registry.put_overflows("web", "dead", [make_overflow("orders.v1", "web", "dead")])
+    await registry.put_overflows("web", "alive", [alive])
+
+    await asyncio.sleep(0.06)
+
+    assert await registry.get_overflows() == [alive]

@@ -170,6 +170,7 @@ VALID: dict[str, list[Record]] = {
         frames.Room(service="orders", inbox=9, count=2),
         frames.Ping(),
         frames.Pong(service="orders", inbox=9),
+        frames.Purged(queue="meshq.orders.v1.call"),
     ],
     "frames: upgrade": [frames.Head(id="m1", address=ADDRESS, sequence=0, is_upgrade=True)],
     "frames: end with an error and trailers": [

@@ -88,7 +88,7 @@ async def test_no_replica_is_removed_during_an_outage(harness: Harness, dependen
 
     assert sampler.error == ""
     warnings = [record for record in harness.logs if record.name == "meshq.scaling.sampler"]
-    assert len(warnings) == (1 if dependency == "statistics" else 2), "once for each kind of query"
+    assert len(warnings) == (1 if dependency == "statistics" else 3), "once for each kind of query"
 
 
 async def test_evaluation_waits_at_most_four_seconds_for_the_broker(harness: Harness) -> None:

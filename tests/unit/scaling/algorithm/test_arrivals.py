@@ -258,3 +258,14 @@ def test_peak_arrivals_match_brute_force_search() -> None:
             interpolate_total(arrivals, start + window) - interpolate_total(arrivals, start) for start in starts
         )
         assert math.isclose(count_peak_arrivals(arrivals, window), tried)
+
+
+@pytest.mark.parametrize("drained_count", [3000, 0], ids=["handled", "purged"])
+def test_overflow_that_empties_before_the_load_reports_show_it_is_not_counted_as_arrivals(drained_count: int) -> None:
+    arrivals = ArrivalHistory()
+    for number, (dequeued, overflow) in enumerate([(0, 3000), (0, 0), (drained_count, 0), (drained_count + 10, 0)]):
+        at = START_TIME + number * SAMPLE_INTERVAL_SECONDS
+        sample = replace(IDLE_SAMPLE, at=at, counted_at=at, dequeued=dequeued, waiting=overflow, overflow=overflow)
+        arrivals = update_arrivals(arrivals, sample)
+
+    assert arrivals.totals == (0, 0, 0, 10)
