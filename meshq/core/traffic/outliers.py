@@ -13,9 +13,14 @@ MIN_CONSECUTIVE_FAILURES = 5
 MIN_FAILURES_IN_WINDOW = 25
 FAILURE_RATE_FACTOR = 3
 """An outlier's failure rate is more than this multiple of its peers' median."""
-MIN_EJECTION_SECONDS = 10.0
+MIN_EJECTION_SECONDS = 2.0
+"""Short, because one crash or stall fails all calls in flight, and so ejects an instance that is soon healthy again."""
 MAX_EJECTION_SECONDS = 300.0
-"""An ejection lasts twice as long as the previous one, unless that ended longer ago than this maximum."""
+PROBATION_SECONDS = 70.0
+"""An ejection lasts twice as long as the previous one, unless that ended longer ago than its duration plus this time.
+
+It exceeds the default app timeout, after which the probe of a hung instance fails.
+"""
 
 _WINDOW_MASK = (1 << WINDOW_CALLS) - 1
 _CONSECUTIVE_MASK = (1 << MIN_CONSECUTIVE_FAILURES) - 1
@@ -58,7 +63,7 @@ class Health:
 
     def eject(self, now: float) -> float:
         """Start or repeat an ejection, and return its duration in seconds."""
-        is_repeated = now < self.ejected_until + MAX_EJECTION_SECONDS
+        is_repeated = now < self.ejected_until + self._ejection_seconds + PROBATION_SECONDS
         seconds = min(2 * self._ejection_seconds, MAX_EJECTION_SECONDS) if is_repeated else MIN_EJECTION_SECONDS
         self.ejected_until = now + seconds
         self._ejection_seconds = seconds

@@ -270,15 +270,22 @@ async def test_ejected_instance_is_probed_ever_less_often_and_returns_when_it_re
     await get_instances(web, 60)
     assert len(failing.app.requests) == 5
 
-    for seconds, probe_count in ((9, 0), (2, 1), (18, 1), (3, 2)):
+    for seconds, probe_count in ((1.5, 0), (1, 1), (3, 1), (1.5, 2)):
         await asyncio.sleep(seconds)
         await get_instances(web, 30)
         assert len(failing.app.requests) == 5 + probe_count
 
     failing.app.respond_with(200)
-    await asyncio.sleep(41)
+    await asyncio.sleep(9)
     assert (await get_instances(web, 60)).count(failing.instance) > 10
     assert await web.metric("meshq_outlier_ejections_total") == 3
+
+    await asyncio.sleep(90)
+    failing.app.respond_with(500)
+    await get_instances(web, 60)
+    failing.app.respond_with(200)
+    await asyncio.sleep(2.5)
+    assert failing.instance in await get_instances(web, 30), "the earlier ejections are forgotten"
 
 
 @pytest.mark.parametrize(
