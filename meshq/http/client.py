@@ -773,7 +773,8 @@ class Client:
         if is_app_running or self._idle_connections:
             self.close_idle_connections()
             return True
-        if accepted_count < previous_count:  # closing connections has not helped
+        has_made_way = self._short_keepalive_until - SHORT_KEEPALIVE_MODE_SECONDS > stuck_since
+        if has_made_way and accepted_count < previous_count:  # closing connections has not helped
             self._short_keepalive_until = 0.0
         return False
 
