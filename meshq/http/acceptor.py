@@ -1,4 +1,7 @@
-"""Accepts connections that start with a TLS handshake or a PROXY protocol header.
+"""Listening sockets: `PlainListener`, and `Acceptor` for connections that start with a TLS or PROXY handshake.
+
+Both accept many connections per event-loop iteration. uvloop accepts only one, so a busy process would leave requests
+in the kernel's backlog, where it can neither serve nor reject them.
 
 The event loop's own servers do not limit concurrent handshakes, and each handshake holds a file descriptor and memory
 for as long as its client stays silent. This module limits them: at the limit, a new connection evicts a pending one.
@@ -6,10 +9,12 @@ for as long as its client stays silent. This module limits them: at the limit, a
 
 import asyncio
 import logging
+import select
 import socket
 import ssl
 from collections.abc import Callable
-from typing import cast
+from contextlib import suppress
+from typing import NamedTuple, cast
 
 from meshq.core.ip import get_client_id
 from meshq.http.client_index import ClientIndex
@@ -19,11 +24,97 @@ from meshq.runtime.tasks import BackgroundTasks, TimerGroup
 log = logging.getLogger(__name__)
 
 LISTEN_BACKLOG = 1024
+MAX_SETUPS_PER_ITERATION = 32
+"""How many new connections a listener sets up in one event-loop iteration, so that established ones are served too."""
+ABANDONED_AFTER_SECONDS = 0.5
+"""After this wait for its setup, a connection's FIN counts as a disconnect. Ruling out a half-close costs too much."""
 ACCEPT_RETRY_SECONDS = 0.1
 """Delay before the next `accept` call after one has failed, usually because no file descriptors are left."""
 
 ProtocolFactory = Callable[[str | None], asyncio.Protocol]
 """Creates a connection's asyncio protocol. Its argument is the client address from the PROXY header, or None."""
+
+
+class _WaitingConnection(NamedTuple):
+    client_socket: socket.socket
+    accepted_at: float
+
+
+class PlainListener:
+    """The event loop's own server, which is the cheapest for single connections, extended to drain the backlog.
+
+    If connections arrive faster than they can be set up, the newest go first. In order of arrival, every client would
+    time out and reconnect, and that alone can use all of the CPU. A client that gets a response keeps its connection.
+
+    Args:
+        protocol_factory: Creates the protocol for each connection.
+        max_waiting: How many accepted connections may wait for their setup. Further ones stay in the backlog.
+    """
+
+    def __init__(self, protocol_factory: Callable[[], asyncio.BaseProtocol], max_waiting: int) -> None:
+        self._protocol_factory = protocol_factory
+        self._max_waiting = max_waiting
+        self._waiting: dict[int, _WaitingConnection] = {}
+        """By file descriptor, oldest first."""
+        self._disconnect_poller = select.poll()
+        self._loop = asyncio.get_running_loop()
+        self._server: asyncio.Server | None = None
+        self._sockets: list[socket.socket] = []
+        """Duplicates of the server's sockets, whose wrappers have no `accept`."""
+        self._connecting_tasks: set[asyncio.Task[None]] = set()
+
+    async def open(self, host: str, port: int) -> int:
+        """Start listening, and return the bound port. Raises `OSError`."""
+        self._server = await self._loop.create_server(self._on_connection, host, port, backlog=LISTEN_BACKLOG)
+        self._sockets = [listening_socket.dup() for listening_socket in self._server.sockets]
+        return int(self._server.sockets[0].getsockname()[1])
+
+    def _on_connection(self) -> asyncio.BaseProtocol:
+        is_setup_scheduled = bool(self._waiting)
+        for listening_socket in self._sockets:
+            with suppress(OSError):  # the backlog is empty, or the event loop's server will handle the same error
+                while len(self._waiting) < self._max_waiting:
+                    client_socket, _ = listening_socket.accept()
+                    self._waiting[client_socket.fileno()] = _WaitingConnection(client_socket, self._loop.time())
+                    self._disconnect_poller.register(client_socket, getattr(select, "POLLRDHUP", 0))
+        if self._waiting and not is_setup_scheduled:
+            self._set_up_newest()
+        return self._protocol_factory()
+
+    def _set_up_newest(self) -> None:
+        for descriptor, _ in self._disconnect_poller.poll(0):
+            if self._loop.time() - self._waiting[descriptor].accepted_at >= ABANDONED_AFTER_SECONDS:
+                self._take(descriptor).close()
+        for descriptor in list(self._waiting)[-MAX_SETUPS_PER_ITERATION:]:
+            task = self._loop.create_task(self._connect(self._take(descriptor)))
+            self._connecting_tasks.add(task)
+            task.add_done_callback(self._connecting_tasks.discard)
+        if self._waiting:
+            self._loop.call_soon(self._set_up_newest)
+
+    def _take(self, descriptor: int) -> socket.socket:
+        self._disconnect_poller.unregister(descriptor)
+        return self._waiting.pop(descriptor).client_socket
+
+    async def _connect(self, client_socket: socket.socket) -> None:
+        try:
+            await self._loop.connect_accepted_socket(self._protocol_factory, client_socket)
+        except OSError as error:
+            log.debug("failed to set up an accepted connection: %s", error)
+            client_socket.close()
+
+    def stop(self) -> None:
+        """Stop accepting connections, leaving existing ones open. Idempotent."""
+        if self._server is not None:
+            self._server.close()
+        while self._sockets:
+            self._sockets.pop().close()
+
+    async def close(self) -> None:
+        """Stop accepting connections, and wait until the accepted ones have their protocols."""
+        self.stop()
+        while self._connecting_tasks:
+            await asyncio.wait(self._connecting_tasks)
 
 
 class PendingHandshakes:
@@ -36,6 +127,10 @@ class PendingHandshakes:
         self._max_handshakes = max_handshakes
         self._tasks = ClientIndex[asyncio.Task[None]]()
         """The task of each pending handshake, grouped by client: an IPv4 address or an IPv6 /64 prefix."""
+
+    @property
+    def is_half_full(self) -> bool:
+        return 2 * len(self._tasks) >= self._max_handshakes
 
     def add(self, task: asyncio.Task[None], address: str) -> None:
         if len(self._tasks) >= self._max_handshakes:
@@ -94,20 +189,27 @@ class Acceptor:
         self._loop.add_reader(self._socket, self._accept)
 
     def _accept(self) -> None:
+        for _ in range(MAX_SETUPS_PER_ITERATION):
+            # The rest of a burst waits in the backlog, so that it does not evict its own handshakes.
+            if not self._try_accept() or self._pending_handshakes.is_half_full:
+                return
+
+    def _try_accept(self) -> bool:
         try:
             client_socket, (address, *_) = self._socket.accept()
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
-            return
+            return False
         except OSError as error:
             log.warning("failed to accept a connection on port %d: %s; retrying shortly", self.port, error)
             self._loop.remove_reader(self._socket)
             self._timers.call_later(ACCEPT_RETRY_SECONDS, self._loop.add_reader, self._socket, self._accept)
-            return
+            return False
         client_socket.setblocking(False)
         task = self._tasks.start(self._perform_handshakes(client_socket), f"complete a handshake on port {self.port}")
         # The task can be cancelled before it starts, and then could not close the socket itself.
         task.add_done_callback(lambda task: client_socket.close() if task.cancelled() else None)
         self._pending_handshakes.add(task, address)
+        return True
 
     async def _perform_handshakes(self, client_socket: socket.socket) -> None:
         """Read the PROXY header and perform the TLS handshake. A failure closes only this connection."""

@@ -7,7 +7,7 @@ that another protocol has taken over from HTTP/1, such as HTTP/2 or the SDK's li
 The server is callback-based: ordinary requests have no tasks or timers. Instead, a sweep checks the timeouts of all
 connections once a second.
 
-Related modules: acceptor.py (TLS and PROXY handshakes), http1.py and http2.py (client connections),
+Related modules: acceptor.py (listening and handshakes), http1.py and http2.py (client connections),
 request_reader.py (incremental parsing), request.py (the strict grammar) and response.py (serialising).
 """
 
@@ -22,7 +22,7 @@ from functools import cached_property, partial
 from itertools import islice
 
 from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
-from meshq.http.acceptor import LISTEN_BACKLOG, Acceptor, PendingHandshakes, ProtocolFactory
+from meshq.http.acceptor import Acceptor, PendingHandshakes, PlainListener, ProtocolFactory
 from meshq.http.client_index import ClientIndex
 from meshq.http.connection import ClientContext, Http2Factory, HttpConnection, ManagedConnection
 from meshq.http.http1 import Http1Connection
@@ -81,9 +81,7 @@ class Server:
         self.response_budget = response_budget or ResponseBufferBudget(self.limits.max_buffered_bytes)
         self.http2_factory = http2_factory
         self.closing = False
-        self._plain_listeners: list[asyncio.Server] = []
-        self._acceptors: list[Acceptor] = []
-        """The listeners whose connections start with a TLS or PROXY handshake."""
+        self._listeners: list[PlainListener | Acceptor] = []
         self._max_connections = min(self.limits.max_connections, _get_open_file_limit() // 2)
         self._own_connections: dict[ManagedConnection | UpgradedConnection, None] = {}
         """This server's own connections, as an ordered set. It checks their timeouts and closes them at shutdown."""
@@ -149,12 +147,15 @@ class Server:
                 tls=tls,
                 proxy_protocol=proxy_protocol,
             )
-            self._acceptors.append(acceptor)
+            self._listeners.append(acceptor)
             return acceptor.port
-        loop = asyncio.get_running_loop()
-        listener = await loop.create_server(partial(protocol_factory, None), host, port, backlog=LISTEN_BACKLOG)
-        self._plain_listeners.append(listener)
-        return int(listener.sockets[0].getsockname()[1])
+        return await self._listen_plain(host, port, partial(protocol_factory, None))
+
+    async def _listen_plain(self, host: str, port: int, protocol_factory: Callable[[], asyncio.BaseProtocol]) -> int:
+        listener = PlainListener(protocol_factory, max_waiting=self._max_connections // 4)
+        bound_port = await listener.open(host, port)
+        self._listeners.append(listener)
+        return bound_port
 
     async def listen_with_pipes(self, host: str, port: int, on_open: Callable[[Pipe], None]) -> None:
         """Accept connections that need not carry HTTP. They count toward the server's limit, and close with it."""
@@ -165,9 +166,7 @@ class Server:
             if pipe.is_open:
                 on_open(pipe)
 
-        self._plain_listeners.append(
-            await self._loop.create_server(partial(Pipe, accept), host, port, backlog=LISTEN_BACKLOG)
-        )
+        await self._listen_plain(host, port, partial(Pipe, accept))
 
     def adopt(self, pipe: Pipe, context: ClientContext) -> None:
         """Serve HTTP on a connection whose unread bytes start with a request."""
@@ -176,10 +175,8 @@ class Server:
 
     def stop_listening(self) -> None:
         """Close the listening sockets, so that another server can bind the ports. Existing connections stay open."""
-        for listener in self._plain_listeners:
-            listener.close()
-        for acceptor in self._acceptors:
-            acceptor.stop()
+        for listener in self._listeners:
+            listener.stop()
 
     async def close(self, timeout: float, idle_grace: float = 0.0) -> None:
         """Shut down gracefully. Idempotent.
@@ -191,7 +188,7 @@ class Server:
         """
         self.closing = True
         self.stop_listening()
-        await asyncio.gather(*(acceptor.close() for acceptor in self._acceptors))
+        await asyncio.gather(*(listener.close() for listener in self._listeners))
         deadline = self.now() + timeout
         if idle_grace:
             for connection in list(self._own_connections):

@@ -38,6 +38,12 @@ class MemorySocket:
     def fileno(self) -> int:
         return -1
 
+    def dup(self) -> "MemorySocket":
+        return self
+
+    def accept(self) -> None:
+        raise BlockingIOError  # there is no backlog
+
     def _ignore(self, *_: object) -> None: ...
 
     getsockopt = setsockopt = setblocking = bind = close = _ignore

@@ -1,16 +1,17 @@
-"""Tests of TLS and PROXY handshakes, over real sockets and on both event loops."""
+"""Tests of accepting connections, and of TLS and PROXY handshakes, over real sockets and on both event loops."""
 
 import asyncio
 import socket
 import ssl
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 
 import pytest
 import trustme
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.http.acceptor import PendingHandshakes
+from meshq.http import acceptor
+from meshq.http.acceptor import PendingHandshakes, PlainListener
 from meshq.http.proxy_protocol import V2_SIGNATURE, get_header_size, parse_client_address, read_header
 from meshq.http.server import ClientContext, ConnectionTracker, Server
 from tests.support.fakes.doubles import run_loop_once
@@ -49,6 +50,33 @@ INVALID_HEADERS = [
     v2_header(0x21, 0x11, FROM),
     v2_header(0x21, 0x11, bytes(5000)),
 ]
+
+
+async def test_backlog_is_drained_newest_first_without_its_abandoned_connections(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(acceptor, "MAX_SETUPS_PER_ITERATION", 1)
+    monkeypatch.setattr(acceptor, "ABANDONED_AFTER_SECONDS", 0)
+    peers = asyncio.Queue[tuple[str, int]]()
+
+    class Recorder(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            peers.put_nowait(transport.get_extra_info("peername"))
+            transport.close()
+
+    if isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop):
+        pytest.skip("asyncio's own server drains the backlog")
+    listener = PlainListener(Recorder, max_waiting=10)
+    port = await listener.open(LOOPBACK, 0)
+    with ExitStack() as stack:
+        first, old, abandoned, new = [stack.enter_context(socket.create_connection((LOOPBACK, port))) for _ in range(4)]
+        abandoned.close()
+
+        served = [await with_timeout(peers.get()) for _ in range(3)]
+        await listener.close()
+
+        assert served == [client.getsockname() for client in (first, new, old)]
+        assert peers.empty()
 
 
 async def test_oldest_stalled_tls_handshake_is_closed_when_handshake_limit_is_exceeded() -> None:
