@@ -84,6 +84,11 @@ class BackendClient:
         direct_call.send()
         return direct_call.cancel
 
+    def record_shed(self, backend: Address | ServicePort | None, route_label: str) -> None:
+        """Record a request that the `LoadShedder` has not admitted, under its service if that is in the mesh."""
+        destination = None if backend is None else self.resolve(backend)
+        self._caller.shed(destination if isinstance(destination, Address) else Address(service=""), route_label)
+
     def mirror(self, backend: Address | ServicePort, call: Call) -> None:
         """Send a copy of a call, and discard its response."""
         destination = self.resolve(backend)
@@ -177,6 +182,7 @@ class _DirectCall:
             code = "client-closed"
         else:
             code = get_error_code(response) or str(response.status)
+        self._sender.load_shedder.record_outcome(code)
         self._sender.metrics.record_call(name, call.route, code, now - self._started_at)
         self._sender.journal.record_send(
             message_id=call_id,

@@ -85,6 +85,7 @@ REQUEST_OVERHEAD_BYTES = 8 * 1024
 """Memory that a pending request uses besides its headers and body: its connection and its call state."""
 
 
+_OVERLOADED_RESPONSE = Problem(Code.UNAVAILABLE, "the gateway is overloaded: retry later").as_response()
 _NO_BACKEND = ""
 """The service name under which requests that wait for no backend are counted, such as those to status URLs."""
 _ADDRESS_NOT_CHOSEN = Address(service="")
@@ -243,6 +244,11 @@ class GatewayProxy:
             exchange.respond(rule.apply_response_policy(response, request.headers))
             return
 
+        # Before the access checks, because verifying a token can cost more than forwarding the request.
+        if not self._backend_client.sender.load_shedder.admit():
+            self._shed(exchange, rule)
+            return
+
         headers = forwarding.headers
         if rule.access_guard is not None:
             headers_or_rejection = rule.access_guard.admit(headers, forwarding.client_address)
@@ -345,6 +351,12 @@ class GatewayProxy:
         detail = f"this connection was opened for {peer.sni_hostname}: open a new connection for this host"
         response = problem_response(421, "Misdirected request", detail, Code.MISDIRECTED, retryable=True)
         exchange.respond(self._filter_rejection(port, exchange.request, response))
+
+    def _shed(self, exchange: HttpExchange, rule: CompiledRule) -> None:
+        backend = rule.choose_backend(random.random)
+        self._backend_client.record_shed(None if backend is None else backend.address, rule.name)
+        response = _OVERLOADED_RESPONSE._replace(headers=_OVERLOADED_RESPONSE.headers.copy())
+        exchange.respond(rule.apply_response_policy(response, exchange.request.headers))
 
     def _reject(self, exchange: HttpExchange, rule: CompiledRule, response: HttpResponse) -> None:
         self._count_rejection(str(response.status))

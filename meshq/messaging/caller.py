@@ -7,6 +7,7 @@ to the client. Until the first registry snapshot arrives, a route lookup over th
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
@@ -20,7 +21,9 @@ from meshq.core.http import HttpResponse, get_error_code
 from meshq.core.protocol.call import Call, JobOptions, without_headers_and_body
 from meshq.core.protocol.job_ids import make_nonce
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
-from meshq.core.traffic.routing import NoInstanceProblem, Route, RouteTable, add_deprecation_headers
+from meshq.core.registry.request_stats import NoReplyKey
+from meshq.core.selectors import Address
+from meshq.core.traffic.routing import NoInstanceProblem, Route, RouteTable, add_deprecation_headers, resolve_route
 from meshq.core.traffic.sinks import ExternalWorker
 from meshq.messaging.calls.client import CallWithdrawnError, RequestReplyClient
 from meshq.messaging.message import OutboundCall, SendCall, build_job_request
@@ -30,6 +33,10 @@ from meshq.messaging.sender import Sender
 from meshq.runtime.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
+
+_OUT_OF_CPU_RESPONSE = Problem(
+    Code.OVERLOADED, "the calling sidecar is out of CPU: send fewer calls, give it more CPU, or add replicas"
+).as_response()
 
 
 class _HttpClient:
@@ -79,6 +86,8 @@ class Caller:
         self._tasks = tasks
         self._routes = RouteTable(sender.service, workers, sender.instance)
         self._route_lookup = RouteLookup(sender, request_reply_client, tasks, self._routes)
+        self._shed_counts: Counter[Address] = Counter()
+        """The calls that were shed in this event-loop iteration. Each address is routed once, for the statistics."""
 
     def call(self, call: Call, on_response: Callable[[HttpResponse], None]) -> Callable[[], None]:
         """Send a call, and pass its response to `on_response` later.
@@ -107,6 +116,31 @@ class Caller:
         if not responses:  # `_finish` has absorbed a cancellation
             raise asyncio.CancelledError
         return responses[0]
+
+    def shed(self, address: Address, route_label: str) -> HttpResponse:
+        """Record a call that the `LoadShedder` has not admitted, and return its response.
+
+        To keep the rejection cheap, the call gets no ID, journal entry or span.
+        """
+        service = address.service if address.service in self.sender.snapshots.snapshot.services else "unknown"
+        self.sender.metrics.record_call(service, route_label, "overloaded", seconds=0.0)
+        self.sender.metrics.count("call_shed")
+        if not self._shed_counts:
+            asyncio.get_running_loop().call_soon(self._record_shed_calls)
+        self._shed_counts[address] += 1
+        return HttpResponse(_OUT_OF_CPU_RESPONSE.status, _OUT_OF_CPU_RESPONSE.headers.copy(), _OUT_OF_CPU_RESPONSE.body)
+
+    def _record_shed_calls(self) -> None:
+        sender = self.sender
+        while self._shed_counts:
+            address, count = self._shed_counts.popitem()
+            route = resolve_route(address, sender.snapshots.snapshot)
+            if isinstance(route, Route):
+                key = NoReplyKey(topic=route.topic, callee_version="")
+                series = sender.stats_recorder.get_series(key, sender.clock.monotonic())
+                series.requests += count
+                series.failures += count
+                series.last_failure = Code.OVERLOADED.value
 
     def should_stream(self, call: Call) -> bool:
         """Return whether to send a call before its small body is complete.

@@ -45,6 +45,7 @@ EVENT_COUNTERS = {
         "Messages from a newer version of meshq, deferred for instances that can decode them",
     ),
     "unroutable": ("unroutable", "Calls that were not routed to any queue"),
+    "call_shed": ("shed_calls", "Calls and jobs rejected because this sidecar or gateway was out of CPU"),
     "call_cancelled": (
         "cancelled_calls",
         "Request-reply calls whose caller left before the response, queued or running",

@@ -95,6 +95,10 @@ class CapturedRequests:
 
     async def _respond(self, upstream: Upstream, exchange: HttpExchange) -> None:
         endpoint = upstream.endpoint
+        # Passing through would not help, because it needs this sidecar's CPU too.
+        if not self._sender.load_shedder.admit():
+            exchange.respond(self._caller.shed(Address(self.get_destination(endpoint).port.service), "capture"))
+            return
         request = exchange.request
         started_at = self._clock.monotonic()
         size = len(request.body or b"") + sum([len(value) for _, value in request.headers])
@@ -146,8 +150,13 @@ class CapturedRequests:
                 self.activate(destination.port)
                 if path is Path.PASSTHROUGH:
                     response_timeout = None if explicit_timeout is None else remaining_seconds
-                    response = await _pass_through(upstream, destination, call, response_timeout)
+                    try:
+                        response = await _pass_through(upstream, destination, call, response_timeout)
+                    except asyncio.CancelledError:
+                        self._sender.load_shedder.record_outcome("client-closed")
+                        raise
                     if response is not None:
+                        self._sender.load_shedder.record_outcome(get_error_code(response) or str(response.status))
                         self._stats.record_passthrough(endpoint, reason, response, started_at)
                         return response
                 if not is_first_try:

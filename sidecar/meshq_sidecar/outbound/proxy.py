@@ -236,6 +236,10 @@ class OutboundProxy:
         mode: AddressingMode,
         prefix: bytes = b"",
     ) -> None:
+        address = _qualify(address, self._namespace)
+        if not self._caller.sender.load_shedder.admit(parsed_headers.control_headers.get(b"meshq-priority")):
+            exchange.respond(self._caller.shed(address, mode.metric_label))
+            return
         inbound_request = self._find_inbound_request(parsed_headers)
         # Ignore a `Prefer` header that the app copied from its inbound request: it was meant for the app.
         is_prefer_copied = False
@@ -244,7 +248,7 @@ class OutboundProxy:
             is_prefer_copied = parsed_headers.inspected_headers.get(b"prefer") == inbound_prefer
         call = parse_call(
             request=exchange.request,
-            address=_qualify(address, self._namespace),
+            address=address,
             target=target,
             prefix=prefix,
             presplit_headers=parsed_headers,

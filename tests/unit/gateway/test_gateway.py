@@ -22,6 +22,7 @@ from meshq.gateway.forwarded_headers import Peer
 from meshq.gateway.listeners import GatewayListeners, PortSpec
 from meshq.http.server import Limits
 from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter, StreamFilter
+from meshq.messaging.load_shedder import LoadShedder
 from tests.support.fakes.doubles import until
 from tests.support.gateway import RunningGateway, poll_until
 from tests.support.http_tools import (
@@ -67,6 +68,17 @@ def reflect_request(exchange: HttpExchange) -> None:
     headers = {name.decode().lower(): value.decode() for name, value in request.headers}
     body = {"method": request.method.decode(), "target": request.target.decode(), "fields": headers}
     exchange.respond(HttpResponse(200, [(b"Location", b"/login")], json.dumps(body).encode()))
+
+
+async def test_shed_request_gets_503_with_the_response_headers_of_its_rule(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(LoadShedder, "admit", lambda *_: False)
+    async with RunningGateway(tmp_path, ROUTES) as gateway:
+        response = await gateway.request("GET http://shop.example/orders")
+
+    assert (response.status, json.loads(response.body)["code"]) == (503, "unavailable")
+    assert get_header(response.headers, b"x-frame-options") == b"DENY"
 
 
 async def test_gateway_applies_filters_and_strips_forged_mesh_and_forwarding_headers(
