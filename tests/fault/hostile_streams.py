@@ -108,7 +108,10 @@ class StreamAttacker(Fuzzer):
         """Send each type of frame to both sidecars, for its own recent stream numbers."""
         forged = [self._build_forged_frame(frame_type, age) for frame_type in CALL_FRAME_TYPES for age in range(-2, 20)]
         inbox = forged[0].address.inbox
-        forged += [frames.Waiting(count=HUGE_CREDIT), frames.Room(service=SERVICE, inbox=inbox, count=HUGE_CREDIT)]
+        forged += [
+            frames.Waiting(priority=8, count=HUGE_CREDIT),
+            frames.Room(service=SERVICE, inbox=inbox, count=HUGE_CREDIT),
+        ]
         forged += [frames.Ping(), frames.Pong(service=SERVICE, inbox=inbox)]
         self._send_to_both_sidecars(b"".join(map(encode, self.rng.sample(forged, len(forged)))))
 

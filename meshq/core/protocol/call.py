@@ -341,6 +341,7 @@ MAX_DEADLINE_DIGITS = 15
 MAX_CALLBACK_LENGTH = 2000
 MAX_CALL_DELAY_SECONDS = 12 * 86_400
 PRIORITIES = {b"low": 1, b"normal": 4, b"high": 8}
+NORMAL_PRIORITY = PRIORITIES[b"normal"]
 """Maps a `Meshq-Priority` value to its AMQP priority.
 
 Quorum queues treat a message without a priority as 4. From RabbitMQ 4.3 on, priorities are strict. Earlier versions

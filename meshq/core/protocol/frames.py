@@ -146,13 +146,17 @@ class Ack(CallFrame, frozen=True, kw_only=True, tag="ack"):
 # --- between a caller and an instance, apart from any call ------------------------------------------------------------
 
 
+SPARE_PRIORITY = 0
+"""The priority of calls that should get only capacity that no other call wants."""
+
+
 class Waiting(WireStruct, frozen=True, kw_only=True, tag="waiting"):
-    """`count` calls wait at the caller for this instance, which responds with `Room` when it has capacity."""
+    """The caller has `count` calls that could go to this instance, which responds with `Room` when it has capacity."""
 
     from_caller: ClassVar[bool] = True
     count: Count
-    spare_only: bool = False
-    """Whether the calls should get only capacity that nothing else wants."""
+    priority: Annotated[int, Meta(ge=0, le=8)]
+    """That of the most urgent call, or `SPARE_PRIORITY`."""
     ends_offer: bool = False
     """Whether this follows the calls that were sent for a `Room`, and frees the rest of its capacity."""
 
@@ -165,7 +169,7 @@ class Room(WireStruct, frozen=True, kw_only=True, tag="room"):
     inbox: Count
     count: Count
     is_spare: bool = False
-    """Whether nothing else wants this capacity."""
+    """Whether no other call wants this capacity."""
 
 
 class Ping(WireStruct, frozen=True, tag="ping"):

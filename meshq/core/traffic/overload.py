@@ -14,6 +14,13 @@ MIN_CONSECUTIVE_TIMEOUTS = 2
 """One impatient client is not an overload."""
 LATE_FRACTION = 0.25
 """A call is *late* once it has waited for this fraction of its timeout. The rest is left for the app."""
+TIMEOUT_TOLERANCE = 0.1
+"""The fraction by which the clocks and timers of a client, its sidecar and the app may disagree on a timeout."""
+
+
+def is_at_deadline(total_seconds: float, remaining_seconds: float) -> bool:
+    """Return whether an error response is the call's own timeout, which its holder can notice before its caller."""
+    return remaining_seconds <= TIMEOUT_TOLERANCE * total_seconds
 
 
 def has_started_late(waited_seconds: float, total_seconds: float) -> bool:
@@ -35,7 +42,7 @@ class OverloadDetector:
     def record_timeout(self, timeout_seconds: float, now: float) -> None:
         """Record that a call at the front of the line has given up, `timeout_seconds` after it was made."""
         self._consecutive_timeouts += 1
-        if self._consecutive_timeouts >= MIN_CONSECUTIVE_TIMEOUTS or self.is_overloaded(now):
+        if self._consecutive_timeouts >= MIN_CONSECUTIVE_TIMEOUTS or now < self._overloaded_until:
             self.declare_overload(timeout_seconds, now)
 
     def declare_overload(self, timeout_seconds: float, now: float) -> None:
@@ -48,13 +55,6 @@ class OverloadDetector:
         self._consecutive_timeouts = 0
         self._overloaded_until = -inf
 
-    def is_overloaded(self, now: float) -> bool:
-        return now < self._overloaded_until
-
     def get_timeout(self, now: float) -> float | None:
         """Return the seconds after which calls are giving up, or None without an overload."""
-        return self._timeout_seconds if self.is_overloaded(now) else None
-
-    def is_late(self, made_at: float, now: float) -> bool:
-        """Return whether a waiting call should leave the capacity to newer ones. None should without an overload."""
-        return self.is_overloaded(now) and has_started_late(now - made_at, self._timeout_seconds)
+        return self._timeout_seconds if now < self._overloaded_until else None

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from meshq.core.protocol import frames
-from meshq.core.protocol.call import PRIORITIES
+from meshq.core.protocol.call import NORMAL_PRIORITY
 from meshq.core.protocol.topology import call_queue
 from meshq.messaging.calls.balancer import UNRESTRICTED, Balancer, Target
 from meshq.messaging.calls.dispatcher import Dispatcher
@@ -33,7 +33,7 @@ MAX_QUEUED_CALLS = 128
 class _RoomRequest(NamedTuple):
     """The last `Waiting` frame to an instance."""
 
-    spare_only: bool
+    priority: int
     sent_at: float
 
 
@@ -77,7 +77,7 @@ class Backlog:
         line = call.line
         assert line is not None
         if claim.overload_timeout_ms is not None:
-            line.detector.declare_overload(claim.overload_timeout_ms / 1000, now)
+            line.detector.declare_overload(min(claim.overload_timeout_ms, call.timeout_ms) / 1000, now)
         target = self._balancer.get(line.key.topic, claim.address.inbox)
         is_eligible = self._dispatcher.may_claim(call, claim)
         if not is_eligible:
@@ -89,7 +89,7 @@ class Backlog:
     def _should_give_way(self, call: PendingCall, line: WaitingLine, target: Target, now: float) -> bool:
         if target not in line.targets:  # the instance cannot be asked for an offer instead
             return False
-        if line.detector.is_late(call.started_at, now) and not call.is_invited:
+        if line.is_late(call, now) and not call.is_invited:
             return True
         # RabbitMQ's priorities are not strict before version 4.3, and do not cover the overflow.
         return line.may_send_directly and any(
@@ -103,9 +103,9 @@ class Backlog:
         for line in self.lines.values():
             if not line.overflow:
                 continue
-            oldest = line.overflow[0]
-            self._timers.ping_pods(oldest.restriction)
-            if self._dispatcher.must_leave_line(oldest):
+            newest = line.overflow[-1]
+            self._timers.ping_pods(newest.restriction)
+            if self._dispatcher.must_leave_line(newest):
                 for call in line.overflow:
                     call.post(Signal.TIMER)
 
@@ -134,7 +134,7 @@ class Backlog:
         capture = call.app_request.capture
         key = LineKey(
             topic=topic,
-            priority=call.app_request.priority or PRIORITIES[b"normal"],
+            priority=call.app_request.priority or NORMAL_PRIORITY,
             fast_path=call.route.fast_path,
             is_restricted=restriction is not UNRESTRICTED,
             has_session=bool(restriction.session),
@@ -192,7 +192,9 @@ class Backlog:
         return MAX_QUEUED_CALLS - sum([line.queued_count for line in self.lines.values() if line.key.topic == topic])
 
     def _may_queue_new_call(self, line: WaitingLine, now: float) -> bool:
-        if not line.may_queue or line.detector.is_overloaded(now):
+        if not line.may_queue or line.is_overloaded(now):
+            return False
+        if line.is_urgent and line.calls and line.targets:  # an offer would make the copy obsolete
             return False
         for other in self.lines.values():
             is_ahead = other.key.topic == line.key.topic and other.key.priority >= line.key.priority
@@ -206,7 +208,7 @@ class Backlog:
             line.refill_due_at = now + WAITING_REPEAT_SECONDS
         while lines:
             line = min(lines, key=lambda each: (-each.key.priority, each.get_next_overflow(now).sequence))
-            is_late = line.detector.is_late(line.get_next_overflow(now).started_at, now)
+            is_late = line.is_late(line.get_next_overflow(now), now)
             if is_late or not self._try_enqueue_next(line, now) or not line.overflow:
                 lines.remove(line)
 
@@ -216,14 +218,14 @@ class Backlog:
         if not line.key.fast_path or not line.targets:
             return True
         # A backlog that moves this slowly costs little in the queue, where any instance can find it.
-        avoids_queue = line.detector.is_overloaded(now) and not self._is_snapshot_stale
+        avoids_queue = line.is_overloaded(now) and not self._is_snapshot_stale
         return now >= line.refill_due_at and not avoids_queue
 
     def _try_enqueue_next(self, line: WaitingLine, now: float) -> bool:
         if self._count_free_copies(line.key.topic) <= 0:
             return False
         call = line.get_next_overflow(now)
-        call.is_invited = line.is_late(now)
+        call.is_invited = line.has_only_late_calls(now)
         line.set_queued(call, is_queued=True)
         call.post(Signal.MOVED)
         return True
@@ -237,28 +239,31 @@ class Backlog:
 
     def _request_room(self, now: float) -> None:
         """Report the overflow to each instance for which it has changed, or which may have missed the last report."""
-        wanting_room = {target: None for line in self.lines.values() if line.wants_room(now) for target in line.targets}
-        wanting_turn = {target for line in self.lines.values() if line.wants_turn(now) for target in line.targets}
-        for target in [target for target in self._requests if target not in wanting_room]:
+        priorities: dict[Target, int] = {}
+        for line in self.lines.values():
+            if line.wants_room(now):
+                priority = line.get_priority(now)
+                for target in line.targets:
+                    priorities[target] = max(priority, priorities.get(target, priority))
+        for target in [target for target in self._requests if target not in priorities]:
             self._send_waiting(target, now)
-        for target in wanting_room:
+        for target, priority in priorities.items():
             last = self._requests.get(target)
-            spare_only = target not in wanting_turn
-            if last is None or last.spare_only != spare_only or now >= last.sent_at + WAITING_REPEAT_SECONDS:
+            if last is None or last.priority != priority or now >= last.sent_at + WAITING_REPEAT_SECONDS:
                 self._send_waiting(target, now)
 
     def _send_waiting(self, target: Target, now: float, *, ends_offer: bool = False) -> None:
         lines = [line for line in self.lines.values() if target in line.targets and line.wants_room(now)]
-        spare_only = not any(line.wants_turn(now) for line in lines)
+        priority = max([line.get_priority(now) for line in lines], default=frames.SPARE_PRIORITY)
         target.has_overflow = bool(lines)
         if lines:
-            self._requests[target] = _RoomRequest(spare_only, now)
+            self._requests[target] = _RoomRequest(priority, now)
             target.on_sent(now)
         else:
             self._requests.pop(target, None)
         if self._inbox.can_send_frames:
             count = sum([len(line.calls) for line in lines])
-            self._inbox.send_frame(target, frames.Waiting(count=count, spare_only=spare_only, ends_offer=ends_offer))
+            self._inbox.send_frame(target, frames.Waiting(count=count, priority=priority, ends_offer=ends_offer))
 
     def on_room(self, target: Target, room: frames.Room) -> None:
         """Send the next calls to an instance that has offered room, and then report how many remain."""
@@ -282,7 +287,7 @@ class Backlog:
         while count < max_count and any(may_use_offer(line, now) for line in lines):
             line = min(
                 [line for line in lines if line.calls],
-                key=lambda each: (-each.key.priority, each.is_late(now), each.get_next(now).sequence),
+                key=lambda each: (-each.key.priority, each.has_only_late_calls(now), each.get_next(now).sequence),
             )
             if not self._is_snapshot_stale:
                 line.refill_due_at = now + WAITING_REPEAT_SECONDS

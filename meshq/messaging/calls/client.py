@@ -280,7 +280,7 @@ class RequestReplyClient:
                     _withdraw_if_asked(call)
                     if self._try_reroute(call):
                         break
-                    if problem := self._dispatcher.check_selector(call):
+                    if problem := self._dispatcher.check_overflow_call(call):
                         raise ProblemError(problem)
         if call.holder is None:
             self._encoder.renumber(call)

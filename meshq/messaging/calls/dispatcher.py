@@ -156,21 +156,23 @@ class Dispatcher:
         if problem := self._encoder.fit_to_broker(call):
             call.post(problem)
         else:
+            call.post(Signal.MOVED)  # first, so that the wait has ended before any failure to send is posted
             self.send_directly(call, holder, now)
-            call.post(Signal.MOVED)
 
     def flush(self) -> None:
         self._batcher.flush()
 
     def must_leave_line(self, call: PendingCall) -> bool:
-        """Return whether a waiting call should be withdrawn, rerouted, or failed because of its selector."""
+        """Return whether a waiting call should be withdrawn, rerouted, or failed."""
         capture = call.app_request.capture
         if capture is not None and capture.should_withdraw():
             return True
-        return self.find_other_route(call) is not None or self.check_selector(call) is not None
+        return self.find_other_route(call) is not None or self.check_overflow_call(call) is not None
 
-    def check_selector(self, call: PendingCall) -> Problem | None:
-        """Return an error if no version matches the call's selector any longer."""
+    def check_overflow_call(self, call: PendingCall) -> Problem | None:
+        """Return an error if the broker has been unavailable for too long, or no version matches the selector now."""
+        if problem := self._outbox.check_outage(call):
+            return problem
         if call.restriction.selector is None:
             return None
         if self._balancer.list_eligible(call.route.topic, call.restriction, self._clock.monotonic()):

@@ -8,7 +8,7 @@ that those that were never sent can fail.
 import asyncio
 from collections.abc import Callable
 
-from meshq.core.errors import ProblemError
+from meshq.core.errors import Problem, ProblemError
 from meshq.interfaces import BrokerState, Publication
 from meshq.messaging.calls import problems
 from meshq.messaging.calls.pending import DEADLINE_PASSED, AwaitedCall, Signal
@@ -55,11 +55,20 @@ class Outbox:
                 self.forget(call)
                 call.is_sent = True
                 return True
-        gives_up_at = self.record_outage() + MAX_OUTAGE_WAIT_SECONDS - TIMER_RESOLUTION_SECONDS
-        if sender.clock.monotonic() >= gives_up_at and not call.is_sent:
-            raise ProblemError(problems.explain_blocked_broker(sender.broker.state))
+        self.record_outage()
+        if problem := self.check_outage(call):
+            raise ProblemError(problem)
         self.blocked_calls[call] = None
         return False
+
+    def check_outage(self, call: AwaitedCall) -> Problem | None:
+        """Return an error if the call has never been sent, and an outage has lasted `MAX_OUTAGE_WAIT_SECONDS`."""
+        if self._blocked_since is None or call.is_sent:
+            return None
+        gives_up_at = self._blocked_since + MAX_OUTAGE_WAIT_SECONDS - TIMER_RESOLUTION_SECONDS
+        if self._sender.clock.monotonic() < gives_up_at:
+            return None
+        return problems.explain_blocked_broker(self._sender.broker.state)
 
     def forget(self, call: AwaitedCall) -> None:
         self.blocked_calls.pop(call, None)

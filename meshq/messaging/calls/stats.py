@@ -7,7 +7,6 @@ that drive autoscaling. A call's *holder* is the instance that was appointed to 
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 from functools import partial
-from http import HTTPStatus
 
 from meshq.core.errors import Code
 from meshq.core.grpc import GRPC
@@ -16,7 +15,7 @@ from meshq.core.registry.load_reports import OutboundStats
 from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.request_stats import NoReplyKey, add_sample
 from meshq.core.streams import BodyStream
-from meshq.core.traffic.overload import has_started_late
+from meshq.core.traffic.overload import has_started_late, is_at_deadline
 from meshq.messaging.calls.backlog import Backlogs
 from meshq.messaging.calls.balancer import Balancer, Restriction, Target
 from meshq.messaging.calls.pending import PendingCall
@@ -57,7 +56,8 @@ class CallStats:
         if holder is None:
             return
         if call.line is not None:
-            if response.effective_status == HTTPStatus.GATEWAY_TIMEOUT:  # the holder has noticed the deadline first
+            seconds = now - call.started_at
+            if response.effective_status >= 500 and is_at_deadline(seconds, call.timeout_ms / 1000 - seconds):
                 self.record_timeout(call)
                 holder.on_reply()
                 return

@@ -7,8 +7,10 @@ from operator import attrgetter
 
 from msgspec import Struct
 
+from meshq.core.protocol.call import NORMAL_PRIORITY
+from meshq.core.protocol.frames import SPARE_PRIORITY
 from meshq.core.selectors import Selector
-from meshq.core.traffic.overload import OverloadDetector, has_started_late
+from meshq.core.traffic.overload import TIMEOUT_TOLERANCE, OverloadDetector, has_started_late
 from meshq.messaging.calls.balancer import Assignment, Target
 from meshq.messaging.calls.pending import PendingCall
 
@@ -65,6 +67,11 @@ class WaitingLine:
     def may_send_directly(self) -> bool:
         return self.key.fast_path or not self.may_queue
 
+    @property
+    def is_urgent(self) -> bool:
+        """Whether the calls ask for offers even while queued, because an instance gives its queue normal priority."""
+        return self.key.priority > NORMAL_PRIORITY and self.may_send_directly
+
     def add(self, call: PendingCall) -> None:
         """Insert a call by its age, so that one that an instance has released regains its position."""
         call.line = self
@@ -86,29 +93,50 @@ class WaitingLine:
 
     def get_next(self, now: float) -> PendingCall:
         """Return the call that should start next: the oldest, or under overload the newest."""
-        return self.calls[-1] if self.detector.is_overloaded(now) else self.calls[0]
+        return self.calls[-1] if self.is_overloaded(now) else self.calls[0]
 
     def get_next_overflow(self, now: float) -> PendingCall:
-        return self.overflow[-1] if self.detector.is_overloaded(now) else self.overflow[0]
-
-    def is_late(self, now: float) -> bool:
-        """Return whether even the newest call is late."""
-        return self.detector.is_late(self.calls[-1].started_at, now)
+        return self.overflow[-1] if self.is_overloaded(now) else self.overflow[0]
 
     def wants_room(self, now: float) -> bool:
         """Return whether the line has calls that the queue will not bring to an instance in their turn."""
+        if not self.calls:
+            return False
         if self.may_send_directly:
-            return bool(self.overflow) or (bool(self.calls) and self.calls[0].is_displaced)
-        return bool(self.overflow) and not self.queued_count and self.is_late(now)
+            return bool(self.overflow) or self.is_urgent or self.calls[0].is_displaced
+        return not self.queued_count and self.has_only_late_calls(now)
 
     def wants_turn(self, now: float) -> bool:
         """Return whether it competes for room. Calls that are late, or behind queued ones, get only spare room."""
-        if not self.wants_room(now) or self.is_late(now):
+        if not self.wants_room(now) or self.has_only_late_calls(now):
             return False
         call = self.get_next(now)
-        return not (self.may_queue and call.is_queued) or call.is_displaced
+        is_served_by_queue = self.may_queue and call.is_queued and not call.is_displaced
+        return self.is_urgent or not is_served_by_queue
+
+    def get_priority(self, now: float) -> int:
+        """Return the priority with which the line asks for room."""
+        return self.key.priority if self.wants_turn(now) else SPARE_PRIORITY
 
     # --- overload -----------------------------------------------------------------------------------------------------
+
+    def is_overloaded(self, now: float) -> bool:
+        return self._get_timeout(now) is not None
+
+    def is_late(self, call: PendingCall, now: float) -> bool:
+        """Return whether a call should leave the capacity to newer ones. None should without an overload."""
+        timeout = self._get_timeout(now)
+        return timeout is not None and has_started_late(now - call.started_at, timeout)
+
+    def has_only_late_calls(self, now: float) -> bool:
+        return self.is_late(self.calls[-1], now)
+
+    def _get_timeout(self, now: float) -> float | None:
+        """Return the detected timeout, unless the oldest call has outlasted it, and so deserves its turn."""
+        timeout = self.detector.get_timeout(now)
+        if timeout is None or now - self.calls[0].started_at > (1 + TIMEOUT_TOLERANCE) * timeout:
+            return None
+        return timeout
 
     def record_outage(self, now: float) -> None:
         """Record that no instance is serving. The calls that wait through this are no evidence of an overload."""

@@ -166,7 +166,7 @@ VALID: dict[str, list[Record]] = {
         for frame_type in CALL_FRAME_TYPES
     ],
     "frames: about an instance": [
-        frames.Waiting(count=3),
+        frames.Waiting(count=3, priority=4),
         frames.Room(service="orders", inbox=9, count=2),
         frames.Ping(),
         frames.Pong(service="orders", inbox=9),

@@ -106,13 +106,45 @@ async def test_overload_from_many_callers_with_one_call_each(harness: Harness) -
     assert await overload(harness, lambda: next(callers).call("orders", headers=TIMEOUT), factor=2) >= MIN_GOODPUT
 
 
-async def test_high_priority_calls_all_succeed_under_overload(harness: Harness) -> None:
+async def test_high_priority_calls_succeed_while_other_callers_overload_the_service(harness: Harness) -> None:
     await start_orders(harness)
     shop = await harness.start_client("shop")
-    harness.spawn(overload(harness, lambda: shop.call("orders", headers=TIMEOUT), factor=3))
+    callers = cycle([shop, *[await harness.start_client("reports") for _ in range(3)]])
+    harness.spawn(overload(harness, lambda: next(callers).call("orders", headers=TIMEOUT), factor=4))
     await asyncio.sleep(5)
     responses = await asyncio.gather(*call_in_order(shop, 5, headers={"Meshq-Priority": "high", **TIMEOUT}))
     assert {response.status for response in responses} == {200}
+
+
+async def test_overload_with_a_timeout_as_short_as_the_lookahead(harness: Harness) -> None:
+    await start_orders(harness, seconds=0.02)
+    shop = await harness.start_client("shop")
+    calls = []
+    for _ in range(250):
+        calls.append(shop.call("orders", headers={"Meshq-Timeout": "100ms"}))
+        await asyncio.sleep(0.01)
+    responses = await asyncio.gather(*calls[-100:])
+    assert sum(response.status == 200 for response in responses) >= MIN_GOODPUT * 50
+
+
+async def test_cancellations_do_not_starve_a_backlog_that_competes_with_jobs(harness: Harness) -> None:
+    await start_orders(harness, seconds=1)
+    shop = await harness.start_client("shop")
+    for _ in range(30):
+        await shop.send("orders")
+    calls = call_in_order(shop, 14)
+    await asyncio.sleep(20)
+    first, second, *others = [call for call in calls if not call.done()]
+    first.cancel()
+    second.cancel()
+    assert {response.status for response in await asyncio.gather(*others)} == {200}
+
+
+async def test_status_504_from_the_app_is_not_a_timeout(harness: Harness) -> None:
+    orders = await start_orders(harness)
+    orders.app.respond_with(504, after=CALL_SECONDS)
+    await asyncio.gather(*call_in_order(await harness.start_client("shop"), 10))
+    assert list_numbers(orders) == list(range(10))
 
 
 @pytest.mark.parametrize("fast_path", [True, False])
@@ -196,6 +228,16 @@ async def test_overflow_reaches_an_instance_that_starts_during_a_registry_outage
     await orders.app.start()
     await orders.start()
     assert {response.status for response in await asyncio.gather(*calls[1:])} == {200}
+
+
+@pytest.mark.usefixtures("queue_of_four")
+async def test_overflow_call_fails_after_a_long_broker_outage(harness: Harness) -> None:
+    await start_orders(harness, seconds=None)
+    shop = await harness.start_client("shop")
+    call_in_order(shop, 8)
+    await harness.settle()
+    harness.faults.outage("broker", shop)
+    assert (await shop.call("orders", headers={"Meshq-Timeout": "15s"})).error == "unavailable"
 
 
 async def test_released_call_does_not_go_to_the_end_of_the_backlog(harness: Harness) -> None:

@@ -11,10 +11,15 @@ which is in one of four states:
 """
 
 import asyncio
+import math
 from collections import OrderedDict
 from collections.abc import Awaitable
+from operator import attrgetter
 from typing import Self, TypeVar
 
+from meshq.core.protocol.call import NORMAL_PRIORITY
+from meshq.core.protocol.frames import SPARE_PRIORITY
+from meshq.interfaces import Clock
 from meshq.runtime.tasks import resolve_future
 from meshq_sidecar.inbound.admission.limits import MIN_SERVICE_TIME_SECONDS
 from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
@@ -23,6 +28,9 @@ T = TypeVar("T")
 
 LOOKAHEAD_SECONDS = 0.1
 """How much measured work may wait for a slot, so that a round trip through the broker leaves no slot idle."""
+SHORT_LOOKAHEAD_SECONDS = 0.025
+"""The lookahead for clients whose timeouts are so short that the normal one makes their calls late."""
+SHORT_LOOKAHEAD_DURATION_SECONDS = 5.0
 MAX_LOOKAHEAD_CALLS = 500
 MAX_WAIT_SECONDS = 0.3
 """How long a call waits for a slot if the app is slower than measured. The call then returns to its caller."""
@@ -35,11 +43,13 @@ MAX_OFFERED_CALLS = 128
 class Place:
     """A call's place in the line, and then its slot at the app, for one `with` block."""
 
-    __slots__ = ("_line", "has_slot", "waiter")
+    __slots__ = ("_line", "has_slot", "priority", "waiter")
 
     def __init__(self, line: "CallLine") -> None:
         self._line = line
         self.has_slot = False
+        self.priority = NORMAL_PRIORITY
+        """Of the reserving places, the oldest with the highest priority gets room first."""
         self.waiter: asyncio.Future[None] | None = None
         """Resolved when the place gets the slot or the room for which it is waiting."""
 
@@ -73,24 +83,36 @@ class Place:
 class CallLine:
     """Admits calls for the app's free slots, plus `LOOKAHEAD_SECONDS` of work."""
 
-    def __init__(self, slots: ConcurrencyLimiter) -> None:
+    def __init__(self, slots: ConcurrencyLimiter, clock: Clock) -> None:
+        self._clock = clock
         self._slots = slots
         self._lookahead = 0
         """How many calls may wait for a slot."""
+        self._service_time_seconds: float | None = None
+        self._short_lookahead_until = -math.inf
+        self._last_turn_at = -math.inf
         self.is_open = False
         self._waiting: OrderedDict[Place, None] = OrderedDict()
         self._reserving: OrderedDict[Place, None] = OrderedDict()
-        """The places that queues have requested for their next calls. They get room before any new call does."""
+        """The places that queues and callers have requested. They get room before any new call does."""
         slots.add_source(self._grant_next, self._waiting, self._reserving)
 
     def configure(self, is_open: bool, service_time_seconds: float | None) -> None:
         """Set whether calls are admitted, and size the lookahead from the app's time per message (None if unknown)."""
         per_slot = 0.0
         if service_time_seconds is not None:
-            per_slot = LOOKAHEAD_SECONDS / max(service_time_seconds, MIN_SERVICE_TIME_SECONDS)
+            is_short = self._clock.monotonic() < self._short_lookahead_until
+            seconds = SHORT_LOOKAHEAD_SECONDS if is_short else LOOKAHEAD_SECONDS
+            per_slot = seconds / max(service_time_seconds, MIN_SERVICE_TIME_SECONDS)
         self.is_open = is_open
+        self._service_time_seconds = service_time_seconds
         self._lookahead = min(MAX_LOOKAHEAD_CALLS, int(self._slots.limit * per_slot))
         self._admit_reserving()
+
+    def shorten_lookahead(self) -> None:
+        """Leave more of the waiting to the callers for a while, because only they serve the newest calls first."""
+        self._short_lookahead_until = self._clock.monotonic() + SHORT_LOOKAHEAD_DURATION_SECONDS
+        self.configure(self.is_open, self._service_time_seconds)
 
     @property
     def room(self) -> int:
@@ -103,6 +125,11 @@ class CallLine:
     def has_room(self) -> bool:
         """Whether a new call may enter: there is room, and no reserving place is waiting for it."""
         return self.is_open and not self._reserving and self.room > 0
+
+    @property
+    def is_in_demand(self) -> bool:
+        """Whether a queue or a caller is waiting for its turn, or has just had one and may want another."""
+        return bool(self._reserving) or self._clock.monotonic() < self._last_turn_at + MAX_UNUSED_SECONDS
 
     @property
     def prefetch(self) -> int:
@@ -163,19 +190,28 @@ class CallLine:
             self._admit_reserving()
 
     def _grant_next(self) -> bool:
-        """Give a free slot to the oldest waiting place, or else to the oldest reserving one. This always succeeds."""
-        places = self._waiting or self._reserving
-        place, _ = places.popitem(last=False)
+        """Give a free slot to the oldest waiting place, or else to the next reserving one. This always succeeds."""
+        if self._waiting:
+            place, _ = self._waiting.popitem(last=False)
+        else:
+            place = self._pop_reserving()
         self._slots.acquire()
         place.has_slot = True
         if place.waiter is not None:
             resolve_future(place.waiter, result=None)
         return True
 
+    def _pop_reserving(self) -> Place:
+        place = max(self._reserving, key=attrgetter("priority"))
+        del self._reserving[place]
+        if place.priority > SPARE_PRIORITY:
+            self._last_turn_at = self._clock.monotonic()
+        return place
+
     def _admit_reserving(self) -> None:
         """Move reserving places into the line while it has room. If it is closed, wake them without admitting them."""
         while self._reserving and (self.room > 0 or not self.is_open):
-            place, _ = self._reserving.popitem(last=False)
+            place = self._pop_reserving()
             if self.is_open:
                 self.add(place)
             if place.waiter is not None:

@@ -138,7 +138,7 @@ class Admission:
         self.adaptive_limit = AdaptiveConcurrencyLimit(concurrency, settings.app_timeout_seconds, initial_limit)
         self._service_time = ServiceTime(counters, self.slots, clock, concurrency)
         self.stop_reason = AdmissionReason.NOT_READY
-        self.call_line = CallLine(self.slots)
+        self.call_line = CallLine(self.slots, clock)
         self._durable_prefetch = compute_prefetch(concurrency, service_time_seconds=None)
         self._waiting_line: OrderedDict[Slot, None] = OrderedDict()
         self._suspect_line: OrderedDict[Slot, None] = OrderedDict()

@@ -8,14 +8,15 @@ The exchange has three steps:
 
 Unused places are freed at that end, or after `MAX_UNUSED_SECONDS`.
 
-Callers take turns with each other and with the queues. A caller may instead ask only for *spare* room, which is room
-that nothing else wants.
+Callers of equal priority take turns, and the queues count as one of normal priority. A caller may instead ask only for
+*spare* room, which is room that no other call wants.
 """
 
 import asyncio
 from dataclasses import dataclass, field
 
 from meshq.core.protocol import frames
+from meshq.core.protocol.frames import SPARE_PRIORITY
 from meshq.messaging.calls.holder import Holder
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.inbound.admission.call_line import MAX_UNUSED_SECONDS, CallLine, Place
@@ -42,6 +43,7 @@ class RoomOffers:
         """The reports that have had no offer yet, in the order in which their callers began to wait."""
         self._active_callers: set[str] = set()
         """The callers that have an offer, or are waiting for their turn."""
+        self._reservations: dict[str, Place] = {}
         self._offers: dict[str, _Offer] = {}
         self._is_polling = False
         self.tasks = BackgroundTasks()
@@ -56,10 +58,12 @@ class RoomOffers:
         if not is_known and max(len(self._reports), len(self._active_callers)) >= MAX_WAITING_CALLERS:
             return
         self._reports[reply_to] = report
-        if report.spare_only:
+        if report.priority == SPARE_PRIORITY:
             if not self._is_polling:
                 self._is_polling = True
                 self.tasks.start(self._offer_spare_room(), "offer spare room to callers")
+        elif reply_to in self._reservations:
+            self._reservations[reply_to].priority = report.priority
         elif reply_to not in self._active_callers:
             self._activate(reply_to)
 
@@ -77,7 +81,10 @@ class RoomOffers:
         await self._finish_offer(reply_to)
         while self._wants_turn(reply_to):
             first_place = Place(self._line)
+            first_place.priority = self._reports[reply_to].priority
+            self._reservations[reply_to] = first_place
             await self._line.reserve(first_place, timeout=None)
+            del self._reservations[reply_to]
             if not self._line.is_open:
                 self._reports.pop(reply_to, None)
             if self._wants_turn(reply_to):
@@ -88,21 +95,31 @@ class RoomOffers:
         self._active_callers.remove(reply_to)
 
     def _wants_turn(self, reply_to: str) -> bool:
-        return reply_to in self._reports and not self._reports[reply_to].spare_only
+        return reply_to in self._reports and self._reports[reply_to].priority > SPARE_PRIORITY
 
     async def _offer_spare_room(self) -> None:
-        """Serve the latest callers first: under overload, their calls have the most time left."""
-        while any(report.spare_only for report in self._reports.values()):
-            await asyncio.sleep(SPARE_POLL_SECONDS)
+        while any(report.priority == SPARE_PRIORITY for report in self._reports.values()):
+            if self._line.has_room or self._line.is_in_demand:
+                await asyncio.sleep(SPARE_POLL_SECONDS)
+            else:  # no other call is waiting, but jobs may be, and they never leave a slot free
+                place = Place(self._line)
+                place.priority = SPARE_PRIORITY
+                has_room = await self._line.reserve(place, SPARE_POLL_SECONDS)
+                if has_room and self._line.is_open and (reply_to := self._find_spare_caller()):
+                    self._activate(reply_to)
+                    self._make_offer(reply_to, place)
+                else:
+                    place.leave()
             if not self._line.is_open:
                 self._reports.clear()
-            for reply_to in reversed(list(self._reports)):
-                if not self._line.has_room:
-                    break
-                if reply_to not in self._active_callers:
-                    self._activate(reply_to)
-                    self._make_offer(reply_to, self._line.enter())
+            while self._line.has_room and (reply_to := self._find_spare_caller()):
+                self._activate(reply_to)
+                self._make_offer(reply_to, self._line.enter())
         self._is_polling = False
+
+    def _find_spare_caller(self) -> str | None:
+        """Return the latest caller that waits for spare room: under overload, its calls have the most time left."""
+        return next((each for each in reversed(self._reports) if each not in self._active_callers), None)
 
     def _make_offer(self, reply_to: str, first_place: Place) -> None:
         report = self._reports.pop(reply_to)
@@ -111,7 +128,7 @@ class RoomOffers:
         count = min(report.count, share)
         places = [first_place] + [self._line.enter() for _ in range(count - 1)]
         self._offers[reply_to] = _Offer(places)
-        self._holder.send_room(reply_to, count, is_spare=report.spare_only)
+        self._holder.send_room(reply_to, count, is_spare=report.priority == SPARE_PRIORITY)
 
     async def _finish_offer(self, reply_to: str) -> None:
         offer = self._offers.get(reply_to)

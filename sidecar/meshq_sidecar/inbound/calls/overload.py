@@ -1,25 +1,26 @@
-"""Detects an overload that no caller can see, because each has only a call or two in the queue.
+"""Reacts to the two kinds of overload that a caller cannot see or remedy.
 
-The instance reports it in its claims. The callers then keep their late calls back, so that newer ones start in time.
+- Each of many callers has only a call or two in the queue. The instance then reports the overload in its claims, and the
+  callers keep their late calls back, so that newer ones start in time.
+- Timeouts are so short that calls become late in the instance's own line. The instance then shortens that line.
 """
 
 import math
-from http import HTTPStatus
 
-from meshq.core.delivery.decisions import CallDecision, CancelRequest, DropRequest
-from meshq.core.errors import Code, Problem
+from meshq.core.delivery.decisions import CallDecision, CancelRequest
 from meshq.core.http import HttpResponse
-from meshq.core.traffic.overload import OverloadDetector, has_started_late
-from meshq.interfaces import Clock
+from meshq.core.traffic.overload import OverloadDetector, has_started_late, is_at_deadline
 from meshq_sidecar.inbound.calls.call import InboundCall
+from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Message
 
 
-class QueueOverload:
-    """Watches the outcomes of the calls that this instance takes from its queues."""
+class InboundOverload:
+    """Watches for calls that give up because they have started late."""
 
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
+    def __init__(self, context: InboundContext) -> None:
+        self._context = context
+        self._clock = context.clock
         self._detector = OverloadDetector()
         self._serving_since = math.inf
         """A monotonic time. Older calls have waited for a start or a restart, which is not an overload."""
@@ -39,24 +40,28 @@ class QueueOverload:
         seconds = self._detector.get_timeout(self._clock.monotonic())
         return None if seconds is None else round(1000 * seconds)
 
-    def record_outcome(self, call: InboundCall, message: Message, decision: CallDecision) -> None:
-        sent_ms = message.request.call.sent_ms
-        if sent_ms is None or not _has_given_up(call, decision):
-            self._detector.record_response()
+    def record_outcome(self, call: InboundCall, message: Message, decision: CallDecision, *, was_queued: bool) -> None:
+        timeout = self._measure_timeout(call, message, decision)
+        if timeout is None:
+            if was_queued:
+                self._detector.record_response()
             return
         now = self._clock.monotonic()
-        total_seconds = (self._clock.mesh_ms() - sent_ms) / 1000
-        made_at = now - total_seconds
-        if made_at >= self._serving_since and has_started_late(message.received_at - made_at, total_seconds):
-            self._detector.record_timeout(total_seconds, now)
+        made_at = now - timeout
+        started_at = now if call.started_at is None else call.started_at
+        if has_started_late(started_at - message.received_at, timeout):
+            self._context.admission.call_line.shorten_lookahead()
+        if was_queued and made_at >= self._serving_since and has_started_late(started_at - made_at, timeout):
+            self._detector.record_timeout(timeout, now)
 
-
-def _has_given_up(call: InboundCall, decision: CallDecision) -> bool:
-    """Return whether the call has timed out, or its caller has left, before its response began."""
-    if isinstance(call.interruption, CancelRequest) and not call.is_streaming:
-        return True
-    if isinstance(decision, HttpResponse):
-        return decision.effective_status == HTTPStatus.GATEWAY_TIMEOUT
-    if isinstance(decision, Problem):
-        return decision.code is Code.DEADLINE
-    return isinstance(decision, DropRequest)
+    def _measure_timeout(self, call: InboundCall, message: Message, decision: CallDecision) -> float | None:
+        """Return the call's age in seconds if it has timed out or lost its caller before its response began."""
+        is_cancelled = isinstance(call.interruption, CancelRequest) and not call.is_streaming
+        is_success = isinstance(decision, HttpResponse) and decision.effective_status < 500
+        sent_ms = message.request.call.sent_ms
+        if sent_ms is None or (is_success and not is_cancelled):
+            return None
+        seconds = (self._clock.mesh_ms() - sent_ms) / 1000
+        remaining_ms = self._context.get_remaining_ms(message.request, message.received_at)
+        has_timed_out = remaining_ms is not None and is_at_deadline(seconds, remaining_ms / 1000)
+        return seconds if is_cancelled or has_timed_out else None

@@ -50,7 +50,7 @@ from meshq_sidecar.inbound.admission.call_line import LOOKAHEAD_SECONDS, Place
 from meshq_sidecar.inbound.calls.call import InboundCall, wait_until_done
 from meshq_sidecar.inbound.calls.hashed_body import HashedBody
 from meshq_sidecar.inbound.calls.offers import RoomOffers
-from meshq_sidecar.inbound.calls.overload import QueueOverload
+from meshq_sidecar.inbound.calls.overload import InboundOverload
 from meshq_sidecar.inbound.calls.queue import CallQueue
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.identity import SenderIdentity
@@ -85,7 +85,7 @@ class CallReceiver:
         self._served_by = str(context.identity)
         self.holder = holder
         self._offers = RoomOffers(self._line, holder)
-        self._overload = QueueOverload(context.clock)
+        self._overload = InboundOverload(context)
         self._run_layers = serve
         self._messages: dict[InboundCall, Message] = {}
         """Long-running coroutines look a message up here instead of keeping it, so that `_stream` can free its body."""
@@ -117,7 +117,7 @@ class CallReceiver:
                 return
             queue.acknowledge(call.lease.delivery, has_backlog)
             decision = await self._serve_held(call, hold)
-            self._overload.record_outcome(call, self._messages[call], decision)
+            self._overload.record_outcome(call, self._messages[call], decision, was_queued=True)
             if isinstance(decision, Release):
                 self._context.counters.record_requeue(self._messages[call].source.topic)
         except ClaimFailedError:
@@ -139,7 +139,9 @@ class CallReceiver:
 
     async def _serve_direct(self, call: InboundCall, hold: Hold) -> None:
         try:
-            await self._serve_held(call, hold)
+            decision = await self._serve_held(call, hold)
+            if call.interruption is not None or not isinstance(decision, HttpResponse):
+                self._overload.record_outcome(call, self._messages[call], decision, was_queued=False)
         finally:
             self._forget(call)
 
