@@ -49,9 +49,14 @@ class PlainListener:
     Args:
         protocol_factory: Creates the protocol for each connection.
         max_waiting: How many accepted connections may wait for their setup. Further ones stay in the backlog.
+        is_http: Whether a waiting connection that its client has closed can be dropped unread. A client of another
+            protocol may expect no response.
     """
 
-    def __init__(self, protocol_factory: Callable[[], asyncio.BaseProtocol], max_waiting: int) -> None:
+    def __init__(
+        self, protocol_factory: Callable[[], asyncio.BaseProtocol], max_waiting: int, *, is_http: bool = True
+    ) -> None:
+        self._is_http = is_http
         self._protocol_factory = protocol_factory
         self._max_waiting = max_waiting
         self._waiting: dict[int, _WaitingConnection] = {}
@@ -83,7 +88,8 @@ class PlainListener:
 
     def _set_up_newest(self) -> None:
         for descriptor, _ in self._disconnect_poller.poll(0):
-            if self._loop.time() - self._waiting[descriptor].accepted_at >= ABANDONED_AFTER_SECONDS:
+            waited_seconds = self._loop.time() - self._waiting[descriptor].accepted_at
+            if self._is_http and waited_seconds >= ABANDONED_AFTER_SECONDS:
                 self._take(descriptor).close()
         for descriptor in list(self._waiting)[-MAX_SETUPS_PER_ITERATION:]:
             task = self._loop.create_task(self._connect(self._take(descriptor)))

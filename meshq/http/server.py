@@ -149,10 +149,12 @@ class Server:
             )
             self._listeners.append(acceptor)
             return acceptor.port
-        return await self._listen_plain(host, port, partial(protocol_factory, None))
+        return await self._listen_plain(host, port, partial(protocol_factory, None), is_http=True)
 
-    async def _listen_plain(self, host: str, port: int, protocol_factory: Callable[[], asyncio.BaseProtocol]) -> int:
-        listener = PlainListener(protocol_factory, max_waiting=self._max_connections // 4)
+    async def _listen_plain(
+        self, host: str, port: int, protocol_factory: Callable[[], asyncio.BaseProtocol], *, is_http: bool
+    ) -> int:
+        listener = PlainListener(protocol_factory, max_waiting=self._max_connections // 4, is_http=is_http)
         bound_port = await listener.open(host, port)
         self._listeners.append(listener)
         return bound_port
@@ -166,7 +168,7 @@ class Server:
             if pipe.is_open:
                 on_open(pipe)
 
-        await self._listen_plain(host, port, partial(Pipe, accept))
+        await self._listen_plain(host, port, partial(Pipe, accept), is_http=False)
 
     def adopt(self, pipe: Pipe, context: ClientContext) -> None:
         """Serve HTTP on a connection whose unread bytes start with a request."""

@@ -62,14 +62,17 @@ class Backlog:
         call.is_invited = False
         if not line.overflow:
             line.refill_due_at = now + WAITING_REPEAT_SECONDS
+        has_asked_for_turn = line.wants_turn(now)
         line.add(call)
         self._timers.schedule_tick()
-        self._schedule_update()
+        if not has_asked_for_turn:
+            self._schedule_update()
         try:
             yield
         finally:
             self._remove(call)
-            self._schedule_update()
+            if call.is_queued or not line.overflow:  # otherwise there is neither a free copy nor anything to report
+                self._schedule_update()
 
     def review_claim(self, call: PendingCall, claim: frames.Claim) -> None:
         """Move a queued call to the overflow if the instance that claims it may not take it, or should take another."""
@@ -193,6 +196,8 @@ class Backlog:
 
     def _may_queue_new_call(self, line: WaitingLine, now: float) -> bool:
         if not line.may_queue or line.is_overloaded(now):
+            return False
+        if line.key.fast_path and any(now < target.congested_until for target in line.targets):
             return False
         if line.is_urgent and line.calls and line.targets:  # an offer would make the copy obsolete
             return False

@@ -38,6 +38,10 @@ OVERDUE_SECONDS = 0.5
 """An instance that has been silent for this long gets no further calls until it responds."""
 SILENT_SECONDS = 3.0
 """After this long, a silent instance no longer holds its subset's share of the calls, although it is still registered."""
+CONGESTION_DELAY_SECONDS = 0.05
+"""A round trip that exceeds the fastest by this much has queued for the CPU of the broker or of a sidecar."""
+CONGESTION_SECONDS = 1.0
+"""How long one such round trip counts."""
 UNREACHABLE_SECONDS = 0.5
 """How long an instance's queue counts as missing after the broker has returned a message. Pings keep renewing this."""
 
@@ -95,6 +99,10 @@ class Target:
     """None if the instance is missing from the snapshot."""
     health: Health = field(default_factory=Health)
     unreachable_until: float = 0.0
+    min_round_trip_seconds: float = math.inf
+    """The fastest response so far. It includes the network's latency, which is not congestion."""
+    congested_until: float = 0.0
+    """Until then, calls go to the instance only for its offers, so that they wait here and not in transit."""
     has_overflow: bool = False
     """Whether calls wait at this caller for room at the instance. A new call must not overtake them."""
 
@@ -104,7 +112,11 @@ class Target:
     def is_available(self, now: float) -> bool:
         is_responsive = now - self.owes_response_since <= OVERDUE_SECONDS
         return (
-            self.held_call_count < self.window and now >= self.backoff_until and is_responsive and not self.has_overflow
+            self.held_call_count < self.window
+            and now >= self.backoff_until
+            and is_responsive
+            and now >= self.congested_until
+            and not self.has_overflow
         )
 
     @property
@@ -124,12 +136,21 @@ class Target:
     def on_sent(self, now: float) -> None:
         self.owes_response_since = min(self.owes_response_since, now)
 
+    def on_probe_response(self, seconds: float, now: float) -> None:
+        """Record how long the instance's sidecar has taken to respond to a probe, which does not involve its app."""
+        if seconds > self.min_round_trip_seconds + CONGESTION_DELAY_SECONDS:
+            self.congested_until = now + CONGESTION_SECONDS
+
+    def record_round_trip(self, seconds: float) -> None:
+        self.min_round_trip_seconds = min(self.min_round_trip_seconds, seconds)
+
     def on_heard(self) -> None:
         self.owes_response_since = math.inf
 
-    def on_reply(self) -> None:
+    def on_reply(self, seconds: float) -> None:
         """Record a reply. Its call still counts in `held_call_count`, as it does in `on_rejected`."""
         self.owes_response_since = math.inf
+        self.record_round_trip(seconds)
         if self.held_call_count >= self.window:
             self.window += 1
 

@@ -293,6 +293,9 @@ class RequestReplyClient:
         watch = HolderWatch(self._clock.monotonic())
         while call.holder is not None:
             event = await call.receive()
+            if watch.probed_at < math.inf and isinstance(event, HttpResponse | frames.Running):
+                now = self._clock.monotonic()
+                call.holder.on_probe_response(now - watch.probed_at, now)
             if isinstance(event, HttpResponse):
                 return event
             now = self._clock.monotonic()
@@ -304,7 +307,7 @@ class RequestReplyClient:
                         raise ProblemError(problems.explain_unknown_outcome(call))
                     raise ProblemError(event)
                 case _ if is_streaming:  # a stream detects losses itself, and cannot move to another holder
-                    watch.heard_at = now
+                    watch.on_heard(now)
                     call.timer_due_at = math.inf  # no more probes
                 case frames.Claim():
                     self._dispatcher.on_claim(call, event, oldest_valid_copy=call.copy_number)
@@ -315,6 +318,8 @@ class RequestReplyClient:
                 case frames.Reset():
                     self._on_holder_lost(call)
                 case frames.CallFrame():  # the response to a probe: the call is still running
+                    if watch.probed_at < math.inf:
+                        call.holder.record_round_trip(now - watch.probed_at)
                     watch.on_heard(now)
                     call.timer_due_at = now + RUNNING_PROBE_SECONDS
                 case Signal():
@@ -338,6 +343,9 @@ class RequestReplyClient:
                     self._on_holder_lost(call)
                 else:
                     self._dispatcher.send_grant(call, now)
+                    watch.probed_at = min(watch.probed_at, now)
+                    if now < holder.congested_until:  # further probes would only add to the delay
+                        call.timer_due_at = now + RUNNING_PROBE_SECONDS
             case _:  # the broker is at fault, so the holder's silence proves nothing
                 watch.interrupted_at = now
                 call.timer_due_at = now

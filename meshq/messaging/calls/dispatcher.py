@@ -30,6 +30,9 @@ from meshq.messaging.calls.table import CallTable
 from meshq.messaging.calls.timers import FIRST_PROBE_SECONDS, CallTimers
 from meshq.messaging.sender import Sender
 
+MAX_OFFER_BATCH_CALLS = 64
+"""Larger than `MAX_BATCH_CALLS`, because all the calls for an offer are ready at the same time."""
+
 
 class Dispatcher:
     """Sends the copies, grants and resets of calls. `RequestReplyClient` decides when."""
@@ -157,7 +160,8 @@ class Dispatcher:
             call.post(problem)
         else:
             call.post(Signal.MOVED)  # first, so that the wait has ended before any failure to send is posted
-            self.send_directly(call, holder, now)
+            self._appoint(call, holder, Appointment(holder.inbox, call.copy_number), now)
+            self._batcher.add((call.route.topic, holder), call, len(call.encoded_message), MAX_OFFER_BATCH_CALLS)
 
     def flush(self) -> None:
         self._batcher.flush()

@@ -59,7 +59,7 @@ class CallStats:
             seconds = now - call.started_at
             if response.effective_status >= 500 and is_at_deadline(seconds, call.timeout_ms / 1000 - seconds):
                 self.record_timeout(call)
-                holder.on_reply()
+                holder.on_reply(now - call.started_at - call.waited_seconds)
                 return
             call.line.detector.record_response()
         topic = call.route.topic
@@ -68,7 +68,7 @@ class CallStats:
         else:
             has_failed = response.effective_status >= 500
             self._balancer.record_outcome(holder, topic, call.restriction, has_failed, now)
-        holder.on_reply()
+        holder.on_reply(now - call.started_at - call.waited_seconds)
 
     def _record_grpc_stream(self, holder: Target, topic: str, restriction: Restriction, body: BodyStream) -> None:
         has_failed = body.grpc_status.http_status >= 500

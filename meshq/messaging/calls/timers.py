@@ -67,8 +67,11 @@ class HolderWatch(Struct):
     """When the holder's queue was first reported missing; infinity if that has not happened since `heard_at`."""
     interrupted_at: float = -math.inf
     """When this sidecar's own broker connection was last unreliable; minus infinity if it never was."""
+    probed_at: float = math.inf
+    """When the oldest unanswered probe was sent; infinity if there is none."""
 
     def on_heard(self, now: float) -> None:
+        self.probed_at = math.inf
         self.heard_at = now
         self.unreachable_since = math.inf
 

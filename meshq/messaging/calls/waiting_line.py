@@ -134,9 +134,12 @@ class WaitingLine:
     def _get_timeout(self, now: float) -> float | None:
         """Return the detected timeout, unless the oldest call has outlasted it, and so deserves its turn."""
         timeout = self.detector.get_timeout(now)
-        if timeout is None or now - self.calls[0].started_at > (1 + TIMEOUT_TOLERANCE) * timeout:
+        if timeout is None:
             return None
-        return timeout
+        oldest = self.calls[0]
+        # A busy process removes expired calls late, which does not make them patient.
+        waited_seconds = min(now - oldest.started_at, oldest.timeout_ms / 1000)
+        return None if waited_seconds > (1 + TIMEOUT_TOLERANCE) * timeout else timeout
 
     def record_outage(self, now: float) -> None:
         """Record that no instance is serving. The calls that wait through this are no evidence of an overload."""

@@ -240,6 +240,24 @@ async def test_overflow_call_fails_after_a_long_broker_outage(harness: Harness) 
     assert (await shop.call("orders", headers={"Meshq-Timeout": "15s"})).error == "unavailable"
 
 
+async def test_calls_wait_for_an_offer_while_the_instance_is_congested(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    orders.app.respond_with()
+    shop = await harness.start_client("shop")
+    await shop.call("orders")
+    with harness.faults.delay_messages(orders):
+        delayed = shop.call("orders")
+        await asyncio.sleep(0.45)
+    await delayed
+
+    with harness.faults.delay_messages(orders):
+        calls = call_in_order(shop, 3)
+        await asyncio.sleep(0.1)
+        assert await shop.metric("meshq_outbound_overflow") == 3
+    await asyncio.gather(*calls)
+    assert count_copies(shop) == 0
+
+
 async def test_released_call_does_not_go_to_the_end_of_the_backlog(harness: Harness) -> None:
     orders = await start_orders(harness)
     shop = await harness.start_client("shop")
