@@ -112,7 +112,7 @@ export function policyEditor(render, service) {
       isEditing &&
         h(
           "div.editor",
-          null,
+          { id: "policy-editor" }, // keeps the unsaved text when the content above it changes
           h("label", { for: "policy" }, "Policy, in the format of ", h("code", null, "meshq route show")),
           h(
             "textarea",
