@@ -25,6 +25,7 @@ from meshq.core.registry.instances import (
     Snapshot,
 )
 from meshq.core.registry.load_reports import LoadReport
+from meshq.core.registry.overflows import OVERFLOW_TTL_MS, Overflow
 from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
 from meshq.core.subscriptions.parser import parse_short_form
@@ -353,3 +354,21 @@ async def record_callers(registry: Pair, timeline: Timeline, rng: Random) -> Non
             timeline.mark(CALLER_TTL_MS / 3, CALLER_TTL_MS)
         timeline.jump()
         await registry.get_callers("ocr")
+
+
+async def report_overflows(registry: Pair, timeline: Timeline, rng: Random) -> None:
+    for count in range(40):
+        if rng.random() < 0.5:
+            overflow = Overflow(
+                topic="ocr.v1",
+                caller="shop",
+                instance="a",
+                reply_to="",
+                waiting_calls=count,
+                oldest_seconds=1.0,
+                expired=0,
+            )
+            await registry.put_overflows("shop", "a", rng.choice([[], [overflow], [overflow]]))
+            timeline.mark(OVERFLOW_TTL_MS)
+        timeline.jump()
+        await registry.get_overflows(rng.choice([None, ["ocr"], ["pay"]]))

@@ -63,6 +63,7 @@ REGISTRY_WORKLOADS = [
     Workload(registry.outlast_instances, "retire"),
     Workload(registry.flap_instances, "heartbeat"),
     Workload(registry.record_callers, "callers"),
+    Workload(registry.report_overflows, "put_expiring read_expiring"),
 ]
 REDIS_ONLY_SCRIPTS = {
     "errors": "it classifies Redis's own errors (registry/test_redis_servers.py)",
