@@ -33,6 +33,7 @@ MAX_ACTIVATION_SECONDS = 30
 MAX_SCALE_UP_SECONDS = 60
 SELECTOR_WAIT_SECONDS = 600
 MAX_EJECTION_PROBES = 5
+REDETECTION_SECONDS = 5
 MIN_GOODPUT = 0.6
 """The share of an overloaded service's capacity that must yield responses that reach their clients."""
 TIMEOUTS = ("deadline", "abandoned")
@@ -394,6 +395,9 @@ def overloaded_service_stays_useful(history: History) -> Iterator[Finding]:
         capacity = 0
         working: list[Attempt] = []
         for at in range(round(since), round(overload.ended_at)):
+            # A restart restores the normal order, so the overload has to be detected again.
+            if not all(analysis.list_healthy(history, "work", at - back) for back in range(REDETECTION_SECONDS)):
+                continue
             working += analysis.list_working(history, at)
             capacity += SLOTS * min(
                 len(analysis.list_healthy(history, "work", each)) for each in (at, overload.started_at)

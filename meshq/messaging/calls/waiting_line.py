@@ -58,6 +58,7 @@ class WaitingLine:
         """Set when an instance claims a call that it may not take. It would claim the next copy at once."""
         self.detector = OverloadDetector()
         self._last_outage_at = -math.inf
+        self._late_starts_since_outage = 0
 
     @property
     def queued_count(self) -> int:
@@ -142,8 +143,9 @@ class WaitingLine:
         return None if waited_seconds > (1 + TIMEOUT_TOLERANCE) * timeout else timeout
 
     def record_outage(self, now: float) -> None:
-        """Record that no instance is serving. The calls that wait through this are no evidence of an overload."""
+        """Record that no instance is serving."""
         self._last_outage_at = now
+        self._late_starts_since_outage = 0
         self.detector.reset()
 
     def record_timeout(self, call: PendingCall, now: float) -> None:
@@ -154,7 +156,13 @@ class WaitingLine:
             was_too_late = not self.calls or call.sequence < self.calls[0].sequence
         else:
             was_too_late = has_started_late(call.waited_seconds, seconds)
-        if was_too_late and call.started_at > self._last_outage_at:
+        if not was_too_late:
+            return
+        # An outage explains one late start in each slot. A service that is catching up then succeeds again.
+        if call.holder is not None:
+            self._late_starts_since_outage += 1
+        keeps_failing = self._late_starts_since_outage > sum([target.capacity for target in self.targets])
+        if call.started_at > self._last_outage_at or (self.targets and keeps_failing):
             self.detector.record_timeout(seconds, now)
 
 
