@@ -142,6 +142,15 @@ class Delivery(Protocol):
     def requeue(self) -> None:
         """Return the message to its queue for redelivery."""
 
+    def hold(self) -> None:
+        """Leave the message unacknowledged, without using memory or its subscription's prefetch.
+
+        This discards `body`, `attachment` and the encoded properties. To read the message again, `requeue` it: it is
+        then delivered ahead of unread messages, to any consumer of the queue.
+
+        Call it inside `on_delivery`. It is not for streams, or for queues that are consumed in order.
+        """
+
 
 class BrowseResult(NamedTuple):
     """Messages read from the head of a queue by `Broker.browse`."""

@@ -134,6 +134,8 @@ class QueuedMessage:
     deaths: DeathHistory = ()
     delivery_count: int = 0
     """The number of times that the message was requeued after a delivery."""
+    was_held: bool = False
+    """Whether a consumer has held the message, so that it returns ahead of unread messages of any priority."""
     expires_at: float | None = field(init=False)
     size: int = field(init=False)
 
@@ -172,7 +174,7 @@ class EmbeddedDelivery:
 
     @property
     def can_settle(self) -> bool:
-        return self.consumer is not None or self.is_auto_acked
+        return (self.consumer is not None and not self.message.queue.is_deleted) or self.is_auto_acked
 
     def properties(self) -> dict[str, Any]:
         publication = self.message.publication
@@ -200,10 +202,16 @@ class EmbeddedDelivery:
         if consumer is not None:
             consumer.settle(self, requeue=True)
 
+    def hold(self) -> None:
+        self.body = b""
+        self.attachment = None
+        if self.consumer is not None:
+            self.consumer.hold(self.message)
+
 
 @dataclass(slots=True, eq=False)
 class ConsumerState:
-    """A consumer and its unsettled messages, of which there are at most `prefetch`."""
+    """A consumer and its unsettled messages, of which at most `prefetch` are not held."""
 
     prefetch: int
     on_delivery: Callable[[Delivery], None]
@@ -214,13 +222,17 @@ class ConsumerState:
     draining_from: "BaseQueue | None" = None
     """The single-active-consumer queue that waits for this cancelled consumer to settle its messages."""
     unsettled_deliveries: dict[int, EmbeddedDelivery] = field(default_factory=dict)
+    held_seqs: set[int] = field(default_factory=set)
+    """The keys of `unsettled_deliveries` that are held."""
     requeued_messages: list[QueuedMessage] = field(default_factory=list)
     """Messages that this consumer requeued after it was cancelled. They return to the queue together, in order."""
 
     @property
     def free_slots(self) -> int:
         """The number of further messages that the consumer can receive."""
-        return self.prefetch - len(self.unsettled_deliveries) if self.draining_from is None else 0
+        if self.draining_from is not None:
+            return 0
+        return self.prefetch - len(self.unsettled_deliveries) + len(self.held_seqs)
 
     def deliver(self, message: QueuedMessage, body: bytes) -> None:
         delivery = EmbeddedDelivery(message, self, body)
@@ -234,9 +246,14 @@ class ConsumerState:
                 message.queue.spec.name,
             )
 
+    def hold(self, message: QueuedMessage) -> None:
+        message.was_held = True
+        self.held_seqs.add(message.seq)
+
     def settle(self, delivery: EmbeddedDelivery, *, requeue: bool) -> None:
         message = delivery.message
         del self.unsettled_deliveries[message.seq]
+        self.held_seqs.discard(message.seq)
         if not requeue:
             message.queue.ack(message)
         elif self.draining_from is None:
@@ -250,6 +267,7 @@ class ConsumerState:
         """Requeue all unsettled messages. Their deliveries can no longer be settled."""
         unsettled_deliveries = self.unsettled_deliveries
         self.unsettled_deliveries = {}
+        self.held_seqs.clear()
         for delivery in unsettled_deliveries.values():
             delivery.consumer = None
             delivery.message.queue.requeue(delivery.message)

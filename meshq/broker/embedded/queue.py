@@ -25,6 +25,8 @@ from meshq.interfaces import QueueStats
 
 DEFAULT_PRIORITY = 4
 """The priority of a message that sets none, as in RabbitMQ's quorum queues."""
+HELD_PRIORITY = 256
+"""The priority of a held message that was requeued. It exceeds every AMQP priority."""
 
 
 class _HeapItem(NamedTuple):
@@ -191,7 +193,9 @@ class EmbeddedQueue(BaseQueue):
 
     def _push(self, message: QueuedMessage) -> None:
         priority = message.publication.priority
-        if priority is None or self.ttl_ms is not None:
+        if message.was_held:
+            priority = HELD_PRIORITY
+        elif priority is None or self.ttl_ms is not None:
             priority = DEFAULT_PRIORITY
         heapq.heappush(self._ready_heap, _HeapItem(-priority, message.seq, message))
         self._schedule_expiry()

@@ -347,6 +347,12 @@ class DeliveryProxy:
         if self._faults.survives(self._pod, "requeue"):
             self._delivery.requeue()
 
+    def hold(self) -> None:
+        # The sidecar's assignments are stored on the proxy.
+        self.body = b""
+        self.attachment = None
+        self._delivery.hold()
+
 
 class BrokerProxy:
     """One sidecar's connection to the broker."""
