@@ -4,12 +4,11 @@ A limit such as "10/s per tenant" has one *allowance* for each value of its labe
 the state of each allowance in use in a `Bucket`. A rate is enforced with the generic cell rate algorithm (GCRA, ITU-T
 I.371). A concurrency is enforced with *permits*: each running job holds one, which expires unless it is renewed.
 
-A job that cannot start gets a *turn*: a time at which to try again. Turns are handed out one after another, a *spacing*
-apart, and together form the allowance's *schedule*. The job waits in the broker's delay queues, so a backlog causes no
-traffic, and *returns* when the broker delivers it again. A turn reserves nothing: the bucket then decides again.
+A job that cannot start waits in the held queue, and makes the allowance *contended*, so that new jobs line up behind it.
+The dispatcher *reserves* the allowances for the next job, and *wakes* it (docs/internals/job-limits.md).
 
-For example, three jobs arrive at time 0 under a rate of 1/m. The first starts, the others get turns at 60 s and 120 s,
-and the schedule then ends at 180 s.
+A job that waits for a child *lends* its permits to deeper jobs, those with more ancestors. Keeping them would deadlock,
+and releasing them would let any number of parents start.
 
 lua/store/use_allowances.lua implements the same rules.
 """
@@ -17,32 +16,28 @@ lua/store/use_allowances.lua implements the same rules.
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 from functools import lru_cache
 from math import ceil
 from typing import NamedTuple
 
 from meshq.core.labels import split_labels
-from meshq.core.protocol.message import Turn
+from meshq.core.protocol.message import Request
 
 RATE_PATTERN = r"([1-9][0-9]{0,5})/([smh])"
 MAX_LIMITS = 16
 MAX_CONCURRENCY = 1000
 """The largest concurrency limit. Each operation on a bucket reads all of its permits."""
 PERMIT_LEASE_MS = 10_000
-"""How long the permit of a dead instance lasts."""
-EARLY_MS = 1000
-"""How early a job can return for its turn, because the delay queues count whole seconds."""
+"""How long a reservation lasts, or the permit of a dead instance."""
+RECHECK_MS = 5000
+"""How long a refusal by a concurrency stands without a release, because permits can also expire."""
 TOLERANCE_MS = 500
 """GCRA's burst tolerance for jobs that have waited, so that one late start does not cost the next job its turn."""
-ASSUMED_DURATION_MS = 200
-"""The time for which a permit is assumed to be held, until one has been released."""
-MAX_SPACING_MS = 5000
-"""The longest time between two turns for a permit, and so the longest time for which a free permit stays unused."""
-IDLE_SCHEDULE_TIMEOUT_MS = 2000
-"""An idle allowance's schedule is discarded if no job has returned for this long: they were cancelled or purged."""
-BUSY_SCHEDULE_TIMEOUT_MS = 30_000
-"""The timeout for a busy allowance's schedule. It is longer, because its jobs may be queued behind new ones."""
+WAKE_LEAD_MS = 250
+"""How long before its start a job may be woken, so that its trip through the broker does not lower the rate."""
+WAKE_CATCH_UP_MS = 100
+"""How late the dispatcher can be without lowering the rate."""
 
 _MS_BY_UNIT = {"s": 1000, "m": 60_000, "h": 3_600_000}
 
@@ -117,16 +112,44 @@ def _build_allowances(limit: JobLimit, value: str) -> list[Allowance]:
     return allowances
 
 
-class AllowanceAction(StrEnum):
-    """What `Store.use_allowances` does."""
+def get_depth(job: Request) -> int:
+    lineage = job.durable.lineage
+    return 0 if lineage is None else lineage.depth
 
-    TAKE = "take"  # start a job if all allowances permit it, and otherwise give it a turn
-    HOLD = "hold"  # renew the job's permits, or restore them even beyond the limit
+
+class AllowanceAction(StrEnum):
+    """What `Store.use_allowances` does. The first five apply to all of a job's allowances, or are refused."""
+
+    TAKE = "take"  # start a new job, unless others are waiting
+    TAKE_WOKEN = "take-woken"  # start a woken job, which ends a reservation
+    TAKE_ORDERED = "take-ordered"  # start a job that polls, because it cannot leave its queue
+    RESERVE = "reserve"
+    RESUME = "resume"  # take back lent permits
+    UNRESERVE = "unreserve"
+    RENEW = "renew"  # also restores lost permits, even beyond the limit
+    LEND = "lend"
     RELEASE = "release"
 
 
+_STARTS = (AllowanceAction.TAKE, AllowanceAction.TAKE_WOKEN, AllowanceAction.TAKE_ORDERED)
+
+
+class Refusal(NamedTuple):
+    """The name of the allowance that blocks a job longest, and the time after which to ask again."""
+
+    allowance: str
+    wait_ms: int
+
+
+class _PermitState(Enum):
+    WORKING = auto()
+    LENT = auto()
+    RESUMING = auto()  # no further job may borrow it
+
+
 class _Permit(NamedTuple):
-    taken_ms: int
+    state: _PermitState
+    depth: int
     expires_ms: int
 
 
@@ -136,131 +159,120 @@ class Bucket:
 
     next_start_ms: float = 0
     """GCRA's theoretical arrival time."""
-    schedule_end_ms: float = 0
-    """The earliest turn that is not booked. A job's turn after this time belongs to a schedule that was discarded."""
-    last_return_ms: float = 0
-    """When a job last returned for its turn, or the schedule began."""
-    widest_spacing_ms: float = 0
-    average_duration_ms: float = 0
-    """The moving average of the time for which a permit is held."""
+    next_wake_ms: float = 0
+    """The same for reservations."""
+    contended_until_ms: float = 0
+    reservations: list[int] = field(default_factory=list)
+    """Their expiry times, in ascending order. Any woken job may use any reservation."""
     permits: dict[str, _Permit] = field(default_factory=dict)
 
     @property
     def idle_at_ms(self) -> float:
         """When the bucket can be deleted."""
         expiries_ms = [permit.expires_ms for permit in self.permits.values()]
-        return max(self.next_start_ms, self.schedule_end_ms, *expiries_ms)
-
-    def take_or_renew_permit(self, permit: str, now_ms: int) -> None:
-        held = self.permits.pop(permit, None)
-        taken_ms = now_ms if held is None else held.taken_ms
-        self.permits[permit] = _Permit(taken_ms, expires_ms=now_ms + PERMIT_LEASE_MS)
-
-    def release_permit(self, permit: str, now_ms: int) -> None:
-        held = self.permits.pop(permit, None)
-        if held is not None:
-            duration_ms = max(1, now_ms - held.taken_ms)
-            average_ms = self.average_duration_ms or duration_ms
-            self.average_duration_ms = (3 * average_ms + duration_ms) / 4
-
-    def discard_schedule(self, now_ms: int) -> None:
-        self.schedule_end_ms = now_ms
-        self.last_return_ms = now_ms
-        self.widest_spacing_ms = 0
+        return max(self.next_start_ms, self.next_wake_ms, self.contended_until_ms, *self.reservations, *expiries_ms)
 
 
-class _FreeTurn(NamedTuple):
-    """The next turn in the schedule of an allowance that keeps a job from starting."""
+class AllowanceUse(NamedTuple):
+    """One action for one job. `permit` is a token that identifies the attempt."""
 
-    at_ms: float
-    spacing_ms: float
-    allowance: Allowance
-    bucket: Bucket
+    action: AllowanceAction
+    permit: str
+    depth: int
+    now_ms: int
 
 
-def use_allowances(
-    action: AllowanceAction, buckets: Sequence[tuple[Allowance, Bucket]], permit: str, turn: Turn | None, now_ms: int
-) -> Turn | None:
-    """Take all of a job's allowances or none, or renew or release its permits.
-
-    Args:
-        action: Which of these to do.
-        buckets: The job's allowances with their state, which is changed in place.
-        permit: A token that identifies this attempt at the job.
-        turn: The turn for which the job has waited, if any.
-        now_ms: The current time.
+def use_allowances(use: AllowanceUse, buckets: Sequence[tuple[Allowance, Bucket]]) -> tuple[Refusal | None, set[str]]:
+    """Apply an action to a job's buckets, which are changed in place.
 
     Returns:
-        The job's turn if `TAKE` is refused, otherwise None.
+        The refusal, if any, and the names of the contended allowances in which a waiting job may fit now.
     """
     for _, bucket in buckets:
-        bucket.permits = {name: held for name, held in bucket.permits.items() if held.expires_ms > now_ms}
-    if action is AllowanceAction.TAKE:
-        next_turn = _book_turn_if_blocked(buckets, turn, now_ms)
-        if next_turn is not None:
-            return next_turn
+        bucket.permits = {name: permit for name, permit in bucket.permits.items() if permit.expires_ms > use.now_ms}
+        bucket.reservations = [expires_ms for expires_ms in bucket.reservations if expires_ms > use.now_ms]
+    can_be_refused = use.action in (*_STARTS, AllowanceAction.RESERVE, AllowanceAction.RESUME)
+    refusal = _find_refusal(use, buckets) if can_be_refused else None
+    freed = set()
     for allowance, bucket in buckets:
         if not allowance.is_rate:
-            if action is AllowanceAction.RELEASE:
-                bucket.release_permit(permit, now_ms)
-            else:
-                bucket.take_or_renew_permit(permit, now_ms)
-        elif action is AllowanceAction.TAKE:
-            bucket.next_start_ms = max(bucket.next_start_ms, now_ms) + allowance.interval_ms
-    return None
+            is_freed = _use_concurrency(use, bucket, is_refused=refusal is not None)
+            if is_freed and bucket.contended_until_ms > use.now_ms:
+                freed.add(allowance.name)
+        elif refusal is None:
+            _use_rate(use, allowance, bucket)
+    return refusal, freed
 
 
-def _book_turn_if_blocked(buckets: Sequence[tuple[Allowance, Bucket]], turn: Turn | None, now_ms: int) -> Turn | None:
-    """Return None if the job may start. Otherwise book and return its turn in the schedule with the longest wait."""
-    free_turns = []
+def _find_refusal(use: AllowanceUse, buckets: Sequence[tuple[Allowance, Bucket]]) -> Refusal | None:
+    """Return why the action is refused, and mark the exhausted allowances as contended if the job will be held."""
+    refusals = []
     for allowance, bucket in buckets:
-        spacing_ms = allowance.interval_ms if allowance.is_rate else _get_permit_spacing_ms(allowance, bucket, now_ms)
-        # 0 if the job has no turn in this allowance's schedule.
-        own_turn_ms = turn.at_ms if turn is not None and turn.allowance == allowance.name else 0
-        has_returned_for_turn = 0 < own_turn_ms <= now_ms + EARLY_MS
-        if has_returned_for_turn:
-            bucket.last_return_ms = now_ms
-        if _is_schedule_obsolete(bucket, spacing_ms, now_ms):
-            bucket.discard_schedule(now_ms)
-        has_returned_too_early = now_ms + EARLY_MS < own_turn_ms <= bucket.schedule_end_ms
-        if has_returned_too_early:
-            return turn
-
-        if allowance.is_rate:
-            tolerance_ms: float = 0 if turn is None else TOLERANCE_MS
-            if own_turn_ms:
-                tolerance_ms = max(tolerance_ms, spacing_ms / 2)
-            may_start = bucket.next_start_ms - tolerance_ms <= now_ms
-            earliest_ms = bucket.next_start_ms
-        else:
-            may_start = len(bucket.permits) < allowance.concurrency
-            earliest_ms = now_ms + spacing_ms
-        if not may_start:
-            free_turns.append(_FreeTurn(max(bucket.schedule_end_ms, earliest_ms), spacing_ms, allowance, bucket))
-
-    if not free_turns:
-        return None
-    latest = max(free_turns, key=lambda free_turn: free_turn.at_ms)
-    latest.bucket.schedule_end_ms = latest.at_ms + latest.spacing_ms
-    latest.bucket.widest_spacing_ms = max(latest.bucket.widest_spacing_ms, latest.spacing_ms)
-    return Turn(allowance=latest.allowance.name, at_ms=ceil(latest.at_ms))
+        wait_ms = ceil(_get_wait_ms(use, allowance, bucket))
+        if wait_ms > 0:
+            refusals.append(Refusal(allowance.name, wait_ms))
+            if use.action not in (AllowanceAction.TAKE_ORDERED, AllowanceAction.RESUME):
+                bucket.contended_until_ms = max(bucket.contended_until_ms, use.now_ms + wait_ms + RECHECK_MS)
+        elif use.action is AllowanceAction.TAKE and bucket.contended_until_ms > use.now_ms:
+            refusals.append(Refusal(allowance.name, wait_ms=0))
+    return max(refusals, key=lambda refusal: refusal.wait_ms, default=None)
 
 
-def _is_schedule_obsolete(bucket: Bucket, spacing_ms: float, now_ms: int) -> bool:
-    has_ended = bucket.schedule_end_ms <= now_ms
-    is_idle = not bucket.permits and bucket.next_start_ms + EARLY_MS < now_ms
-    timeout_ms = IDLE_SCHEDULE_TIMEOUT_MS if is_idle else BUSY_SCHEDULE_TIMEOUT_MS
-    is_unused = now_ms - bucket.last_return_ms > timeout_ms + 2 * bucket.widest_spacing_ms
-    # If the jobs have become much faster, the booked turns would leave permits idle.
-    is_too_sparse = 4 * spacing_ms < bucket.widest_spacing_ms
-    return has_ended or is_unused or is_too_sparse
+def _get_wait_ms(use: AllowanceUse, allowance: Allowance, bucket: Bucket) -> float:
+    if not allowance.is_rate:
+        return RECHECK_MS if _count_used_permits(use, bucket) >= allowance.concurrency else 0
+    if use.action is AllowanceAction.RESERVE:
+        return _get_wake_time_ms(allowance, bucket) - use.now_ms
+    if use.action is AllowanceAction.TAKE:
+        return max(bucket.next_start_ms, bucket.next_wake_ms) - use.now_ms
+    return bucket.next_start_ms - TOLERANCE_MS - use.now_ms if use.action in _STARTS else 0
 
 
-def _get_permit_spacing_ms(allowance: Allowance, bucket: Bucket, now_ms: int) -> float:
-    """Return the time between two turns of a concurrency limit.
+def _count_used_permits(use: AllowanceUse, bucket: Bucket) -> int:
+    if use.action is AllowanceAction.RESUME:
+        return sum(each.state is _PermitState.WORKING for name, each in bucket.permits.items() if name != use.permit)
+    count = sum(each.state is not _PermitState.LENT or each.depth >= use.depth for each in bucket.permits.values())
+    if use.action in (AllowanceAction.TAKE, AllowanceAction.RESERVE):
+        count += len(bucket.reservations)
+    return count
 
-    The next release of a permit cannot be predicted, so this is half the estimated time between two releases.
-    """
-    youngest_age_ms = now_ms - max((permit.taken_ms for permit in bucket.permits.values()), default=now_ms)
-    duration_ms = max(bucket.average_duration_ms or ASSUMED_DURATION_MS, youngest_age_ms)
-    return min(duration_ms / allowance.concurrency / 2, MAX_SPACING_MS)
+
+def _get_wake_time_ms(allowance: Allowance, bucket: Bucket) -> float:
+    lead_ms = WAKE_LEAD_MS if allowance.interval_ms < PERMIT_LEASE_MS else 0
+    return max(bucket.next_wake_ms, bucket.next_start_ms - lead_ms)
+
+
+def _use_rate(use: AllowanceUse, allowance: Allowance, bucket: Bucket) -> None:
+    if use.action is AllowanceAction.RESERVE:
+        due_ms = _get_wake_time_ms(allowance, bucket)
+        woken_ms = due_ms if use.now_ms - due_ms <= WAKE_CATCH_UP_MS else use.now_ms
+        bucket.next_wake_ms = woken_ms + min(allowance.interval_ms, PERMIT_LEASE_MS)
+    elif use.action in _STARTS:
+        bucket.next_start_ms = max(bucket.next_start_ms, use.now_ms) + allowance.interval_ms
+        if use.action is AllowanceAction.TAKE:
+            bucket.next_wake_ms = bucket.next_start_ms
+
+
+def _use_concurrency(use: AllowanceUse, bucket: Bucket, *, is_refused: bool) -> bool:
+    """Update the reservations and permits, and return whether a waiting job may fit now."""
+    action = use.action
+    expires_ms = use.now_ms + PERMIT_LEASE_MS
+    if action in (AllowanceAction.TAKE_WOKEN, AllowanceAction.UNRESERVE):
+        del bucket.reservations[:1]
+        if is_refused or action is AllowanceAction.UNRESERVE:
+            return True
+    if action is AllowanceAction.RELEASE:
+        bucket.permits.pop(use.permit, None)
+        return True
+    if action is AllowanceAction.LEND:
+        previous = bucket.permits.get(use.permit)
+        bucket.permits[use.permit] = _Permit(_PermitState.LENT, use.depth, expires_ms)
+        return previous is not None and previous.state is not _PermitState.LENT
+    if is_refused:
+        if action is AllowanceAction.RESUME:
+            bucket.permits[use.permit] = _Permit(_PermitState.RESUMING, use.depth, expires_ms)
+    elif action is AllowanceAction.RESERVE:
+        bucket.reservations.append(expires_ms)
+    else:
+        bucket.permits[use.permit] = _Permit(_PermitState.WORKING, use.depth, expires_ms)
+    return False

@@ -5,10 +5,9 @@ from enum import Enum
 from typing import NamedTuple, Protocol
 
 from meshq.core.delivery.idempotency import IdempotencyKey
-from meshq.core.job_limits import Allowance, AllowanceAction
+from meshq.core.job_limits import Allowance, AllowanceAction, Refusal
 from meshq.core.job_updates import JobUpdate
 from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState
-from meshq.core.protocol.message import Turn
 
 
 class StoreUnavailableError(Exception):
@@ -203,21 +202,21 @@ class Store(Protocol):
         service: str,
         action: AllowanceAction,
         allowances: Sequence[Allowance],
-        permit: str,
-        turn: Turn | None = None,
-    ) -> Turn | None:
-        """Take all of a job's allowances or none, or renew or release its permits (see `meshq.core.job_limits`).
-
-        An *allowance* is one rate or concurrency limit. A running job holds an expiring *permit* of each concurrency
-        limit. A job that may not start gets a *turn*: the time at which it should try again.
+        permit: str = "",
+        depth: int = 0,
+    ) -> Refusal | None:
+        """Apply an action to all of a job's allowances, or refuse it (see `meshq.core.job_limits`).
 
         Args:
             service: The service that has the limits.
             action: What to do.
-            allowances: The allowances that the job needs.
-            permit: A token that identifies this attempt at the job.
-            turn: The turn for which the job has waited, if any.
+            allowances: The rate and concurrency limits that apply to the job.
+            permit: A token that identifies this attempt at the job. A reservation has none.
+            depth: The number of the job's ancestors.
+        """
 
-        Returns:
-            The job's turn if it may not start now.
+    async def pop_freed_allowances(self, service: str) -> set[str]:
+        """Return the names of the contended allowances in which permits were freed since the last call.
+
+        They are forgotten `RECHECK_MS` after the latest one.
         """

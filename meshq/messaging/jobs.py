@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.delivery.results import make_cancelled_result
-from meshq.core.job_updates import Accept, Cancel, Claim, JobUpdate, Report
+from meshq.core.job_updates import Accept, Cancel, Claim, Defer, JobUpdate, Report
 from meshq.core.jobs import CANCELLED_BY_CALLER, UNFINISHED_STATES, Job, JobQuery, JobRecord, JobState, get_job_path
 from meshq.core.names import SERVICE_ID_PATTERN
 from meshq.core.protocol.message import Request
@@ -137,6 +137,11 @@ class JobWriter:
         for job_id, update in batch.items():
             if updates.get(job_id) is update:
                 del updates[job_id]
+
+
+def build_deferral(request: Request, queue: str, limit: str) -> Defer:
+    """Return the command that records a job from the work queue `queue` as waiting for a limit."""
+    return Defer(created_ms=request.durable.accepted_ms, due_ms=0, limit=limit)
 
 
 def _split_into_batches(updates: Mapping[str, JobUpdate]) -> Iterable[Mapping[str, JobUpdate]]:

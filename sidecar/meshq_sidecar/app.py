@@ -557,6 +557,7 @@ class Sidecar:
         self._tasks.start(self._subscription_manager.run(), "route events among major versions")
         self._tasks.start(self._service_queues.adopt_existing_queues(self.app.serving), "adopt existing queues")
         self._tasks.start(self._receiver.consumers.consume_split_queues(), "find and declare split queues")
+        self._tasks.start(self._receiver.dispatcher.run(self.app.serving), "dispatch held jobs")
         self._tasks.start(self._orphan_cleaner.run(), "clean up orphaned subscriptions")
         if self._blob_store is not None:
             sweeper = BlobSweeper(

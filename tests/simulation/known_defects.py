@@ -65,12 +65,6 @@ def child_job_lifts_tenant_concurrency(_: History, finding: Finding) -> bool:
     return sum(not each.message.children for each in finding.attempts) <= TENANT_CONCURRENCY
 
 
-@known_defect(invariants.free_capacity_is_used, seed=0, options="jobs,tenant-concurrency,slow")
-def limited_job_oversleeps(history: History, finding: Finding) -> bool:
-    """A job that has met a limit sleeps until a time that was estimated once, even if the limit is free earlier."""
-    return _has_met_limit(history, finding.wait, finding.at)
-
-
 @known_defect(invariants.backlog_is_counted, seed=0, options="jobs,tenant-concurrency,slow,watch")
 def delayed_jobs_are_not_counted(history: History, finding: Finding) -> bool:
     """The delay queues are shared, so `meshq queues` does not show most of their messages under a service."""

@@ -347,6 +347,7 @@ _LEASE_AND_OFFSET_PREFIXES = (
     "leader:{sweep",
     "offset:{sweep",
     "leader:{depths",
+    "leader:{dispatch",
     "offset:{attempts",
 )
 """The starts of the store keys that continue with the name of one of a service's queues.

@@ -116,6 +116,8 @@ class Forward(NamedTuple):
 
     queue: str
     delay_seconds: int = 0
+    is_throttled: bool = False
+    """Whether a limit has kept the job from starting."""
 
 
 DurableDecision = Completion | RetryAfterDelay | SendToDeadLetters | Requeue | Forward | DropRequest

@@ -90,12 +90,15 @@ class Lineage(Struct, frozen=True, kw_only=True, array_like=True):
     """The number of the job's ancestors."""
 
 
-class Turn(Struct, frozen=True, kw_only=True, array_like=True):
-    """When a job that a limit has deferred may start (see `meshq.core.job_limits`)."""
+class Held(Struct, frozen=True, kw_only=True, array_like=True):
+    """The state of a job that has waited for a limit. It counts only if the job's own service has published it."""
 
-    allowance: Token
-    """The `Allowance.name` of the rate or concurrency limit that the job waits for."""
-    at_ms: MeshTime
+    queue: AmqpName
+    """The work queue to which the job returns."""
+    priority: Annotated[int, Meta(ge=0, le=255)] | None
+    """The job's own priority. A woken job is published with a high one."""
+    is_woken: bool = False
+    """Whether the dispatcher has reserved the job's allowances."""
 
 
 class DurableOptions(WireStruct, frozen=True, kw_only=True, tag="d"):
@@ -129,7 +132,7 @@ class DurableOptions(WireStruct, frozen=True, kw_only=True, tag="d"):
     labels: Annotated[str, Meta(max_length=MAX_LABELS_LENGTH + 2)] = field(name="lb", default="")
     """The labels between two commas, such as `,order=7,tenant=acme,`."""
     lineage: Lineage | None = field(name="ln", default=None)
-    turn: Turn | None = field(name="tn", default=None)
+    held: Held | None = field(name="hd", default=None)
 
     # State carried over from earlier deliveries
     deferrals: Count = field(name="df", default=0)

@@ -143,6 +143,11 @@ def partition_routing_key(topic: str, partition: int) -> str:
     return f"{topic}{PARTITION_INFIX}{partition}"
 
 
+def held_queue(service: str) -> str:
+    """Return the name of the queue for the jobs that wait for their limits, which all major versions share."""
+    return f"meshq.{service}.held"
+
+
 def results_queue(service: str) -> str:
     return f"meshq.{service}.results"
 
@@ -272,7 +277,7 @@ class QueueName(NamedTuple):
 
     topic: str | None
     kind: str
-    """One of call, work, key, event, results, delay, dead, lost, log and reply."""
+    """One of call, work, key, held, event, results, delay, dead, lost, log and reply."""
 
 
 class SubscriptionQueue(NamedTuple):
@@ -317,6 +322,8 @@ def parse_queue_name(queue: str) -> QueueName | None:
         kind = match["rest"].partition(".")[0]
         return _name_if_valid_topic(match["topic"], "event" if kind == "on" else kind)
     _, _, rest = queue.removeprefix(NAME_PREFIX).partition(".")
+    if rest == "held":
+        return QueueName(topic=None, kind="held")
     if rest == "results":
         return QueueName(topic=None, kind="results")
     return QueueName(topic=None, kind="reply") if rest.startswith("reply.") else None

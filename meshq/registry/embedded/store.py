@@ -36,10 +36,9 @@ from meshq.core.delivery.idempotency import (
     job_history_share,
     response_quota,
 )
-from meshq.core.job_limits import Allowance, AllowanceAction, Bucket, use_allowances
+from meshq.core.job_limits import RECHECK_MS, Allowance, AllowanceAction, AllowanceUse, Bucket, Refusal, use_allowances
 from meshq.core.job_updates import Cancel, JobUpdate, Report, apply_update, is_noteworthy
 from meshq.core.jobs import FINISHED_STATES, HistoryGaps, Job, JobListing, JobQuery, JobRecord, JobState, build_listing
-from meshq.core.protocol.message import Turn
 from meshq.interfaces import ClaimState, Clock, IdempotencyClaim, RequestRecord, StoreFullError, StoreUnavailableError
 from meshq.registry.embedded.jobs import JobIndex
 from meshq.runtime.sqlite import CommitCallback, SqliteFile, Statement
@@ -417,19 +416,27 @@ class EmbeddedStore:
         service: str,
         action: AllowanceAction,
         allowances: Sequence[Allowance],
-        permit: str,
-        turn: Turn | None = None,
-    ) -> Turn | None:
+        permit: str = "",
+        depth: int = 0,
+    ) -> Refusal | None:
         now_ms = self._clock.mesh_ms()
         buckets = [(item, self._get(f"bucket:{service}:{item.name}", Bucket) or Bucket()) for item in allowances]
-        next_turn = use_allowances(action, buckets, permit, turn, now_ms)
+        refusal, freed = use_allowances(AllowanceUse(action, permit, depth, now_ms), buckets)
+        if freed:
+            self._put(f"freed:{service}", freed.union(self._get(f"freed:{service}", set) or ()), RECHECK_MS / 1000)
         for allowance, bucket in buckets:
             name = f"bucket:{service}:{allowance.name}"
             if bucket.idle_at_ms > now_ms:
                 self._put(name, bucket, ceil(bucket.idle_at_ms - now_ms) / 1000)
             else:
                 self._drop(name)
-        return next_turn
+        return refusal
+
+    async def pop_freed_allowances(self, service: str) -> set[str]:
+        freed = self._get(f"freed:{service}", set)
+        if freed:
+            self._drop(f"freed:{service}")
+        return freed or set()
 
     def _to_expiry_ms(self, ttl_seconds: float) -> int:
         return self._clock.mesh_ms() + max(1, round(ttl_seconds * 1000))

@@ -11,6 +11,7 @@ Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that desc
     offset:{<name>}                          a stream offset
     rate:{<service>}:<name>                  a rate-limit bucket: the time at which it is empty (add_usage.lua)
     rate:{<service>}:jobs:buckets, :idle     the buckets of the service's job limits (use_allowances.lua)
+    rate:{<service>}:jobs:freed              the allowances that the dispatcher should try again
     {quota}:bytes, {quota}:bytes:<service>   quota counters for stored bytes (reserve_quota.lua)
     {quota}:tombstones                       quota counter for tombstones
     {quota}:pending                          quota counter for the records of calls without a result
@@ -46,10 +47,9 @@ from meshq.core.delivery.idempotency import (
     is_storable,
     response_quota,
 )
-from meshq.core.job_limits import Allowance, AllowanceAction
+from meshq.core.job_limits import Allowance, AllowanceAction, Refusal
 from meshq.core.job_updates import JobUpdate
 from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState
-from meshq.core.protocol.message import Turn
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, StoreFullError, StoreUnavailableError
 from meshq.registry.redis.batching import RedisBatcher
 from meshq.registry.redis.connection import TlsContextFactory
@@ -337,16 +337,20 @@ class RedisStore:
         service: str,
         action: AllowanceAction,
         allowances: Sequence[Allowance],
-        permit: str,
-        turn: Turn | None = None,
-    ) -> Turn | None:
-        keys = [f"{self._key_prefix}:rate:{{{service}}}:jobs:{name}" for name in ("buckets", "idle")]
+        permit: str = "",
+        depth: int = 0,
+    ) -> Refusal | None:
+        keys = [f"{self._key_prefix}:rate:{{{service}}}:jobs:{name}" for name in ("buckets", "idle", "freed")]
         limit = self._retention_limits.max_limit_buckets
         rows = [(allowance.name, allowance.interval_ms, allowance.concurrency) for allowance in allowances]
-        turn = turn or Turn(allowance="", at_ms=0)
-        args = (action.value, rows, permit, turn.allowance, turn.at_ms, limit)
-        (next_turn,) = await self._batcher.call("use_allowances", service, keys, args)
-        return Turn(allowance=next_turn[0].decode(), at_ms=next_turn[1]) if next_turn else None
+        args = (action.value, rows, permit, depth, limit)
+        (refusal,) = await self._batcher.call("use_allowances", service, keys, args)
+        return Refusal(allowance=refusal[0].decode(), wait_ms=refusal[1]) if refusal else None
+
+    async def pop_freed_allowances(self, service: str) -> set[str]:
+        keys = [f"{self._key_prefix}:rate:{{{service}}}:jobs:freed"]
+        (names,) = await self._batcher.call("pop_freed_allowances", service, keys, ())
+        return {name.decode() for name in names}
 
     async def _reserve_quota(self, reservations: Sequence[_Reservation], service: str) -> list[_Reservation]:
         """Charge the reservations to the service's share, and return those that were granted."""

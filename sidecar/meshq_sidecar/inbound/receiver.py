@@ -17,6 +17,7 @@ from meshq.settings import Settings
 from meshq_sidecar.inbound.calls.receiver import CallReceiver
 from meshq_sidecar.inbound.consumers import DurableConsumers
 from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.held.election import DispatcherElection
 from meshq_sidecar.inbound.layers.bodies import StoredBodies
 from meshq_sidecar.inbound.layers.jobs import JobTracker
 from meshq_sidecar.inbound.layers.limits import JobLimiter
@@ -50,7 +51,8 @@ class Receiver:
         self._policy_updated_ms: int | None = None
         self.admission = context.admission
         self.jobs = JobTracker(context)
-        self._limiter = JobLimiter(context, self.jobs)
+        self.dispatcher = DispatcherElection(context)
+        self._limiter = JobLimiter(context, self.jobs, self.dispatcher)
         self.calls = CallReceiver(context, holder, topics, build_call_stack(context, self._list_running_calls))
         bodies = StoredBodies(context, claim_check, settings.max_stream_body)
         results = ResultWriter(context, claim_check, settings.result_ttl)
@@ -64,6 +66,7 @@ class Receiver:
         self._policy_updated_ms = updated_ms
         if has_changed:
             self.consumers.on_policy_change()
+            self.dispatcher.on_policy_change()
         if has_changed or self._context.releases.split:
             self.consumers.reconcile()
             self.calls.reconcile()

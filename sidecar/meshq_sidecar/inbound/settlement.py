@@ -21,6 +21,7 @@ from meshq.core.delivery.decisions import SendToDeadLetters, get_retry_state
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse
 from meshq.core.protocol import dead_letters, topology
+from meshq.core.protocol.call import PRIORITIES
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import DeadLetter, Request, is_valid_message_id
 from meshq.core.protocol.message_codec import CONTENT_TYPE, encode
@@ -216,7 +217,7 @@ class Settlement:
             message_id=request.id,
             kind="retry",
             reply_to=delivery.reply_to,
-            priority=delivery.priority,
+            priority=_get_priority(request, delivery),
         )
         if await self._publish(retry, PublishOutcome.TOO_LARGE) is PublishOutcome.CONFIRMED:
             return
@@ -429,6 +430,13 @@ class Settlement:
 _RETRY_TOO_LARGE = SendToDeadLetters(
     dead_letters.UNSENDABLE, "the message cannot be retried: with its retry metadata it is too large for the broker"
 )
+
+
+def _get_priority(request: Request, delivery: Delivery) -> int | None:
+    held = request.durable.held
+    if held is None:
+        return delivery.priority
+    return PRIORITIES[b"high"] if held.is_woken else held.priority  # a reservation must not expire behind a backlog
 
 
 def _get_message_id(delivery: Delivery) -> str:

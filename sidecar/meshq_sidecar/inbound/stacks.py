@@ -66,6 +66,8 @@ def build_stack(
         partial(consume, context.settlement, jobs.record_outcome),
         # Above `watch`, which can change an attempt's decision to a cancellation.
         partial(observe, context),
+        # Above every layer that can turn a woken job away.
+        limiter.return_reservation if source.holds_jobs else None,
         # Waits for a job's backoff, and is above an attempt's other waits, so that a cancellation interrupts them.
         jobs.watch if source.holds_jobs else None,
         *_list_routing_layers(context, source),
@@ -106,8 +108,7 @@ def _list_admission_layers(
     return [
         # First, so that a denied sender occupies nothing. A callback was authenticated with its result.
         None if source.holds_results else partial(authorize, context),
-        # These two can wait, and the message must not occupy a slot meanwhile.
-        limiter.wait_for_turn if source.holds_jobs else None,
+        # This can wait, and the message must not occupy a slot meanwhile.
         partial(deduplicate, context),
         partial(admit, context),
         # After the wait for the slot, and before an expired job could use up an allowance.

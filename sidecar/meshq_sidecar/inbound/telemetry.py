@@ -17,6 +17,7 @@ from meshq.core.delivery.decisions import (
     Completion,
     DropRequest,
     DurableDecision,
+    Forward,
     Release,
     Requeue,
     RetryAfterDelay,
@@ -119,7 +120,7 @@ class Telemetry:
         request = record.request
         topic = record.source.topic
         decision = record.decision
-        if isinstance(decision, RetryAfterDelay) and decision.is_throttled:
+        if isinstance(decision, RetryAfterDelay | Forward) and decision.is_throttled:
             self._metrics.count("throttled")
             self._counters.record_throttled(topic)
         elif isinstance(decision, RetryAfterDelay):

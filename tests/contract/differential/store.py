@@ -10,7 +10,6 @@ from random import Random
 from meshq.core import job_limits
 from meshq.core.delivery.idempotency import KEY_TTL_SECONDS, LARGE_RESPONSE_BYTES, IdempotencyKey, RetentionLimits
 from meshq.core.job_limits import Allowance, AllowanceAction
-from meshq.core.protocol.message import Turn
 from tests.contract.differential.pair import Pair, Timeline
 
 QUOTA_BUCKET_MS = 600_000
@@ -113,36 +112,29 @@ async def use_leases_and_counters(store: Pair, timeline: Timeline, rng: Random) 
 
 
 class _LimitedTenant:
-    """The jobs that share one set of allowances. They return for their turns on time, early, late or never."""
+    """The jobs that share one set of allowances."""
 
     def __init__(self, name: str, store: Pair, timeline: Timeline, rng: Random) -> None:
         self._store = store
         self._timeline = timeline
         self._rng = rng
-        self._turns: list[Turn] = []
         interval_ms = rng.choice([1000 / 3, 500, 1000])
         allowances = [
             Allowance(f"{name} fast", interval_ms=interval_ms, concurrency=0, description=""),
-            Allowance(f"{name} slow", interval_ms=rng.choice([interval_ms, 4000]), concurrency=0, description=""),
+            Allowance(
+                f"{name} slow", interval_ms=rng.choice([interval_ms, 4000, 10_000]), concurrency=0, description=""
+            ),
             Allowance(f"{name} one", interval_ms=0, concurrency=1, description=""),
             Allowance(f"{name} two", interval_ms=0, concurrency=2, description=""),
         ]
         self._allowances = rng.sample(allowances, k=rng.choice([1, 1, 2, 3]))
-        self._actions = [*AllowanceAction, *[AllowanceAction.TAKE] * rng.choice([1, 8])]
-        self._return_probability = rng.choice([0, 0.3, 0.7])
+        self._actions = [*AllowanceAction, *[rng.choice([AllowanceAction.TAKE, AllowanceAction.RESERVE])] * 3]
 
     async def act(self) -> None:
         action = self._rng.choice(self._actions)
-        turn = None
-        if action is AllowanceAction.TAKE and self._turns and self._rng.random() < self._return_probability:
-            turn = self._turns.pop(self._rng.choice([0, -1]))
-        next_turn = await self._store.use_allowances("ocr", action, self._allowances, self._rng.choice("abc"), turn)
-        if next_turn is None:
-            self._timeline.mark(job_limits.PERMIT_LEASE_MS)
-            return
-        self._turns.append(next_turn)
-        wait_ms = next_turn.at_ms - self._timeline.now_ms
-        self._timeline.mark(wait_ms - self._rng.choice([0, job_limits.TOLERANCE_MS, job_limits.EARLY_MS]))
+        permit = self._rng.choice("abc")
+        refusal = await self._store.use_allowances("ocr", action, self._allowances, permit, self._rng.randrange(3))
+        self._timeline.mark(job_limits.PERMIT_LEASE_MS if refusal is None else refusal.wait_ms)
 
 
 async def use_job_limits(store: Pair, timeline: Timeline, rng: Random) -> None:
@@ -150,6 +142,7 @@ async def use_job_limits(store: Pair, timeline: Timeline, rng: Random) -> None:
         tenants = [_LimitedTenant(f"t{episode}.{number}", store, timeline, rng) for number in range(12)]
         for _ in range(150):
             await gather(*(tenant.act() for tenant in tenants))
+            await store.pop_freed_allowances("ocr")
             if rng.random() < 0.1:
                 timeline.jump(far_probability=0)
             elif rng.random() < 0.3:

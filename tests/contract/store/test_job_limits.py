@@ -1,9 +1,6 @@
 """Contract tests for `Store.use_allowances`. Redis uses real time, so the rates are far slower than a test."""
 
-from msgspec.structs import replace
-
-from meshq.core.job_limits import Allowance, AllowanceAction, JobLimit, find_allowances
-from meshq.core.protocol.message import Turn
+from meshq.core.job_limits import Allowance, AllowanceAction, JobLimit, Refusal, find_allowances
 from meshq.interfaces import Store
 from tests.contract.store.backends import StoreBackend
 
@@ -14,41 +11,52 @@ def allowances_of(tenant: str, rate: str = "", concurrency: int = 0) -> list[All
     return find_allowances([JobLimit("", "tenant", rate, concurrency)], b"/", f",tenant={tenant},")
 
 
-async def take(store: Store, allowances: list[Allowance], permit: str = "", turn: Turn | None = None) -> Turn | None:
-    return await store.use_allowances("ocr", AllowanceAction.TAKE, allowances, permit, turn)
+async def take(store: Store, allowances: list[Allowance], permit: str = "") -> Refusal | None:
+    return await store.use_allowances("ocr", AllowanceAction.TAKE, allowances, permit)
 
 
-async def test_rate_gives_each_waiting_job_its_own_turn(stores: StoreBackend) -> None:
-    a, b, acme = await stores.connect(), await stores.connect(), allowances_of("acme", "1/h")
-    assert await take(a, acme) is None
-
-    first, second = await take(b, acme), await take(a, acme)
-
-    assert first is not None
-    assert second == replace(first, at_ms=first.at_ms + HOUR_MS)
-    assert await take(b, acme, turn=first) == first, "a job that returns early keeps its turn"
-    stale = replace(first, at_ms=first.at_ms + 10 * HOUR_MS)
-    assert await take(b, acme, turn=stale) == replace(first, at_ms=first.at_ms + 2 * HOUR_MS)
-    assert await take(a, allowances_of("globex", "1/h")) is None
+async def try_use(store: Store, action: str, permit: str = "", depth: int = 0) -> bool:
+    allowances = allowances_of("acme", concurrency=1)
+    return await store.use_allowances("ocr", AllowanceAction(action), allowances, permit, depth) is None
 
 
-async def test_permit_is_exclusive_until_released_and_can_be_restored_beyond_the_limit(stores: StoreBackend) -> None:
-    store, acme = await stores.connect(), allowances_of("acme", concurrency=2)
-    assert [await take(store, acme, permit) is None for permit in "abc"] == [True, True, False]
+async def test_rate_is_shared_and_reports_the_wait(stores: StoreBackend) -> None:
+    assert await take(await stores.connect(), allowances_of("acme", "1/h")) is None
+    other = await stores.connect()
+    refusal = await take(other, allowances_of("acme", "1/h"))
+    assert refusal is not None
+    assert 0.9 * HOUR_MS < refusal.wait_ms <= HOUR_MS
+    assert await take(other, allowances_of("globex", "1/h")) is None
 
-    await store.use_allowances("ocr", AllowanceAction.RELEASE, acme, "a")
-    assert await take(store, acme, "c") is None
-    await store.use_allowances("ocr", AllowanceAction.HOLD, acme, "a")
-    await store.use_allowances("ocr", AllowanceAction.RELEASE, acme, "b")
-    assert await take(store, acme, "d") is not None
-    assert await take(store, allowances_of("acme", concurrency=3), "d") is None
-    assert await take(store, allowances_of("acme", concurrency=3), "e") is not None
+
+async def test_freed_permit_goes_to_a_woken_job_and_not_to_a_new_one(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    assert [await try_use(store, "take", permit) for permit in "ab"] == [True, False]
+    await try_use(store, "release", "a")
+
+    assert [len(await store.pop_freed_allowances("ocr")) for _ in range(2)] == [1, 0]
+    assert not await try_use(store, "take", "c")
+    assert [await try_use(store, "reserve") for _ in range(2)] == [True, False]
+    assert [await try_use(store, "take-woken", permit) for permit in "bc"] == [True, False]
+
+
+async def test_lent_permit_serves_only_deeper_jobs_until_its_owner_resumes(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    await try_use(store, "take", "parent")
+    await try_use(store, "lend", "parent")
+    assert not await try_use(store, "take-woken", "other parent")
+    assert await try_use(store, "take-woken", "child", depth=1)
+
+    assert not await try_use(store, "resume", "parent")
+    await try_use(store, "release", "child")
+    assert not await try_use(store, "take-woken", "second child", depth=1)
+    assert await try_use(store, "resume", "parent")
 
 
 async def test_job_that_one_limit_defers_uses_no_other_allowance(stores: StoreBackend) -> None:
     store, rate, concurrency = await stores.connect(), allowances_of("a", "1/h"), allowances_of("a", concurrency=1)
     assert await take(store, concurrency, "a") is None
-    turn = await take(store, rate + concurrency, "b")
-    assert turn is not None
-    assert turn.allowance == concurrency[0].name
+    refusal = await take(store, rate + concurrency, "b")
+    assert refusal is not None
+    assert refusal.allowance == concurrency[0].name
     assert await take(store, rate) is None

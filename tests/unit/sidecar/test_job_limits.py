@@ -7,7 +7,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from meshq.core.protocol.message import Held
 from meshq.core.protocol.message_codec import decode, encode
+from meshq_sidecar.inbound.held import queue as held_queue
 from tests.support.harness import Harness, Pod
 from tests.support.harness.http import AppRequest
 
@@ -90,13 +92,102 @@ async def test_waiting_job_shows_its_limit_and_a_cancelled_backlog_delays_nobody
     assert len(ocr.app.requests) == count + 3
 
 
-async def test_removed_limit_frees_waiting_jobs_within_ten_minutes(harness: Harness) -> None:
+async def test_removed_limit_frees_waiting_jobs(harness: Harness) -> None:
     shop, ocr = await start(harness, {"rate": "1/h"})
     await send(shop, 3)
     await harness.settle()
     await harness.set_route("ocr")
-    await asyncio.sleep(601)
+    await asyncio.sleep(2)
     assert len(ocr.app.requests) == 3
+
+
+async def test_backlog_follows_a_slow_job_without_idle_permits(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"concurrency": 1}, after=20)
+    await send(shop, 31)
+    await harness.settle()
+    ocr.app.respond_with(after=0.1)
+    await asyncio.sleep(20 + 30 * 0.1 + 1)
+    assert len(ocr.app.requests) == 31
+
+
+@pytest.mark.parametrize("shared", [{"rate": "1/s"}, {"concurrency": 1}])
+async def test_tenants_take_turns_at_a_shared_limit(harness: Harness, shared: dict[str, Any]) -> None:
+    shop, ocr = await start(harness, shared, {"label": "tenant", "concurrency": 5}, after=1)
+    await send(shop, 20, "a")
+    await send(shop, 3, "b")
+    await asyncio.sleep(10)
+    assert b"".join([request.body for request in ocr.app.requests[:8]]) == b"aabababa"
+
+
+async def test_held_jobs_start_by_priority_and_then_in_order(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"concurrency": 1}, after=1)
+    for number, priority in enumerate(["normal", "low", "normal", "normal", "high"]):
+        await shop.send("ocr", f"POST /{number}", headers={"Meshq-Priority": priority})
+    await asyncio.sleep(6)
+    assert [request.target for request in ocr.app.requests] == ["/0", "/4", "/2", "/3", "/1"]
+
+
+async def test_cancelled_and_expired_jobs_use_no_turn(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"rate": "20/m"})
+    _, cancelled = await send(shop, 2)
+    await shop.send("ocr", headers={"Meshq-Deadline": str(harness.clock.mesh_ms() + 1000)})
+    (last,) = await send(shop, 1)
+    await harness.settle()
+    await shop.api(f"DELETE /v1/requests/{cancelled}")
+    await asyncio.sleep(3.5)
+    assert [request.id for request in ocr.app.requests[1:]] == [last]
+
+
+async def test_next_instance_finds_the_jobs_of_a_limit_that_was_removed(harness: Harness) -> None:
+    shop, old = await start(harness, {"rate": "1/h"})
+    await send(shop, 3)
+    await harness.settle()
+    await old.terminate()
+    await harness.set_route("ocr")
+    new = await harness.start("ocr")
+    await asyncio.sleep(2)
+    assert len(new.app.requests) == 2
+
+
+async def test_held_jobs_run_once_through_a_broker_outage_and_the_loss_of_redis(harness: Harness) -> None:
+    shop, *workers = await start(harness, {"rate": "6/m"}, count=2)
+    job_ids = await send(shop, 6)
+    await asyncio.sleep(1)
+    with harness.faults.outage("broker"):
+        await asyncio.sleep(0.5)
+    harness.faults.lose_store_data()
+    await asyncio.sleep(15)
+    assert "waiting for rate" in (await harness.cli("jobs", "show", job_ids[-1])).out
+    await asyncio.sleep(60)
+    assert sorted(request.id for request in list_requests(*workers)) == sorted(job_ids)
+
+
+async def test_backlog_beyond_the_index_completes_and_delays_no_other_tenant(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(held_queue, "MAX_HELD_JOBS", 10)
+    shop, ocr = await start(harness, {"label": "tenant", "concurrency": 1}, after=1)
+    await send(shop, 15, "acme")
+    await send(shop, 2, "globex")
+    await asyncio.sleep(30)
+    assert len(ocr.app.requests) == 11 + 2
+    await asyncio.sleep(40)
+    assert len(ocr.app.requests) == 17
+
+
+async def test_caller_cannot_jump_the_line_by_posing_as_the_dispatcher(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"rate": "3/s"})
+    with harness.faults.hold_publishes(shop) as fault:
+        harness.spawn(shop.send("ocr"))
+        await harness.settle()
+        await send(await harness.start_client("web"), 1)
+        original = fault.held[0].publication
+        (request,) = decode(original.body)
+        forged = request.with_delivery(held=Held(queue="meshq.ocr.v1.work", priority=None, is_woken=True))
+        await harness.publish_raw(replace(original, body=encode(forged)), user="shop")
+        await asyncio.sleep(1)
+    first, second = ocr.app.requests
+    assert second.received_at - first.received_at > 0.3
 
 
 async def test_only_limited_jobs_wait_while_the_store_is_unavailable(harness: Harness) -> None:

@@ -33,7 +33,6 @@ from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.job_updates import (
     SUCCESSOR_GRACE_MS,
     Claim,
-    Defer,
     JobUpdate,
     Read,
     Report,
@@ -46,7 +45,13 @@ from meshq.core.protocol.cause import parse_cause, truncate_middle
 from meshq.core.protocol.message import Request
 from meshq.interfaces import StoreUnavailableError
 from meshq.messaging.batcher import BatchedOperation
-from meshq.messaging.jobs import CANCELLATION_CHECK_SECONDS, MAX_UPDATES_PER_WRITE, JobWriter, cancel_children
+from meshq.messaging.jobs import (
+    CANCELLATION_CHECK_SECONDS,
+    MAX_UPDATES_PER_WRITE,
+    JobWriter,
+    build_deferral,
+    cancel_children,
+)
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.lease import Lease
@@ -265,7 +270,7 @@ class JobTracker:
     async def record_limit(self, message: Message, limit: str, due_ms: int) -> None:
         """Record which limit a job is waiting for, unless the store is unavailable."""
         if message.lease in self._jobs:
-            update = Defer(created_ms=message.request.durable.accepted_ms, due_ms=due_ms, limit=limit)
+            update = replace(build_deferral(message.request, message.lease.delivery.queue, limit), due_ms=due_ms)
             await self._updates.submit(message.sender.name, (message.request.id, update))
 
     def find_running(self, job_id: str) -> HeldJob | None:

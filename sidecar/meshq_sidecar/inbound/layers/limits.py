@@ -1,11 +1,10 @@
-"""Defers the jobs that exceed the route policy's `limits` (see `meshq.core.job_limits`).
+"""Starts a job only within the route policy's `limits`, and otherwise moves it to the held queue.
 
-All instances share these rate and concurrency limits through the store (Redis):
+All instances share these rate and concurrency limits through the store (see `meshq.core.job_limits`):
 
 - An *allowance* is one limit's budget for one label value, such as a tenant. A job takes all that apply, or none.
 - A *permit* is a running job's share of its concurrency allowances. It expires unless this instance renews it.
-- A *turn* is the time at which a refused job should try again. The job waits for it in the broker's delay queues, which
-  count only whole seconds.
+- A job is *woken* when the dispatcher has reserved its allowances, and returned it from the held queue.
 
 A layer is middleware: it passes a `Message` toward the app by calling `inner`, and returns the resulting `Attempt`.
 """
@@ -13,145 +12,198 @@ A layer is middleware: it passes a `Message` toward the app by calling `inner`, 
 import asyncio
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from secrets import token_hex
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from meshq.core.delivery.decisions import RetryAfterDelay
-from meshq.core.job_limits import EARLY_MS, PERMIT_LEASE_MS, Allowance, AllowanceAction, find_allowances
-from meshq.core.protocol.message import Turn
+from meshq.core.delivery.decisions import Forward, Requeue, RetryAfterDelay
+from meshq.core.job_limits import PERMIT_LEASE_MS, Allowance, AllowanceAction, Refusal, find_allowances, get_depth
+from meshq.core.protocol.message import Held
 from meshq.interfaces import StoreUnavailableError
 from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.held.election import DispatcherElection
 from meshq_sidecar.inbound.layers.jobs import JobTracker
 from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
-MAX_DELAY_SECONDS = 600
-"""A job returns at least this often, to notice a cancellation or a changed limit."""
 MAX_BACKOFF_SECONDS = 30
-"""The longest delay of a job that gets no turn, for example because the store is unavailable."""
+"""The longest delay of a job that waits in the delay queues instead of the held queue."""
 MAX_BACKOFF_DOUBLINGS = 10
 """Bounds the exponent of that delay, which comes from the message."""
+ORDERED_POLL_SECONDS = 1
 RENEW_INTERVAL_SECONDS = PERMIT_LEASE_MS / 1000 / 4
 
 
-class _Permit(NamedTuple):
+@dataclass(slots=True)
+class _Permit:
     id: str
     allowances: list[Allowance]
+    depth: int
+    action: AllowanceAction
+    """What the next write does. A delayed write therefore cannot restore an earlier state."""
 
 
 class JobLimiter:
-    """The layers `wait_for_turn` and `enforce`."""
+    """The layers `return_reservation` and `enforce`."""
 
-    def __init__(self, context: InboundContext, jobs: JobTracker) -> None:
+    def __init__(self, context: InboundContext, jobs: JobTracker, dispatcher: DispatcherElection) -> None:
         self._context = context
         self._jobs = jobs
+        self._dispatcher = dispatcher
         self._permits: dict[Lease, _Permit] = {}
-        self._suspended_permit_ids: set[str] = set()
-        """The IDs of the permits that are given up while their jobs wait for child jobs."""
+        self._unused_reservations: set[Lease] = set()
         self._renewer: asyncio.Task[None] | None = None
 
-    def wait_for_turn(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
-        """Wait for the fraction of a second that the delay queues could not provide. The job has no slot yet."""
-        if (turn := message.request.durable.turn) is None:
-            return inner(message)
-        return self._wait_if_almost_due(turn.at_ms - self._context.clock.mesh_ms(), inner, message)
+    def return_reservation(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
+        """Free the reservation of a woken job that does not get to use it, for example because it is a duplicate."""
+        held = message.request.durable.held
+        return self._run_woken(inner, message) if held is not None and held.is_woken else inner(message)
 
-    async def _wait_if_almost_due(self, wait_ms: int, inner: Serve, message: Message) -> Attempt:
-        is_almost_due = 0 < wait_ms <= EARLY_MS
-        if is_almost_due:
-            await asyncio.sleep(wait_ms / 1000)
-        return await inner(message)
+    async def _run_woken(self, inner: Serve, message: Message) -> Attempt:
+        self._unused_reservations.add(message.lease)
+        try:
+            attempt = await inner(message)
+            is_unused = message.lease in self._unused_reservations
+        finally:
+            self._unused_reservations.discard(message.lease)
+        if is_unused and not isinstance(attempt.decision, Forward | Requeue):
+            self._write_in_background(self._build_permit(message, AllowanceAction.UNRESERVE))
+        return attempt
 
     def enforce(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
-        """Start a job if its limits allow it, and otherwise defer it until its turn."""
         request = message.request
-        limits = self._context.policy.limits
         if self._context.admission.is_parking_full(request):
-            return self._defer(message, reason="the number of jobs that wait for children (MESHQ_APP_MAX_OPEN)")
-        if limits and request.is_job:
-            allowances = find_allowances(limits, request.target, request.durable.labels)
-            if allowances:
-                return self._run_or_defer(inner, message, _Permit(token_hex(6), allowances))
-        return inner(message)
+            return self._back_off(message, reason="the number of jobs that wait for children (MESHQ_APP_MAX_OPEN)")
+        if self._context.policy.limits and request.is_job:
+            permit = self._build_permit(message, self._choose_action(message))
+            if permit.allowances:
+                return self._run_or_hold(inner, message, permit)
+        return inner(message if request.durable.held is None else _end_wake(message))
 
-    async def _run_or_defer(self, inner: Serve, message: Message, permit: _Permit) -> Attempt:
-        """Take the job's allowances and run it, or defer it if the store refuses them or is unavailable."""
-        store = self._context.store
+    def _choose_action(self, message: Message) -> AllowanceAction:
+        if message.source.ordered:
+            return AllowanceAction.TAKE_ORDERED
+        return AllowanceAction.TAKE_WOKEN if message.lease in self._unused_reservations else AllowanceAction.TAKE
+
+    def _build_permit(self, message: Message, action: AllowanceAction) -> _Permit:
         request = message.request
-        lease = message.lease
+        allowances = find_allowances(self._context.policy.limits, request.target, request.durable.labels)
+        return _Permit(token_hex(6), allowances, get_depth(request), action)
+
+    async def _run_or_hold(self, inner: Serve, message: Message, permit: _Permit) -> Attempt:
+        """Take the job's allowances and run it, or hold it if the store refuses them or is unavailable."""
+        message = _end_wake(message)
         try:
-            refusal = await self._jobs.try_turn_away(message)
-            if refusal is not None:  # a cancelled or duplicate job must not use up an allowance
-                return refusal
-            later_turn = await store.use_allowances(
-                self._context.identity.service, AllowanceAction.TAKE, permit.allowances, permit.id, request.durable.turn
-            )
+            turned_away = await self._jobs.try_turn_away(message)
+            if turned_away is not None:  # a cancelled or duplicate job must not use up an allowance
+                return turned_away
+            self._unused_reservations.discard(message.lease)
+            refusal = await self._write(permit)
         except StoreUnavailableError:
-            return await self._defer(message)
-        if later_turn is not None:
-            description = next(item.description for item in permit.allowances if item.name == later_turn.allowance)
-            return await self._defer(message, reason=description, turn=later_turn)
-        message = replace(message, request=request.with_delivery(turn=None))  # a retry needs a new turn
-        concurrency_allowances = [item for item in permit.allowances if item.concurrency]
-        if not concurrency_allowances:  # a rate limit has nothing to renew or release
+            return await self._hold(message, reason="")
+        except asyncio.CancelledError:  # the permit may have been granted
+            self._release(permit)
+            raise
+        if refusal is not None:
+            reason = next(item.description for item in permit.allowances if item.name == refusal.allowance)
+            return await self._hold(message, reason)
+        permit.allowances = [item for item in permit.allowances if not item.is_rate]
+        if not permit.allowances:  # a rate limit has nothing to renew or release
             return await inner(message)
-        self._permits[lease] = permit._replace(allowances=concurrency_allowances)
+        permit.action = AllowanceAction.RENEW
+        self._permits[message.lease] = permit
         if self._renewer is None or self._renewer.done():
             self._renewer = self._context.tasks.start(self._renew_permits(), "renew permits")
         try:
             return await inner(message)
         finally:
-            self._write_in_background(AllowanceAction.RELEASE, self._permits.pop(lease))
+            self._release(self._permits.pop(message.lease))
 
-    async def _defer(self, message: Message, *, reason: str = "", turn: Turn | None = None) -> Attempt:
-        """Retry a job at its turn or, without one, after a random backoff. Its record shows `reason`, if there is one."""
+    async def _hold(self, message: Message, reason: str) -> Attempt:
+        """Move a job to the held queue. An ordered job polls instead, because it must not leave its queue."""
         request = message.request
-        now_ms = self._context.clock.mesh_ms()
-        if turn is None:
-            # `hops` counts how often the job was republished for this attempt, so each deferral doubles the bound.
-            max_seconds = min(2 ** min(request.durable.hops, MAX_BACKOFF_DOUBLINGS), MAX_BACKOFF_SECONDS)
-            delay_seconds = 1 + int(max_seconds * self._context.rng())
-            due_ms = now_ms + delay_seconds * 1000
-        else:
-            request = request.with_delivery(turn=turn)
-            due_ms = turn.at_ms
-            delay_seconds = max(0, due_ms - now_ms) // 1000
-            if delay_seconds > MAX_DELAY_SECONDS:
-                # The remainder comes first, so that the jobs of a long backlog do not all return at the same time.
-                # For example, a delay of 1450 s is split into 250, 600 and 600 s.
-                delay_seconds = delay_seconds % MAX_DELAY_SECONDS or MAX_DELAY_SECONDS
+        delivery = message.lease.delivery
+        if not message.source.ordered and not await self._dispatcher.try_declare_queue():
+            return await self._back_off(message, reason)
         if reason:
-            await self._jobs.record_limit(message, reason, due_ms)
+            await self._jobs.record_limit(message, reason, due_ms=0)
+        if message.source.ordered:
+            return Attempt(request, RetryAfterDelay(request, ORDERED_POLL_SECONDS, is_throttled=True))
+        earlier = request.durable.held
+        held = Held(queue=delivery.queue, priority=delivery.priority if earlier is None else earlier.priority)
+        return Attempt(request.with_delivery(held=held), Forward(self._dispatcher.queue, is_throttled=True))
+
+    async def _back_off(self, message: Message, reason: str) -> Attempt:
+        request = _end_wake(message).request
+        # `hops` counts how often the job was republished for this attempt, so each deferral doubles the bound.
+        max_seconds = min(2 ** min(request.durable.hops, MAX_BACKOFF_DOUBLINGS), MAX_BACKOFF_SECONDS)
+        delay_seconds = 1 + int(max_seconds * self._context.rng())
+        if reason:
+            await self._jobs.record_limit(message, reason, self._context.clock.mesh_ms() + delay_seconds * 1000)
         return Attempt(request, RetryAfterDelay(request, delay_seconds, is_throttled=True))
+
+    # --- the permits of running jobs ----------------------------------------------------------------------------------
+
+    def lend(self, lease: Lease) -> None:
+        """Let more deeply nested jobs use the permits of a job that waits for a child."""
+        permit = self._permits.get(lease)
+        if permit is not None and permit.action is not AllowanceAction.LEND:
+            permit.action = AllowanceAction.LEND
+            self._write_in_background(permit)
+
+    async def try_resume(self, lease: Lease) -> bool:
+        """Take back a job's lent permits if they are free. If not, the job stays ahead of new ones until `lend`."""
+        permit = self._permits.get(lease)
+        if permit is None or permit.action is AllowanceAction.RENEW:
+            return True
+        permit.action = AllowanceAction.RESUME
+        try:
+            refusal = await self._write(permit)
+        except StoreUnavailableError:
+            return False
+        if refusal is None and permit.action is AllowanceAction.RESUME:
+            permit.action = AllowanceAction.RENEW
+        return permit.action is AllowanceAction.RENEW
 
     @contextmanager
     def suspend(self, lease: Lease) -> Iterator[None]:
-        """Give up a running job's permits, if it has any, for the duration of the block."""
-        if (permit := self._permits.get(lease)) is None:
-            yield
-            return
-        self._write_in_background(AllowanceAction.RELEASE, permit)
-        self._suspended_permit_ids.add(permit.id)
+        self.lend(lease)
         try:
             yield
         finally:
-            self._suspended_permit_ids.remove(permit.id)
-            if self._permits.get(lease) is permit:
-                self._write_in_background(AllowanceAction.HOLD, permit)
+            if (permit := self._permits.get(lease)) is not None:
+                permit.action = AllowanceAction.RENEW
+                self._write_in_background(permit)
+
+    def _release(self, permit: _Permit) -> None:
+        permit.action = AllowanceAction.RELEASE
+        self._write_in_background(permit)
 
     async def _renew_permits(self) -> None:
         while self._permits:
             await asyncio.sleep(RENEW_INTERVAL_SECONDS)
             for permit in self._permits.values():
-                if permit.id not in self._suspended_permit_ids:
-                    self._write_in_background(AllowanceAction.HOLD, permit)
+                self._write_in_background(permit)
 
-    def _write_in_background(self, action: AllowanceAction, permit: _Permit) -> None:
-        self._context.tasks.start(self._write(action, permit), "update a permit")
+    def _write_in_background(self, permit: _Permit) -> None:
+        async def write() -> None:
+            with suppress(StoreUnavailableError):  # the permit is renewed again, or expires
+                await self._write(permit)
 
-    async def _write(self, action: AllowanceAction, permit: _Permit) -> None:
+        if permit.allowances:
+            self._context.tasks.start(write(), "update a permit")
+
+    async def _write(self, permit: _Permit) -> Refusal | None:
         service = self._context.identity.service
-        with suppress(StoreUnavailableError):  # the permit is renewed again, or expires
-            await self._context.store.use_allowances(service, action, permit.allowances, permit.id)
+        return await self._context.store.use_allowances(
+            service, permit.action, permit.allowances, permit.id, permit.depth
+        )
+
+
+def _end_wake(message: Message) -> Message:
+    """Return a job whose retries have their own priority again, and need a new turn."""
+    held = message.request.durable.held
+    if held is None:
+        return message
+    return replace(message, request=message.request.with_delivery(held=replace(held, is_woken=False)))

@@ -10,13 +10,13 @@ from meshq.core.protocol.message import (
     DeadLetter,
     DurableOptions,
     ErrorReply,
+    Held,
     Lineage,
     NativeMessage,
     Record,
     Request,
     Response,
     StreamedBody,
-    Turn,
 )
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.protocol.wire import DecodeError
@@ -81,7 +81,8 @@ durable_options = st.builds(
     reply_copy_to=short_tokens,
     labels=st.sampled_from(["", ",order=7,tenant=a b,"]),
     lineage=st.none() | st.builds(Lineage, parent=ids, root=ids, depth=numbers),
-    turn=st.none() | st.builds(Turn, allowance=short_tokens, at_ms=numbers),
+    held=st.none()
+    | st.builds(Held, queue=short_tokens, priority=st.none() | st.integers(0, 255), is_woken=st.booleans()),
     deferrals=numbers,
     first_deferred_ms=numbers,
     hops=numbers,

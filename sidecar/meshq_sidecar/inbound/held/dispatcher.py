@@ -1,0 +1,174 @@
+"""Wakes each held job when its limits are free. One sidecar per service does this, whatever its app's state.
+
+To *wake* a job, the dispatcher reserves its allowances and returns it to its work queue. Only the instance that then
+takes the allowances starts the job, so a late, repeated or lost wake cannot break a limit, nor can two dispatchers.
+"""
+
+import asyncio
+import logging
+import math
+from collections import defaultdict
+from contextlib import suppress
+from itertools import islice
+
+from msgspec.structs import replace
+
+from meshq.core.job_limits import RECHECK_MS, AllowanceAction
+from meshq.core.job_updates import JobUpdate
+from meshq.interfaces import StoreUnavailableError
+from meshq.messaging.jobs import MAX_UPDATES_PER_WRITE
+from meshq.runtime.tasks import wait_for_event
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.held.lanes import Lane, Lanes, LimitedJob
+from meshq_sidecar.inbound.held.queue import HeldQueue, Move
+from meshq_sidecar.inbound.queue_source import QueueSource
+
+logger = logging.getLogger(__name__)
+
+MIN_POLL_SECONDS = 0.01
+MAX_POLL_SECONDS = 0.5
+POLL_FRACTION = 0.1
+"""Freed permits are polled at this fraction of the time since the last wake, which bounds the share that is wasted."""
+MAX_LANES_PER_ROUND = 64
+REWRITES_PER_SECOND = 1000
+MAX_HOLD_SECONDS = 3600.0
+"""When a held job is republished. An unacknowledged message keeps the broker from truncating the queue's log."""
+
+
+class Dispatcher:
+    """One term as a service's dispatcher."""
+
+    def __init__(self, context: InboundContext, source: QueueSource) -> None:
+        self._context = context
+        self._clock = context.clock
+        self._service = context.identity.service
+        self._source = source
+        self.lanes = Lanes()
+        self.lanes.set_limits(context.policy.limits)
+        self._blocked_until: dict[tuple[str, int], float] = {}
+        """By allowance name and depth: the monotonic time until which a refusal stands, unless the allowance is freed."""
+        self._last_wake_at = -math.inf
+        self._new_lane_event = asyncio.Event()
+        self._queue = HeldQueue(context, source, self.lanes, self._new_lane_event.set)
+
+    async def close(self) -> None:
+        await self._queue.close()
+
+    # --- waking -------------------------------------------------------------------------------------------------------
+
+    async def wake_jobs(self) -> None:
+        """Run until cancelled."""
+        while True:
+            self._new_lane_event.clear()
+            self._queue.forget_lost_jobs()
+            if not self.lanes.job_count:
+                self._blocked_until.clear()
+                await self._new_lane_event.wait()
+                continue
+            try:
+                await self._unblock()
+                has_progressed = await self._give_turns()
+            except StoreUnavailableError as error:
+                logger.debug("failed to wake held jobs: %s", error)
+                await asyncio.sleep(MAX_POLL_SECONDS)
+                continue
+            if not has_progressed:
+                await wait_for_event(self._new_lane_event, self._get_poll_seconds())
+
+    def _get_poll_seconds(self) -> float:
+        now = self._clock.monotonic()
+        next_due_at = min(self._blocked_until.values(), default=math.inf)
+        seconds = min(MAX_POLL_SECONDS, POLL_FRACTION * (now - self._last_wake_at), next_due_at - now)
+        return max(MIN_POLL_SECONDS, seconds)
+
+    async def _unblock(self) -> None:
+        if self.lanes.limits != self._context.policy.limits:
+            self.lanes.set_limits(self._context.policy.limits)
+            self._blocked_until.clear()
+        freed = await self._context.store.pop_freed_allowances(self._service) if self._blocked_until else set()
+        now = self._clock.monotonic()
+        self._blocked_until = {
+            (name, depth): until
+            for (name, depth), until in self._blocked_until.items()
+            if until > now and name not in freed
+        }
+
+    def _find_blocker(self, lane: Lane) -> str:
+        """Return the description of an allowance that blocks the lane, or ""."""
+        for allowance in lane.key.allowances:
+            if (allowance.name, lane.key.depth) in self._blocked_until:
+                return allowance.description
+        return ""
+
+    async def _give_turns(self) -> bool:
+        """Try to wake one job of each lane that is not blocked. Return whether there was such a lane.
+
+        The rounds start small, because one refusal by a shared limit answers for all lanes.
+        """
+        unblocked = (lane for lane in list(self.lanes) if lane.jobs and not self._find_blocker(lane))
+        round_size = 1
+        has_progressed = False
+        while not self._queue.is_busy and (lanes := list(islice(unblocked, round_size))):
+            await asyncio.gather(*[self._give_turn(lane) for lane in lanes])
+            round_size = min(MAX_LANES_PER_ROUND, 2 * round_size)
+            has_progressed = True
+        return has_progressed
+
+    async def _give_turn(self, lane: Lane) -> None:
+        key = lane.key
+        if key.allowances:
+            refusal = await self._context.store.use_allowances(
+                self._service, AllowanceAction.RESERVE, key.allowances, depth=key.depth
+            )
+            if refusal is not None:
+                self._blocked_until[refusal.allowance, key.depth] = self._clock.monotonic() + refusal.wait_ms / 1000
+                return
+        self.lanes.end_turn(lane)
+        job = await self._find_next_job(lane)
+        if job is not None:
+            self._last_wake_at = self._clock.monotonic()
+            self._queue.move(job, Move(job.queue, is_wake=True))
+        elif key.allowances:
+            await self._context.store.use_allowances(self._service, AllowanceAction.UNRESERVE, key.allowances)
+
+    async def _find_next_job(self, lane: Lane) -> LimitedJob | None:
+        """Return the lane's first job that is neither cancelled nor expired, so that those use no turn."""
+        count = 1
+        while jobs := lane.jobs[:count]:
+            await self._rewrite_records(jobs)
+            for job in jobs:
+                if job.lane is not None:
+                    return job
+            count = min(MAX_UPDATES_PER_WRITE, 2 * count)
+        return None
+
+    # --- upkeep -------------------------------------------------------------------------------------------------------
+
+    async def sweep_jobs(self) -> None:
+        """Keep the jobs' records and deliveries alive, until cancelled."""
+        max_hold_seconds = min(MAX_HOLD_SECONDS, self._context.admission.consumer_timeouts.broker_timeout / 2)
+        while True:
+            await asyncio.sleep(RECHECK_MS / 1000)
+            remaining = iter(self.lanes.list_jobs())
+            while jobs := list(islice(remaining, MAX_UPDATES_PER_WRITE)):
+                with suppress(StoreUnavailableError):
+                    await self._rewrite_records(jobs)
+                for job in jobs:
+                    if self._clock.monotonic() - job.held_at >= max_hold_seconds:
+                        self._queue.move(job, Move(self._source.queue))
+                await asyncio.sleep(len(jobs) / REWRITES_PER_SECOND)
+
+    async def _rewrite_records(self, jobs: list[LimitedJob]) -> None:
+        """Restore the records that Redis may have lost. Return cancelled and expired jobs for an instance to settle."""
+        updates_by_caller: defaultdict[str, dict[str, JobUpdate]] = defaultdict(dict)
+        for job in jobs:
+            if job.deadline_ms is not None and job.deadline_ms <= self._clock.mesh_ms():
+                self._queue.move(job, Move(job.queue))
+            elif job.lane is not None and job.lane.key.allowances and job.deferral is not None:
+                limit = self._find_blocker(job.lane) or job.lane.key.allowances[0].description
+                updates_by_caller[job.caller][job.id] = replace(job.deferral, limit=limit)
+        for caller, updates in updates_by_caller.items():
+            cancelled = await self._context.store.update_jobs(self._service, caller, updates)
+            for job in jobs:
+                if job.caller == caller and job.id in cancelled:
+                    self._queue.move(job, Move(job.queue))

@@ -1,0 +1,243 @@
+"""Gives the dispatcher random access to the held queue, without keeping the jobs' bodies in memory.
+
+Each delivery stays unacknowledged, and its body is dropped. To *fetch* a job, its delivery is requeued, whereupon the
+broker delivers exactly that message again. A message is acknowledged only after its replacement has been confirmed.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from itertools import count
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from meshq.core.job_limits import get_depth
+from meshq.core.protocol import topology
+from meshq.core.protocol.call import NORMAL_PRIORITY
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.wire import DecodeError
+from meshq.interfaces import Delivery
+from meshq.messaging.jobs import build_deferral
+from meshq.runtime.tasks import BackgroundTasks
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.decode import decode_or_settle
+from meshq_sidecar.inbound.held.lanes import Lanes, LimitedJob, Rank
+from meshq_sidecar.inbound.lease import Lease
+from meshq_sidecar.inbound.message import Message
+from meshq_sidecar.inbound.queue_source import QueueSource
+
+PREFETCH = 128
+"""The broker loads this many bodies at a time."""
+MAX_HELD_JOBS = 20_000
+"""Fetching slows down with the number of unacknowledged messages. Beyond this, long lanes wait in the delay queues."""
+SHORT_LANE_HEADROOM = 1.1
+MIN_OVERFLOW_DELAY_SECONDS = 60
+MAX_OVERFLOW_DELAY_SECONDS = 600
+MAX_CONCURRENT_FETCHES = 64
+MAX_MOVING_BYTES = 8 * 2**20
+FETCH_TIMEOUT_SECONDS = 5.0
+"""A message that has not returned by then has gone to another dispatcher, or will be indexed again."""
+MAX_INDEXED_PATH_BYTES = 1024
+
+
+class Move(NamedTuple):
+    """Where a held job goes."""
+
+    queue: str
+    is_wake: bool = False
+    delay_seconds: int = 0
+
+
+class HeldQueue:
+    """One subscription to the held queue. It adds the jobs to `lanes`, and calls `on_new_lane` for a lane's first."""
+
+    def __init__(
+        self, context: InboundContext, source: QueueSource, lanes: Lanes, on_new_lane: Callable[[], None]
+    ) -> None:
+        self._context = context
+        self._source = source
+        self._lanes = lanes
+        self._on_new_lane = on_new_lane
+        self._arrivals = count()
+        self._pending_wakes: deque[tuple[LimitedJob, Move]] = deque()
+        self._pending_moves: deque[tuple[LimitedJob, Move]] = deque()
+        self._fetches: dict[int, asyncio.Future[Message]] = {}
+        """By `LimitedJob.digest`."""
+        self._moving_count = 0
+        self._moving_bytes = 0
+        self._is_closed = False
+        self._tasks = BackgroundTasks()
+        self._subscription = context.broker.subscribe(source.queue, PREFETCH, self._on_delivery)
+
+    async def close(self) -> None:
+        """Return all jobs to the broker."""
+        self._is_closed = True
+        self._subscription.cancel()
+        for job in self._lanes.list_jobs():
+            self._lanes.discard(job)
+            job.delivery.requeue()
+        while pending := self._pending_wakes or self._pending_moves:
+            job, _ = pending.pop()
+            job.delivery.requeue()
+        try:
+            await asyncio.sleep(0)  # a task that has not started could not return its delivery
+        finally:
+            await self._tasks.close()
+
+    def move(self, job: LimitedJob, move: Move) -> None:
+        """Remove a job from its lane, and republish it in the background. Wakes go first."""
+        if job.lane is None:
+            return
+        self._lanes.discard(job)
+        pending = self._pending_wakes if move.is_wake else self._pending_moves
+        pending.append((job, move))
+        self._start_fetches()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether wakes are already waiting for their fetch, so that a further reservation might expire unused."""
+        return bool(self._pending_wakes)
+
+    def forget_lost_jobs(self) -> None:
+        """Drop the jobs of a lost channel, which the broker delivers again. They are always lost together."""
+        lane = next(iter(self._lanes), None)
+        if lane is not None and not lane.jobs[0].delivery.can_settle:
+            for job in self._lanes.list_jobs():
+                if not job.delivery.can_settle:
+                    self._lanes.discard(job)
+
+    # --- arrival ------------------------------------------------------------------------------------------------------
+
+    def _on_delivery(self, delivery: Delivery) -> None:
+        if self._is_closed:
+            delivery.requeue()
+            return
+        message = self._decode(delivery)
+        if message is None:
+            return
+        digest = hash(delivery.body)
+        if (fetch := self._fetches.pop(digest, None)) is not None:
+            fetch.set_result(message)
+            return
+        self.forget_lost_jobs()
+        job = self._index(message, digest)
+        lane = self._lanes.add(job)
+        max_jobs = MAX_HELD_JOBS if self._lanes.is_long(lane) else MAX_HELD_JOBS * SHORT_LANE_HEADROOM
+        if self._lanes.job_count > max_jobs:
+            self._overflow(job, message)
+            return
+        delivery.hold()
+        if len(lane.jobs) == 1:
+            self._on_new_lane()
+
+    def _decode(self, delivery: Delivery) -> Message | None:
+        """Return the delivery's job, or settle the delivery if this service has not put a job there."""
+        context = self._context
+        records = decode_or_settle(context, self._source, delivery, can_accept=True)
+        if not records:
+            return None
+        request, selector = records[0]
+        is_own = delivery.user_id == context.broker.user and len(records) == 1
+        if not (is_own and isinstance(request, Request) and self._has_own_work_queue(request)):
+            error = DecodeError(f"unexpected message from user {delivery.user_id!r} among the held jobs")
+            context.settlement.dead_letter_undecodable(delivery, self._source, error)
+            return None
+        sender = context.identify_sender(delivery, request.caller, request.verified_caller)
+        return Message(
+            request=request,
+            selector=selector,
+            sender=sender,
+            source=self._source,
+            lease=Lease(delivery, request.attempt_key),
+            received_at=context.clock.monotonic(),
+            reply_to=sender.authorize_reply_to(delivery.reply_to),
+        )
+
+    def _has_own_work_queue(self, request: Request) -> bool:
+        held = request.durable.held if request.is_durable else None
+        return held is not None and topology.parse_job_service(held.queue) == self._context.identity.service
+
+    def _index(self, message: Message, digest: int) -> LimitedJob:
+        request = message.request
+        options = request.durable
+        held = options.held
+        assert held is not None
+        return LimitedJob(
+            delivery=message.lease.delivery,
+            digest=digest,
+            size_bytes=len(message.lease.delivery.body),
+            held_at=message.received_at,
+            id=request.id,
+            caller=message.sender.name,
+            queue=held.queue,
+            path=request.target.partition(b"?")[0][:MAX_INDEXED_PATH_BYTES],
+            labels=options.labels,
+            depth=get_depth(request),
+            rank=Rank(-(held.priority or NORMAL_PRIORITY), options.accepted_ms, next(self._arrivals)),
+            deadline_ms=request.deadline_ms,
+            deferral=build_deferral(request, held.queue, limit="") if message.reply_to else None,
+        )
+
+    def _overflow(self, job: LimitedJob, message: Message) -> None:
+        """Send a job through the delay queues for as long as it has waited. It occupies the prefetch until then."""
+        waited_seconds = (self._context.clock.mesh_ms() - job.rank.accepted_ms) // 1000
+        delay_seconds = min(MAX_OVERFLOW_DELAY_SECONDS, max(MIN_OVERFLOW_DELAY_SECONDS, waited_seconds))
+        move = Move(self._source.queue, delay_seconds=delay_seconds)
+        if job.size_bytes <= MAX_MOVING_BYTES // PREFETCH:
+            self._lanes.discard(job)
+            self._tasks.start(self._republish(message, move), "delay a held job")
+        else:
+            job.delivery.hold()
+            self.move(job, move)
+
+    # --- departure ----------------------------------------------------------------------------------------------------
+
+    def _start_fetches(self) -> None:
+        while self._moving_count < MAX_CONCURRENT_FETCHES and self._moving_bytes < MAX_MOVING_BYTES:
+            pending = self._pending_wakes or self._pending_moves
+            if not pending:
+                return
+            job, move = pending.popleft()
+            if job.delivery.can_settle:
+                self._moving_count += 1
+                self._moving_bytes += job.size_bytes
+                self._tasks.start(self._fetch_and_republish(job, move), "move a held job")
+
+    async def _fetch_and_republish(self, job: LimitedJob, move: Move) -> None:
+        try:
+            message = await self._fetch(job)
+            if message is not None:
+                await self._republish(message, move)
+        finally:
+            self._moving_count -= 1
+            self._moving_bytes -= job.size_bytes
+            self._start_fetches()
+
+    async def _fetch(self, job: LimitedJob) -> Message | None:
+        job.delivery.requeue()
+        if job.digest in self._fetches:  # it is a duplicate, which is indexed again
+            return None
+        fetch: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
+        self._fetches[job.digest] = fetch
+        try:
+            await asyncio.wait([fetch], timeout=FETCH_TIMEOUT_SECONDS)
+        except asyncio.CancelledError:
+            if fetch.done():
+                fetch.result().lease.delivery.requeue()
+            raise
+        if fetch.done():
+            return fetch.result()
+        del self._fetches[job.digest]
+        return None
+
+    async def _republish(self, message: Message, move: Move) -> None:
+        held = message.request.durable.held
+        assert held is not None
+        request = message.request.with_delivery(held=replace(held, is_woken=move.is_wake))
+        try:
+            await self._context.settlement.republish(message, request, move.delay_seconds, move.queue)
+        except BaseException:
+            message.lease.delivery.requeue()
+            raise
+        message.lease.delivery.ack()
