@@ -149,6 +149,12 @@ class Delivery(Protocol):
         then delivered ahead of unread messages, to any consumer of the queue.
 
         Call it inside `on_delivery`. It is not for streams, or for queues that are consumed in order.
+
+        With RabbitMQ, holding changes the subscription in two ways:
+
+        - The prefetch becomes approximate. At least half of it stays usable, and settling held deliveries adds to it
+          until none is left.
+        - After `cancel`, requeued messages may return to the queue only once all deliveries are settled.
         """
 
 

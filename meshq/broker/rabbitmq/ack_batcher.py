@@ -37,6 +37,7 @@ class AckBatcher:
     def __init__(self, connection: FastConnection, channel: Channel) -> None:
         self._connection = connection
         self._channel = channel
+        self._uses_multiple = True
         self._settled_up_to_tag = 0
         """Every delivery tag up to and including this value has been acknowledged or requeued."""
         self._settled_tags_beyond_gap: set[int] = set()
@@ -55,6 +56,10 @@ class AckBatcher:
             return 0.0
         return max(0.0, self._frame_send_times[0] + ACK_LINGER_SECONDS - asyncio.get_running_loop().time())
 
+    def disable_multiple(self) -> None:
+        """Give every tag its own frame from now on. Behind a lasting gap, the settled tags would accumulate."""
+        self._uses_multiple = False
+
     def ack(self, tag: int, batch_size: int = 1) -> None:
         """Queue an acknowledgement.
 
@@ -71,11 +76,14 @@ class AckBatcher:
             self._flush_timer = asyncio.get_running_loop().call_later(MAX_ACK_DELAY_SECONDS, self.flush)
 
     def requeue(self, tag: int) -> None:
+        if not self._channel.pika_channel.is_open:
+            return
         # Send the earlier acknowledgements first: a later `multiple` would cover this tag.
         self.flush()
         self._write([frames.encode_requeue(self._channel.number, tag)])
-        self._settled_tags_beyond_gap.add(tag)
-        self._advance_settled_tag()
+        if self._uses_multiple:
+            self._settled_tags_beyond_gap.add(tag)
+            self._advance_settled_tag()
 
     def flush(self) -> None:
         if self._flush_timer is not None:
@@ -85,6 +93,9 @@ class AckBatcher:
         self._flush_scheduled = False
         self._flush_timer = None
         if not unsent_tags or not self._channel.pika_channel.is_open:
+            return
+        if not self._uses_multiple:
+            self._write([frames.encode_ack(self._channel.number, tag, multiple=False) for tag in unsent_tags])
             return
         new_tags = set(unsent_tags)
         self._settled_tags_beyond_gap |= new_tags

@@ -128,6 +128,9 @@ class _BrowsedBatch:
             self.unsettled_tags.pop(tag, None)
             self._browse_channel.settle(tag, requeue)
 
+    def hold(self, tag: int) -> None:
+        """Do nothing, because a batch receives no further messages."""
+
     def requeue_unsettled(self) -> None:
         """Requeue this batch's unsettled messages. Those of batches released later are requeued behind them."""
         if self._browse_channel.is_open:

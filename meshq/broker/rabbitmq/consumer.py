@@ -20,7 +20,7 @@ from meshq.broker.rabbitmq.frames import RawDelivery
 from meshq.core.protocol.topology import CONSUMER_TAG, is_call_queue
 from meshq.core.subscriptions.model import Offset
 from meshq.interfaces import Delivery
-from meshq.runtime.tasks import resolve_future
+from meshq.runtime.tasks import noop, resolve_future
 
 MIN_UNSETTLED_FOR_ACK_BATCHING = 64
 """Minimum number of unsettled messages at which a consumer delays its acknowledgements to batch them.
@@ -43,6 +43,11 @@ class ChannelConsumer:
       channel, which requeues the remaining messages in order before the next consumer receives any.
     - Streams. Before RabbitMQ 3.11, a stream delivers a whole chunk even with a prefetch count of 1. So this consumer
       buffers the deliveries that exceed the prefetch count.
+
+    RabbitMQ counts held deliveries toward the prefetch count, which cannot be changed. So when they have used up most
+    of it, the channel gets another *window*: one more AMQP consumer with the same prefetch count. A full window is
+    never cancelled, because a quorum queue does not requeue a cancelled consumer's messages while that consumer's node
+    is down. Instead, the channel closes after its last acknowledgement, and `ConsumerManager` starts a new one.
     """
 
     def __init__(
@@ -67,6 +72,9 @@ class ChannelConsumer:
         self._has_sent_consume = False
         self._ack_batcher = AckBatcher(connection, channel)
         self._unsettled_count = 0
+        """The number of unsettled deliveries, including held ones."""
+        self._held_tags: set[int] = set()
+        self._window_count = 1
         self._is_stop_requested = False
         self._have_deliveries_ended = False
         self._is_closing_channel = False
@@ -99,16 +107,21 @@ class ChannelConsumer:
     def is_open(self) -> bool:
         return not self.channel.close_future.done()
 
+    @property
+    def _stops_by_closing(self) -> bool:
+        """Whether stopping sends no cancellation, and leaves all requeueing to the closing of the channel."""
+        return self._in_order or self._window_count > 1
+
     def stop(self) -> None:
         """Stop consuming, and close the channel once all deliveries are settled.
 
-        Messages already in transit are still passed on, except those of a stream or an `in_order` queue.
+        Messages already in transit are still passed on, except from a stream or with `_stops_by_closing`.
         """
         if self._is_stop_requested or not self.is_open:
             return
         self._is_stop_requested = True
         self._ack_batcher.flush()
-        if self.channel.pika_channel.is_open and self._has_sent_consume and not self._in_order:
+        if self.channel.pika_channel.is_open and self._has_sent_consume and not self._stops_by_closing:
             self.channel.pika_channel.basic_cancel(CONSUMER_TAG, callback=lambda _: self._end_deliveries())
         else:
             self._end_deliveries()
@@ -124,13 +137,26 @@ class ChannelConsumer:
         self._have_deliveries_ended = True
         self._close_when_settled()
 
+    def hold(self, tag: int) -> None:
+        self._held_tags.add(tag)
+        self._ack_batcher.disable_multiple()
+        if self._is_stop_requested or not self.channel.pika_channel.is_open:
+            return
+        usable_prefetch = self._window_count * self._prefetch - len(self._held_tags)
+        if usable_prefetch < self._prefetch / 2:
+            self._window_count += 1
+            consumer_tag = f"{CONSUMER_TAG}.{self._window_count}"
+            self.channel.pika_channel.basic_consume(self._queue, on_message_callback=noop, consumer_tag=consumer_tag)
+
     def settle(self, tag: int, requeue: bool) -> None:
         self._unsettled_count -= 1
+        if self._held_tags:
+            self._held_tags.discard(tag)
         if not self.is_open:
             return
         if requeue:
             # Closing the channel requeues the message in order, which a nack would not.
-            is_requeued_by_close = self._is_stop_requested and self._in_order
+            is_requeued_by_close = self._is_stop_requested and self._stops_by_closing
             if not is_requeued_by_close:
                 self._ack_batcher.requeue(tag)
         else:
@@ -139,13 +165,15 @@ class ChannelConsumer:
             is_worth_batching = self._is_call_queue or self._unsettled_count >= self._min_unsettled_for_batching
             batch_size = self._prefetch // 4 if is_worth_batching and not is_urgent else 1
             self._ack_batcher.ack(tag, batch_size)
+            if self._window_count > 1 and self._unsettled_count == 0:
+                self.stop()
         if self._buffered_deliveries:
             self._loop.call_soon(self._deliver_buffered)
         if self._have_deliveries_ended:
             self._close_when_settled()
 
     def _on_raw_delivery(self, message: RawDelivery) -> None:
-        if self._is_stop_requested and (self._in_order or self._is_stream):
+        if self._is_stop_requested and (self._stops_by_closing or self._is_stream):
             return  # it is requeued when the channel closes
         delivery = AmqpDelivery(message, self._queue, self)
         if not self._is_stream:
@@ -164,14 +192,16 @@ class ChannelConsumer:
         """End the consumer because its queue was deleted. Settling its deliveries has no effect."""
         resolve_future(self.broker_cancel_future, result=None)
         self._end_deliveries()
+        if self._held_tags:
+            self.channel.close()  # their holder learns of the loss through `can_settle`
 
     def _close_when_settled(self) -> None:
         if self._unsettled_count > 0 or not self.is_open or self._is_closing_channel:
             return
         self._is_closing_channel = True
         self._ack_batcher.flush()
-        # The next consumer of an `in_order` queue waits for this channel, so it closes as early as possible.
-        delay = self._ack_batcher.seconds_until_safe_close if self._in_order else ACK_LINGER_SECONDS
+        # The next consumer waits for a channel that stops by closing, so that one closes as early as possible.
+        delay = self._ack_batcher.seconds_until_safe_close if self._stops_by_closing else ACK_LINGER_SECONDS
         if delay:
             self._loop.call_later(delay, self.channel.close)
         else:

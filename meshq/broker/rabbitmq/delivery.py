@@ -17,6 +17,7 @@ class DeliverySettler(Protocol):
     @property
     def is_open(self) -> bool: ...
     def settle(self, tag: int, requeue: bool) -> None: ...
+    def hold(self, tag: int) -> None: ...
 
 
 class _AlreadySettled:
@@ -27,8 +28,12 @@ class _AlreadySettled:
     def settle(self, tag: int, requeue: bool) -> None:
         pass
 
+    def hold(self, tag: int) -> None:
+        pass
+
 
 _ALREADY_SETTLED = _AlreadySettled()
+_EMPTY_CONTENT_HEADER = bytes(frames.PROPERTY_FLAGS_OFFSET + 2)
 
 
 class AmqpDelivery:
@@ -125,6 +130,13 @@ class AmqpDelivery:
             settler = self._settler
             self._settler = _ALREADY_SETTLED
             settler.settle(self._tag, requeue=True)
+
+    def hold(self) -> None:
+        self.body = b""
+        self.attachment = None
+        self._content_header = _EMPTY_CONTENT_HEADER
+        if self._settler is not None:
+            self._settler.hold(self._tag)
 
 
 _TRUSTED_EXCHANGES = frozenset(["", *(exchange.name for exchange in shared_topology().exchanges)])

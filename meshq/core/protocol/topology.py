@@ -26,7 +26,7 @@ PARTITION_INFIX = ".key."
 FAST_PATH_KIND = "fast-path"
 """The AMQP `type` of a caller's message to one instance. It is published at once, and returned if it is unroutable."""
 CONSUMER_TAG = "meshq"
-"""The consumer tag of every sidecar consumer. It can be constant because each consumer has its own channel."""
+"""The consumer tag of a sidecar. Only a channel that holds deliveries has further consumers, which add a suffix."""
 
 DELAY_LEVELS = 20
 """The number of delay queues. Queue i holds a message for 2^i seconds, so the longest delay is about 12 days."""
