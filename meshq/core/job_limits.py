@@ -36,6 +36,11 @@ TOLERANCE_MS = 500
 """GCRA's burst tolerance for jobs that have waited, so that one late start does not cost the next job its turn."""
 WAKE_LEAD_MS = 250
 """How long before its start a job may be woken, so that its trip through the broker does not lower the rate."""
+MAX_RESERVED_MS = 1000
+"""How much of a rate may be reserved for jobs that have not started, so that they do not pile up at busy instances."""
+BRIEF_PERMIT_MS = 100
+"""After a permit this brief, new jobs may use free permits during a wake. Otherwise one burst would make every later
+job wait for a wake, which takes longer than the job."""
 WAKE_CATCH_UP_MS = 100
 """How late the dispatcher can be without lowering the rate."""
 
@@ -151,6 +156,7 @@ class _Permit(NamedTuple):
     state: _PermitState
     depth: int
     expires_ms: int
+    taken_ms: int
 
 
 @dataclass(slots=True)
@@ -165,6 +171,8 @@ class Bucket:
     reservations: list[int] = field(default_factory=list)
     """Their expiry times, in ascending order. Any woken job may use any reservation."""
     permits: dict[str, _Permit] = field(default_factory=dict)
+    was_last_permit_brief: bool = False
+    was_last_start_ordered: bool = False
 
     @property
     def idle_at_ms(self) -> float:
@@ -195,12 +203,14 @@ def use_allowances(use: AllowanceUse, buckets: Sequence[tuple[Allowance, Bucket]
     refusal = _find_refusal(use, buckets) if can_be_refused else None
     freed = set()
     for allowance, bucket in buckets:
-        if not allowance.is_rate:
+        if allowance.is_rate:
+            is_freed = _use_rate(use, allowance, bucket, is_refused=refusal is not None)
+        else:
             is_freed = _use_concurrency(use, bucket, is_refused=refusal is not None)
-            if is_freed and bucket.contended_until_ms > use.now_ms:
-                freed.add(allowance.name)
-        elif refusal is None:
-            _use_rate(use, allowance, bucket)
+        if is_freed and bucket.contended_until_ms > use.now_ms:
+            freed.add(allowance.name)
+        if refusal is None and use.action in _STARTS:
+            bucket.was_last_start_ordered = use.action is AllowanceAction.TAKE_ORDERED
     return refusal, freed
 
 
@@ -213,15 +223,28 @@ def _find_refusal(use: AllowanceUse, buckets: Sequence[tuple[Allowance, Bucket]]
             refusals.append(Refusal(allowance.name, wait_ms))
             if use.action not in (AllowanceAction.TAKE_ORDERED, AllowanceAction.RESUME):
                 bucket.contended_until_ms = max(bucket.contended_until_ms, use.now_ms + wait_ms + RECHECK_MS)
-        elif use.action is AllowanceAction.TAKE and bucket.contended_until_ms > use.now_ms:
+        elif _must_give_way(use.action, bucket) and bucket.contended_until_ms > use.now_ms:
             refusals.append(Refusal(allowance.name, wait_ms=0))
     return max(refusals, key=lambda refusal: refusal.wait_ms, default=None)
+
+
+def _must_give_way(action: AllowanceAction, bucket: Bucket) -> bool:
+    """Return whether held jobs go first. Ordered jobs alternate with them."""
+    if action is AllowanceAction.TAKE_ORDERED:
+        return bucket.was_last_start_ordered
+    return action is AllowanceAction.TAKE and not bucket.was_last_permit_brief
+
+
+def _is_fully_reserved(allowance: Allowance, bucket: Bucket) -> bool:
+    return len(bucket.reservations) >= min(MAX_CONCURRENCY, MAX_RESERVED_MS / allowance.interval_ms)
 
 
 def _get_wait_ms(use: AllowanceUse, allowance: Allowance, bucket: Bucket) -> float:
     if not allowance.is_rate:
         return RECHECK_MS if _count_used_permits(use, bucket) >= allowance.concurrency else 0
     if use.action is AllowanceAction.RESERVE:
+        if _is_fully_reserved(allowance, bucket):
+            return RECHECK_MS
         return _get_wake_time_ms(allowance, bucket) - use.now_ms
     if use.action is AllowanceAction.TAKE:
         return max(bucket.next_start_ms, bucket.next_wake_ms) - use.now_ms
@@ -232,7 +255,7 @@ def _count_used_permits(use: AllowanceUse, bucket: Bucket) -> int:
     if use.action is AllowanceAction.RESUME:
         return sum(each.state is _PermitState.WORKING for name, each in bucket.permits.items() if name != use.permit)
     count = sum(each.state is not _PermitState.LENT or each.depth >= use.depth for each in bucket.permits.values())
-    if use.action in (AllowanceAction.TAKE, AllowanceAction.RESERVE):
+    if use.action is AllowanceAction.RESERVE or _must_give_way(use.action, bucket):
         count += len(bucket.reservations)
     return count
 
@@ -242,8 +265,19 @@ def _get_wake_time_ms(allowance: Allowance, bucket: Bucket) -> float:
     return max(bucket.next_wake_ms, bucket.next_start_ms - lead_ms)
 
 
-def _use_rate(use: AllowanceUse, allowance: Allowance, bucket: Bucket) -> None:
+def _use_rate(use: AllowanceUse, allowance: Allowance, bucket: Bucket, *, is_refused: bool) -> bool:
+    """Update the reservations and times, and return whether a waiting job may fit now."""
+    is_freed = False
+    if use.action in (AllowanceAction.TAKE_WOKEN, AllowanceAction.UNRESERVE) and bucket.reservations:
+        is_unused = is_refused or use.action is AllowanceAction.UNRESERVE
+        is_freed = is_unused or _is_fully_reserved(allowance, bucket)
+        del bucket.reservations[0]
+        if is_unused:
+            bucket.next_wake_ms -= min(allowance.interval_ms, PERMIT_LEASE_MS)
+    if is_refused:
+        return is_freed
     if use.action is AllowanceAction.RESERVE:
+        bucket.reservations.append(use.now_ms + PERMIT_LEASE_MS)
         due_ms = _get_wake_time_ms(allowance, bucket)
         woken_ms = due_ms if use.now_ms - due_ms <= WAKE_CATCH_UP_MS else use.now_ms
         bucket.next_wake_ms = woken_ms + min(allowance.interval_ms, PERMIT_LEASE_MS)
@@ -251,11 +285,14 @@ def _use_rate(use: AllowanceUse, allowance: Allowance, bucket: Bucket) -> None:
         bucket.next_start_ms = max(bucket.next_start_ms, use.now_ms) + allowance.interval_ms
         if use.action is AllowanceAction.TAKE:
             bucket.next_wake_ms = bucket.next_start_ms
+    return is_freed
 
 
 def _use_concurrency(use: AllowanceUse, bucket: Bucket, *, is_refused: bool) -> bool:
     """Update the reservations and permits, and return whether a waiting job may fit now."""
     action = use.action
+    previous = bucket.permits.get(use.permit)
+    taken_ms = use.now_ms if previous is None else previous.taken_ms
     expires_ms = use.now_ms + PERMIT_LEASE_MS
     if action in (AllowanceAction.TAKE_WOKEN, AllowanceAction.UNRESERVE):
         del bucket.reservations[:1]
@@ -263,16 +300,16 @@ def _use_concurrency(use: AllowanceUse, bucket: Bucket, *, is_refused: bool) -> 
             return True
     if action is AllowanceAction.RELEASE:
         bucket.permits.pop(use.permit, None)
+        bucket.was_last_permit_brief = previous is not None and use.now_ms - taken_ms < BRIEF_PERMIT_MS
         return True
     if action is AllowanceAction.LEND:
-        previous = bucket.permits.get(use.permit)
-        bucket.permits[use.permit] = _Permit(_PermitState.LENT, use.depth, expires_ms)
+        bucket.permits[use.permit] = _Permit(_PermitState.LENT, use.depth, expires_ms, taken_ms)
         return previous is not None and previous.state is not _PermitState.LENT
     if is_refused:
         if action is AllowanceAction.RESUME:
-            bucket.permits[use.permit] = _Permit(_PermitState.RESUMING, use.depth, expires_ms)
+            bucket.permits[use.permit] = _Permit(_PermitState.RESUMING, use.depth, expires_ms, taken_ms)
     elif action is AllowanceAction.RESERVE:
         bucket.reservations.append(expires_ms)
     else:
-        bucket.permits[use.permit] = _Permit(_PermitState.WORKING, use.depth, expires_ms)
+        bucket.permits[use.permit] = _Permit(_PermitState.WORKING, use.depth, expires_ms, taken_ms)
     return False

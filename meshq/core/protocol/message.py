@@ -96,7 +96,7 @@ class Held(Struct, frozen=True, kw_only=True, array_like=True):
     queue: AmqpName
     """The work queue to which the job returns."""
     priority: Annotated[int, Meta(ge=0, le=255)] | None
-    """The job's own priority. A woken job is published with a high one."""
+    """The job's own priority. A woken job may be published with a high one."""
     is_woken: bool = False
     """Whether the dispatcher has reserved the job's allowances."""
 

@@ -2,8 +2,9 @@
 
 from meshq.core.errors import Code, Problem
 from meshq.core.job_limits import JobLimit
-from meshq.core.names import OPERATOR_NAME, format_service, get_namespace
+from meshq.core.names import OPERATOR_NAME, format_service, get_namespace, parse_topic
 from meshq.core.protocol.message import Request
+from meshq.core.registry.instances import InstanceState
 from meshq.core.registry.route_policy import RetryPolicy
 from meshq.messaging.sender import SnapshotSource
 from meshq_sidecar.inbound.identity import SenderIdentity
@@ -59,6 +60,16 @@ class InboundPolicy:
     def limits(self) -> tuple[JobLimit, ...]:
         policy = self._snapshot_source.snapshot.policies.get(self._service)
         return () if policy is None else policy.limits
+
+    def count_ready_slots(self, topic: str) -> int | None:
+        """Return the total capacity of the ready instances that serve a topic, or None without a current snapshot."""
+        snapshot = self._snapshot_source.snapshot
+        service = snapshot.services.get(self._service)
+        if snapshot.stale or service is None:
+            return None
+        _, major = parse_topic(topic)
+        ready = [instance for instance in service.get_instances(major) if instance.state is InstanceState.READY]
+        return sum(max(1, instance.load.capacity) for instance in ready)
 
     def check(self, request: Request, sender: SenderIdentity, source: QueueSource) -> Problem | None:
         """Return the error for a message whose sender is not allowed, or whose body is too large."""

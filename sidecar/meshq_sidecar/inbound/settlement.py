@@ -21,7 +21,6 @@ from meshq.core.delivery.decisions import SendToDeadLetters, get_retry_state
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse
 from meshq.core.protocol import dead_letters, topology
-from meshq.core.protocol.call import PRIORITIES
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import DeadLetter, Request, is_valid_message_id
 from meshq.core.protocol.message_codec import CONTENT_TYPE, encode
@@ -202,7 +201,9 @@ class Settlement:
         delivery.requeue()
         return True
 
-    async def republish(self, message: Message, request: Request, delay_seconds: int = 0, queue: str = "") -> None:
+    async def republish(
+        self, message: Message, request: Request, delay_seconds: int = 0, queue: str = "", priority: int | None = None
+    ) -> None:
         """Send `request` through the delay queues to `queue`, by default the one that the message came from."""
         delivery = message.lease.delivery
         request = request.republished_by(self._broker.user, message.sender.verified_name)
@@ -217,7 +218,7 @@ class Settlement:
             message_id=request.id,
             kind="retry",
             reply_to=delivery.reply_to,
-            priority=_get_priority(request, delivery),
+            priority=priority or _get_own_priority(request, delivery),
         )
         if await self._publish(retry, PublishOutcome.TOO_LARGE) is PublishOutcome.CONFIRMED:
             return
@@ -432,11 +433,9 @@ _RETRY_TOO_LARGE = SendToDeadLetters(
 )
 
 
-def _get_priority(request: Request, delivery: Delivery) -> int | None:
+def _get_own_priority(request: Request, delivery: Delivery) -> int | None:
     held = request.durable.held
-    if held is None:
-        return delivery.priority
-    return PRIORITIES[b"high"] if held.is_woken else held.priority  # a reservation must not expire behind a backlog
+    return delivery.priority if held is None else held.priority
 
 
 def _get_message_id(delivery: Delivery) -> str:

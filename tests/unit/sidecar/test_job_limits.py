@@ -190,6 +190,28 @@ async def test_caller_cannot_jump_the_line_by_posing_as_the_dispatcher(harness: 
     assert second.received_at - first.received_at > 0.3
 
 
+async def test_woken_jobs_do_not_starve_another_tenant_when_slots_are_scarce(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"label": "tenant", "rate": "2/s"}, MESHQ_APP_CONCURRENCY="1")
+    await send(shop, 40, "acme")
+    ocr.app.respond_with(after=1)
+    await asyncio.sleep(15)
+    (job_id,) = await send(shop, 1, "globex")
+    await asyncio.sleep(6)
+    assert (await shop.result(job_id)).status == 200
+
+
+async def test_version_without_instances_takes_no_turns(harness: Harness) -> None:
+    shop, old = await start(harness, {"concurrency": 1}, after=1)
+    await send(shop, 5)
+    new = await harness.start("ocr", "2.0.0")
+    new.app.respond_with(after=0.2)
+    await old.terminate()
+    for _ in range(5):
+        await shop.send("ocr@2")
+    await asyncio.sleep(5)
+    assert len(new.app.requests) == 5
+
+
 async def test_only_limited_jobs_wait_while_the_store_is_unavailable(harness: Harness) -> None:
     shop, ocr = await start(harness, {"path": "/limited", "concurrency": 5})
     outage = harness.faults.outage("store")

@@ -15,6 +15,8 @@ from msgspec.structs import replace
 
 from meshq.core.job_limits import RECHECK_MS, AllowanceAction
 from meshq.core.job_updates import JobUpdate
+from meshq.core.protocol.call import PRIORITIES
+from meshq.core.protocol.topology import parse_queue_name
 from meshq.interfaces import StoreUnavailableError
 from meshq.messaging.jobs import MAX_UPDATES_PER_WRITE
 from meshq.runtime.tasks import wait_for_event
@@ -47,6 +49,7 @@ class Dispatcher:
         self.lanes.set_limits(context.policy.limits)
         self._blocked_until: dict[tuple[str, int], float] = {}
         """By allowance name and depth: the monotonic time until which a refusal stands, unless the allowance is freed."""
+        self._signalled_queues: set[str] = set()
         self._last_wake_at = -math.inf
         self._new_lane_event = asyncio.Event()
         self._queue = HeldQueue(context, source, self.lanes, self._new_lane_event.set)
@@ -105,7 +108,10 @@ class Dispatcher:
 
         The rounds start small, because one refusal by a shared limit answers for all lanes.
         """
-        unblocked = (lane for lane in list(self.lanes) if lane.jobs and not self._find_blocker(lane))
+        # A reservation for a version without instances would keep the permit from the other versions.
+        unserved_queues = self._find_unserved_queues()
+        served = [lane for lane in self.lanes if lane.key.queue not in unserved_queues]
+        unblocked = (lane for lane in served if lane.jobs and not self._find_blocker(lane))
         round_size = 1
         has_progressed = False
         while not self._queue.is_busy and (lanes := list(islice(unblocked, round_size))):
@@ -127,9 +133,31 @@ class Dispatcher:
         job = await self._find_next_job(lane)
         if job is not None:
             self._last_wake_at = self._clock.monotonic()
-            self._queue.move(job, Move(job.queue, is_wake=True))
+            self._queue.move(job, Move(job.queue, is_wake=True, priority=self._choose_priority(lane)))
         elif key.allowances:
             await self._context.store.use_allowances(self._service, AllowanceAction.UNRESERVE, key.allowances)
+
+    def _choose_priority(self, lane: Lane) -> int | None:
+        """Let a job with a reserved permit overtake a backlog, unless woken jobs could take all slots from new ones."""
+        if all(allowance.is_rate for allowance in lane.key.allowances):
+            return None
+        slot_count = self._count_slots(lane.key.queue) or 0
+        concurrencies: dict[str, int] = {}
+        for other in self.lanes:
+            limits = [allowance for allowance in other.key.allowances if not allowance.is_rate]
+            if limits:
+                tightest = min(limits, key=lambda allowance: allowance.concurrency)
+                concurrencies[tightest.name] = tightest.concurrency
+            if len(concurrencies) >= slot_count:
+                return None
+        return PRIORITIES[b"high"] if sum(concurrencies.values()) < slot_count else None
+
+    def _count_slots(self, queue: str) -> int | None:
+        name = parse_queue_name(queue)
+        return None if name is None or name.topic is None else self._context.policy.count_ready_slots(name.topic)
+
+    def _find_unserved_queues(self) -> set[str]:
+        return {queue for queue in {lane.key.queue for lane in self.lanes} if self._count_slots(queue) == 0}
 
     async def _find_next_job(self, lane: Lane) -> LimitedJob | None:
         """Return the lane's first job that is neither cancelled nor expired, so that those use no turn."""
@@ -149,6 +177,7 @@ class Dispatcher:
         max_hold_seconds = min(MAX_HOLD_SECONDS, self._context.admission.consumer_timeouts.broker_timeout / 2)
         while True:
             await asyncio.sleep(RECHECK_MS / 1000)
+            self._signal_demand()
             remaining = iter(self.lanes.list_jobs())
             while jobs := list(islice(remaining, MAX_UPDATES_PER_WRITE)):
                 with suppress(StoreUnavailableError):
@@ -157,6 +186,14 @@ class Dispatcher:
                     if self._clock.monotonic() - job.held_at >= max_hold_seconds:
                         self._queue.move(job, Move(self._source.queue))
                 await asyncio.sleep(len(jobs) / REWRITES_PER_SECOND)
+
+    def _signal_demand(self) -> None:
+        """Return one job to each work queue that has lost its instances, so that any autoscaler starts one."""
+        unserved_queues = self._find_unserved_queues()
+        for queue in unserved_queues - self._signalled_queues:
+            lane = next(lane for lane in self.lanes if lane.key.queue == queue)
+            self._queue.move(lane.jobs[0], Move(queue))
+        self._signalled_queues = unserved_queues
 
     async def _rewrite_records(self, jobs: list[LimitedJob]) -> None:
         """Restore the records that Redis may have lost. Return cancelled and expired jobs for an instance to settle."""

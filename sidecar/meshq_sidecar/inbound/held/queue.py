@@ -47,6 +47,8 @@ class Move(NamedTuple):
     queue: str
     is_wake: bool = False
     delay_seconds: int = 0
+    priority: int | None = None
+    """Replaces the job's own priority for this trip."""
 
 
 class HeldQueue:
@@ -132,14 +134,13 @@ class HeldQueue:
             self._on_new_lane()
 
     def _decode(self, delivery: Delivery) -> Message | None:
-        """Return the delivery's job, or settle the delivery if this service has not put a job there."""
+        """Return the delivery's job, or settle the delivery if it is not a held job of this service."""
         context = self._context
         records = decode_or_settle(context, self._source, delivery, can_accept=True)
         if not records:
             return None
         request, selector = records[0]
-        is_own = delivery.user_id == context.broker.user and len(records) == 1
-        if not (is_own and isinstance(request, Request) and self._has_own_work_queue(request)):
+        if not (len(records) == 1 and isinstance(request, Request) and self._has_own_work_queue(request)):
             error = DecodeError(f"unexpected message from user {delivery.user_id!r} among the held jobs")
             context.settlement.dead_letter_undecodable(delivery, self._source, error)
             return None
@@ -236,7 +237,7 @@ class HeldQueue:
         assert held is not None
         request = message.request.with_delivery(held=replace(held, is_woken=move.is_wake))
         try:
-            await self._context.settlement.republish(message, request, move.delay_seconds, move.queue)
+            await self._context.settlement.republish(message, request, move.delay_seconds, move.queue, move.priority)
         except BaseException:
             message.lease.delivery.requeue()
             raise

@@ -67,7 +67,9 @@ class JobLimiter:
             is_unused = message.lease in self._unused_reservations
         finally:
             self._unused_reservations.discard(message.lease)
-        if is_unused and not isinstance(attempt.decision, Forward | Requeue):
+        decision = attempt.decision
+        is_passed_on = isinstance(decision, Requeue) or (isinstance(decision, Forward) and not decision.delay_seconds)
+        if is_unused and not is_passed_on:
             self._write_in_background(self._build_permit(message, AllowanceAction.UNRESERVE))
         return attempt
 

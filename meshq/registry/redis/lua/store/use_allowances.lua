@@ -11,14 +11,20 @@ local NEXT_WAKE = 2
 local CONTENDED_UNTIL = 3
 local RESERVATIONS = 4
 local PERMITS = 5
+local WAS_BRIEF = 6
+local WAS_ORDERED = 7
 local STATE = 1
 local DEPTH = 2
 local EXPIRES = 3
+local TAKEN = 4
 
 local PERMIT_LEASE_MS = 10000
 local RECHECK_MS = 5000
 local TOLERANCE_MS = 500
 local WAKE_LEAD_MS = 250
+local MAX_RESERVED_MS = 1000
+local MAX_CONCURRENCY = 1000
+local BRIEF_PERMIT_MS = 100
 local WAKE_CATCH_UP_MS = 100
 local MAX_REMOVALS = 100
 local now = now_ms()
@@ -33,7 +39,7 @@ end
 
 local function load(hash, allowance)
   local value = redis.call('HGET', hash, allowance[1])
-  local bucket = value and cmsgpack.unpack(value) or {0, 0, 0, {}, {}}
+  local bucket = value and cmsgpack.unpack(value) or {0, 0, 0, {}, {}, false, false}
   for name, permit in pairs(bucket[PERMITS]) do
     if permit[EXPIRES] <= now then
       bucket[PERMITS][name] = nil
@@ -66,18 +72,29 @@ local function get_wake_time(entry)
   return math.max(entry.bucket[NEXT_WAKE], entry.bucket[NEXT_START] - lead)
 end
 
+local function must_give_way(action, bucket)
+  if action == 'take-ordered' then
+    return bucket[WAS_ORDERED]
+  end
+  return action == 'take' and not bucket[WAS_BRIEF]
+end
+
+local function is_fully_reserved(entry)
+  return #entry.bucket[RESERVATIONS] >= math.min(MAX_CONCURRENCY, MAX_RESERVED_MS / entry.interval)
+end
+
 local function get_wait(action, entry, own_permit, depth)
   local bucket = entry.bucket
   if entry.concurrency == 0 then
     if action == 'reserve' then
-      return get_wake_time(entry) - now
+      return is_fully_reserved(entry) and RECHECK_MS or get_wake_time(entry) - now
     elseif action == 'take' then
       return math.max(bucket[NEXT_START], bucket[NEXT_WAKE]) - now
     end
     return is_start(action) and bucket[NEXT_START] - TOLERANCE_MS - now or 0
   end
   local used = 0
-  if action == 'take' or action == 'reserve' then
+  if action == 'reserve' or must_give_way(action, bucket) then
     used = #bucket[RESERVATIONS]
   end
   for name, permit in pairs(bucket[PERMITS]) do
@@ -106,16 +123,29 @@ local function find_refusal(action, entries, permit, depth)
     end
   end
   for _, entry in ipairs(entries) do
-    if not refusal and action == 'take' and entry.bucket[CONTENDED_UNTIL] > now then
+    if not refusal and must_give_way(action, entry.bucket) and entry.bucket[CONTENDED_UNTIL] > now then
       refusal = {entry.name, 0}
     end
   end
   return refusal
 end
 
-local function use_rate(action, entry)
+-- Returns whether a waiting job may fit now.
+local function use_rate(action, entry, is_refused)
   local bucket = entry.bucket
-  if action == 'reserve' then
+  local is_freed = false
+  if (action == 'take-woken' or action == 'unreserve') and #bucket[RESERVATIONS] > 0 then
+    local is_unused = is_refused or action == 'unreserve'
+    is_freed = is_unused or is_fully_reserved(entry)
+    table.remove(bucket[RESERVATIONS], 1)
+    if is_unused then
+      bucket[NEXT_WAKE] = bucket[NEXT_WAKE] - math.min(entry.interval, PERMIT_LEASE_MS)
+    end
+  end
+  if is_refused then
+    return is_freed
+  elseif action == 'reserve' then
+    table.insert(bucket[RESERVATIONS], now + PERMIT_LEASE_MS)
     local due = get_wake_time(entry)
     bucket[NEXT_WAKE] = (now - due <= WAKE_CATCH_UP_MS and due or now) + math.min(entry.interval, PERMIT_LEASE_MS)
   elseif is_start(action) then
@@ -124,12 +154,14 @@ local function use_rate(action, entry)
       bucket[NEXT_WAKE] = bucket[NEXT_START]
     end
   end
+  return is_freed
 end
 
 -- Returns whether a waiting job may fit now.
 local function use_concurrency(action, bucket, name, depth, is_refused)
   local expires = now + PERMIT_LEASE_MS
   local previous = bucket[PERMITS][name]
+  local taken = previous and previous[TAKEN] or now
   if action == 'take-woken' or action == 'unreserve' then
     table.remove(bucket[RESERVATIONS], 1)
     if is_refused or action == 'unreserve' then
@@ -138,18 +170,19 @@ local function use_concurrency(action, bucket, name, depth, is_refused)
   end
   if action == 'release' then
     bucket[PERMITS][name] = nil
+    bucket[WAS_BRIEF] = previous ~= nil and now - taken < BRIEF_PERMIT_MS
     return true
   elseif action == 'lend' then
-    bucket[PERMITS][name] = {'lent', depth, expires}
+    bucket[PERMITS][name] = {'lent', depth, expires, taken}
     return previous and previous[STATE] ~= 'lent'
   elseif is_refused then
     if action == 'resume' then
-      bucket[PERMITS][name] = {'resuming', depth, expires}
+      bucket[PERMITS][name] = {'resuming', depth, expires, taken}
     end
   elseif action == 'reserve' then
     table.insert(bucket[RESERVATIONS], expires)
   else
-    bucket[PERMITS][name] = {'working', depth, expires}
+    bucket[PERMITS][name] = {'working', depth, expires, taken}
   end
   return false
 end
@@ -170,15 +203,18 @@ return for_each_item(3, 5, function(key_offset, arg_offset)
   end
   local refusal = (is_new_job or action == 'resume') and find_refusal(action, entries, permit, depth)
   for _, entry in ipairs(entries) do
+    local is_freed
     if entry.concurrency == 0 then
-      if not refusal then
-        use_rate(action, entry)
-      end
-    elseif use_concurrency(action, entry.bucket, permit, depth, refusal) and entry.bucket[CONTENDED_UNTIL] > now then
-      if redis.call('ZCARD', freed) < max_buckets then
-        redis.call('ZADD', freed, 0, entry.name)
-        redis.call('PEXPIRE', freed, RECHECK_MS)
-      end
+      is_freed = use_rate(action, entry, refusal)
+    else
+      is_freed = use_concurrency(action, entry.bucket, permit, depth, refusal)
+    end
+    if is_freed and entry.bucket[CONTENDED_UNTIL] > now and redis.call('ZCARD', freed) < max_buckets then
+      redis.call('ZADD', freed, 0, entry.name)
+      redis.call('PEXPIRE', freed, RECHECK_MS)
+    end
+    if not refusal and is_start(action) then
+      entry.bucket[WAS_ORDERED] = action == 'take-ordered'
     end
     save(hash, index, entry)
   end
