@@ -22,7 +22,7 @@ async def convert(name: str, pages: int, ctx: Context) -> dict[str, object]:
         words = 0
         for done, job in enumerate(jobs):
             ctx.progress(100 * done / pages, f"page {done + 1} of {pages}")
-            words += await job.result()
+            words += await job.result()  # waiting uses neither a slot nor this job's timeout
         return {"name": name, "pages": pages, "words": words}
     finally:
         print(f"closed {name}", flush=True)

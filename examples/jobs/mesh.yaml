@@ -14,7 +14,6 @@ apps:
     version: 1.0.0
     command: python3 documents.py
     sidecar:
-      pathTimeouts: {/convert: 15m}
       appConcurrency: 4    # jobs at a time; a job that waits for its children does not count
     route:
       limits:

@@ -48,6 +48,8 @@ class HttpRequest(NamedTuple):
     """For a request to an `HttpClient`: seconds that replace the client's limit on a silent response stream."""
     protocol: str = ""
     """`GRPC` or `HTTP2` (core/grpc.py) if an app has sent the request to its sidecar over HTTP/2, otherwise ""."""
+    extend_timeout: Callable[[], float] | None = None
+    """For a request over HTTP/1.1 or a link: called when its timeout expires. Returns further seconds to wait, or 0."""
 
 
 RAW_REQUEST_KEY = "meshq.request"

@@ -174,12 +174,14 @@ class _PendingRequest(msgspec.Struct, kw_only=True, eq=False):
             self._abandon(self.cancellation)
 
     def on_timeout(self) -> None:
-        """Set the timer again if a stream justifies more time, or else time out the request's current stage."""
+        """Set the timer again if a stream or the caller grants more time, or else time out the request's current stage."""
         if self.on_done is not None and self.request.stream is not None and self.request.stream.is_starved:
             # The app is waiting for more of the request body, so the delay is not its fault.
             self.timeout_timer = asyncio.get_running_loop().call_later(self.timeout, self.on_timeout)
         elif self.last_stream_activity_at is not None:
             self.restart_timeout_from_activity()
+        elif self.request.extend_timeout is not None and (seconds := self.request.extend_timeout()):
+            self.timeout_timer = asyncio.get_running_loop().call_later(seconds, self.on_timeout)
         elif self.connection is None:
             self._abandon(
                 RequestFailure(FailureKind.CONNECTION_REFUSED, "the app did not accept the connection in time")

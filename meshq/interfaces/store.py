@@ -134,6 +134,9 @@ class Store(Protocol):
                 the status of a result beyond the quota is stored.
         """
 
+    async def extend_results(self, caller: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
+        """Keep the unexpired results of these jobs for at least `ttl_seconds` from now, whatever the quota."""
+
     async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
         """Return the record of a job, or None if the call is unknown."""
 

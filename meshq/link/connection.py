@@ -413,6 +413,10 @@ class Link(asyncio.Protocol):
             if stream.body.is_starved or delay > _TIMER_RESOLUTION_SECONDS:
                 pending_request.timeout_timer = self._loop.call_later(delay, self._on_timeout, pending_request, timeout)
                 return
+        extend_timeout = pending_request.request.extend_timeout
+        if extend_timeout is not None and (delay := extend_timeout()):
+            pending_request.timeout_timer = self._loop.call_later(delay, self._on_timeout, pending_request, timeout)
+            return
         if pending_request.request_id in self._queued_requests:
             detail = f"the link's peer had no capacity for the request within {timeout:g} s"
             failure = RequestFailure(FailureKind.CONNECTION_REFUSED, detail)

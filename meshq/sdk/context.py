@@ -75,7 +75,7 @@ class Context:
         """The Problem that `retry` or `reject` raised. It becomes the response even if the handler catches it."""
         self.progress_reporter: ProgressReporter | None = None
         """Created by the first progress report of a job. Internal."""
-        self._is_abandoned = is_abandoned
+        self.is_abandoned = is_abandoned
         self._mesh = mesh
         self._loop = get_running_loop_or_none()
 
@@ -184,7 +184,7 @@ class Context:
         """
         if self.finished:
             return
-        if self._is_abandoned():
+        if self.is_abandoned():
             detail = "the handler's response is no longer awaited"
             self.raised_problem = Problem(CANCELLED_CODE, detail, status=RETRY_STATUS)
             raise self.raised_problem

@@ -130,6 +130,8 @@ class CallError(Problem):
 
     by_mesh: ClassVar[bool] = False
     """Whether the error comes from the mesh, as opposed to the called app."""
+    is_child_failure: bool = False
+    """Whether this is the final outcome of a child job. If the parent does not catch it, the parent is not retried."""
 
 
 class AppError(CallError):
@@ -171,9 +173,12 @@ def build_handler_failure(error: BaseException) -> Problem:
     """Return the 500 error for a handler that raised an unexpected exception.
 
     The error hides the exception's details from the caller. If the exception is a `CallError`, its `Retry-After` delay
-    is passed on.
+    is passed on. The failure of a child job is not retryable, because a retry would get the same outcome.
     """
-    cause = flatten_exceptions(error)[0]
+    causes = flatten_exceptions(error)
+    if any(isinstance(cause, CallError) and cause.is_child_failure for cause in causes):
+        return Problem(HANDLER_FAILED_CODE, "a child job has failed or was cancelled", retryable=False)
+    cause = causes[0]
     retry_after = cause.retry_after if isinstance(cause, CallError) else None
     return Problem(HANDLER_FAILED_CODE, "the handler failed; see the application's log", retry_after=retry_after)
 

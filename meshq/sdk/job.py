@@ -3,11 +3,14 @@
 A job is an HTTP request that the mesh stores and retries. The handle keeps no job state: it polls `GET
 /v1/requests/<id>` on the sidecar. While the job is pending, the response describes its progress. Afterwards, the
 response is the result, with the status and body that the handler returned.
+
+A job that polls its child gives up its slot. The sidecar returns the child's outcome only once the parent has a slot
+again, so a parent that stops waiting earlier must ask for one.
 """
 
 import asyncio
 from collections.abc import AsyncGenerator
-from contextlib import nullcontext
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, Literal, Protocol, cast
@@ -17,6 +20,7 @@ from meshq.core.errors import Code
 from meshq.core.http import HttpResponse, get_header
 from meshq.runtime.tasks import TimeLimit
 from meshq.sdk.errors import APP_ERROR_CODE, AppError, CallError, mesh_error, parse_call_error
+from meshq.sdk.propagation import get_current_context
 from meshq.sdk.reply import Body, decode_response
 from meshq.sdk.streaming import StreamedResponse, buffer_response
 from meshq.sdk.times import Seconds, to_seconds
@@ -26,6 +30,8 @@ INITIAL_POLL_INTERVAL_SECONDS = 0.02
 """The first interval between polls for a result. It grows by a factor of 1.5 after each poll."""
 MAX_POLL_INTERVAL_SECONDS = 1.0
 WATCH_INTERVAL_SECONDS = 0.5
+ABANDON_TIMEOUT_SECONDS = 10.0
+"""The time allowed for one request to end a wait. The sidecar holds it for up to 5 s."""
 REQUEST_STATUS_HEADER = b"meshq-request-status"
 """The header with a job's status: `pending`, `done` or `failed`. Absent if the job ID is unknown."""
 
@@ -80,10 +86,11 @@ class Job(Generic[Body]):
         ```
     """
 
-    def __init__(self, id: str, mesh: SidecarApi, returns: Any = Any) -> None:
+    def __init__(self, id: str, mesh: SidecarApi, returns: Any = Any, parent_id: str = "") -> None:
         self.id = id
         """The hexadecimal ID of the job. Only the service that sent the job can fetch its result."""
         self._path = f"/v1/requests/{quote(id, safe='')}"
+        self._parent_query = f"?parent={quote(parent_id, safe='')}" if parent_id else ""
         self._mesh = mesh
         self._result_type = returns
 
@@ -134,26 +141,36 @@ class Job(Generic[Body]):
             ```
         """
         previous_status: JobStatus | None = None
-        while previous_status is None or not previous_status.is_finished:
+        try:
+            while previous_status is None or not previous_status.is_finished:
+                status = await self._poll_status(0 if previous_status is None else WATCH_INTERVAL_SECONDS)
+                if status != previous_status:
+                    previous_status = status
+                    yield status
+        except (asyncio.CancelledError, GeneratorExit):
+            await self._abandon_wait()
+            raise
+
+    async def _poll_status(self, delay_seconds: float) -> JobStatus:
+        while True:
+            # Sleeping with the semaphore held limits the total polling rate of all jobs.
+            async with self._mesh.transport.result_poll_semaphore:
+                await asyncio.sleep(delay_seconds)
             try:
-                async with self._mesh.transport.result_poll_semaphore:
-                    # Sleeping with the semaphore held limits the total polling rate of all jobs.
-                    await asyncio.sleep(0 if previous_status is None else WATCH_INTERVAL_SECONDS)
-                    status = await self.status()
+                return await self.status()
             except CallError as error:
                 if not _is_transient(error):
                     raise
-                await asyncio.sleep(MAX_POLL_INTERVAL_SECONDS)
-                continue
-            if status != previous_status:
-                previous_status = status
-                yield status
+            await asyncio.sleep(MAX_POLL_INTERVAL_SECONDS)
 
     async def result(self, timeout: Seconds | None = None) -> Body:
         """Wait for the job to complete, and return its result.
 
         The client polls its sidecar, backing off to once per second. At most 100 long-running jobs are polled per
         second, so with 500 awaited concurrently a result may be noticed up to 5 s late.
+
+        A job that awaits its child frees its slot, and continues only once it fits its limits again, even after a timeout
+        or a cancellation. If it does not catch the child's failure, it fails without a retry.
 
         Args:
             timeout: How long to wait, in seconds or as a timedelta. Default: no limit.
@@ -186,14 +203,31 @@ class Job(Generic[Body]):
                 response = await self._poll_until_finished()
                 if buffer_body or _get_result_error(response) is not None:
                     response = await buffer_response(response, timeout=None)
+        except asyncio.CancelledError:
+            await self._abandon_wait()
+            raise
         except TimeoutError as timeout_error:
             if not timeout_scope.expired():
                 raise
+            await self._abandon_wait()
             state = "the job is still pending" if response is None else "it was still being downloaded"
             raise mesh_error(Code.DEADLINE, f"timed out waiting for the result; {state}") from timeout_error
         if (error := _get_result_error(response)) is not None:
+            has_failed = get_header(response.headers, REQUEST_STATUS_HEADER) == b"failed"
+            error.is_child_failure = has_failed and bool(self._parent_query)
             raise error
         return response
+
+    async def _abandon_wait(self) -> None:
+        """Return once the job's parent, if it has one, may continue without the job's outcome."""
+        context = get_current_context()
+        if context is not None and context.is_abandoned():  # the handler itself is being stopped
+            return
+        is_waiting = bool(self._parent_query)
+        with suppress(CallError, TimeoutError):  # without its sidecar, the parent's attempt has ended
+            while is_waiting:
+                async with TimeLimit(ABANDON_TIMEOUT_SECONDS):
+                    is_waiting = bool(await self._mesh.api_request("DELETE", f"{self._path}/wait{self._parent_query}"))
 
     async def cancel(self) -> bool:
         """Cancel the job. It is neither retried nor dead-lettered.
@@ -219,10 +253,15 @@ class Job(Generic[Body]):
     async def _poll_until_finished(self) -> HttpResponse:
         interval = INITIAL_POLL_INTERVAL_SECONDS
         while True:
-            # The semaphore acts as a rate limit: a long-running job keeps its slot during the sleep, so each slot
-            # allows one poll per interval. The first polls of a job bypass it, so that short jobs are not delayed.
-            is_long_running = interval == MAX_POLL_INTERVAL_SECONDS
-            async with self._mesh.transport.result_poll_semaphore if is_long_running else nullcontext():
+            with ExitStack() as turn:
+                # The semaphore acts as a rate limit: a pending job keeps its turn for one interval, and no longer even if
+                # the sidecar holds the request. The first polls of a job bypass it, so that short jobs are not delayed.
+                if interval == MAX_POLL_INTERVAL_SECONDS:
+                    semaphore = self._mesh.transport.result_poll_semaphore
+                    await semaphore.acquire()
+                    turn.callback(semaphore.release)
+                    timer = asyncio.get_running_loop().call_later(interval, turn.close)
+                    turn.callback(timer.cancel)
                 try:
                     response = await self._fetch_status()
                     if not _is_pending(response):
@@ -234,7 +273,7 @@ class Job(Generic[Body]):
             interval = min(1.5 * interval, MAX_POLL_INTERVAL_SECONDS)
 
     async def _fetch_status(self) -> HttpResponse:
-        response = await self._mesh.api_get(self._path)
+        response = await self._mesh.api_get(self._path + self._parent_query)
         if get_header(response.headers, REQUEST_STATUS_HEADER) is not None:
             return response  # an error status is then the job's result
         if (error := parse_call_error(response)) is not None:

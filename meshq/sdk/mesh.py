@@ -504,7 +504,7 @@ class Mesh:
         )
         response = await self._submit(request, encoded_body, retry)
         job_id = get_header(response.headers, b"meshq-message-id") or b""
-        return Job(job_id.decode(), self, returns)
+        return Job(job_id.decode(), self, returns, _get_parent_id(headers))
 
     @overload
     def job(self, job_id: str, returns: type[T]) -> Job[T]: ...
@@ -517,7 +517,9 @@ class Mesh:
             job_id: The `Job.id` that `send` returned.
             returns: The type that `Job.result` decodes the response body as.
         """
-        return Job(job_id, self, returns)
+        context = get_current_context()
+        parent_id = "" if context is None else _get_parent_id(context.nested.get_parent_headers())
+        return Job(job_id, self, returns, parent_id)
 
     async def progress(self, message_id: str, percent: float | None = None, message: str = "") -> bool:
         """Report the progress of a job from an app that has no `Context`, such as a Flask or Django app.
@@ -841,6 +843,10 @@ class Mesh:
 
 
 _live_mesh_clients: WeakSet[Mesh] = WeakSet()
+
+
+def _get_parent_id(headers: Headers) -> str:
+    return (get_header(headers, b"meshq-parent") or b"").decode()
 
 
 def _reset_after_fork() -> None:

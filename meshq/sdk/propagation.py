@@ -191,6 +191,7 @@ class HandlerContext(Protocol):
 
     finished: bool
     has_responded: bool
+    is_abandoned: Callable[[], object]
 
     @property
     def time_left(self) -> float | None:

@@ -193,7 +193,9 @@ class Sidecar:
         tasks = self._tasks
         self._queue_depths = QueueDepths(broker, self._registry)
         self._blob_store = backends.create_blob_store(settings.blob_url, settings.mesh)
-        claim_check = ClaimCheck(settings.service, self._blob_store, settings.stream_idle_seconds, settings.result_ttl)
+        claim_check = ClaimCheck(
+            settings.service, self._blob_store, settings.stream_idle_seconds, settings.result_ttl, self._store
+        )
         self._sender = Sender(
             service=settings.service,
             instance=settings.instance,
@@ -227,6 +229,7 @@ class Sidecar:
                 claim_check=sender.claim_check,
                 secret=self._broker.secret,
                 result_ttl=settings.result_ttl,
+                get_parents=lambda: self._receiver.parents,
             )
         )
         self._spool_forwarder: SpoolForwarder | None = None
@@ -248,7 +251,6 @@ class Sidecar:
         adopt = AdoptChildren(
             settings.service,
             self._store,
-            tasks,
             get_receiver=lambda: self._receiver,
             get_outcome=self.requests_api.get_outcome,
         )

@@ -104,8 +104,11 @@ class Server:
         return message.script[step] if step < len(message.script) else 200
 
     async def _wait_for_children(self, attempt: Attempt) -> None:
-        attempt.wait_started_at = self._history.now
         for child in attempt.message.children:
+            if not await self._is_pending(child.id):
+                continue
+            # The parent keeps its slot until its second poll.
+            attempt.wait_started_at = min(attempt.wait_started_at, self._history.now)
             while await self._is_pending(child.id):
                 await asyncio.sleep(CHILD_POLL_SECONDS)
         attempt.wait_ended_at = self._history.now

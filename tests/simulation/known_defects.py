@@ -11,7 +11,7 @@ from tests.simulation import analysis, invariants
 from tests.simulation.analysis import BROKER_FAULTS, REDIS_DOWN, REDIS_LOSS, Wait
 from tests.simulation.history import History, Replica
 from tests.simulation.invariants import Check, Finding
-from tests.simulation.scenario import MAX_ATTEMPTS, SLOTS, TENANT_CONCURRENCY, Scenario
+from tests.simulation.scenario import MAX_ATTEMPTS, Scenario
 
 Explanation = Callable[[History, Finding], bool]
 
@@ -51,18 +51,6 @@ def _may_be_in_delay_queue(history: History, wait: Wait, at: float) -> bool:
 
 
 # --- limits, child jobs and job records -------------------------------------------------------------------------------
-
-
-@known_defect(invariants.app_concurrency_holds, seed=0, options="jobs,follow-up,slow")
-def child_job_lifts_app_concurrency(_: History, finding: Finding) -> bool:
-    """A parent gives up its slot when it sends a child, and takes it back even beyond the limit."""
-    return sum(not each.message.children for each in finding.attempts) <= SLOTS
-
-
-@known_defect(invariants.tenant_concurrency_holds, seed=0, options="jobs,follow-up,tenant-concurrency")
-def child_job_lifts_tenant_concurrency(_: History, finding: Finding) -> bool:
-    """A parent does the same with its permit."""
-    return sum(not each.message.children for each in finding.attempts) <= TENANT_CONCURRENCY
 
 
 @known_defect(invariants.backlog_is_counted, seed=0, options="jobs,tenant-concurrency,slow,watch")

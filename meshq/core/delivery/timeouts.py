@@ -5,6 +5,7 @@ processing it. See docs/internals/broker-topology.md, "Consumer timeout".
 """
 
 from collections.abc import Mapping
+from math import ceil
 
 from meshq.core.units import parse_duration_ms
 
@@ -21,6 +22,10 @@ CONSUMER_TIMEOUT_MARGIN_SECONDS = 10 * 60.0
 """The part of the consumer timeout that is reserved for a message's wait in the sidecar, and for its settlement."""
 MAX_CALL_TIMEOUT_SECONDS = DEFAULT_CONSUMER_TIMEOUT_SECONDS - CONSUMER_TIMEOUT_MARGIN_SECONDS
 """The most time that an app has for a request-reply call, whatever the settings allow."""
+MAX_PAUSE_SECONDS = 60.0
+"""The time after which the timeout of a waiting job runs again, unless the job has followed a child since."""
+TIMER_TOLERANCE_SECONDS = 0.002
+"""How early a timer may fire."""
 
 
 def parse_app_timeout(value: object) -> float:
@@ -62,3 +67,36 @@ class AppTimeouts:
                 if path.startswith(prefix):
                     return seconds
         return self._configured_default or if_unset
+
+
+class PausableTimeout:
+    """The timeout of a job, which does not run while the job waits for its children. Times are monotonic seconds.
+
+    Args:
+        started_at: The start of the attempt.
+        seconds: The time for which the job may work.
+        max_seconds: The longest duration of the attempt, including its pauses.
+    """
+
+    def __init__(self, started_at: float, seconds: float, max_seconds: float) -> None:
+        self._expires_at = started_at + seconds
+        self._latest_expiry = started_at + max_seconds
+        self._paused_at: float | None = None
+
+    def pause(self, now: float) -> None:
+        """Stop the timeout for the next `MAX_PAUSE_SECONDS`, or until `resume`."""
+        self.resume(now)
+        self._paused_at = now
+
+    def resume(self, now: float) -> None:
+        self._expires_at += self._get_pause_seconds(now)
+        self._paused_at = None
+
+    def get_remaining_seconds(self, now: float) -> float:
+        """Return the time that would remain if the job resumed now, in whole seconds; 0 once it has timed out."""
+        expires_at = min(self._expires_at + self._get_pause_seconds(now), self._latest_expiry)
+        # Rounding up keeps a job that has paused just before its timeout from being checked in a tight loop.
+        return max(0, ceil(expires_at - now - TIMER_TOLERANCE_SECONDS))
+
+    def _get_pause_seconds(self, now: float) -> float:
+        return 0.0 if self._paused_at is None else min(now - self._paused_at, MAX_PAUSE_SECONDS)

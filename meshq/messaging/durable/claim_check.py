@@ -17,7 +17,7 @@ from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.delivery.timeouts import DEFAULT_IDLE_TIMEOUT_SECONDS
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.streams import BodyStream
-from meshq.interfaces import BlobError, BlobStore, BlobUnavailableError
+from meshq.interfaces import BlobError, BlobStore, BlobUnavailableError, Store, StoreUnavailableError
 from meshq.runtime.streams import StreamAbortedError, fill_stream, iterate_stream
 from meshq.runtime.tasks import BackgroundTasks, TimerGroup
 
@@ -49,6 +49,7 @@ class ClaimCheck:
         store: The object store, which `close` closes; None if MESHQ_BLOB_URL is not set.
         idle_timeout: Seconds without data after which an upload fails (MESHQ_STREAM_IDLE_TIMEOUT).
         result_ttl: The lifetime of a result, in seconds.
+        results: Holds the results of this service's jobs, whose lifetime a waiting parent job extends.
     """
 
     def __init__(
@@ -57,7 +58,9 @@ class ClaimCheck:
         store: BlobStore | None = None,
         idle_timeout: float = DEFAULT_IDLE_TIMEOUT_SECONDS,
         result_ttl: float = RetentionLimits().result_ttl,
+        results: Store | None = None,
     ) -> None:
+        self._results = results
         self._result_ttl = result_ttl
         self._service = service
         self._store = store
@@ -160,7 +163,22 @@ class ClaimCheck:
 
     def delete_after_result_ttl(self, key: str) -> None:
         """Delete an object after the lifetime of a result."""
-        self._timers.call_later(self._result_ttl, self.delete_soon, key)
+        self._timers.call_later(self._result_ttl, lambda: self.start_cleanup(self._delete_unless_extended(key)))
+
+    async def _delete_unless_extended(self, key: str) -> None:
+        if await self._may_be_current_result(BlobKey.parse(key)):
+            self.delete_after_result_ttl(key)
+        else:
+            await self.delete(key)
+
+    async def _may_be_current_result(self, key: BlobKey) -> bool:
+        if self._results is None or key.kind != BlobKind.RESULT:
+            return False
+        try:
+            record = await self._results.get_request(self._service, key.message_id)
+        except StoreUnavailableError:
+            return True
+        return record is not None and record.result is not None
 
     def start_cleanup(self, cleanup: Coroutine[Any, Any, None]) -> None:
         """Run `cleanup` in the background. `close` waits up to `CLOSE_TIMEOUT_SECONDS` for it."""

@@ -308,6 +308,19 @@ class EmbeddedStore:
         entry = self._get(name, _RequestEntry)
         return entry if entry and (entry.status is None or self._clock.mesh_ms() < entry.result_until_ms) else None
 
+    async def extend_results(self, caller: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
+        until_ms = self._to_expiry_ms(ttl_seconds)
+        for message_id in message_ids:
+            name = f"req:{caller}:{message_id}"
+            request = self._get_unexpired_request(name)
+            entry = self._get_entry(name)
+            if entry is None or request is None or request.status is None or request.result_until_ms >= until_ms:
+                continue
+            record_seconds = max(ttl_seconds, ((entry.until_ms or 0) - self._clock.mesh_ms()) / 1000)
+            self._put(name, request._replace(result_until_ms=until_ms), record_seconds, on_disk=True)
+            if (result := self._get(f"result:{caller}:{message_id}", bytes)) is not None:
+                self._put(f"result:{caller}:{message_id}", result, ttl_seconds, on_disk=True)
+
     async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
         existing_entry = self._get(f"req:{caller}:{message_id}", _RequestEntry)
         if existing_entry is None:

@@ -281,6 +281,11 @@ class RedisStore:
         if outcome == b"full":
             raise StoreFullError(FULL_MESSAGE)
 
+    async def extend_results(self, caller: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
+        if count := len(message_ids):
+            keys = [key for message_id in message_ids for key in self._request_keys(caller, message_id)]
+            await self._batcher.call("extend_result", caller, keys, [_to_ms(ttl_seconds)] * count, count)
+
     async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
         keys = self._request_keys(caller, message_id)
         (record,) = await self._batcher.call("get_request", caller, keys, (LARGE_RESPONSE_BYTES,))

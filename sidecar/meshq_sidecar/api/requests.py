@@ -14,10 +14,11 @@ import json
 import logging
 import math
 from collections import OrderedDict, defaultdict
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import islice
 from typing import Any
+from urllib.parse import parse_qsl
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -58,6 +59,7 @@ from meshq.messaging.flush_loop import FlushLoop
 from meshq.messaging.jobs import CancelOutcome, JobWriter, cancel_job
 from meshq.runtime.streams import wait_writable
 from meshq.runtime.tasks import BackgroundTasks
+from meshq_sidecar.inbound.parents import Child, Parents, parent_requeued_response
 
 logger = logging.getLogger(__name__)
 
@@ -108,11 +110,20 @@ class RequestsApi:
         claim_check: Provides the bodies that are in the object store.
         secret: The key from which the object keys of jobs are derived (`Broker.secret`).
         result_ttl: The lifetime of a result, in seconds.
+        get_parents: Returns the running jobs that may be waiting for the requested job.
     """
 
     def __init__(
-        self, store: Store, clock: Clock, service: str, claim_check: ClaimCheck, secret: bytes, result_ttl: float
+        self,
+        store: Store,
+        clock: Clock,
+        service: str,
+        claim_check: ClaimCheck,
+        secret: bytes,
+        result_ttl: float,
+        get_parents: Callable[[], Parents],
     ) -> None:
+        self._get_parents = get_parents
         self._result_ttl = result_ttl
         self._store = store
         self._clock = clock
@@ -158,8 +169,11 @@ class RequestsApi:
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         method = exchange.request.method
-        path, _, _ = target.partition(b"?")
+        path, _, query = target.partition(b"?")
         job_id = path.removeprefix(REQUESTS_PATH_PREFIX).decode("latin-1")
+        ends_wait = method == b"DELETE" and job_id.endswith("/wait")
+        if ends_wait:
+            job_id = job_id.removesuffix("/wait")
         if method not in (b"GET", b"HEAD", b"DELETE"):
             hint = "use GET to read the outcome, or DELETE to cancel"
             exchange.respond(method_not_allowed_response(b"GET, HEAD, DELETE", hint))
@@ -167,12 +181,15 @@ class RequestsApi:
         if not is_valid_message_id(job_id):
             exchange.respond(_not_found_response(job_id))
             return
-        if method == b"DELETE":
+        parent_id = dict(parse_qsl(query.decode("latin-1"))).get("parent", "")
+        child = self._get_parents().find_child(job_id, parent_id)
+        if ends_wait:
+            response_coroutine = _abandon_wait(child)
+        elif method == b"DELETE":
             response_coroutine = self._cancel(job_id)
-        elif method == b"HEAD":
-            response_coroutine = self.get_outcome(job_id)
         else:
-            response_coroutine = self.get_status(job_id, get_header(exchange.request.headers, b"accept") or b"")
+            accept = get_header(exchange.request.headers, b"accept") if method == b"GET" else None
+            response_coroutine = self.get_status(job_id, accept or b"", child)
         self._tasks.start(self._respond(exchange, job_id, response_coroutine), "handle /v1/requests")
 
     async def _respond(self, exchange: HttpExchange, job_id: str, response_coroutine: Awaitable[HttpResponse]) -> None:
@@ -204,31 +221,63 @@ class RequestsApi:
             record = await self._store.get_request(self._service, job_id)
         return record._replace(expired=False) if record is not None and is_just_accepted else record
 
-    async def get_status(self, job_id: str, accept: bytes) -> HttpResponse:
+    async def get_status(self, job_id: str, accept: bytes, child: Child | None = None) -> HttpResponse:
         """Return `get_outcome`, or a stream of server-sent events if the Accept header asks for one.
+
+        `child` is set if the request comes from the job's running parent.
 
         Raises:
             StoreUnavailableError: As for `get_outcome`.
         """
         if b"text/event-stream" not in accept.lower():
-            return await self.get_outcome(job_id)
+            return await (self.get_outcome(job_id) if child is None else self._poll_child(child))
         outcome = await self.get_outcome(job_id, with_blob=False)
         if get_header(outcome.headers, b"meshq-request-status") is None:  # unknown or expired
+            while child is not None and child.parent.is_waiting:
+                await child.parent.try_resume()
             return outcome
         if len(self._event_streams) >= MAX_EVENT_STREAMS:
             return Problem(Code.OVERLOADED, "too many status URLs are being streamed: poll instead").as_response()
         stream = BodyStream()
         self._event_streams.add(stream)
-        self._tasks.start(self._write_events(job_id, outcome, stream), "stream the state of a job")
+        self._tasks.start(self._write_events(job_id, outcome, stream, child), "stream the state of a job")
         headers = [(b"Content-Type", b"text/event-stream"), (b"Cache-Control", b"no-store")]
         return HttpResponse(200, headers, stream=stream)
 
-    async def _write_events(self, job_id: str, outcome: HttpResponse, stream: BodyStream) -> None:
+    async def _poll_child(self, child: Child) -> HttpResponse:
+        """Return a child's status to its parent. A single poll is no wait, because the handler may work after it."""
+        child.poll_count += 1
+        outcome = await self.get_outcome(child.id)
+        if _is_pending(outcome):
+            if child.poll_count > 1:
+                await self._get_parents().follow(child)
+            return parent_requeued_response() if child.parent.is_requeued else outcome
+        if not child.parent.is_waiting:
+            return outcome
+        if outcome.stream is not None:
+            outcome.stream.cancel()
+        del outcome  # many requests may be held, and their results may be large
+        return await self.get_outcome(child.id) if await child.parent.try_resume() else self._withhold(child)
+
+    async def _follow_streamed_child(self, child: Child, outcome: HttpResponse) -> HttpResponse:
+        """Return the status to report to a parent that streams its child's."""
+        if _is_pending(outcome):
+            await self._get_parents().follow(child)
+            return parent_requeued_response() if child.parent.is_requeued else outcome
+        return outcome if await child.parent.try_resume() else self._withhold(child)
+
+    def _withhold(self, child: Child) -> HttpResponse:
+        """Report a finished child as running, because its parent may not continue yet."""
+        return _pending_response(child.id, JobRecord(state=JobState.RUNNING).describe(self._clock.mesh_ms()))
+
+    async def _write_events(self, job_id: str, outcome: HttpResponse, stream: BodyStream, child: Child | None) -> None:
         """Write an event for each change. The last one describes the finished job, and has no result body."""
         last_data = b""
         keepalive_at = 0.0
         try:
             while await wait_writable(stream):
+                if child is not None:
+                    outcome = await self._follow_streamed_child(child, outcome)
                 status = get_header(outcome.headers, b"meshq-request-status")
                 if status is None:  # the record is gone; a reconnecting client gets the error
                     return
@@ -378,6 +427,20 @@ class RequestsApi:
             self._callee_by_job_id[job_id] = job.callee
         while len(self._callee_by_job_id) > MAX_REMEMBERED_CALLEES:
             self._callee_by_job_id.popitem(last=False)
+
+
+async def _abandon_wait(child: Child | None) -> HttpResponse:
+    """Return 204 if the child's parent may continue without the outcome, or 202 if it must ask again."""
+    if child is None or child.parent.is_aborted:
+        return HttpResponse(204, headers=[])
+    child.poll_count = 0  # so that a poll that is still in progress does not start the wait again
+    if await child.parent.try_resume():
+        return HttpResponse(204, headers=[])
+    return json_response({"waiting": True}, 202)
+
+
+def _is_pending(outcome: HttpResponse) -> bool:
+    return get_header(outcome.headers, b"meshq-request-status") == b"pending"
 
 
 def _is_finished(record: RequestRecord) -> bool:

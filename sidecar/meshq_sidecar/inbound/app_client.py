@@ -114,6 +114,7 @@ class AppClient:
             on_done=partial(resolve_future, done),
             stream=message.body_stream,
             accepts_stream=message.accepts_stream,
+            extend_timeout=lease.extend_timeout,
         )
         outcome = await done
         lease.abort = noop
@@ -141,6 +142,7 @@ class AppClient:
         on_done: AppOutcomeCallback,
         stream: BodyStream | None,
         accepts_stream: bool,
+        extend_timeout: Callable[[], float],
     ) -> Callable[[], None]:
         """Send a request to the app, as `HttpClient.request` does, and return the function that cancels it."""
         if request.unversioned:
@@ -162,6 +164,7 @@ class AppClient:
             accepts_stream=accepts_stream,
             idle_timeout=idle_timeout,
             protocol=request.protocol,
+            extend_timeout=extend_timeout,
         )
         timeout = source.get_timeout(request, self.timeouts)
         app_request = _AppRequest(request, on_done)

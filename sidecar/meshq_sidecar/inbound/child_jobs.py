@@ -1,7 +1,6 @@
 """Makes a job that has `Meshq-Parent` the child of the job that this instance is running.
 
-The child inherits the parent's labels, and is cancelled with the parent. While it has unfinished children, the parent
-is *parked*: it counts toward no concurrency limit, because waiting parents could otherwise block their own children.
+The child inherits the parent's labels, and is cancelled with the parent. `parents` tracks when the parent waits for it.
 
 A job with an idempotency key keeps its ID when it is sent again, so a *submission* token tells the sends apart. A
 child's token is derived from its parent, which lets a retried parent recognize a child that has already failed.
@@ -21,11 +20,12 @@ from meshq.core.jobs import JobState, derive_child_submission, is_same_run
 from meshq.core.labels import inherit_labels
 from meshq.core.protocol.message import Lineage
 from meshq.interfaces import Store, StoreUnavailableError
-from meshq.messaging.jobs import CANCELLATION_CHECK_SECONDS
 from meshq.messaging.message import OutboundCall, SendCall
-from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.layers.jobs import ChildKey, HeldJob
+from meshq_sidecar.inbound.parents import Child, parent_requeued_response
 from meshq_sidecar.inbound.receiver import Receiver
+
+FOLLOW_INTERVAL_SECONDS = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,6 @@ class AdoptChildren:
 
     service: str
     store: Store
-    tasks: BackgroundTasks
     get_receiver: Callable[[], Receiver]
     get_outcome: Callable[[str], Awaitable[HttpResponse]]
 
@@ -63,9 +62,33 @@ class AdoptChildren:
             submission=derive_child_submission(parent_request, message.submission) if message.submission else "",
             lineage=Lineage(parent=parent_request.id, root=parent_lineage.root, depth=parent_lineage.depth + 1),
         )
-        if options.wait_seconds and child.submission:
-            return self._send_unless_failed(inner, child, parent)
-        return self._send(inner, child, parent)
+        send = self._send_unless_failed if options.wait_seconds and child.submission else self._send
+        tracked = receiver.parents.add_child(
+            parent.message.lease, child.id, child.call.address.service, child.route.topic
+        )
+        response = send(inner, child, parent)
+        return self._wait(tracked, response) if options.wait_seconds else response
+
+    async def _wait(self, child: Child, sending: Awaitable[HttpResponse]) -> HttpResponse:
+        """Let the parent wait during a send with `wait=N`, and return the response once it has resumed."""
+        response = asyncio.ensure_future(sending)
+        try:
+            # Follow repeatedly, because the outcome of another child ends the wait.
+            while not response.done():
+                await self.get_receiver().parents.follow(child)
+                await asyncio.wait([response], timeout=FOLLOW_INTERVAL_SECONDS)
+                if child.parent.is_requeued and not response.done():
+                    return parent_requeued_response()
+            while child.parent.is_waiting:
+                await child.parent.try_resume()
+        except asyncio.CancelledError:
+            has_response = response.done() and not response.cancelled() and response.exception() is None
+            if has_response and (stream := response.result().stream) is not None:
+                stream.cancel()
+            raise
+        finally:
+            response.cancel()
+        return response.result()
 
     async def _send_unless_failed(self, inner: SendCall, child: OutboundCall, parent: HeldJob) -> HttpResponse:
         """Return the outcome of a child that has already failed, and send any other.
@@ -83,39 +106,16 @@ class AdoptChildren:
         return await self._send(inner, child, parent)
 
     def _send(self, inner: SendCall, child: OutboundCall, parent: HeldJob) -> Awaitable[HttpResponse]:
-        """Send the child, register it with its parent, and park the parent until its children have finished."""
+        """Send the child, and remember it in case the parent is cancelled."""
         sending = inner(child)
         key = ChildKey(child.call.address.service, child.id)
-        self.get_receiver().jobs.add_child(parent, key, child.submission)
-        if parent.wait_for_children_task is None or parent.wait_for_children_task.done():
-            parent.wait_for_children_task = self.tasks.start(self._wait_for_children(parent), "wait for child jobs")
+        self.get_receiver().jobs.add_child(parent, key)
 
         async def forget_unless_accepted() -> HttpResponse:
             response = await sending
-            if response.status != HTTPStatus.ACCEPTED and parent.unfinished_children:
+            if response.status != HTTPStatus.ACCEPTED and parent.children:
                 # It was rejected, or has finished.
-                parent.unfinished_children.pop(key, None)
+                parent.children.discard(key)
             return response
 
         return forget_unless_accepted()
-
-    async def _wait_for_children(self, parent: HeldJob) -> None:
-        with self.get_receiver().park(parent.message):
-            while children := parent.unfinished_children:
-                await asyncio.sleep(CANCELLATION_CHECK_SECONDS)
-                with suppress(StoreUnavailableError):
-                    await self._forget_finished(children)
-
-    async def _forget_finished(self, children: dict[ChildKey, str]) -> None:
-        """Remove the oldest children, up to the first one that has not finished."""
-        while children:
-            oldest, submission = next(iter(children.items()))
-            if not await self._has_finished(oldest, submission):
-                return
-            children.pop(oldest, None)
-
-    async def _has_finished(self, child: ChildKey, submission: str) -> bool:
-        record = await self.store.get_job(child.service, self.service, child.job_id)
-        if record is not None and record.state == JobState.FAILED:
-            return is_same_run(record.submission, submission)  # otherwise it is about to restart
-        return record is not None and record.is_finished

@@ -87,6 +87,7 @@ class Lease:
         "attempt_key",
         "delivery",
         "fingerprint",
+        "get_remaining_seconds",
         "is_active",
         "is_unique",
         "may_have_run_elsewhere",
@@ -115,6 +116,12 @@ class Lease:
         """Whether the broker has redelivered the message since it last started here."""
         self.abort: Callable[[], object] = noop
         """Cancels the request to the app. The attempt ends as a failure once the app has stopped working on it."""
+        self.get_remaining_seconds: Callable[[], float] | None = None
+        """Set for a job with children, whose timeout stops while it waits for them."""
+
+    def extend_timeout(self) -> float:
+        """Return the seconds that the app still has, although the timeout of its request has expired."""
+        return 0.0 if self.get_remaining_seconds is None else self.get_remaining_seconds()
 
     def activate(self) -> None:
         """Keep the consumer from requeueing the message, because it now goes to the app or is being settled."""

@@ -5,7 +5,6 @@ job results. `Admission` divides the app's capacity between them.
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
 
@@ -21,7 +20,7 @@ from meshq_sidecar.inbound.held.election import DispatcherElection
 from meshq_sidecar.inbound.layers.bodies import StoredBodies
 from meshq_sidecar.inbound.layers.jobs import JobTracker
 from meshq_sidecar.inbound.layers.limits import JobLimiter
-from meshq_sidecar.inbound.message import Message
+from meshq_sidecar.inbound.parents import Parents
 from meshq_sidecar.inbound.results import ResultWriter
 from meshq_sidecar.inbound.stacks import build_call_stack, build_stack
 
@@ -53,6 +52,7 @@ class Receiver:
         self.jobs = JobTracker(context)
         self.dispatcher = DispatcherElection(context)
         self._limiter = JobLimiter(context, self.jobs, self.dispatcher)
+        self.parents = Parents(context, self._limiter, settings.result_ttl)
         self.calls = CallReceiver(context, holder, topics, build_call_stack(context, self._list_running_calls))
         bodies = StoredBodies(context, claim_check, settings.max_stream_body)
         results = ResultWriter(context, claim_check, settings.result_ttl)
@@ -61,6 +61,7 @@ class Receiver:
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
         """Update the consumers after a route policy change or, while traffic is split, after any registry change."""
+        self.parents.on_snapshot(snapshot)
         updated_ms = snapshot.policy_updated_ms.get(self._context.identity.service)
         has_changed = updated_ms != self._policy_updated_ms
         self._policy_updated_ms = updated_ms
@@ -89,20 +90,6 @@ class Receiver:
         """Return whether the app is processing a message with this ID that has not been cancelled."""
         is_running = any(request.id == message_id for request in self.list_running_requests())
         return is_running and not self._context.app_client.is_cancelled(message_id)
-
-    @contextmanager
-    def park(self, job: Message) -> Iterator[None]:
-        """For the duration of the block, count a running job toward neither the app's concurrency nor its limits.
-
-        This is for a job that waits for its child jobs. Such a job only keeps a request open, so admission and the
-        autoscaler treat it like a streamed response.
-        """
-        self._context.add_open_stream(job.source.topic)
-        try:
-            with self.admission.park(job.lease), self._limiter.suspend(job.lease):
-                yield
-        finally:
-            self._context.remove_open_stream(job.source.topic)
 
     def list_messages(self) -> Iterator[HeldMessage]:
         for call, message in self.calls.list_calls():

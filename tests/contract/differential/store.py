@@ -56,7 +56,9 @@ async def use_results(store: Pair, timeline: Timeline, rng: Random) -> None:
     for _ in range(200):
         ids = rng.sample(all_ids, k=2)
         callee = rng.choice(["ocr", "mail"])
-        match rng.choice(["accept", "finish", "wait", "wait"]):
+        match rng.choice(["accept", "finish", "extend", "wait", "wait"]):
+            case "extend":
+                await store.extend_results("shop", ids, _draw_ttl(timeline, rng))
             case "accept":
                 await store.record_accepted("shop", callee, ids, _draw_ttl(timeline, rng))
             case "finish":

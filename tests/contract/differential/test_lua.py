@@ -39,7 +39,7 @@ class Workload(NamedTuple):
 
 STORE_WORKLOADS = [
     Workload(store.use_idempotency_keys, "claim_key complete_key release_key"),
-    Workload(store.use_results, "record_accepted put_result get_request", store.SHORT_RESULTS),
+    Workload(store.use_results, "record_accepted put_result extend_result get_request", store.SHORT_RESULTS),
     Workload(store.fill_quota, "reserve_quota", store.SMALL_QUOTA),
     Workload(store.use_leases_and_counters, "acquire_lease put get add_usage"),
     Workload(store.use_job_limits, "use_allowances pop_freed_allowances"),

@@ -180,6 +180,7 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
         await store.record_accepted("orders", "shop", ["r"], LONG_TTL_SECONDS)
         await store.update_jobs("orders", "billing", {"r": Accept()})
         await store.put_result("orders", "r", "shop", b"result", 200)
+        await store.extend_results("orders", ["r"], LONG_TTL_SECONDS)
         await store.add_usage("orders", {"ann": LONG_TTL_SECONDS})
     with redis.Redis.from_url(users.url) as admin, redis.Redis.from_url(users.url_for("evil")) as evil:
         orders_data = {key: admin.dump(key) for key in admin.scan_iter() if b"orders" in key and b"quota" not in key}

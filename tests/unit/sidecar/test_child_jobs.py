@@ -2,14 +2,16 @@
 
 import asyncio
 from collections import Counter
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from meshq import Context, Service
+from meshq.core.delivery.timeouts import MAX_PAUSE_SECONDS, PausableTimeout
 from meshq.testing import TestMesh
 from tests.support.harness import Harness, Pod
-from tests.support.harness.http import AppRequest
+from tests.support.harness.http import AppRequest, Response
 
 
 async def start_parent(harness: Harness, **settings: str) -> tuple[Pod, Pod, AppRequest]:
@@ -95,28 +97,121 @@ async def test_children_outlive_a_success_until_an_operator_cancels_the_tree(har
     assert (await harness.control(f"DELETE /v1/jobs/{parent.id}")).status == 409
 
 
-async def test_parent_counts_toward_concurrency_only_without_unfinished_children(harness: Harness) -> None:
-    shop, documents, parent = await start_parent(harness, MESHQ_APP_CONCURRENCY="1")
-    await send_child(documents, parent)
-    (await documents.app.next_request()).respond()
-    await asyncio.sleep(2)
+async def poll(pod: Pod, job_id: str, times: int = 2) -> Response:
+    responses = [await pod.api(f"GET /v1/requests/{job_id}") for _ in range(times)]
+    return responses[-1]
 
-    await shop.send("documents")
-    await asyncio.sleep(10)
+
+@pytest.mark.parametrize("is_paused", [False, True])
+async def test_parent_frees_its_slot_from_its_second_poll_until_it_gets_an_outcome(
+    harness: Harness, is_paused: bool
+) -> None:
+    shop, documents, parent = await start_parent(harness, MESHQ_APP_CONCURRENCY="1")
+    child_id = await send_child(documents, parent)
+    await poll(documents, child_id, times=1)
+    await asyncio.sleep(5)
     assert documents.app.in_flight == [parent]
-    parent.respond()
-    await documents.app.next_request()
+
+    await poll(documents, child_id, times=1)
+    (await documents.app.next_request()).respond()
+    await shop.send("documents")
+    await shop.send("documents")
+    other = await documents.app.next_request()
+    await asyncio.sleep(1)
+    assert (await poll(documents, child_id)).json()["state"] == "running"
+
+    if is_paused:
+        await documents.api("POST /v1/self/pause")
+    asyncio.get_running_loop().call_later(1, other.respond)
+    assert (await poll(documents, child_id, times=1)).status == 200
+    await asyncio.sleep(1)
+    assert documents.app.in_flight == [parent]
+
+
+@pytest.mark.parametrize("way", ["stream", "wait=60", "wait=1"])
+async def test_stream_or_send_with_wait_ends_only_when_the_parent_has_a_slot(harness: Harness, way: str) -> None:
+    shop, documents, parent = await start_parent(harness, MESHQ_APP_CONCURRENCY="1")
+    if way == "stream":
+        child_id = await send_child(documents, parent)
+        wait = documents.request(f"GET /v1/requests/{child_id}", headers={"Accept": "text/event-stream"})
+    else:
+        wait = documents.request("POST /v1/call/documents/", headers={"Meshq-Async": way, "Meshq-Parent": parent.id})
+    running = await documents.app.next_request()
+    if way != "wait=1":
+        await shop.send("documents")
+        await asyncio.sleep(1)
+        running.respond()
+        running = await documents.app.next_request()
+
+    await asyncio.sleep(12)
+    assert not wait.done()
+    running.respond()
+    assert (await wait).status == (202 if way == "wait=1" else 200)
+
+
+async def test_redelivered_parents_leave_the_prefetch_to_other_jobs(harness: Harness) -> None:
+    documents = await harness.start("documents", MESHQ_APP_CONCURRENCY="1")
+    shop = await harness.start_client("shop")
+    child_ids = []
+    for _ in range(8):
+        await shop.send("documents")
+        child_ids.append(await send_child(documents, await documents.app.next_request(), **{"Meshq-Delay": "1h"}))
+        await poll(documents, child_ids[-1])
+    with harness.faults.outage("broker", documents):
+        await asyncio.sleep(1)
+    job_id = await shop.send("documents")
+
+    for _ in range(10):
+        await asyncio.gather(asyncio.sleep(1), *(poll(documents, child_id, times=1) for child_id in child_ids))
+
+    assert [request.id for request in documents.app.requests[8:]] == [job_id]
+
+
+async def test_timeout_stops_until_no_child_has_been_followed_for_a_minute(harness: Harness) -> None:
+    _, documents, parent = await start_parent(harness, MESHQ_APP_TIMEOUT="10s", MESHQ_RETRY="1")
+    child_id = await send_child(documents, parent, **{"Meshq-Delay": "1h"})
+    for seconds in (30, 68):
+        await poll(documents, child_id)
+        await asyncio.sleep(seconds)
+    assert documents.app.in_flight == [parent]
+    await asyncio.sleep(4)
+    assert documents.app.in_flight == []
+
+
+def test_waiting_does_not_extend_an_attempt_beyond_its_maximum() -> None:
+    timeout = PausableTimeout(started_at=0, seconds=10, max_seconds=30)
+    timeout.pause(now=4)
+    assert [timeout.get_remaining_seconds(now) for now in (10, 28, 30)] == [6, 2, 0]
+
+
+@pytest.mark.parametrize("child", ["stranded", "running", "has a peer", "in another service"])
+async def test_drain_requeues_a_parent_only_if_its_child_cannot_start(harness: Harness, child: str) -> None:
+    _, documents, parent = await start_parent(harness)
+    address = "ocr" if child == "in another service" else "documents"
+    if child in ("has a peer", "in another service"):
+        await harness.start(address)
+    child_id = await send_child(documents, parent, address, **({} if child == "running" else {"Meshq-Delay": "1h"}))
+    await asyncio.sleep(1)
+    await documents.api("POST /v1/self/drain")
+
+    assert (await poll(documents, child_id)).status == (410 if child == "stranded" else 202)
+    await asyncio.sleep(1)
+    assert (parent in documents.app.in_flight) == (child != "stranded")
+    if child == "stranded":
+        again = await (await harness.start("documents")).app.next_request()
+        assert (again.id, again.headers["Meshq-Attempt"]) == (parent.id, "1")
 
 
 async def test_large_parents_that_time_out_do_not_hold_up_other_jobs(harness: Harness) -> None:
     documents, shop = await harness.start("documents", MESHQ_RETRY="1"), await harness.start_client("shop")
     for size in [0] * 12 + [4_000_000] * 2:
         await shop.send("documents", "POST /convert", body=bytes(size))
-        await send_child(documents, await documents.app.next_request(), **{"Meshq-Delay": "1h"})
+        await poll(documents, await send_child(documents, await documents.app.next_request(), **{"Meshq-Delay": "1h"}))
     documents.app.respond_with(200)
 
     job_id = await shop.send("documents")
     assert (await shop.result(job_id)).status == 200
+    await asyncio.sleep(MAX_PAUSE_SECONDS)
     await harness.until(lambda: not documents.app.in_flight)
     assert await documents.metric("meshq_circuit_openings_total") == 0
 
@@ -163,13 +258,98 @@ async def test_sdk_fan_out_within_one_service_does_not_deadlock(settings: dict[s
         await asyncio.sleep(0.1)
         params = {"depth": depth - 1}
         jobs = [await ctx.mesh.send("documents", "POST /split", params=params) for _ in range(depth)]
-        return 1 + sum([await job.result() for job in jobs])
+        return 1 + sum(await asyncio.gather(*(job.result() for job in jobs)))
 
     async with TestMesh() as mesh:
-        await mesh.serve(documents, settings={"MESHQ_APP_TIMEOUT": "10m", **settings})
+        await mesh.serve(documents, settings=settings)
         await mesh.set_route("documents", limits=limits)
         shop = mesh.client("shop")
         jobs = [await shop.send("documents", "POST /split?depth=2", labels={"tenant": "a"}) for _ in range(20)]
         await mesh.advance(120)
         assert [await job.result() for job in jobs] == [5] * 20
     assert runs == {2: 20, 1: 40, 0: 40}
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["timeout and slot", "cancellation and permit"])
+async def test_sdk_parent_that_abandons_its_wait_continues_only_within_its_limits(is_cancelled: bool) -> None:
+    documents = Service("documents")
+    finished = []
+
+    @documents.post("/page")
+    async def page() -> None:
+        await asyncio.sleep(12)
+        finished.append("child")
+
+    @documents.post("/convert")
+    async def convert(ctx: Context) -> None:
+        job = await ctx.mesh.send("documents", "POST /page")
+        with pytest.raises(TimeoutError):
+            await (asyncio.wait_for(job.result(), 3) if is_cancelled else job.result(timeout=3))
+        finished.append("parent")
+
+    async with TestMesh() as mesh:
+        await mesh.serve(documents, settings={} if is_cancelled else {"MESHQ_APP_CONCURRENCY": "1"})
+        await mesh.set_route("documents", limits=[{"concurrency": 1}] if is_cancelled else [])
+        await mesh.client("shop").send("documents", "POST /convert")
+        await mesh.advance(16)
+        assert finished == ["child", "parent"]
+
+
+@pytest.mark.parametrize("size", [10, 200_000], ids=["in Redis", "in the object store"])
+async def test_sdk_wait_uses_neither_the_timeout_nor_the_lifetime_of_results(size: int, tmp_path: Path) -> None:
+    documents = Service("documents")
+
+    @documents.post("/page")
+    async def page() -> str:
+        return "x" * size
+
+    @documents.post("/convert")
+    async def convert(ctx: Context) -> list[int]:
+        jobs = [await ctx.mesh.send("documents", "POST /page", delay=delay) for delay in (25, None)]
+        return [ctx.attempt] + [len(await job.result()) for job in jobs]
+
+    settings = {
+        "MESHQ_APP_TIMEOUT": "5s",
+        "MESHQ_RESULT_TTL": "10s",
+        "MESHQ_MAX_BODY": "100000",
+        "MESHQ_BLOB_URL": tmp_path.as_uri(),
+    }
+    async with TestMesh() as mesh:
+        await mesh.serve(documents, settings=settings)
+        job = await mesh.client("shop").send("documents", "POST /convert")
+        await mesh.advance(30)
+        assert await job.result() == [1, size, size]
+
+
+async def test_sdk_parent_fails_without_a_retry_if_it_does_not_catch_the_failure_of_a_child() -> None:
+    documents = Service("documents")
+
+    @documents.post("/convert")
+    async def convert(ctx: Context) -> None:
+        await (await ctx.mesh.send("documents", "POST /missing")).result()
+
+    async with TestMesh() as mesh:
+        await mesh.serve(documents)
+        job = await mesh.client("shop").send("documents", "POST /convert")
+        await mesh.advance(0.5)
+        assert (await job.status()).state == "failed"
+
+
+async def test_sdk_jobs_that_send_their_own_successors_can_still_wait_side_by_side() -> None:
+    documents = Service("documents")
+    waiting = []
+
+    @documents.post("/tick")
+    async def tick(remaining: int, ctx: Context) -> None:
+        delay = None if remaining else 3600
+        successor = await ctx.mesh.send("documents", "POST /tick", params={"remaining": remaining - 1}, delay=delay)
+        if not remaining:
+            waiting.append(successor)
+            await successor.result()
+
+    async with TestMesh() as mesh:
+        await mesh.serve(documents, settings={"MESHQ_APP_CONCURRENCY": "1"})
+        for _ in range(2):
+            await mesh.client("shop").send("documents", "POST /tick?remaining=35")
+        await mesh.advance(10)
+        assert len(waiting) == 2

@@ -7,7 +7,7 @@ that, the job could run twice at once, so the sidecar does not consume the queue
 import logging
 from dataclasses import dataclass, field
 
-from meshq.core.delivery.timeouts import CONSUMER_TIMEOUT_MARGIN_SECONDS, AppTimeouts
+from meshq.core.delivery.timeouts import CONSUMER_TIMEOUT_MARGIN_SECONDS, MAX_APP_TIMEOUT_SECONDS, AppTimeouts
 from meshq.core.units import format_duration_ms
 from meshq.interfaces import Broker
 from meshq_sidecar.inbound.queue_source import QueueSource
@@ -34,6 +34,13 @@ class ConsumerTimeoutCheck:
     def error(self) -> str:
         """Why a queue is not consumed, or "" if no such queue is known."""
         return next(iter(self._errors_by_queue.values()), "")
+
+    @property
+    def max_attempt_seconds(self) -> float:
+        """The longest time for which a job can stay at the app without being redelivered."""
+        if self.broker.has_queue_consumer_timeouts:
+            return MAX_APP_TIMEOUT_SECONDS
+        return min(self.broker_timeout - CONSUMER_TIMEOUT_MARGIN_SECONDS, MAX_APP_TIMEOUT_SECONDS)
 
     def report_if_too_short(self, source: QueueSource) -> bool:
         """Return whether the queue must not be consumed, and report that in `error` and the log."""

@@ -21,7 +21,6 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from typing import NamedTuple, Self
 
 from meshq.core.delivery.circuit_breaker import CircuitBreaker, CircuitState, is_breaker_failure
@@ -32,7 +31,7 @@ from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
 from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
-from meshq.interfaces import Broker, BrokerState, Clock, Metrics
+from meshq.interfaces import Broker, BrokerState, Clock, Delivery, Metrics
 from meshq.runtime.tasks import TimerGroup, resolve_future
 from meshq.settings import Settings
 from meshq_sidecar.inbound.admission.call_line import CallLine
@@ -47,7 +46,6 @@ from meshq_sidecar.inbound.admission.limits import (
 from meshq_sidecar.inbound.admission.memory import IntakeBudget
 from meshq_sidecar.inbound.admission.parking import ParkingBudget
 from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
-from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.load_counters import InboundCounters
 from meshq_sidecar.inbound.message import Message
 from meshq_sidecar.inbound.queue_source import QueueSource
@@ -76,6 +74,7 @@ class Slot:
         "concurrency",
         "is_granted",
         "message",
+        "on_release",
         "outcome",
         "parked_seconds",
         "started_at",
@@ -97,6 +96,7 @@ class Slot:
         """The app's response or failure. The layer `admit` sets it, and `Admission.release` learns from it."""
         self.parked_seconds = 0.0
         """How long the job has waited for its children."""
+        self.on_release: Callable[[], None] | None = None
 
     def __enter__(self) -> Self:
         return self
@@ -155,13 +155,17 @@ class Admission:
         self._parking_budget = ParkingBudget(self.slots.max_open, self.memory.max_bytes)
         self._parked_in_prefetch: set[Slot] = set()
         """The parked jobs that count toward the prefetch of the current consumers."""
+        self._outside_prefetch: dict[Slot, Delivery] = {}
+        """The deliveries whose consumers were replaced for their sake. A redelivery is within the prefetch again."""
+        self._resuming_line: OrderedDict[Slot, asyncio.Future[None]] = OrderedDict()
+        """The parked jobs that need a slot again. They go ahead of new messages."""
         self.limit_during_slow_jobs: int | None = None
         """The number of durable messages that may run concurrently; None unless slow jobs limit the prefetch."""
         self._listeners: list[Callable[[], None]] = []
         self._timers = TimerGroup()
         self._can_consume = False
         broker.on_state_change(self._on_broker_state)
-        self.slots.add_source(self._grant_next, self._waiting_line, self._suspect_line)
+        self.slots.add_source(self._grant_next, self._resuming_line, self._waiting_line, self._suspect_line)
 
     # --- inputs -------------------------------------------------------------------------------------------------------
 
@@ -301,6 +305,8 @@ class Admission:
 
     def _grant_next(self) -> bool:
         """Grant a slot to the next waiting message, or skip a cancelled one. Return False if none may start."""
+        if self._resuming_line:
+            return self._resume_next()
         line = self._suspect_line if self._suspect_line and self._running_suspect is None else self._waiting_line
         if not (line and self._may_grant()):
             return False
@@ -324,34 +330,52 @@ class Admission:
 
     # --- jobs that wait for their children ------------------------------------------------------------------------------
 
-    @contextmanager
-    def park(self, lease: Lease) -> Iterator[None]:
-        """Free a job's slot for its child jobs during the block, and then take it back, even beyond the limit."""
-        slot = next((slot for slot in self._running if slot.message.lease is lease), None)
-        if slot is None:
-            yield
+    def park(self, slot: Slot) -> None:
+        """Free a running job's slot and its share of the prefetch. Repeat this while it waits, in case of a redelivery."""
+        is_outside_prefetch = self._outside_prefetch.get(slot) is slot.message.lease.delivery
+        if slot in self.parked and (is_outside_prefetch or slot in self._parked_in_prefetch):
             return
-        self.parked[slot] = self._clock.monotonic()
-        self._parking_budget.add(slot.message.request)
-        self._parked_in_prefetch.add(slot)
-        self._end_isolation(slot)
-        self.adaptive_limit.on_stop_unmeasured()
-        self.slots.release()
+        if not is_outside_prefetch:
+            self._outside_prefetch.pop(slot, None)
+            self._parked_in_prefetch.add(slot)
+        if slot not in self.parked:
+            self.parked[slot] = self._clock.monotonic()
+            self._parking_budget.add(slot.message.request)
+            self._end_isolation(slot)
+            self.adaptive_limit.on_stop_unmeasured()
+            self.slots.release()
         if slot in self._slow_jobs:
             self._update_slow_jobs(may_lift_limit=False)
         self._update()
-        try:
-            yield
-        finally:
-            self._unpark(slot)
 
-    def _unpark(self, slot: Slot) -> None:
-        if (since := self.parked.pop(slot, None)) is not None:
-            slot.parked_seconds += self._clock.monotonic() - since
-            self._parking_budget.remove(slot.message.request)
-            self._parked_in_prefetch.discard(slot)
-            self.adaptive_limit.on_start()
-            self.slots.acquire()
+    async def unpark(self, slot: Slot) -> None:
+        """Wait until a parked job has a slot again, or has ended. A pause, a drain or an open circuit is no obstacle."""
+        if slot not in self.parked:
+            return
+        waiter = asyncio.get_running_loop().create_future()
+        self._resuming_line[slot] = waiter
+        try:
+            # With a limit of 0, the app takes no new requests, but must still finish those that it has.
+            if self.slots.has_capacity or not self.slots.in_flight:
+                self._resume_next()
+            await waiter
+        finally:
+            self._resuming_line.pop(slot, None)
+
+    def _resume_next(self) -> bool:
+        if not self.adaptive_limit.has_capacity:
+            return False
+        self._take_slot_back(next(iter(self._resuming_line)))
+        return True
+
+    def _take_slot_back(self, slot: Slot) -> None:
+        slot.parked_seconds += self._clock.monotonic() - self.parked.pop(slot)
+        self._parking_budget.remove(slot.message.request)
+        self._parked_in_prefetch.discard(slot)
+        self.adaptive_limit.on_start()
+        self.slots.acquire()
+        if (waiter := self._resuming_line.pop(slot, None)) is not None:
+            resolve_future(waiter, result=None)
 
     def is_parking_full(self, request: Request) -> bool:
         """Return whether a job must wait, because it might be parked too, and leave no room for any children."""
@@ -368,8 +392,12 @@ class Admission:
             line.pop(slot, None)
             return
         del self._running[slot]
-        if self.parked:
-            self._unpark(slot)
+        if slot in self.parked:
+            self._take_slot_back(slot)
+        if self._outside_prefetch:
+            self._outside_prefetch.pop(slot, None)
+        if slot.on_release is not None:
+            slot.on_release()
         self._end_isolation(slot)
         self._learn_from_outcome(slot)
         if slot in self._slow_jobs:
@@ -380,7 +408,7 @@ class Admission:
     def _learn_from_outcome(self, slot: Slot) -> None:
         outcome = slot.outcome
         if slot.parked_seconds and isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.TIMEOUT:
-            outcome = None  # the children were slow, which says nothing about this app
+            outcome = None  # it may have waited for too long, which says nothing about this app
         if isinstance(outcome, HttpResponse):
             # The limit is based on one timeout, so scale the duration of a job that has another.
             seconds = self._clock.monotonic() - slot.started_at - slot.parked_seconds
@@ -444,7 +472,7 @@ class Admission:
             may_lift_limit: Whether to remove the limit if no slow job remains. True if a new sample shows a fast app.
         """
         cutoff = self._clock.monotonic() - SLOW_JOB_SECONDS
-        slow_jobs = {slot for slot in self._get_long_jobs() if slot.started_at <= cutoff}
+        slow_jobs = {slot for slot in self._get_long_jobs() if slot.started_at + slot.parked_seconds <= cutoff}
         limit = None
         # The limit also holds between two slow jobs, so that the same messages are not fetched and requeued each time.
         if slow_jobs or (self.limit_during_slow_jobs is not None and not may_lift_limit):
@@ -488,5 +516,6 @@ class Admission:
         # Once parked jobs fill half of the prefetch, the consumers resubscribe, which makes room for the children.
         prefetch = min(self._get_shared_prefetch(), self.memory.max_prefetch)
         if self._parked_in_prefetch and 2 * len(self._parked_in_prefetch) >= prefetch:
+            self._outside_prefetch |= {slot: slot.message.lease.delivery for slot in self._parked_in_prefetch}
             self._parked_in_prefetch.clear()
             self._prefetch_generation += 1

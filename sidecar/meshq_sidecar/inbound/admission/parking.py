@@ -1,7 +1,9 @@
 """Limits the *parked* jobs: those that wait for child jobs that they have sent.
 
 A parked job keeps its request to the app open and its body in memory. If parents used up either, their children could
-never start. So parked top-level jobs may use half of these resources, their parked children a quarter, and so on.
+never start. So the parked jobs of one depth may use half of what the other depths leave: for example, top-level jobs
+half, and then their children a quarter. The share does not depend on the depth itself, which grows without end if a job
+sends its own successor.
 """
 
 from collections import Counter
@@ -11,8 +13,7 @@ from meshq.core.protocol.message import Request
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES
 from meshq_sidecar.inbound.admission.memory import BODY_COPIES_IN_MEMORY
 
-_SHARE_BITS = 32
-_WHOLE_SHARE = 1 << _SHARE_BITS
+_WHOLE_SHARE = 1 << 32
 """100 % of the open requests and memory, in fixed point. With floats, released shares would not sum to exactly 0."""
 
 
@@ -42,9 +43,9 @@ class ParkingBudget:
 
     def is_exceeded_for(self, request: Request) -> bool:
         level = _get_level(request)
-        halvings = min(level.depth + 1, _SHARE_BITS)
-        allowed_share = _WHOLE_SHARE >> halvings
-        return self._used_shares[level] > allowed_share
+        used_share = sum(share for other, share in self._used_shares.items() if other.is_large == level.is_large)
+        free_share = max(0, _WHOLE_SHARE - used_share)
+        return self._used_shares[level] > free_share
 
     def _get_share(self, request: Request) -> int:
         """Return the part of `_WHOLE_SHARE` that a parked job uses: one open request, plus the memory for its body."""

@@ -28,8 +28,10 @@ async def _run_once(context: InboundContext, inner: Serve, message: Message) -> 
     request = message.request
     source = message.source
     await _wait_until_app_has_capacity(context, message)
-    # A long job's duplicate is retried later, instead of waiting here for the original to finish.
-    is_long_job = source.get_timeout(request, context.admission.timeouts) > DEFAULT_APP_TIMEOUT_SECONDS
+    # A long job's duplicate is retried later, instead of occupying the prefetch until the original has finished. The
+    # original may also be a parked parent, whose timeout has stopped, and whose children need that prefetch.
+    timeout = source.get_timeout(request, context.admission.timeouts)
+    is_long_job = timeout > DEFAULT_APP_TIMEOUT_SECONDS or bool(context.admission.parked)
     result = await guard.claim(request, source.topic, message.sender.idempotency_scope, source.subscriber, is_long_job)
     if isinstance(result, Problem):
         raise ProblemError(result)

@@ -93,9 +93,8 @@ class HeldJob:
     cancelled_by: str = ""
     is_interrupted: bool = False
     """Whether `task` was cancelled because the job was."""
-    unfinished_children: dict[ChildKey, str] | None = None
-    """The `DurableOptions.submission` of each child that is not known to have finished."""
-    wait_for_children_task: asyncio.Task[None] | None = None
+    children: set[ChildKey] | None = None
+    """The children that the job has sent from this instance."""
     cancel_children_task: asyncio.Task[None] | None = None
 
 
@@ -175,11 +174,7 @@ class JobTracker:
             if not job.is_interrupted or job.task.uncancel() > 0:
                 raise
             attempt = Attempt(message.request)
-        finally:
-            if job.wait_for_children_task is not None:
-                job.wait_for_children_task.cancel()
         job.task = None
-        job.wait_for_children_task = None
         if job.cancel_children_task is not None:  # after a crash, the redelivered message starts it again
             await job.cancel_children_task
         if job.cancelled_by and not isinstance(attempt.decision, Completion):
@@ -286,16 +281,16 @@ class JobTracker:
                 job, replace(job.lease_report, progress_percent=progress.percent, progress_message=progress.message)
             )
 
-    def add_child(self, job: HeldJob, child: ChildKey, submission: str) -> None:
-        if job.unfinished_children is None:
-            job.unfinished_children = {}
-        job.unfinished_children[child] = submission
+    def add_child(self, job: HeldJob, child: ChildKey) -> None:
+        if job.children is None:
+            job.children = set()
+        job.children.add(child)
         if job.lease_report and not job.lease_report.has_children:
             self._report(job, replace(job.lease_report, has_children=True))
 
     async def _cancel_children(self, job: HeldJob) -> None:
         job_id = job.message.request.id
-        children: list[tuple[str, str]] = list(job.unfinished_children or ())
+        children: list[tuple[str, str]] = sorted(job.children or ())
         try:
             await cancel_children(self._context.store, self._service, job_id, children, self._clock.mesh_ms())
         except StoreUnavailableError as error:
@@ -331,7 +326,7 @@ class JobTracker:
             return None
         if decision is StartDecision.CANCELLED:
             job.cancelled_by = record.cancelled_by or CANCELLED_BY_CALLER
-            if (record.has_children or job.unfinished_children) and job.cancel_children_task is None:
+            if (record.has_children or job.children) and job.cancel_children_task is None:
                 job.cancel_children_task = self._tasks.start(self._cancel_children(job), "cancel child jobs")
             return CancelRequest()
         if decision is StartDecision.FINISHED:

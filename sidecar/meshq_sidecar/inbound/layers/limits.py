@@ -10,8 +10,8 @@ A layer is middleware: it passes a `Message` toward the app by calling `inner`, 
 """
 
 import asyncio
-from collections.abc import Awaitable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable
+from contextlib import suppress
 from dataclasses import dataclass
 from secrets import token_hex
 
@@ -167,16 +167,6 @@ class JobLimiter:
         if refusal is None and permit.action is AllowanceAction.RESUME:
             permit.action = AllowanceAction.RENEW
         return permit.action is AllowanceAction.RENEW
-
-    @contextmanager
-    def suspend(self, lease: Lease) -> Iterator[None]:
-        self.lend(lease)
-        try:
-            yield
-        finally:
-            if (permit := self._permits.get(lease)) is not None:
-                permit.action = AllowanceAction.RENEW
-                self._write_in_background(permit)
 
     def _release(self, permit: _Permit) -> None:
         permit.action = AllowanceAction.RELEASE

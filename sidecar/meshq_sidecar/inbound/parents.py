@@ -1,0 +1,204 @@
+"""Tracks whether each running job that has sent children is working or waiting for them.
+
+A parent *waits* once it follows a pending child. It is then *parked*: it frees its slot, lends its permits to more deeply
+nested jobs, and its timeout stops. Otherwise parents could keep their own children from starting.
+
+The sidecar cannot suspend a handler, but it can withhold what the handler is waiting for. So a parent gets a child's
+outcome only after it has *resumed*, with its permits and a slot.
+"""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass
+
+from meshq.core.delivery.timeouts import PausableTimeout
+from meshq.core.http import HttpResponse, problem_response
+from meshq.core.names import parse_topic
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState, Snapshot
+from meshq.core.traffic.admission import AdmissionReason
+from meshq.interfaces import StoreUnavailableError
+from meshq.runtime.tasks import run_with_timeout
+from meshq_sidecar.inbound.admission.controller import Slot
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.layers.limits import JobLimiter
+from meshq_sidecar.inbound.lease import Lease
+
+MAX_RESUME_SECONDS = 5.0
+"""How long a request is held while its parent waits for its permits and a slot."""
+PERMIT_POLL_SECONDS = 0.25
+MAX_EXTENSION_INTERVAL_SECONDS = 60.0
+MAX_RESULTS_PER_EXTENSION = 500
+
+
+@dataclass(slots=True)
+class Child:
+    """A job that a running job has sent to the major version `major` of `service`."""
+
+    parent: "Parent"
+    id: str
+    service: str
+    major: int
+    poll_count: int = 0
+    """The requests for its status since it was sent, or since the parent last abandoned its wait."""
+
+
+class Parents:
+    """The running jobs that have sent children in their current attempt. `result_ttl` is in seconds."""
+
+    def __init__(self, context: InboundContext, limiter: JobLimiter, result_ttl: float) -> None:
+        self._context = context
+        self._limiter = limiter
+        self._result_ttl = result_ttl
+        self._parents: dict[Lease, Parent] = {}
+        self._snapshot = EMPTY_SNAPSHOT
+
+    def on_snapshot(self, snapshot: Snapshot) -> None:
+        self._snapshot = snapshot
+
+    def add_child(self, lease: Lease, job_id: str, service: str, topic: str) -> Child:
+        """Register a child of the running job that has `lease`."""
+        if lease not in self._parents:
+            slot = next(slot for slot in self._context.admission.list_running() if slot.message.lease is lease)
+            self._parents[lease] = Parent(self._context, self._limiter, slot, self._result_ttl)
+            slot.on_release = lambda: self._parents.pop(lease).close()
+        parent = self._parents[lease]
+        _, major = parse_topic(topic)
+        return parent.children.setdefault(job_id, Child(parent, job_id, service, major))
+
+    def find_child(self, job_id: str, parent_id: str) -> Child | None:
+        """Return the child with this ID, of the given parent or, if `parent_id` is empty, of any.
+
+        Several parents can send one job, by using the same idempotency key. Unattributed requests count for each of them
+        in turn, so that none keeps its slot for ever.
+        """
+        children = [
+            parent.children[job_id]
+            for parent in self._parents.values()
+            if job_id in parent.children and parent_id in ("", parent.id)
+        ]
+        return min(children, key=lambda child: child.poll_count, default=None)
+
+    async def follow(self, child: Child) -> None:
+        """Start or continue the wait for a pending child. Requeue the parent if it would hold up a drain in vain."""
+        child.parent.wait()
+        if self._context.admission.stop_reason is AdmissionReason.DRAINING and await self._is_stranded(child):
+            child.parent.requeue()
+
+    async def _is_stranded(self, child: Child) -> bool:
+        """Return whether the child has yet to start, and only this draining instance could have run it."""
+        identity = self._context.identity
+        if child.service != identity.service:
+            return False
+        service = self._snapshot.services.get(identity.service)
+        instances = () if service is None else service.get_instances(child.major)
+        if any(peer.state is InstanceState.READY and peer.id != identity.instance for peer in instances):
+            return False
+        try:
+            record = await self._context.store.get_job(child.service, identity.service, child.id)
+        except StoreUnavailableError:
+            return False
+        return record is None or not (record.is_finished or record.lease_until_ms > self._context.clock.mesh_ms())
+
+
+class Parent:
+    """One attempt of a job, from its first child until it releases `slot`."""
+
+    def __init__(self, context: InboundContext, limiter: JobLimiter, slot: Slot, result_ttl: float) -> None:
+        self.id = slot.message.request.id
+        self.children: dict[str, Child] = {}
+        self.is_waiting = False
+        self.is_requeued = False
+        self._context = context
+        self._limiter = limiter
+        self._slot = slot
+        self._lease = slot.message.lease
+        self._result_ttl = result_ttl
+        self._is_closed = False
+        self._resume_lock = asyncio.Lock()
+        self._extender: asyncio.Task[None] | None = None
+        max_seconds = context.admission.consumer_timeouts.max_attempt_seconds
+        self._timeout = PausableTimeout(slot.started_at, slot.timeout, max_seconds)
+        self._lease.get_remaining_seconds = lambda: self._timeout.get_remaining_seconds(context.clock.monotonic())
+
+    @property
+    def is_aborted(self) -> bool:
+        """Whether the job was cancelled or requeued, and the app has yet to stop."""
+        return self._context.app_client.is_cancelled(self.id)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._end_wait()
+        if self._extender is not None:
+            self._extender.cancel()
+        # These reference cycles would keep the message's memory reserved until the next garbage collection.
+        self._extender = None
+        self._lease.get_remaining_seconds = None
+        self.children.clear()
+
+    def wait(self) -> None:
+        """Start or continue waiting."""
+        if self._is_closed:
+            return
+        context = self._context
+        if not self.is_aborted:  # the timeout ends a handler that ignores its cancellation
+            self._timeout.pause(context.clock.monotonic())
+        if not self.is_waiting:
+            self.is_waiting = True
+            self._limiter.lend(self._lease)
+            # The job only keeps a request open, so admission and the autoscaler treat it like a streamed response.
+            context.add_open_stream(self._slot.message.source.topic)
+        if not self._resume_lock.locked():  # otherwise it may just have been granted a slot
+            context.admission.park(self._slot)
+        if self._extender is None:
+            self._extender = context.tasks.start(self._extend_results(), "keep the results of child jobs")
+
+    async def try_resume(self) -> bool:
+        """Take the permits and a slot back within `MAX_RESUME_SECONDS`. Return whether the handler may continue."""
+        if self.is_waiting:
+            self.wait()
+            # With a fixed time, the pause between two polls could coincide with the end of every other job.
+            await run_with_timeout(self._resume(), MAX_RESUME_SECONDS * (1 - self._context.rng() / 5))
+        return not self.is_waiting
+
+    async def _resume(self) -> None:
+        admission = self._context.admission
+        async with self._resume_lock:
+            try:
+                # The permits come first, because the jobs that have borrowed them may need the slot.
+                while self.is_waiting and not await self._limiter.try_resume(self._lease):  # noqa: ASYNC110 - polls Redis
+                    await asyncio.sleep(PERMIT_POLL_SECONDS)
+                await admission.unpark(self._slot)
+            finally:
+                if self._slot in admission.parked:
+                    self._limiter.lend(self._lease)
+                else:
+                    self._end_wait()
+
+    def _end_wait(self) -> None:
+        if self.is_waiting:
+            self.is_waiting = False
+            self._timeout.resume(self._context.clock.monotonic())
+            self._context.remove_open_stream(self._slot.message.source.topic)
+
+    def requeue(self) -> None:
+        """Abort a waiting handler. The job returns to its queue once the app has stopped, and uses no attempt."""
+        if self.is_waiting:
+            self.is_requeued = True
+            self._lease.abort()
+
+    async def _extend_results(self) -> None:
+        store = self._context.store
+        service = self._context.identity.service
+        while True:
+            job_ids = list(self.children)
+            with suppress(StoreUnavailableError):
+                for start in range(0, len(job_ids), MAX_RESULTS_PER_EXTENSION):
+                    batch = job_ids[start : start + MAX_RESULTS_PER_EXTENSION]
+                    await store.extend_results(service, batch, self._result_ttl)
+            await asyncio.sleep(min(self._result_ttl / 3, MAX_EXTENSION_INTERVAL_SECONDS))
+
+
+def parent_requeued_response() -> HttpResponse:
+    """Return the error that ends the wait of a handler that has not noticed its closed connection."""
+    detail = "the parent job is being requeued: this instance is draining, and no other is ready to run the child"
+    return problem_response(410, "Gone", detail)
