@@ -150,11 +150,13 @@ class Delivery(Protocol):
 
         Call it inside `on_delivery`. It is not for streams, or for queues that are consumed in order.
 
-        With RabbitMQ, holding changes the subscription in two ways:
+        With RabbitMQ, holding changes the subscription in three ways:
 
         - The prefetch becomes approximate. At least half of it stays usable, and settling held deliveries adds to it
           until none is left.
         - After `cancel`, requeued messages may return to the queue only once all deliveries are settled.
+        - After a brief partition between broker nodes, held messages are delivered again without notice. Their old
+          deliveries still report `can_settle` and must be settled, but that no longer affects the messages.
         """
 
 

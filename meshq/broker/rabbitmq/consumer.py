@@ -46,8 +46,8 @@ class ChannelConsumer:
 
     RabbitMQ counts held deliveries toward the prefetch count, which cannot be changed. So when they have used up most
     of it, the channel gets another *window*: one more AMQP consumer with the same prefetch count. A full window is
-    never cancelled, because a quorum queue does not requeue a cancelled consumer's messages while that consumer's node
-    is down. Instead, the channel closes after its last acknowledgement, and `ConsumerManager` starts a new one.
+    never cancelled, because a quorum queue does not requeue a cancelled consumer's messages when that consumer's node
+    fails. Instead, the channel closes after its last acknowledgement, and `ConsumerManager` starts a new one.
     """
 
     def __init__(
