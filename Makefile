@@ -117,6 +117,7 @@ test-all-docker: try-compose
 test-all-kubernetes: try-kubernetes
 	@$(call run-suite,$(call workers,2))
 
+soak-tests.backlog := job_backlog.py
 soak-tests.chaos := test_chaos.py
 soak-tests.crash := test_crashing_url.py
 soak-tests.hostile := test_hostile.py
@@ -124,7 +125,7 @@ soak-tests.limits := job_rate.py
 soak-tests.operations := test_operations.py
 soak-tests.outage := gateway_outage.py
 soak:  ## Run a soak test: SUITE=chaos SECONDS=600 SEED=7
-	@$(call check-suite,chaos crash hostile limits operations outage simulation) $(MAKE) --silent $(addprefix soak-,$(or $(SUITE),chaos))
+	@$(call check-suite,backlog chaos crash hostile limits operations outage simulation) $(MAKE) --silent $(addprefix soak-,$(or $(SUITE),chaos))
 
 soak-simulation: $(test-packages)
 	@$(bin)/python -m tests.simulation $(SEED) --count=$(or $(SEEDS),1000) $(addprefix --jobs=,$(JOBS)) $(ARGS)

@@ -33,11 +33,12 @@ def test_backlog_of_one_tenant_keeps_its_rate_and_does_not_delay_another(pipelin
     windows = [bisect_left(starts, start + 10) - index for index, start in enumerate(starts)]
     running = [count for count, start in zip(windows, starts, strict=True) if sent_at <= start <= starts[-1] - 10]
     (other,) = (event.at - sent_at for event in pipeline.events("start") if event.name == "other")
-    deliveries = 1 + sum(sidecar.metric("throttled_total") for sidecar in pipeline.sidecars) / JOB_COUNT
+    # Each refusal adds three deliveries: two from the held queue, and one more from the work queue.
+    deliveries = 1 + 3 * sum(sidecar.metric("throttled_total") for sidecar in pipeline.sidecars) / JOB_COUNT
     print(f"{min(running)} to {max(windows)} starts in 10 s; other tenant: {other:.2f} s; {deliveries:.2f} deliveries")
     gap, gap_at = max((later - earlier, earlier - sent_at) for earlier, later in pairwise(starts))
     print(f"the longest gap between two starts was {gap:.2f} s, {gap_at:.0f} s after the last job was sent")
     assert len(starts) == JOB_COUNT
     assert 85 <= min(running) <= max(windows) <= 110
     assert other < 2
-    assert deliveries <= 3
+    assert deliveries <= 6

@@ -36,14 +36,15 @@ class Pipeline:
         self._mesh, self._stack, self._journal = mesh, stack, mesh.folder / "journal"
         self._journal.touch()
 
-    def start(self, *limits: JobLimit) -> None:
+    def start(self, *limits: JobLimit, worker_count: int = 3) -> None:
         async def put_policy() -> None:
             registry = backends.create_registry(self._mesh.registry_url, "default", SystemClock())
             await registry.put_policy("worker", Policy("worker", limits=limits))
             await registry.close()
 
         asyncio.run(put_policy())
-        self.shop, self.sidecars = self._mesh.sidecar("shop"), [self._mesh.sidecar("worker") for _ in range(3)]
+        self.shop = self._mesh.sidecar("shop")
+        self.sidecars = [self._mesh.sidecar("worker") for _ in range(worker_count)]
         command = [sys.executable, "-m", "tests.support.processes.pipeline_app"]
         self.apps = [
             ServerProcess(
@@ -55,7 +56,7 @@ class Pipeline:
             app.start()
             self._stack.callback(app.kill)
         # Until its app has connected, a worker's sidecar is ready as a client-only instance, and serves no version.
-        self.shop.wait_ready().wait(lambda: all(each.is_consuming for each in self.sidecars), "three consuming workers")
+        self.shop.wait_ready().wait(lambda: all(each.is_consuming for each in self.sidecars), "consuming workers")
 
     def send(self, paths: list[str], tenant: str = "acme") -> None:
         headers = {"Meshq-Async": "1", "Meshq-Label": f"tenant={tenant}"}
@@ -63,13 +64,18 @@ class Pipeline:
             statuses = set(pool.map(lambda path: self.shop.call("worker@1", path, "POST", headers).status, paths))
         assert statuses == {202}
 
+    def find_dispatcher(self) -> int:
+        """Return the PID of the app whose sidecar has been elected as the dispatcher."""
+        pods = zip(self.apps, self.sidecars, strict=True)
+        return next(app.pid for app, sidecar in pods if "dispatching the jobs" in sidecar.output)
+
     def events(self, kind: str = "") -> list[Event]:
         events = [Event(*json.loads(line)) for line in self._journal.read_text().rpartition("\n")[0].splitlines()]
         return sorted((event for event in events if kind in ("", event.kind)), key=lambda event: event.at)
 
     def wait_for_ends(self, count: int, timeout: float = 120) -> None:
         def has_enough() -> bool:
-            time.sleep(0.2)  # parsing the journal is slow
+            time.sleep(max(0.2, count / 2000))  # parsing the journal is slow
             return len({event.name for event in self.events("end")}) >= count
 
         self.shop.wait(has_enough, f"{count} finished jobs", timeout)
@@ -100,8 +106,8 @@ def test_concurrency_is_never_exceeded_and_recovers_after_a_worker_is_killed(pip
     lost_count = sum(1 if event.kind == "start" else -1 for event in events if event.pid == victim)
     changes = sorted([(event.at, 1 if event.kind == "start" else -1) for event in events] + [(killed_at, -lost_count)])
     levels = list(zip(changes, accumulate(change for _, change in changes), strict=True))
-    deliveries = sum(sidecar.metric("throttled_total") for sidecar in pipeline.sidecars)
-    print(f"{lost_count} permits lost; {events[-1].at - events[0].at:.0f} s; the survivors deferred {deliveries:.0f}")
+    refusals = sum(sidecar.metric("throttled_total") for sidecar in pipeline.sidecars)
+    print(f"{lost_count} permits lost; {events[-1].at - events[0].at:.0f} s; the survivors refused {refusals:.0f}")
     assert max(level for _, level in levels) == 5
     assert max(level for (at, _), level in levels if at > killed_at + 10) == 5
 
