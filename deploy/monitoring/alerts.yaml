@@ -33,7 +33,7 @@ groups:
           summary: 'The oldest message for {{ $labels.topic | reReplaceAll "_" "." }} has been queued for about {{ $value | humanizeDuration }}'
           description: "`meshq queues` shows the backlog, `meshq instances` what limits each instance, and `meshq scale explain` what limits the replica count."
       - alert: MeshqNoConsumers
-        expr: max by (topic) (meshq_scale_ready_messages) > 0 and max by (topic) (meshq_scale_replicas) == 0
+        expr: max by (topic) (meshq_scale_ready_messages > 0 or meshq_scale_limited_jobs) > 0 and max by (topic) (meshq_scale_replicas) == 0
         for: 5m
         labels: {severity: critical}
         annotations:

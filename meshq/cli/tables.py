@@ -339,6 +339,8 @@ def topics_table(body: list[dict[str, Any]]) -> Table:
         **NAMESPACE_COLUMN,
         "TOPIC": topic_cell,
         ">QUEUED": "waiting",
+        ">LIMITED": "limited",
+        ">DELAYED": "delayed",
         ">IN FLIGHT": "inFlight",
         ">RETRYING": lambda row: Cell(format_value(row["retrying"]), "yellow" if row["retrying"] else ""),
         ">DEAD": lambda row: error_count_cell(row["dead"]),

@@ -245,7 +245,7 @@ def _may_hold_long_jobs(queue: str) -> bool:
     if topology.parse_subscription_queue(queue):
         return True
     name = topology.parse_queue_name(queue)
-    return name is not None and name.kind in ("work", "key")
+    return name is not None and name.kind in ("work", "key", "held")
 
 
 def _matches_work_queues(pattern: str) -> bool:

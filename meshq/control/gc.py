@@ -23,7 +23,8 @@ from meshq.interfaces import QueueStats
 
 
 def is_orphaned(queue: str, name: QueueName, snapshot: Snapshot) -> bool:
-    if (owner := parse_results_service(queue)) is not None:
+    if name.kind in ("results", "held"):
+        _prefix, owner, _kind = queue.split(".")
         return owner not in snapshot.services
     if (subscription_queue := parse_subscription_queue(queue)) is not None:
         record = snapshot.services.get(subscription_queue.service)

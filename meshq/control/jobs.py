@@ -85,12 +85,12 @@ class JobAdmin:
         else:
             top_level = await self.get_store().list_jobs(query._replace(is_child=False), now_ms)
             jobs += top_level.jobs
-            notices += _describe_gaps(top_level.gaps)
+            notices += describe_gaps(top_level.gaps)
         if len(jobs) < query.limit:
             child_query = query._replace(is_child=True, before=child_cursor, limit=query.limit - len(jobs))
             children = await self.get_store().list_jobs(child_query, now_ms)
             jobs += children.jobs
-            notices += _describe_gaps(children.gaps)
+            notices += describe_gaps(children.gaps)
         return jobs, list(dict.fromkeys(notices))
 
     async def describe_tree(self, job: Job) -> dict[str, Any]:
@@ -146,7 +146,7 @@ class JobAdmin:
             jobs = genuine_jobs
         if not jobs:
             message = f"job {id_or_prefix} is not in the job history, which holds no calls or events."
-            raise NotFoundError(" ".join([message, *_describe_gaps(gaps)]))
+            raise NotFoundError(" ".join([message, *describe_gaps(gaps)]))
         if len(jobs) > 1:
             raise problem_error(
                 Code.BAD_REQUEST, f"the id prefix {id_or_prefix} matches several jobs: use a longer prefix"
@@ -245,7 +245,7 @@ def describe_job(job: Job, now_ms: int) -> dict[str, Any]:
     }
 
 
-def _describe_gaps(gaps: HistoryGaps) -> list[str]:
+def describe_gaps(gaps: HistoryGaps) -> list[str]:
     notices = []
     if evicted_at := format_unix_ms(gaps.evicted_ms):
         notices.append(f"Finished jobs created up to {evicted_at} may be missing: the full history evicted the oldest.")

@@ -19,7 +19,7 @@ from meshq.control import SERVICE, queues, trace
 from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.errors import ConflictError, UnavailableError, broker_not_ready_error
 from meshq.control.jobs import JobAdmin
-from meshq.control.purge import Purge, list_purgeable_queues
+from meshq.control.purge import Purge
 from meshq.control.registry_cache import RegistryCache, SingleFlight, resolve_majors, translate_registry_errors
 from meshq.control.retire import VersionRetirer
 from meshq.control.sidecar_client import AdminRequestSender
@@ -30,6 +30,7 @@ from meshq.core.diagnostics.findings import abbreviate_list
 from meshq.core.diagnostics.journal import Journal
 from meshq.core.errors import Code, ProblemError, as_problem_error, problem_error
 from meshq.core.http import HttpRequest, HttpResponse, get_header, split_headers
+from meshq.core.jobs import JobQuery, WaitingTotals, sum_by_topic
 from meshq.core.names import EventAddress
 from meshq.core.protocol import topology
 from meshq.core.protocol.call import parse_call
@@ -41,7 +42,18 @@ from meshq.core.registry.load_reports import InstanceReport
 from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.request_stats import StatsWindow
 from meshq.core.selectors import Address
-from meshq.interfaces import BlobStore, Broker, Clock, Metrics, Publication, QueueStats, Registry, Store, Tracer
+from meshq.interfaces import (
+    BlobStore,
+    Broker,
+    Clock,
+    Metrics,
+    Publication,
+    QueueStats,
+    Registry,
+    Store,
+    StoreUnavailableError,
+    Tracer,
+)
 from meshq.messaging.activator import Activator
 from meshq.messaging.blob_sweeper import BlobSweeper
 from meshq.messaging.caller import Caller
@@ -107,7 +119,9 @@ class ControlledMesh:
         self._job_writer = None if store is None else JobWriter(store)
         self._list_queues = list_queues
         self.registry_cache = RegistryCache(registry)
-        self.retirer = VersionRetirer(self.registry_cache, self._require_broker, self._try_list_queues, clock)
+        self.retirer = VersionRetirer(
+            self.registry_cache, self._require_broker, self._try_list_queues, clock, lambda: self.store
+        )
         self.subscription_admin = SubscriptionAdmin(self.registry_cache, self._require_broker, self._try_list_queues)
         self.job_admin = JobAdmin(lambda: self.store, clock)
         self._queue_listing_error = ""
@@ -209,6 +223,7 @@ class ControlledMesh:
                 blob_store=self._claim_check.store,
                 get_queue_stats=self._broker.stats,
                 store=sweep_state,
+                job_store=self._store,
                 clock=self.clock,
                 get_snapshot=lambda: self.registry_cache.snapshot,
             )
@@ -262,6 +277,7 @@ class ControlledMesh:
         expected_queue_names: list[str] = []
         reports: Sequence[InstanceReport] = ()
         overflows: Sequence[Overflow] = ()
+        waiting_jobs = None
         listed_stats = await self._list_queues_or_empty()
         try:
             snapshot = await self.registry_cache.fetch()
@@ -270,6 +286,7 @@ class ControlledMesh:
                 expected_queue_names += get_subscription_queues(snapshot)
             reports = await self.get_reports(REPORT_CACHE_SECONDS)
             overflows = await self.registry_cache.get_overflows()
+            waiting_jobs = await self._try_count_waiting_jobs()
         except UnavailableError as error:
             logger.warning("cannot read the registry: %s; showing only the queues that the broker lists", error)
         listed_names = {stats.queue for stats in listed_stats}
@@ -277,9 +294,15 @@ class ControlledMesh:
         pending_retries = queues.count_pending_retries(reports)
         all_stats = queues.add_unqueued_calls([*listed_stats, *queried_stats], reports)
         all_stats = queues.add_overflows(all_stats, overflows)
-        rows = queues.build_rows(all_stats, include_all, pending_retries, snapshot)
+        rows = queues.build_rows(all_stats, include_all, pending_retries, snapshot, waiting_jobs)
         queues.add_admission_reasons(rows, snapshot, reports)
         return rows
+
+    async def _try_count_waiting_jobs(self) -> WaitingTotals | None:
+        try:
+            return sum_by_topic(await self.store.count_waiting_jobs(JobQuery(), self.clock.mesh_ms()))
+        except (StoreUnavailableError, UnavailableError):
+            return None
 
     async def purge(self, service: str, major: int | None, *, dry_run: bool) -> dict[str, Any]:
         """Remove the waiting messages of a service or a major version (see `Purge.run`).
@@ -309,7 +332,7 @@ class ControlledMesh:
             clock=self.clock,
             started_ms=started_ms,
         )
-        return await purge.run(list_purgeable_queues(record, majors), dry_run=dry_run)
+        return await purge.run(record, majors, dry_run=dry_run)
 
     @property
     def queue_listing_warning(self) -> str:

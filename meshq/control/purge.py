@@ -3,6 +3,9 @@
 AMQP's Queue.Purge would not reveal which jobs it removed. So the messages are fetched in batches, and each batch is
 acknowledged only after its jobs are marked. A failure therefore never removes a job that still appears to be waiting.
 
+The other waiting jobs are out of reach: in the shared delay queues, or unacknowledged at a sidecar. Their records are
+cancelled instead, so an instance drops each message when it is delivered.
+
 A request-reply call is owned by its caller, which may keep it in its *overflow* instead of in the queue. Each caller
 that has reported an overflow or has a message in the queue therefore gets a `Purged` frame, and fails its waiting calls.
 """
@@ -16,9 +19,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from meshq.control.errors import UnavailableError
+from meshq.control.jobs import describe_gaps
 from meshq.control.registry_cache import RegistryCache
 from meshq.core import names
 from meshq.core.delivery.claim_check import BlobKey, BlobKind
+from meshq.core.jobs import CANCELLED_BY_PURGE, UNFINISHED_STATES, JobQuery, JobRecord, JobState
 from meshq.core.protocol import frames, topology
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import decode, encode
@@ -38,7 +43,7 @@ from meshq.interfaces import (
     StoreUnavailableError,
 )
 from meshq.messaging.durable.claim_check import ClaimCheck
-from meshq.messaging.jobs import record_purged
+from meshq.messaging.jobs import cancel_jobs, iter_job_pages, record_purged
 from meshq.messaging.publisher import Publisher, RetryWindow
 
 logger = logging.getLogger(__name__)
@@ -71,6 +76,8 @@ def list_purgeable_queues(service: ServiceRecord, majors: Sequence[int]) -> dict
             topology.key_queue(topic, partition): True for partition in range(topology.PARTITION_COUNT)
         }
     other_majors = service.majors.keys() - majors
+    if not other_majors:  # all major versions share it
+        has_single_consumer[topology.held_queue(service.name)] = False
     shared_queues = {
         queue
         for subscription in service.subscriptions
@@ -107,13 +114,16 @@ class Purge:
     started_ms: int
     _removed_by_queue: Counter[str] = field(default_factory=Counter)
     _errors: list[str] = field(default_factory=list)
+    _other_job_count: int = 0
+    _gap_notices: list[str] = field(default_factory=list)
 
-    async def run(self, has_single_consumer_by_queue: dict[str, bool], *, dry_run: bool) -> dict[str, Any]:
-        """Purge the result of `list_purgeable_queues`, and return the fields of the control API's response.
+    async def run(self, service: ServiceRecord, majors: Sequence[int], *, dry_run: bool) -> dict[str, Any]:
+        """Purge these major versions, and return the fields of the control API's response.
 
         A dry run reads only statistics. A failure is reported in `errors`, next to the partial result.
         """
         deadline = self.clock.monotonic() + BUDGET_SECONDS
+        has_single_consumer_by_queue = list_purgeable_queues(service, majors)
         overflows = await self._read_overflows(has_single_consumer_by_queue)
         counts = Counter[str]()
         for stats in await self.broker.stats(list(has_single_consumer_by_queue)):
@@ -121,6 +131,7 @@ class Purge:
                 counts[stats.queue] = count
         if dry_run:
             self._removed_by_queue = counts + count_by_queue(overflows)
+            await self._count_other_jobs(majors)
         else:
             try:
                 for queue, count in count_by_queue(overflows).items():
@@ -130,17 +141,57 @@ class Purge:
                         self._removed_by_queue[queue] += count
                 for queue, count in counts.items():
                     await self._purge_queue(queue, count, deadline)
+                is_whole_service = service.majors.keys() <= set(majors)
+                await self._cancel_other_jobs(None if is_whole_service else majors, deadline)
             except (BrokerUnavailableError, StoreUnavailableError, TimeoutError) as error:
                 self._errors.append(f"the purge stopped early: {error}. Run it again to remove the remaining messages")
             finally:
                 logger.info(
-                    "operator: purged the queues of %s (messages=%s)", self.service, dict(self._removed_by_queue)
+                    "operator: purged the queues of %s (messages=%s, other_jobs=%d)",
+                    self.service,
+                    dict(self._removed_by_queue),
+                    self._other_job_count,
                 )
         return {
-            "messages": sum(self._removed_by_queue.values()),
+            "messages": self._removed_by_queue.total() + self._other_job_count,
             "queues": [{"queue": queue, "messages": count} for queue, count in self._removed_by_queue.items()],
+            "otherJobs": self._other_job_count,
+            "incomplete": self._gap_notices,
             "errors": self._errors,
         }
+
+    def _check_deadline(self, deadline: float) -> None:
+        if self.clock.monotonic() >= deadline:
+            raise TimeoutError(f"it reached its time limit of {BUDGET_SECONDS:g} s")
+
+    async def _count_other_jobs(self, majors: Sequence[int]) -> None:
+        try:
+            counts = await self.store.count_waiting_jobs(JobQuery(service=self.service), self.started_ms)
+        except StoreUnavailableError as error:
+            self._errors.append(f"cannot count the limited and delayed jobs: {error}")
+            return
+        limited_count = sum(count.limited for count in counts if count.major in majors)
+        delayed_count = sum(count.delayed for count in counts if count.major in majors)
+        already_counted = self._removed_by_queue[topology.held_queue(self.service)]
+        self._other_job_count = max(0, limited_count - already_counted) + delayed_count
+
+    async def _cancel_other_jobs(self, majors: Sequence[int] | None, deadline: float) -> None:
+        """Cancel the jobs that still wait after the queues were purged. `majors` is None for the whole service."""
+        query = JobQuery(service=self.service, states=UNFINISHED_STATES - {JobState.RUNNING})
+        async for page in iter_job_pages(self.store, query, self.started_ms):
+            self._check_deadline(deadline)
+            jobs = [job for job in page.jobs if self._should_cancel(job.record, majors)]
+            await cancel_jobs(self.store, jobs, CANCELLED_BY_PURGE)
+            self._other_job_count += len(jobs)
+            self._gap_notices = describe_gaps(page.gaps)  # the last page has those of the whole history
+
+    def _should_cancel(self, record: JobRecord, majors: Sequence[int] | None) -> bool:
+        if record.created_ms > self.started_ms or record.cancelled_by:
+            return False
+        if majors is None:
+            return True
+        # A job in a work queue may have been moved to another major version, which its record does not show.
+        return record.major in majors and (record.is_limited or record.is_delayed(self.started_ms))
 
     async def _read_overflows(self, queues: Container[str]) -> list[Overflow]:
         try:
@@ -184,8 +235,7 @@ class Purge:
     async def _purge_queue(self, queue: str, count: int, deadline: float) -> None:
         remaining_count = count
         while remaining_count > 0:
-            if self.clock.monotonic() >= deadline:
-                raise TimeoutError(f"it reached its time limit of {BUDGET_SECONDS:g} s")
+            self._check_deadline(deadline)
             requested_count = min(remaining_count, BATCH_MESSAGES)
             batch = await self.broker.browse(queue, requested_count)
             try:

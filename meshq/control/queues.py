@@ -4,13 +4,14 @@ A topic is one major version of a service or an event. The broker's statistics a
 that the sidecars write to the registry. Unknown values are None, never 0.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from meshq.control.overview.state import WORK_QUEUE_KINDS
 from meshq.core import names
+from meshq.core.jobs import WaitingTotals
 from meshq.core.protocol import topology
 from meshq.core.protocol.topology import QueueName, parse_queue_name
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState, Snapshot
@@ -22,8 +23,8 @@ from meshq.core.traffic.admission import AdmissionStatus
 from meshq.core.units import round_finite
 from meshq.interfaces import QueueStats
 
-HIDDEN_QUEUE_KINDS = frozenset({"delay", "reply"})
-"""The kinds of queues that do not reflect a service's workload. They are shown only with `--all`."""
+HIDDEN_QUEUE_KINDS = frozenset({"delay", "held", "reply"})
+"""The kinds of queues whose depth does not reflect a topic's workload. They are shown only with `--all`."""
 MAX_FAILURES_PER_TOPIC = 3
 
 
@@ -35,7 +36,8 @@ def get_expected_queues(snapshot: Snapshot) -> list[str]:
         for major in service.majors
         for queue_name in (topology.call_queue, topology.work_queue, topology.dead_letter_queue)
     ]
-    return [*topic_queues, topology.LOST_QUEUE, *topology.DELAY_QUEUES]
+    held_queues = [topology.held_queue(service) for service, policy in snapshot.policies.items() if policy.limits]
+    return [*topic_queues, *held_queues, topology.LOST_QUEUE, *topology.DELAY_QUEUES]
 
 
 class PendingRetries(NamedTuple):
@@ -66,6 +68,7 @@ def build_rows(
     include_all: bool,
     pending_retries: Mapping[str, PendingRetries] = MappingProxyType({}),
     snapshot: Snapshot = EMPTY_SNAPSHOT,
+    waiting_jobs: WaitingTotals | None = None,
 ) -> list[dict[str, Any]]:
     """Return the JSON rows of `meshq queues`, sorted by topic and queue.
 
@@ -77,10 +80,13 @@ def build_rows(
         include_all: Also list the queues that are normally hidden, such as delay and reply queues.
         pending_retries: The result of `count_pending_retries`.
         snapshot: The registry snapshot, which assigns subscription queues to topics.
+        waiting_jobs: The counts for the row of each topic's work queue, or None if they are unknown.
     """
     named_stats = [(name, stats) for stats in all_stats if (name := _classify_queue(stats.queue, snapshot)) is not None]
     named_stats += _split_delayed_by_topic(
-        named_stats, {topic: retries.message_count for topic, retries in pending_retries.items()}
+        named_stats,
+        {topic: retries.message_count for topic, retries in pending_retries.items()},
+        {} if waiting_jobs is None else waiting_jobs.delayed,
     )
     dead_letter_counts = {name.topic: _count_messages(stats) for name, stats in named_stats if name.kind == "dead"}
     rows = []
@@ -91,6 +97,9 @@ def build_rows(
         failures = pending_retries.get(row["topic"], PendingRetries()).failures
         if name.kind == "delay" and failures:
             row["failures"] = sorted(failures)[:MAX_FAILURES_PER_TOPIC]
+        if waiting_jobs is not None and name.topic is not None and stats.queue == topology.work_queue(name.topic):
+            row["limited"] = waiting_jobs.limited[name.topic]
+            row["delayed"] = waiting_jobs.delayed[name.topic]
         rows.append(row)
     return sorted(rows, key=lambda row: (row["topic"] is None, row["topic"] or "", row["queue"]))
 
@@ -178,16 +187,20 @@ def _classify_queue(queue: str, snapshot: Snapshot) -> QueueName | None:
 
 
 def _split_delayed_by_topic(
-    named_stats: Iterable[tuple[QueueName, QueueStats]], pending_retries: Mapping[str, int]
+    named_stats: Iterable[tuple[QueueName, QueueStats]],
+    pending_retries: Mapping[str, int],
+    delayed_jobs: Mapping[str, int],
 ) -> list[tuple[QueueName, QueueStats]]:
     """Return a pseudo-queue for each topic's pending retries, and one without a topic for other delayed messages.
 
     All topics share the real delay queues. The pseudo-queues are named after the delay exchange.
     """
     delayed_count = sum(stats.ready or 0 for name, stats in named_stats if name.kind == "delay")
+    # Both counts include the retries of jobs, so take the larger one for each topic.
+    attributed_count = (Counter(pending_retries) | Counter(delayed_jobs)).total()
     counts_by_topic: list[tuple[str | None, int]] = [
         *pending_retries.items(),
-        (None, delayed_count - sum(pending_retries.values())),
+        (None, delayed_count - attributed_count),
     ]
     return [
         (QueueName(topic, "delay"), QueueStats(topology.DELAY_EXCHANGE, ready=count))

@@ -17,6 +17,7 @@ from meshq.control.retire_obstacles import (
     find_caller_obstacles,
     find_forwarding_obstacles,
     find_instance_obstacles,
+    find_job_obstacles,
     find_policy_obstacles,
     find_queue_obstacles,
     format_delay_warning,
@@ -26,14 +27,17 @@ from meshq.control.retire_obstacles import (
 )
 from meshq.core import names
 from meshq.core.errors import Code, problem_error
+from meshq.core.jobs import JobQuery, sum_by_topic
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import QueueSpec, Topology
 from meshq.core.protocol.topology import parse_subscription_queue
 from meshq.core.registry.instances import InstanceState, ServiceRecord, Snapshot, select_pauses
-from meshq.interfaces import Broker, Clock, QueueStats
+from meshq.interfaces import Broker, Clock, QueueStats, Store
 
 DEFAULT_IDLE_MS = 3_600_000
 """The default time for which a version must have received no calls before it can be retired."""
+DUE_GRACE_MS = 10_000
+"""How long after its due time a delayed job may still be on its way to its queue."""
 MAX_DELETION_POLLS = 10
 """How many times to check that deleted queues are gone. The management API may list them for a short time."""
 DELETION_POLL_INTERVAL_SECONDS = 0.5
@@ -73,12 +77,14 @@ class VersionRetirer:
     Attributes:
         get_broker: Returns the broker, or raises `UnavailableError`.
         list_queues: Returns all queues of the broker, or None if it cannot list them.
+        get_store: Returns the store with the job history, or raises `UnavailableError`.
     """
 
     registry_cache: RegistryCache
     get_broker: Callable[[], Broker]
     list_queues: Callable[[], Awaitable[Sequence[QueueStats] | None]]
     clock: Clock
+    get_store: Callable[[], Store]
 
     async def preview(self, version: ServiceMajor, min_idle_ms: int) -> Retirement:
         """Return the obstacles to retiring the version, and the queues that would be deleted. Nothing is changed."""
@@ -92,6 +98,8 @@ class VersionRetirer:
             raise _unknown_version_error(version, service)
         record = service or ServiceRecord(version.service, majors={})
         version_queues += select_subscription_queues(version.major, record, all_queues)
+        if record.majors.keys() <= {version.major}:
+            version_queues += [stats for stats in all_queues if stats.queue == topology.held_queue(version.service)]
         forwarding_queues = [
             stats
             for stats in select_forwarding_queues(version.major, record, all_queues)
@@ -100,11 +108,14 @@ class VersionRetirer:
         live_stats = await self._require_broker().stats([stats.queue for stats in version_queues + forwarding_queues])
         live_stats = add_overflows(live_stats, await self.registry_cache.get_overflows([version.service]))
         callers = await self.registry_cache.registry.get_callers(version.service)
-        since_ms = _estimate_registry_time_ms(snapshot, self.clock) - min_idle_ms
+        now_ms = _estimate_registry_time_ms(snapshot, self.clock)
+        job_counts = await self.get_store().count_waiting_jobs(JobQuery(service=version.service), now_ms - DUE_GRACE_MS)
+        since_ms = now_ms - min_idle_ms
         obstacles = [
             *find_instance_obstacles(version.major, service),
             *find_caller_obstacles(version.major, callers, since_ms),
             *find_queue_obstacles(version_queues, live_stats),
+            *find_job_obstacles(version.topic, sum_by_topic(job_counts)),
             *find_forwarding_obstacles(forwarding_queues, live_stats),
             *find_policy_obstacles(version.major, snapshot.policies.get(version.service)),
         ]

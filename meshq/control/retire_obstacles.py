@@ -7,7 +7,8 @@ other version declares, and forwarding queues, which hold one version's share of
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from meshq.core.names import format_service
+from meshq.core.jobs import WaitingTotals
+from meshq.core.names import format_service, format_topic
 from meshq.core.protocol.topology import parse_queue_name, parse_subscription_name, parse_subscription_queue
 from meshq.core.registry.instances import InstanceState, ServiceRecord
 from meshq.core.registry.route_policy import Policy
@@ -23,9 +24,9 @@ class Obstacle(NamedTuple):
     """A reason why a version cannot be retired."""
 
     kind: str
-    """One of `instances`, `callers`, `messages`, `deadLetters`, `subscriptions` and `policy`."""
+    """One of `instances`, `callers`, `messages`, `jobs`, `deadLetters`, `subscriptions` and `policy`."""
     name: str
-    """The instance, caller, queue, subscription or route policy key that still uses the version."""
+    """The instance, caller, queue, topic, subscription or route policy key that still uses the version."""
     detail: str
     forcible: bool = False
     """Whether --force overrides the obstacle. Doing so loses no data, but may affect a client of the version."""
@@ -114,6 +115,14 @@ def find_caller_obstacles(major: int, callers: Mapping[tuple[int, str], int], si
             yield Obstacle("callers", name, f"{name} called it at {format_unix_ms(last_call_ms)}", forcible=True)
 
 
+def find_job_obstacles(topic: str, totals: WaitingTotals) -> Iterator[Obstacle]:
+    for noun, count in (("limited job", totals.limited[topic]), ("delayed job", totals.delayed[topic])):
+        if count:
+            yield Obstacle(
+                "jobs", topic, f"{pluralize(count, noun)}: wait, or run `meshq queues purge {format_topic(topic)}`"
+            )
+
+
 def find_policy_obstacles(major: int, policy: Policy | None) -> Iterator[Obstacle]:
     """Yield an obstacle for each use of `major` in the route policy.
 
@@ -175,6 +184,7 @@ def format_delay_warning(all_queues: Sequence[QueueStats]) -> str:
     """Return a warning if any messages in the mesh are delayed, else "".
 
     The warning cannot be limited to one version, because queue statistics do not show where a delayed message is going.
+    It covers the messages that `find_job_obstacles` misses: events, cancelled jobs, and jobs that the history lacks.
     """
     parsed_queues = ((stats, parse_queue_name(stats.queue)) for stats in all_queues)
     counts = [stats.ready for stats, name in parsed_queues if name is not None and name.kind == "delay"]

@@ -14,13 +14,14 @@ Redis runs the same rules in lua/store/update_jobs.lua, in functions of the same
 milliseconds). A field without a description sets the record's field of the same name.
 """
 
+from collections.abc import Mapping
 from enum import Enum
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from meshq.core.delivery.idempotency import KEY_TTL_SECONDS
-from meshq.core.jobs import FINISHED_STATES, NO_PERCENT, JobRecord, JobState, is_same_run
+from meshq.core.jobs import FINISHED_STATES, NO_MAJOR, NO_PERCENT, JobRecord, JobState, is_same_run
 
 SUCCESSOR_GRACE_MS = 5000
 """How long after a retry is due a copy of an earlier attempt's message is still kept from starting.
@@ -46,6 +47,7 @@ class _MessageCommand(_Command, frozen=True, kw_only=True):
     path: str = ""
     submission: str = ""
     replays: int = 0
+    major: int = NO_MAJOR
 
 
 class Accept(_MessageCommand, frozen=True, kw_only=True):
@@ -77,6 +79,7 @@ class Claim(_MessageCommand, frozen=True, kw_only=True):
             path=self.path,
             submission=self.submission,
             replays=self.replays,
+            major=self.major,
             instance=self.instance,
             version=self.version,
             holder=self.holder,
@@ -121,12 +124,16 @@ class Cancel(_Command, frozen=True, kw_only=True):
     cancelled_by: str
 
 
-class Defer(_Command, frozen=True, kw_only=True):
-    """A limit has kept the job from starting."""
+class Defer(_MessageCommand, frozen=True, kw_only=True):
+    """A limit keeps the job from starting. It is repeated while the job waits, and so restores a lost record."""
 
-    created_ms: int
     limit: str
-    due_ms: int
+    due_ms: int = 0
+    attempt: int = 1
+    """The attempt that the message is waiting to make."""
+    labels: str = ""
+    root: str = ""
+    parent: str = ""
 
 
 class Read(_Command, frozen=True):
@@ -148,7 +155,7 @@ def apply_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> Jo
         case Cancel():
             record = _apply_cancel(stored, update)
         case Defer():
-            record = _apply_defer(stored, update)
+            record = _apply_defer(stored, update, now_ms)
         case Read():
             record = None
     if record is None:
@@ -173,6 +180,15 @@ def is_noteworthy(record: JobRecord, update: JobUpdate) -> bool:
     return not is_granted or record.attempt != update.attempt or record.crashes > 0
 
 
+def list_cancelled_parents(records: Mapping[str, JobRecord], updates: Mapping[str, JobUpdate]) -> list[str]:
+    """Return the IDs of the jobs with children that `updates` may have cancelled, given the noteworthy records."""
+    return [
+        job_id
+        for job_id, record in records.items()
+        if record.has_children and record.state == JobState.CANCELLED and isinstance(updates[job_id], Cancel | Report)
+    ]
+
+
 # --- whether a job runs -----------------------------------------------------------------------------------------------
 
 
@@ -195,10 +211,14 @@ def decide_start(stored: JobRecord | None, update: Claim | Report, attempt: int,
         return StartDecision.ELSEWHERE
     if stored.cancelled_by or stored.state == JobState.CANCELLED:
         return StartDecision.CANCELLED
-    awaits_retry = attempt < stored.next_attempt and now_ms < stored.due_ms + SUCCESSOR_GRACE_MS
-    if awaits_retry:
+    if _awaits_retry(stored, attempt, now_ms):
         return StartDecision.ELSEWHERE
     return StartDecision.START
+
+
+def _awaits_retry(stored: JobRecord, attempt: int, now_ms: int) -> bool:
+    """Return whether a message for `attempt` is a copy that must give way to the message of a later attempt."""
+    return attempt < stored.next_attempt and now_ms < stored.due_ms + SUCCESSOR_GRACE_MS
 
 
 def _is_restart(stored: JobRecord, update: _MessageCommand, now_ms: int) -> bool:
@@ -255,6 +275,8 @@ def _apply_accept(stored: JobRecord | None, accept: Accept, now_ms: int) -> JobR
         if stored.lease_until_ms and _is_new_submission(stored, accept):
             record = replace(record, resubmitted_ms=max(stored.resubmitted_ms, accept.created_ms))
         may_set_parent = not stored.parent
+    if record.major == NO_MAJOR:
+        record = replace(record, major=accept.major)
     if accept.parent and may_set_parent:
         record = replace(record, root=accept.root, parent=accept.parent)
     return replace(record, labels=accept.labels or record.labels, path=accept.path or record.path)
@@ -285,7 +307,6 @@ def _apply_claim(stored: JobRecord | None, claim: Claim, now_ms: int) -> JobReco
         due_ms=0,
         reason="",
         resubmitted_ms=0,
-        limit="",
     )
 
 
@@ -328,6 +349,8 @@ def _set_holder(record: JobRecord, update: Claim | Report) -> JobRecord:
         path=update.path or record.path,
         submission=update.submission,
         replays=update.replays,
+        major=update.major,
+        limit="",
         instance=update.instance,
         version=update.version or record.version,
         holder=update.holder,
@@ -368,9 +391,22 @@ def _apply_cancel(stored: JobRecord | None, cancel: Cancel) -> JobRecord | None:
     return replace(record, cancelled_by=cancel.cancelled_by)
 
 
-def _apply_defer(stored: JobRecord | None, defer: Defer) -> JobRecord | None:
-    record = stored or JobRecord(created_ms=defer.created_ms)
-    if record.is_finished:
+def _apply_defer(stored: JobRecord | None, defer: Defer, now_ms: int) -> JobRecord | None:
+    record = stored or JobRecord(
+        created_ms=defer.created_ms, submission=defer.submission, replays=defer.replays, attempt=defer.attempt - 1
+    )
+    is_copy = record.lease_until_ms > now_ms or _awaits_retry(record, defer.attempt, now_ms)
+    is_unchanged = (record.limit, record.due_ms, record.major) == (defer.limit, defer.due_ms, defer.major)
+    if record.is_finished or is_copy or is_unchanged:
         return None
-    state = record.state if record.lease_until_ms else JobState.QUEUED
-    return replace(record, state=state, limit=defer.limit, due_ms=defer.due_ms)
+    return replace(
+        record,
+        state=record.state if record.lease_until_ms else JobState.QUEUED,  # the next claim counts the crash
+        limit=defer.limit,
+        due_ms=defer.due_ms,
+        major=defer.major,
+        labels=record.labels or defer.labels,
+        path=record.path or defer.path,
+        root=record.root or defer.root,
+        parent=record.parent or defer.parent,
+    )

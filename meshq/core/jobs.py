@@ -8,10 +8,13 @@ store, which the commands in `job_updates` change.
 - A *child* is a job that another job's handler has sent. A *run* of the parent spans all of its attempts, until it is
   replayed or submitted again.
 - A *history* is the list of the jobs that one caller has sent to one service.
+- A *limited* job waits for a limit, and a *delayed* job for its scheduled time or its retry. Neither is in its work
+  queue, so only the records can attribute them to a major version.
 - *Mesh time* is the registry's clock, which all sidecars follow.
 """
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from hashlib import blake2s
@@ -19,7 +22,7 @@ from typing import Annotated, Any, NamedTuple
 
 from msgspec import Meta, Struct
 
-from meshq.core.names import get_namespace
+from meshq.core.names import get_namespace, topic_name
 from meshq.core.protocol.message import Request
 from meshq.core.registry.views import format_unix_ms
 
@@ -31,12 +34,15 @@ MAX_JOBS_PER_PAGE = 1000
 """The largest page of jobs that the control API returns."""
 NO_PERCENT = -1
 """Stands for an unreported percentage, because Lua cannot keep nil in an array."""
+NO_MAJOR = -1
+"""Stands for an unknown major version."""
 CURSOR_TIME_DIGITS = 13
 RUN_DIGITS = 16
 """The number of digits of a child's submission that identify the run of its parent."""
 
 CANCELLED_BY_CALLER = "caller"
 CANCELLED_BY_OPERATOR = "operator"
+CANCELLED_BY_PURGE = "purge"
 
 
 class JobState(StrEnum):
@@ -115,6 +121,8 @@ class JobRecord(Struct, frozen=True, kw_only=True, array_like=True):
     """Whether any attempt has sent a child job."""
     limit: str = ""
     """The limit that has deferred the job since its latest attempt."""
+    major: int = NO_MAJOR
+    """The major version that the job was sent to, or whose queue last delivered it."""
     root: str = ""
     """The ID of a child's top-level ancestor."""
     parent: str = ""
@@ -128,6 +136,13 @@ class JobRecord(Struct, frozen=True, kw_only=True, array_like=True):
     @property
     def is_finished(self) -> bool:
         return self.state in FINISHED_STATES
+
+    @property
+    def is_limited(self) -> bool:
+        return bool(self.limit) and not self.is_finished and not self.cancelled_by
+
+    def is_delayed(self, now_ms: int) -> bool:
+        return self.state in (JobState.SCHEDULED, JobState.RETRYING) and self.due_ms > now_ms
 
     def is_stale(self, now_ms: int) -> bool:
         """Return whether the instance that held the job has stopped reporting.
@@ -281,6 +296,32 @@ class JobQuery(NamedTuple):
             and (not self.before or job.cursor < self.before)
             and all(pattern in record.labels for pattern in self.label_patterns)
         )
+
+
+class WaitingJobs(NamedTuple):
+    """The numbers of limited and delayed jobs that one caller has sent to one major version."""
+
+    service: str
+    caller: str
+    major: int
+    limited: int
+    delayed: int
+
+
+class WaitingTotals(NamedTuple):
+    """The numbers of limited and delayed jobs of all callers, by topic."""
+
+    limited: Counter[str]
+    delayed: Counter[str]
+
+
+def sum_by_topic(counts: Iterable[WaitingJobs]) -> WaitingTotals:
+    totals = WaitingTotals(limited=Counter(), delayed=Counter())
+    for count in counts:
+        topic = topic_name(count.service, count.major)
+        totals.limited[topic] += count.limited
+        totals.delayed[topic] += count.delayed
+    return totals
 
 
 class HistoryGaps(NamedTuple):

@@ -300,6 +300,12 @@ def get_topic_service(topic: str) -> str:
     return service
 
 
+def get_topic_major(topic: str) -> int:
+    """Return 2 for `orders.v2`. Unlike `parse_topic`, it does not validate the name."""
+    _, _, major = topic.rpartition(".v")
+    return int(major)
+
+
 def format_topic(topic: str) -> str:
     """Return a topic as users read and type it: `orders.v2` gives `orders@2`. Other text is returned unchanged.
 

@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.job_limits import Allowance, AllowanceAction, Refusal
 from meshq.core.job_updates import JobUpdate
-from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState
+from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState, WaitingJobs
 
 
 class StoreUnavailableError(Exception):
@@ -169,6 +169,20 @@ class Store(Protocol):
         """Count the jobs in every state, like `list_jobs`, but without a limit.
 
         The query must not set `states`, `parent`, `root` or `is_child`.
+        """
+
+    async def count_waiting_jobs(self, query: JobQuery, now_ms: int) -> list[WaitingJobs]:
+        """Count the limited and delayed jobs in the history, at a cost that does not depend on their number in Redis.
+
+        The query may set only `service`, `caller` and `namespace`. A service must name itself in one of the first two.
+        The result is sorted, and omits the major versions without such jobs.
+        """
+
+    async def pop_cancelled_parents(self, service: str, max_count: int) -> set[tuple[str, str]]:
+        """Remove and return the caller and ID of jobs of `service` that have children and were cancelled.
+
+        `update_jobs` collects them, because only the parent's service may access the children's records. Any service
+        can forge an entry, so check it against the job's record.
         """
 
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:

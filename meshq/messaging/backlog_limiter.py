@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from contextlib import suppress
 from dataclasses import dataclass
 
 from meshq.core.errors import Code, Problem
@@ -9,7 +10,7 @@ from meshq.core.protocol.topology import is_call_queue
 from meshq.core.registry.overflows import OVERFLOW_REPORT_SECONDS, Overflow, count_by_queue, select_allowed
 from meshq.interfaces import BrokerUnavailableError, Registry, RegistryUnavailableError
 from meshq.messaging.overflow_reporter import OverflowReporter
-from meshq.messaging.queue_depths import GetQueueStats
+from meshq.messaging.queue_depths import GetQueueStats, get_limited_scope
 from meshq.messaging.sender import Sender
 
 logger = logging.getLogger(__name__)
@@ -32,6 +33,8 @@ class _QueueDepth:
     ready_count: int | None = None
     others_overflow_count: int = 0
     """The calls that wait at other callers instead of in this queue."""
+    limited_count: int = 0
+    """The jobs that have left this queue to wait for a limit."""
     idle_polls: int = 0
 
 
@@ -39,7 +42,8 @@ class BacklogLimiter:
     """Rejects messages as `overloaded` when their queue has reached its backlog limit.
 
     Queue lengths are polled periodically, and only for queues in use, so a queue can exceed the limit between polls.
-    Messages to a queue of unknown length are accepted. The calls in all callers' overflows count toward their queue.
+    Messages to a queue of unknown length are accepted. The calls in all callers' overflows count toward their queue,
+    and so do limited jobs.
     """
 
     def __init__(
@@ -61,7 +65,7 @@ class BacklogLimiter:
                 self._queue_depths[queue] = _QueueDepth(service)
             return None
         depth.idle_polls = 0
-        waiting_count = (depth.ready_count or 0) + depth.others_overflow_count
+        waiting_count = (depth.ready_count or 0) + depth.others_overflow_count + depth.limited_count
         if self._overflow_reporter.is_reporting:  # saves the count on the fast path
             waiting_count += self._backlogs.count_overflow(service, queue)
         if depth.ready_count is None and not waiting_count:
@@ -93,6 +97,18 @@ class BacklogLimiter:
             depth.idle_polls += 1
             if depth.idle_polls > MAX_IDLE_POLLS:
                 del self._queue_depths[queue]
+        await self._poll_limited_jobs()
+
+    async def _poll_limited_jobs(self) -> None:
+        snapshot = self._snapshot_source.snapshot
+        reports = {}
+        with suppress(RegistryUnavailableError):
+            for service in {depth.service for depth in self._queue_depths.values()}:
+                if snapshot.get_policy(service).limits:
+                    reports[service] = await self._registry.get_queue_depths(get_limited_scope(service))
+        for queue, depth in self._queue_depths.items():
+            report = reports.get(depth.service) or {}
+            depth.limited_count = report.get(queue) or 0
 
     async def watch_overflows(self) -> None:
         """Read the other callers' overflows, but only for the services for which calls are known to wait."""

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from meshq.core import names
 from meshq.core.blobs import DEFAULT_RETENTION_SECONDS
 from meshq.core.delivery.claim_check import BlobKey, BlobKind
+from meshq.core.jobs import JobQuery
 from meshq.core.protocol import topology
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.subscriptions.routing import matches_binding_pattern
@@ -49,6 +50,7 @@ class BlobSweeper:
 
     Attributes:
         store: Holds the lease that selects one instance, and the results of earlier sweeps.
+        job_store: Holds the job history, if there is one.
         retention: The age below which an object is always kept, in seconds (MESHQ_BLOB_RETENTION).
         has_spooled_messages: Returns whether this instance holds messages that are not in any queue yet.
     """
@@ -59,6 +61,7 @@ class BlobSweeper:
     store: Store
     clock: Clock
     get_snapshot: Callable[[], Snapshot]
+    job_store: Store | None = None
     retention: float = DEFAULT_RETENTION_SECONDS
     has_spooled_messages: Callable[[], bool] = lambda: False
 
@@ -111,7 +114,7 @@ class BlobSweeper:
         snapshot = self.get_snapshot()
         if snapshot is EMPTY_SNAPSHOT or snapshot.stale or self.has_spooled_messages():
             return False
-        if kind == BlobKind.CALL and recipient not in snapshot.services:
+        if kind == BlobKind.CALL and (recipient not in snapshot.services or await self._has_waiting_jobs(recipient)):
             return False
         queues = {*_list_queues(snapshot, kind, recipient), *_list_dead_letter_queues(snapshot, self.service)}
         if may_be_delayed:
@@ -128,6 +131,13 @@ class BlobSweeper:
             return False
         return all(stats.ready == 0 for stats in all_stats)
 
+    async def _has_waiting_jobs(self, recipient: str) -> bool:
+        """Consult the records, because held jobs are unacknowledged, and a queue's depth omits such messages."""
+        if self.job_store is None:
+            return False
+        query = JobQuery(service=recipient, caller=self.service)
+        return bool(await self.job_store.count_waiting_jobs(query, self.clock.mesh_ms()))
+
 
 def _list_queues(snapshot: Snapshot, kind: str, recipient: str) -> Iterator[str]:
     """Yield the queues in which a message of this kind can wait for its recipient."""
@@ -143,6 +153,7 @@ def _list_queues(snapshot: Snapshot, kind: str, recipient: str) -> Iterator[str]
     if kind == BlobKind.RESULT:
         yield topology.results_queue(recipient)
         return
+    yield topology.held_queue(recipient)
     for topic in _list_topics(snapshot, recipient):
         yield topology.work_queue(topic)
         yield topology.split_queue(topology.work_queue(topic))

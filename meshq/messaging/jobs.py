@@ -9,7 +9,7 @@ import asyncio
 import logging
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import suppress
 from enum import Enum
 from itertools import islice
@@ -20,10 +20,22 @@ from msgspec.structs import replace
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.delivery.results import make_cancelled_result
 from meshq.core.job_updates import Accept, Cancel, Claim, Defer, JobUpdate, Report
-from meshq.core.jobs import CANCELLED_BY_CALLER, UNFINISHED_STATES, Job, JobQuery, JobRecord, JobState, get_job_path
-from meshq.core.names import SERVICE_ID_PATTERN
+from meshq.core.jobs import (
+    CANCELLED_BY_CALLER,
+    MAX_JOBS_PER_PAGE,
+    NO_MAJOR,
+    UNFINISHED_STATES,
+    Job,
+    JobListing,
+    JobQuery,
+    JobRecord,
+    JobState,
+    get_job_path,
+)
+from meshq.core.names import SERVICE_ID_PATTERN, get_topic_major, get_topic_service
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode
+from meshq.core.protocol.topology import parse_job_major, parse_job_service
 from meshq.interfaces import Store, StoreFullError, StoreUnavailableError
 from meshq.messaging.flush_loop import FlushLoop
 
@@ -72,7 +84,7 @@ class JobWriter:
             self._lost_until_ms[history] = max(self._lost_until_ms.get(history, 0), update.created_ms)
         self._flush_loop.wake()
 
-    def put_accepted(self, request: Request, callee: str) -> None:
+    def put_accepted(self, request: Request, topic: str) -> None:
         """Queue the caller's record of a job that the broker or the spool has accepted."""
         created_ms = request.durable.accepted_ms
         delay_ms = request.durable.delay_seconds * 1000
@@ -81,11 +93,12 @@ class JobWriter:
             labels=request.durable.labels,
             submission=request.durable.submission,
             path=get_job_path(request.target),
+            major=get_topic_major(topic),
             due_ms=created_ms + delay_ms if delay_ms else 0,
         )
         if request.durable.lineage is not None:
             acceptance = replace(acceptance, root=request.durable.lineage.root, parent=request.durable.lineage.parent)
-        self.put(callee, request.caller, request.id, acceptance)
+        self.put(get_topic_service(topic), request.caller, request.id, acceptance)
 
     def get(self, service: str, caller: str, job_id: str) -> JobUpdate | None:
         """Return a job's unwritten update, if it has one."""
@@ -140,8 +153,31 @@ class JobWriter:
 
 
 def build_deferral(request: Request, queue: str, limit: str) -> Defer:
-    """Return the command that records a job from the work queue `queue` as waiting for a limit."""
-    return Defer(created_ms=request.durable.accepted_ms, due_ms=0, limit=limit)
+    """Return the update for a job from the work queue `queue` that waits for the limit with the description `limit`."""
+    lineage = request.durable.lineage
+    return Defer(
+        limit=limit,
+        created_ms=request.durable.accepted_ms,
+        path=get_job_path(request.target),
+        submission=request.durable.submission,
+        replays=request.replays,
+        major=parse_job_major(queue) if parse_job_service(queue) else NO_MAJOR,
+        attempt=request.attempt,
+        labels=request.durable.labels,
+        root="" if lineage is None else lineage.root,
+        parent="" if lineage is None else lineage.parent,
+    )
+
+
+async def iter_job_pages(store: Store, query: JobQuery, now_ms: int) -> AsyncIterator[JobListing]:
+    """Yield all matching jobs in pages, newest first, whatever `query.limit` is. Raises `StoreUnavailableError`."""
+    query = query._replace(limit=MAX_JOBS_PER_PAGE)
+    while True:
+        page = await store.list_jobs(query, now_ms)
+        yield page
+        if len(page.jobs) < query.limit:
+            return
+        query = query._replace(before=page.jobs[-1].cursor)
 
 
 def _split_into_batches(updates: Mapping[str, JobUpdate]) -> Iterable[Mapping[str, JobUpdate]]:

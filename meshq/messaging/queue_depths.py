@@ -93,6 +93,11 @@ async def report_all_queues(
             logger.debug("cannot report queue depths: %s", error)
 
 
+def get_limited_scope(service: str) -> str:
+    """Return the scope of the report that maps a service's work queues to their numbers of limited jobs."""
+    return f"{service}.limited"
+
+
 def _get_scopes(queue: str) -> tuple[str, str]:
     """Return the service and the topic whose reports may list a queue, such as `orders` and `orders.v2`."""
     labels = queue.removeprefix(NAME_PREFIX).split(".")

@@ -181,7 +181,12 @@ class SignalsServer:
         self._connect_cluster = connect_cluster
         self._election = LeaderElection(self._store, make_instance_id(socket.gethostname(), secrets.token_hex(3)))
         self._sampler = Sampler(
-            list_queues, self._registry, clock, election=self._election, get_stats_error=get_stats_error
+            list_queues,
+            self._registry,
+            clock,
+            election=self._election,
+            get_stats_error=get_stats_error,
+            job_store=self._store,
         )
         self._tasks = BackgroundTasks()
         self._exit_stack = AsyncExitStack()

@@ -5,7 +5,8 @@ Work is grouped by the workload that must do it, not by queue. There are two kin
 
 - Shared messages, which any replica can consume, including those in external queues. They determine the replica count.
 - Other work, which requires just one instance: results of the service's calls, event logs being copied for a stream
-  replay, events for individual instances, spooled messages, and other services that wait for this one to start.
+  replay, events for individual instances, spooled messages, jobs that wait for a limit, and other services that wait
+  for this one to start.
 
 A delayed message counts for no service until it is due; it then enters one of these queues and activates the service.
 However, an instance is kept running while a message that it failed is waiting for a retry. Dead letters are not work,
@@ -19,6 +20,7 @@ from typing import NamedTuple
 
 from meshq.core.names import format_service, get_namespace, get_topic_service
 from meshq.core.protocol.topology import (
+    held_queue,
     is_broadcast_queue,
     is_call_queue,
     is_partition_queue,
@@ -67,7 +69,7 @@ class QueueIndex:
         self.per_instance_by_topic: dict[str, list[QueueStats]] = defaultdict(list)
         self.results_by_service: dict[str, QueueStats] = {}
         self.others_by_name: dict[str, QueueStats] = {}
-        """Event logs, and queues and streams outside the mesh."""
+        """Event logs, held queues, and queues and streams outside the mesh."""
         for stats in queues:
             self._add(stats)
         for topic, stats in subscription_stats:
@@ -77,7 +79,7 @@ class QueueIndex:
         name = parse_queue_name(stats.queue)
         if service := parse_results_service(stats.queue):
             self.results_by_service[service] = stats
-        elif name is None or name.kind == "log":
+        elif name is None or name.kind in ("log", "held"):
             self.others_by_name[stats.queue] = stats
         elif name.topic is not None and name.kind in SHARED_QUEUE_KINDS:
             if is_broadcast_queue(stats.queue):
@@ -247,6 +249,10 @@ def _describe_queued_work(workload: Workload, mesh_stats: MeshStats) -> str | No
         queues_by_description["results of its calls are waiting"] = [
             mesh_stats.queues.results_by_service[workload.service]
         ]
+    # Any instance can dispatch them. A woken job enters its own version's queue, and is then that version's work.
+    held_stats = mesh_stats.queues.others_by_name.get(held_queue(workload.service))
+    if workload.is_primary and held_stats is not None:
+        queues_by_description["jobs are waiting for a limit"] = [held_stats]
     for description, queues in queues_by_description.items():
         count = _sum_if_known([queue.ready for queue in queues] + [queue.in_flight for queue in queues])
         if count is None:

@@ -343,8 +343,9 @@ class SampleBuilder:
 def _exclude_throttled_jobs(sample: Sample, state: _WorkloadState) -> Sample:
     """Count only the work that the service's limits would let more replicas do.
 
-    Throttled jobs wait in the delay queues, but each passes through the service's queue first. Only the instances know
-    how many of the queued jobs they defer, so a backlog counts once their reports have had time to show that.
+    Throttled jobs wait in the held queue, but each passes through the service's queue first. Only the instances know
+    how many of the queued jobs they defer, so a backlog counts once their reports have had time to show that. A woken
+    job passes through the queue again, so arrivals are derived from the handled jobs instead of the dequeued ones.
 
     For example, the last depths were 100, 80 and 120, while 10 jobs were handled and 30 throttled. A backlog of 80 has
     lasted, and a quarter of it is runnable, so 20 jobs count.

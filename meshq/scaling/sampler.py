@@ -15,16 +15,25 @@ import logging
 import secrets
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from meshq.core import names
+from meshq.core.jobs import JobQuery, WaitingTotals, sum_by_topic
 from meshq.core.registry.instances import Snapshot, select_pauses
 from meshq.core.registry.load_reports import InstanceReport
 from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.recovery import SnapshotRecovery
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
-from meshq.interfaces import BroadcastChannel, Clock, QueueStats, Registry, RegistryUnavailableError
+from meshq.interfaces import (
+    BroadcastChannel,
+    Clock,
+    QueueStats,
+    Registry,
+    RegistryUnavailableError,
+    Store,
+    StoreUnavailableError,
+)
 from meshq.registry.restorer import RegistryRestorer
 from meshq.runtime.tasks import run_with_timeout
 from meshq.scaling.decision_table import DecisionTable
@@ -68,6 +77,8 @@ class Sampler:
     """Whether this process broadcasts its decisions, so that its peers can adopt them."""
     initially_zero: Collection[str] = ()
     """Topics whose decisions start from zero replicas, however many instances are running."""
+    job_store: Store | None = None
+    """The source of the gauges for limited and delayed jobs; None in a process that exports no metrics."""
 
     def __post_init__(self) -> None:
         self.evaluation_seconds: float | None = None
@@ -156,11 +167,12 @@ class Sampler:
         """Take one sample of the mesh, decide on every topic's replica count, and notify the `on_change` callbacks."""
         started_at = self.clock.monotonic()
         self._replicator.on_sample()
-        queues, snapshot, reports, overflows, _ = await asyncio.gather(
+        queues, snapshot, reports, overflows, waiting_jobs, _ = await asyncio.gather(
             self._query("queues", self.list_queues),
             self._query("registry", self.registry.snapshot),
             self._query("reports", self.registry.get_reports),
             self._query("overflows", self.registry.get_overflows),
+            self._count_waiting_jobs(),
             self._poll_peer_decisions(),
         )
         if snapshot is None:
@@ -171,7 +183,7 @@ class Sampler:
                 self._registry_available_since = self.clock.monotonic()
         if overflows is None:  # empty queues then prove nothing, and unknown reports prevent a scale-down
             reports = None
-        self._compute_decisions(queues, snapshot, reports, overflows or ())
+        self._compute_decisions(queues, snapshot, reports, overflows or (), waiting_jobs)
         if (broadcast := self._replicator.followed_broadcast) is not None:
             # Adopt them before any await, so that no client sees this process's own decisions.
             self._decision_table.adopt(broadcast.desired_by_topic)
@@ -194,6 +206,7 @@ class Sampler:
         snapshot: Snapshot | None,
         reports: Sequence[InstanceReport] | None,
         overflows: Sequence[Overflow],
+        waiting_jobs: WaitingTotals | None,
     ) -> None:
         """Update the decision table. An argument is None if its query failed."""
         workloads = list_workloads(self.snapshot)
@@ -203,6 +216,13 @@ class Sampler:
             workload.name: self._decision_table.get_startup_seconds(workload.name) for workload in workloads
         }
         samples = self._sample_builder.build_samples(workloads, observation, startup_times)
+        if waiting_jobs is not None:
+            samples = {
+                topic: replace(
+                    sample, limited_jobs=waiting_jobs.limited[topic], delayed_jobs=waiting_jobs.delayed[topic]
+                )
+                for topic, sample in samples.items()
+            }
         aggregates = list_aggregate_workloads(self.snapshot, workloads)
         samples |= self._aggregator.aggregate(aggregates, samples)
         workloads += [aggregate for aggregate, _ in aggregates]
@@ -233,6 +253,13 @@ class Sampler:
             return None
         self._errors.pop(source, None)
         return result
+
+    async def _count_waiting_jobs(self) -> WaitingTotals | None:
+        if self.job_store is not None:
+            with suppress(StoreUnavailableError, TimeoutError):
+                async with asyncio.timeout(QUERY_TIMEOUT_SECONDS):
+                    return sum_by_topic(await self.job_store.count_waiting_jobs(JobQuery(), self.clock.mesh_ms()))
+        return None
 
     async def _poll_peer_decisions(self) -> None:
         with suppress(RegistryUnavailableError):

@@ -551,6 +551,7 @@ class Sidecar:
             self._service_queues.report_depths(self._registry, self._store, settings.instance, self.app.serving),
             "report queue depths",
         )
+        self._tasks.start(self._receiver.waiting_jobs.run(self._registry, self.app.serving), "monitor waiting jobs")
         if self._spool_forwarder is not None:
             self._tasks.start(self._spool_forwarder.run(), "forward spooled messages")
         if settings.subscribe:  # the snapshot decides whether this version consumes them
@@ -569,6 +570,7 @@ class Sidecar:
                 store=self._store,
                 clock=self._clock,
                 get_snapshot=lambda: self.watcher.snapshot,
+                job_store=self._store,
                 retention=settings.blob_retention,
                 has_spooled_messages=lambda: self.spool is not None and self.spool.message_count > 0,
             )

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tests.simulation import analysis, invariants
-from tests.simulation.analysis import BROKER_FAULTS, REDIS_DOWN, REDIS_LOSS, Wait
+from tests.simulation.analysis import REDIS_DOWN, REDIS_LOSS
 from tests.simulation.history import History, Replica
 from tests.simulation.invariants import Check, Finding
 from tests.simulation.scenario import MAX_ATTEMPTS, Scenario
@@ -38,46 +38,7 @@ def _list_seconds(since: float, until: float) -> list[float]:
     return [since + step / 2 for step in range(1 + int(2 * (until - since)))]
 
 
-def _has_met_limit(history: History, wait: Wait, until: float) -> bool:
-    """Return whether a limit may have deferred a job. Without Redis, every limit does."""
-    is_limited = wait.message.kind == "job" and history.scenario.has("tenant-concurrency", "tenant-rate", "shared-rate")
-    if is_limited and history.had(REDIS_DOWN | REDIS_LOSS | {"kill"}, wait.started_at - analysis.LEASE_SECONDS, until):
-        return True
-    return any(analysis.is_limit_reached(history, wait.message, at) for at in _list_seconds(wait.started_at, until))
-
-
-def _may_be_in_delay_queue(history: History, wait: Wait, at: float) -> bool:
-    return wait.due_at > at or _has_met_limit(history, wait, at) or bool(wait.message.version)
-
-
 # --- limits, child jobs and job records -------------------------------------------------------------------------------
-
-
-@known_defect(invariants.backlog_is_counted, seed=0, options="jobs,tenant-concurrency,slow,watch")
-def delayed_jobs_are_not_counted(history: History, finding: Finding) -> bool:
-    """The delay queues are shared, so `meshq queues` does not show most of their messages under a service."""
-    inspection = next(each for each in history.inspections if each.at == finding.at)
-    waits = analysis.list_counted_waits(history, finding.at)
-    return sum(not _may_be_in_delay_queue(history, wait, finding.at) for wait in waits) <= inspection.queued_count
-
-
-@known_defect(invariants.purge_removes_waiting_jobs, seed=0, options="jobs,tenant-concurrency,slow,purge")
-def purge_misses_jobs_outside_their_queue(history: History, finding: Finding) -> bool:
-    """A purge acts on queues instead of job records, so it misses delayed jobs and those that a sidecar has fetched."""
-    pauses = history.find_periods({"confirmed-pause"}, finding.at, finding.at)
-    is_paused = any(pause.started_at < finding.at - analysis.PROPAGATION_SECONDS for pause in pauses)
-    has_lost_ack = history.had(BROKER_FAULTS, finding.at - 1, finding.at)
-    may_be_fetched = not is_paused or has_lost_ack or bool(finding.message.ordering_key)
-    return may_be_fetched or _may_be_in_delay_queue(history, finding.wait, finding.at)
-
-
-@known_defect(invariants.cancellation_stops_job, seed=5, options="jobs,follow-up,defer,retry,slow,cancel")
-def children_outlive_waiting_parent(_: History, finding: Finding) -> bool:
-    """Only the parent's service can find its children, and learns of the cancellation when the parent is delivered."""
-    parent = finding.message.parent
-    if parent is None or finding.message.cancel_confirmed_at < finding.at:
-        return False
-    return not any(each.is_open(parent.cancel_confirmed_at) and not each.status for each in parent.attempts)
 
 
 @known_defect(invariants.job_reaches_final_state, invariants.free_capacity_is_used, seed=0, options="jobs,redis-flush")
@@ -116,18 +77,6 @@ def unwritten_state_ends_with_its_pod(history: History, finding: Finding) -> boo
     if not holders:  # any instance may have dead-lettered it
         holders = history.list_ready("work", job.last_seen_at)
     return any(has_exited_without_redis(holder, job.last_seen_at) for holder in holders)
-
-
-@known_defect(
-    invariants.dead_letter_has_cause,
-    invariants.job_reaches_final_state,
-    invariants.callback_arrives,
-    seed=4,
-    options="jobs,defer,delay,major-rollout",
-)
-def retirement_ignores_delayed_jobs(history: History, finding: Finding) -> bool:
-    """`meshq retire` deletes the queue to which delayed jobs would return."""
-    return history.had({"retire"}) and any(letter.reason == "queue-gone" for letter in finding.message.dead_letters)
 
 
 # --- the choice of an instance ----------------------------------------------------------------------------------------

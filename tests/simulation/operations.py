@@ -66,7 +66,8 @@ async def inspect(cluster: Cluster) -> None:
     jobs = await run_command(cluster, "GET /v1/jobs?limit=1000")
     if queues.status == 200 and cluster.history.now < started_at + 1:
         states = {job["id"]: job["state"] for job in jobs.json()["jobs"]}
-        cluster.history.inspections.append(Inspection(started_at, count_queued(queues.json()), states))
+        outside_queues = sum(row.get("limited", 0) + row.get("delayed", 0) for row in queues.json())
+        cluster.history.inspections.append(Inspection(started_at, count_queued(queues.json()) + outside_queues, states))
 
 
 async def watch(cluster: Cluster, rng: Random) -> None:

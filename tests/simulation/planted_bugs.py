@@ -88,10 +88,10 @@ PLANTED_BUGS = {
         f"{INBOUND}.layers.jobs.JobTracker._interrupt_cancelled_jobs",
         _skip,
     ),
-    "purge removes nothing": PlantedBug(
+    "purge misses the jobs outside the queues": PlantedBug(
         invariants.purge_removes_waiting_jobs,
-        Scenario.parse(seed=1, options="jobs,pause,purge"),
-        "meshq.control.purge.Purge._purge_queue",
+        Scenario.parse(seed=0, options="jobs,tenant-concurrency,slow,purge"),
+        "meshq.control.purge.Purge._cancel_other_jobs",
         _skip,
     ),
     "overflow is not reported": PlantedBug(

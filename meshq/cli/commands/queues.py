@@ -44,7 +44,7 @@ def queues(
         ),
     ] = None,
     include_all: Annotated[
-        bool, typer.Option("--all", help="List each queue instead of each topic, including delay and reply queues.")
+        bool, typer.Option("--all", help="List each queue instead of each topic, including internal queues.")
     ] = False,
     output: FormatOption = OutputFormat.TABLE,
     watch: WatchOption = False,
@@ -57,11 +57,12 @@ def queues(
     """Show backlogs and message rates, or purge a backlog.
 
     A topic is one major version of a service, and its row adds up all of its queues. QUEUED messages are waiting for
-    delivery, IN FLIGHT messages are being processed, and RETRYING messages are waiting for their next attempt. JSON and
-    YAML output always has one record per queue.
+    delivery, LIMITED jobs for a limit, and DELAYED jobs for their scheduled time or a retry. IN FLIGHT messages are being
+    processed. RETRYING counts both the jobs and the events that await another attempt. JSON and YAML output always has
+    one record per queue.
 
-    `purge SERVICE` permanently removes the QUEUED calls and events, and marks the jobs among them as cancelled. In-flight,
-    delayed and retrying messages stay. It exits with 1 if a queue could not be purged.
+    `purge SERVICE` permanently removes the QUEUED messages, and cancels the QUEUED, LIMITED and DELAYED jobs. It exits
+    with 1 if a queue could not be purged.
     """
     match arguments or []:
         case ["purge", name]:
@@ -108,8 +109,7 @@ def _format_purge(result: dict[str, Any]) -> str:
     if result["messages"]:
         summary += jobs_note
     queue_lines = [f"  {row['messages']:>9,}  {row['queue']}" for row in result["queues"]]
-    notes = [
-        "Delayed and retrying messages are not in the queue, and will still be delivered.",
-        "Running and prefetched messages stay with their instances. Cancel such jobs with `meshq jobs cancel ID`.",
-    ]
-    return "\n".join([summary, *queue_lines, *notes])
+    if result["otherJobs"]:
+        queue_lines.append(f"  {result['otherJobs']:>9,}  limited, delayed or prefetched jobs")
+    note = "Running messages stay, as do delayed, retrying and prefetched events. `meshq jobs cancel ID` stops a job."
+    return "\n".join([summary, *queue_lines, note, *result["incomplete"]])

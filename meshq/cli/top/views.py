@@ -160,8 +160,14 @@ def _version_rows(overview: Overview) -> Iterable[Record]:
     for name, service in overview.get_records("services").items():
         for version in to_records(service["versions"]):
             stats = overview.get_records("stats").get(f"{version['topic']} {version['version']}", Record())
-            backlog = overview.get_records("topics").get(version["topic"] or "", Record())["waiting"]
-            yield Record({**stats, **version}, key=f"{name} {version['version']}", scope=name, waiting=backlog)
+            backlog = overview.get_records("topics").get(version["topic"] or "", Record())
+            yield Record(
+                {**stats, **version},
+                key=f"{name} {version['version']}",
+                scope=name,
+                waiting=backlog["waiting"],
+                limited=backlog["limited"],
+            )
 
 
 def _caller_rows(overview: Overview) -> Iterable[Record]:
@@ -212,6 +218,7 @@ SERVICES_VIEW = View(
         "READY": Column(_get_readiness, lambda readiness: tables.ready_cell(*readiness) if readiness else None),
         "WEIGHT": number_column("share", tables.format_share),
         "QUEUED": number_column("waiting"),
+        "LIMITED": number_column("limited"),
         **_METRIC_COLUMNS,
     },
     empty_message="no services",
@@ -225,6 +232,7 @@ SERVICES_VIEW = View(
         "P50",
         "P99",
         "RPS",
+        "LIMITED",
         "QUEUED",
         "WEIGHT",
     ),
@@ -249,13 +257,15 @@ TOPICS_VIEW = View(
         "TOPIC": topic_column("key"),
         "QUEUED": number_column("waiting"),
         "TREND": Column(lambda row: row["spark"], align_right=False),
+        "LIMITED": number_column("limited"),
+        "DELAYED": number_column("delayed"),
         "IN FLIGHT": number_column("inFlight"),
         "RETRYING": number_column("retrying"),
         "DEAD": number_column("dead", tables.error_count_cell),
         **_TRAFFIC_COLUMNS,
     },
     empty_message="no queues",
-    drop_order=("CONSUMERS", "TREND", "OUT/S", "IN/S", "IN FLIGHT", "OLDEST"),
+    drop_order=("CONSUMERS", "TREND", "OUT/S", "IN/S", "IN FLIGHT", "OLDEST", "RETRYING"),
 )
 QUEUES_VIEW = View(
     name="topic queues",

@@ -163,6 +163,10 @@ class Purge(_Model):
     messages: int
     """The number of broker messages that were or would be removed. A batch of calls or events counts as one."""
     queues: list[PurgedQueue]
+    other_jobs: int
+    """How many of `messages` are jobs outside `queues`, such as limited and delayed jobs. A preview omits prefetched jobs."""
+    incomplete: list[str]
+    """Why the job history may lack some of those jobs, which then still run."""
     errors: list[str]
     """Why some waiting messages were not or would not be removed."""
 
@@ -205,6 +209,10 @@ class Queue(_Model):
     dead: int | None
     failures: list[str] | None = optional_field()
     """The most recent delivery failures. Present only in a row that counts the messages waiting for a retry."""
+    limited: int | None = optional_field()
+    """The topic's jobs that wait for a limit. Present only in the row of its work queue, while Redis is available."""
+    delayed: int | None = optional_field()
+    """The topic's jobs that wait for their scheduled time or for a retry. Present together with `limited`."""
     limited_by: list[AdmissionReason] | None = optional_field()
     """The admission reasons of ready instances that explain the queue's backlog, or why it has no consumer."""
 

@@ -51,7 +51,7 @@ async def list_queues(
     paging: Paging,
     response: Response,
     service: ServiceFilter = None,
-    include_all: Annotated[Flag, Query(alias="all", description="Include delay and reply queues.")] = False,
+    include_all: Annotated[Flag, Query(alias="all", description="Include delay, held and reply queues.")] = False,
 ) -> Any:
     """List the queues with their statistics.
 
@@ -76,7 +76,7 @@ async def preview_purge(address: ServiceOrVersion, mesh: Mesh) -> Any:
 async def purge_queues(address: ServiceOrVersion, mesh: Mesh, _: NoOptions | None = None) -> Any:
     """Remove the waiting calls and events of a service or a major version, and mark the jobs among them as cancelled.
 
-    Delayed, retrying, prefetched and running messages are not in the queues, so they stay.
+    Limited, scheduled and retrying jobs are cancelled too. Running messages, and events outside the queues, stay.
     """
     service, major = parse_service_or_version(address)
     result = await mesh.purge(service, major, dry_run=False)

@@ -61,19 +61,24 @@ function drawCharts() {
 
 function formatTotals() {
   const versions = getRecords("services").flatMap(([, service]) => service.versions);
-  const backlogs = getRecords("topics")
-    .filter(([, topic]) => topic.service)
-    .map(([, topic]) => topic.waiting);
+  const topics = getRecords("topics")
+    .map(([, topic]) => topic)
+    .filter((topic) => topic.service);
   const rates = getRecords("calls")
     .map(([, call]) => call.rate)
     .filter((rate) => rate !== null);
   const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
-  const backlog = sum(backlogs) ? `${formatCount(sum(backlogs))} queued` : "no backlog";
+  const backlog = Object.entries({ waiting: "queued", limited: "limited", delayed: "delayed" })
+    .map(([field, label]) => [sum(topics.map((topic) => topic[field] ?? 0)), label])
+    .filter(([count]) => count > 0)
+    .map(([count, label]) => `${formatCount(count)} ${label}`)
+    .join(", ");
+  const isUnknown = topics.some(({ waiting, limited }) => waiting === null || (limited === null && !backlog));
   return [
     pluralize(getRecords("services").length, "service"),
     pluralize(sum(versions.map(({ instances }) => instances)), "instance"),
     rates.length > 0 && `${formatRate(sum(rates))} calls per second`,
-    backlogs.includes(null) ? "backlog unknown" : backlog,
+    isUnknown ? "backlog unknown" : backlog || "no backlog",
   ]
     .filter(Boolean)
     .join(" · ");

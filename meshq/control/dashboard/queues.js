@@ -34,6 +34,8 @@ export function queuesPage(render) {
       },
       { name: "Backlog trend", wideOnly: true, cell: (row) => sparkline(row.name) },
       { name: "Queued", ...numericColumn("waiting", formatCount) },
+      { name: "Limited", ...numericColumn("limited", formatCount) },
+      { name: "Delayed", ...numericColumn("delayed", formatCount), wideOnly: true },
       { name: "In flight", ...numericColumn("inFlight", formatCount), wideOnly: true },
       { name: "Retrying", ...numericColumn("retrying", formatCount), wideOnly: true },
       { name: "Dead", ...numericColumn("dead", formatCount) },

@@ -75,12 +75,19 @@ export function topicPage(render, name) {
   };
 }
 
-function drawSummary(name, { service, waiting, retrying, failures }) {
+function drawSummary(name, { service, waiting, limited, delayed, retrying, failures }) {
   const versions = (live.state.services[service]?.versions ?? []).filter(({ topic }) => topic === name);
   const readiness = formatReady(versions, " instances ready");
   const handledBy = service && ["Handled by ", serviceLink(service), versions.length > 0 && [", ", readiness], ". "];
   const lastFailure = failures.length > 0 && ` (latest failure: ${failures.join(", ")})`;
-  return [handledBy, formatBacklog(waiting), retrying > 0 && [`, ${formatCount(retrying)} retrying`, lastFailure], "."];
+  return [
+    handledBy,
+    formatBacklog(waiting),
+    limited > 0 && `, ${pluralize(limited, "job")} waiting for a limit`,
+    delayed > 0 && `, ${pluralize(delayed, "job")} delayed`,
+    retrying > 0 && [`, ${formatCount(retrying)} retrying`, lastFailure],
+    ".",
+  ];
 }
 
 function formatBacklog(count) {

@@ -54,7 +54,12 @@ class DeadLetterJobs:
             return
         job = self._find_job(letter, decode(replay.body))
         if job is not None:
-            acceptance = Accept(created_ms=job.durable.accepted_ms, path=get_job_path(job.target), replays=job.replays)
+            acceptance = Accept(
+                created_ms=job.durable.accepted_ms,
+                path=get_job_path(job.target),
+                replays=job.replays,
+                major=topology.parse_job_major(replay.queue),
+            )
             with suppress(StoreUnavailableError):  # the receiver also reopens the record when it starts the job
                 await self.store.update_jobs(callee, job.caller, {job.id: acceptance})
 

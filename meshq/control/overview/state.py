@@ -149,11 +149,20 @@ def _topic_record(name: str, queues: Sequence[Mapping[str, Any]], snapshot: Snap
         "service": names.format_service(service) if service in snapshot.services else None,
         **names.namespace_as_field(name.removeprefix(NAME_PREFIX)),
         **summarize_backlog(queues),
+        "limited": _get_job_count(queues, "limited"),
+        "delayed": _get_job_count(queues, "delayed"),
         "retrying": sum(row["ready"] or 0 for row in queues if row["kind"] == "delay"),
         "failures": [failure for row in queues for failure in row.get("failures", ())],
         "dead": _count_dead_letters(queues),
         "queues": [{key: row[key] for key in _QUEUE_FIELDS if key in row} for row in queues],
     }
+
+
+def _get_job_count(rows: Sequence[Mapping[str, Any]], field: str) -> int | None:
+    """Return a count from the work queue's row, or None if it is unknown. A topic with only other queues has no jobs."""
+    if rows and not any(row["kind"] == "work" for row in rows):
+        return 0
+    return next((row[field] for row in rows if field in row), None)
 
 
 def sum_if_all_known(rows: Sequence[Mapping[str, Any]], field: str) -> int | None:

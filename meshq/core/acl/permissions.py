@@ -307,8 +307,8 @@ _FUNCTION_COMMANDS = """
     time info exists del pexpire
     get mget set
     hget hgetall hkeys hlen hexists hset hsetnx hdel hincrby
-    sadd srem sismember
-    zadd zrem zscore zcard zrange zrangebyscore zrangebylex
+    sadd srem sismember spop
+    zadd zrem zscore zcard zrange zrangebyscore zrangebylex zlexcount zremrangebylex
     xadd xrange
 """
 """The commands of meshq's Redis functions, which run with the caller's ACL."""
@@ -374,10 +374,12 @@ def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tupl
         f"~mq:{{{mesh}}}:overflows",  # the index of overflow reports, which needs PEXPIRE
         f"({shared_key_commands} ~mq:{{{mesh}}}:*)",
     ]
-    rules += [f"{store_key_prefix}:{kind}:{{{service_name}}}:*" for kind in ("dedup", "req", "result", "rate")]
+    own_kinds = ("dedup", "req", "result", "rate", "cancelled")
+    rules += [f"{store_key_prefix}:{kind}:{{{service_name}}}:*" for kind in own_kinds]
     for kind in ("job", "jobs"):
         rules.append(f"{store_key_prefix}:{kind}:{{{service_name}/*}}:*")  # the jobs that it has received
         rules.append(f"{store_key_prefix}:{kind}:{{*/{service_name}}}:*")  # the jobs that it has sent
+    rules.append(f"(+fcall +sadd +pexpire {store_key_prefix}:cancelled:*)")  # to notify the services that it calls
     rules.append(f"{store_key_prefix}:{{quota}}:*")
     rules += [f"{store_key_prefix}:{prefix}:meshq.{service_name}.*" for prefix in _LEASE_AND_OFFSET_PREFIXES]
     return _acl_rules(cluster, *rules)

@@ -418,6 +418,14 @@ def parse_job_service(queue: str) -> str | None:
     return service
 
 
+def parse_job_major(queue: str) -> int:
+    """Return the major version of a queue for which `parse_job_service` returns a service."""
+    name = parse_queue_name(queue)
+    assert name is not None
+    _, major = parse_topic(name.topic or "")
+    return major
+
+
 def resolve_destination(key: str) -> str:
     """Return the destination of a message with this routing key: a queue name or `event.<event key>`."""
     if delay_destination := parse_delay_destination(key):

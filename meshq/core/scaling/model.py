@@ -106,6 +106,9 @@ class Sample:
     """Cumulative number of processed messages that failed."""
     spooled: int = 0
     """Messages that are still in their senders' spools."""
+    limited_jobs: int | None = None
+    """Jobs that wait for a limit. Like `delayed_jobs`, it is exported as a gauge and does not affect the decision."""
+    delayed_jobs: int | None = None
     startup_seconds: float | None = None
     """The 90th percentile of the measured time from requesting a replica to its first message."""
     other_work: str | None = NO_OTHER_WORK

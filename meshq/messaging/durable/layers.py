@@ -19,13 +19,13 @@ from meshq.messaging.message import Acceptance, DurableMessage, SendDurable
 from meshq.messaging.sender import Sender
 
 RecordJob = Callable[[Request, str], None]
-"""Records an accepted job, given its request and the called service."""
+"""Records an accepted job, given its request and the topic that it was sent to."""
 
 
 async def record_job(record: RecordJob, inner: SendDurable, message: DurableMessage) -> Acceptance:
     acceptance = await inner(message)
     if acceptance is not Acceptance.UNROUTABLE:
-        record(message.request, message.service)
+        record(message.request, message.topic)
     return acceptance
 
 

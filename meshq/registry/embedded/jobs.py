@@ -1,8 +1,9 @@
 """The index of the embedded store's job history."""
 
 from bisect import bisect_left, insort
+from collections import Counter
 
-from meshq.core.jobs import HistoryGaps, Job
+from meshq.core.jobs import HistoryGaps, Job, JobQuery, WaitingJobs
 
 MAX_INDEXED_JOBS = 10_000
 """The size of the embedded history. It is smaller than in Redis, because the index is in this process's memory."""
@@ -35,6 +36,13 @@ class JobIndex:
     def is_full(self) -> bool:
         """Whether unfinished jobs, which cannot be evicted, take up the whole index."""
         return len(self._unfinished) >= self._limit
+
+    def count_waiting(self, query: JobQuery, now_ms: int) -> list[WaitingJobs]:
+        jobs = self._unfinished.values()
+        limited = Counter((job.service, job.caller, job.record.major) for job in jobs if job.record.is_limited)
+        delayed = Counter((job.service, job.caller, job.record.major) for job in jobs if job.record.is_delayed(now_ms))
+        counts = (WaitingJobs(*group, limited[group], delayed[group]) for group in limited | delayed)
+        return sorted(count for count in counts if query.matches_history(count.service, count.caller))
 
     def put(self, name: str, job: Job) -> None:
         """Add or replace a job, unless it is unfinished and the index is full."""

@@ -37,8 +37,18 @@ from meshq.core.delivery.idempotency import (
     response_quota,
 )
 from meshq.core.job_limits import RECHECK_MS, Allowance, AllowanceAction, AllowanceUse, Bucket, Refusal, use_allowances
-from meshq.core.job_updates import Cancel, JobUpdate, Report, apply_update, is_noteworthy
-from meshq.core.jobs import FINISHED_STATES, HistoryGaps, Job, JobListing, JobQuery, JobRecord, JobState, build_listing
+from meshq.core.job_updates import Cancel, JobUpdate, Report, apply_update, is_noteworthy, list_cancelled_parents
+from meshq.core.jobs import (
+    FINISHED_STATES,
+    HistoryGaps,
+    Job,
+    JobListing,
+    JobQuery,
+    JobRecord,
+    JobState,
+    WaitingJobs,
+    build_listing,
+)
 from meshq.interfaces import ClaimState, Clock, IdempotencyClaim, RequestRecord, StoreFullError, StoreUnavailableError
 from meshq.registry.embedded.jobs import JobIndex
 from meshq.runtime.sqlite import CommitCallback, SqliteFile, Statement
@@ -198,6 +208,7 @@ class EmbeddedStore:
         self._tombstone_count = 0
         """The number of `_RequestEntry` records that outlive their result, to report that it has expired.
         """
+        self._cancelled_parents: dict[str, set[tuple[str, str]]] = {}
         self._job_index = JobIndex(job_history_share(self._retention, other_jobs=0))
         self._file = None if path is None else KeyStore(path)
         if self._file is not None:
@@ -347,6 +358,8 @@ class EmbeddedStore:
             record = record or stored
             if record and is_noteworthy(record, update):
                 records_for_writer[job_id] = record
+        for job_id in list_cancelled_parents(records_for_writer, updates):
+            self._cancelled_parents.setdefault(service, set()).add((caller, job_id))
         for name, job in self._job_index.evict():
             self._add_gaps(job.service, job.caller, HistoryGaps(evicted_ms=job.record.created_ms))
             if not job.record.cancelled_by:
@@ -402,6 +415,14 @@ class EmbeddedStore:
         self._delete_expired_entries()
         states = [job.record.get_state(now_ms) for job in self._job_index.jobs if query.matches(job, now_ms)]
         return {state: states.count(state) for state in JobState}
+
+    async def count_waiting_jobs(self, query: JobQuery, now_ms: int) -> list[WaitingJobs]:
+        self._delete_expired_entries()
+        return self._job_index.count_waiting(query, now_ms)
+
+    async def pop_cancelled_parents(self, service: str, max_count: int) -> set[tuple[str, str]]:
+        parents = self._cancelled_parents.get(service, set())
+        return {parents.pop() for _ in range(min(max_count, len(parents)))}
 
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         if self._get(f"leader:{name}", str) not in (None, owner):

@@ -5,7 +5,7 @@ import json
 from msgspec.structs import astuple
 
 from meshq.core.job_updates import CLOCK_TOLERANCE_MS, KEY_TTL_MS, SUCCESSOR_GRACE_MS
-from meshq.core.jobs import CURSOR_TIME_DIGITS, FINISHED_STATES, NO_PERCENT, RUN_DIGITS, JobRecord
+from meshq.core.jobs import CURSOR_TIME_DIGITS, FINISHED_STATES, NO_MAJOR, NO_PERCENT, RUN_DIGITS, JobRecord
 
 JOB_SCRIPTS = ("update_jobs", "scan_jobs")
 _SUMMARY_FIELDS = ("created_ms", "cancelled_by", "state", "lease_until_ms", "due_ms", "labels")
@@ -24,6 +24,7 @@ def build_job_prelude() -> str:
         "CLOCK_TOLERANCE_MS": CLOCK_TOLERANCE_MS,
         "CURSOR_TIME_DIGITS": CURSOR_TIME_DIGITS,
         "KEY_TTL_MS": KEY_TTL_MS,
+        "NO_MAJOR": NO_MAJOR,
         "NO_PERCENT": NO_PERCENT,
         "RUN_DIGITS": RUN_DIGITS,
         "SUCCESSOR_GRACE_MS": SUCCESSOR_GRACE_MS,

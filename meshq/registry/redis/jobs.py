@@ -7,15 +7,18 @@ access to their common jobs, and to no others. Keys, all prefixed with `meshq:<m
     jobs:{<service>/<caller>}:unfinished    the index of the unfinished jobs
     jobs:{<service>/<caller>}:finished      the index of the finished jobs
     jobs:{<service>/<caller>}:gaps          the times up to which jobs are missing
+    jobs:{<service>/<caller>}:waiting       the index of the limited and delayed jobs (count_waiting_jobs.lua)
+    cancelled:{<service>}:parents           the cancelled jobs whose children the service has yet to cancel
     {quota}:jobs                            the size of every history (report_history.lua)
 
-There is no index by state or label. A listing scans in short pages instead, which keeps the writes cheap. The limit on
+A listing has no index by state or label. It scans in short pages instead, which keeps the writes cheap. The limit on
 the number of jobs bounds the cost of a scan.
 
 A history's *name* is `<service>/<caller>`. An index is a sorted set of *cursors*: a job's creation time followed by its
 ID. A *gap* records that jobs were evicted or never written, so that a listing can report that it is incomplete.
 """
 
+import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -24,7 +27,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from meshq.core.delivery.idempotency import RetentionLimits, job_history_share
-from meshq.core.job_updates import JobUpdate
+from meshq.core.job_updates import JobUpdate, list_cancelled_parents
 from meshq.core.jobs import (
     CURSOR_TIME_DIGITS,
     FINISHED_STATES,
@@ -34,6 +37,7 @@ from meshq.core.jobs import (
     JobQuery,
     JobRecord,
     JobState,
+    WaitingJobs,
     build_listing,
 )
 from meshq.interfaces import StoreUnavailableError
@@ -114,7 +118,7 @@ class RedisJobHistory:
         """
         history = f"{service}/{caller}"
         share = self._share_by_history.get(history, self._initial_share)
-        keys = [self._history_key(history, suffix) for suffix in ("unfinished", "finished", "gaps")]
+        keys = [self._history_key(history, suffix) for suffix in ("unfinished", "finished", "gaps", "waiting")]
         encoded_updates = msgspec.msgpack.encode(dict(updates))
         args = (self._record_prefix(history), encoded_updates, share.max_jobs, lost_until_ms, *self._ttls_ms)
         ((size, records_for_writer),) = await self._batcher.call("update_jobs", history, keys, args)
@@ -124,7 +128,21 @@ class RedisJobHistory:
         if time.monotonic() >= share.report_due_at or may_be_new:
             with suppress(StoreUnavailableError):  # the records matter more, and the next update tries again
                 await self._report_size(history, size)
-        return dict(_decode_records(records_for_writer))
+        records = dict(_decode_records(records_for_writer))
+        if parent_ids := list_cancelled_parents(records, updates):
+            await asyncio.gather(*(self._add_cancelled_parent(service, caller, job_id) for job_id in parent_ids))
+        return records
+
+    async def _add_cancelled_parent(self, service: str, caller: str, job_id: str) -> None:
+        args = (f"{caller}/{job_id}", max(self._ttls_ms))
+        with suppress(StoreUnavailableError):  # the delivery of the parent's message also cancels its children
+            await self._batcher.call("add_cancelled_parent", service, [self._cancelled_parents_key(service)], args)
+
+    async def pop_cancelled_parents(self, service: str, max_count: int) -> set[tuple[str, str]]:
+        keys = [self._cancelled_parents_key(service)]
+        (members,) = await self._batcher.call("pop_cancelled_parents", service, keys, (max_count,))
+        parts = (member.decode(errors="replace").partition("/") for member in members)
+        return {(caller, job_id) for caller, _, job_id in parts}
 
     async def _report_size(self, history: str, size: int) -> None:
         """Publish a history's number of jobs, and recompute its share from the sizes of all other histories."""
@@ -179,6 +197,29 @@ class RedisJobHistory:
                     for state in counts:
                         counts[state] += page_counts.get(state.encode(), 0)
         return counts
+
+    async def count_waiting(self, query: JobQuery, now_ms: int) -> list[WaitingJobs]:
+        histories = await self._list_histories(query)
+        results = await asyncio.gather(*(self._count_waiting_in(history, now_ms) for history in histories))
+        if None in results:
+            await self._raise_if_redis_is_down(query)
+        return sorted(count for counts in results for count in counts or ())
+
+    async def _count_waiting_in(self, history: str, now_ms: int) -> list[WaitingJobs] | None:
+        """Return None if the history is unreadable."""
+        keys = [self._history_key(history, "waiting")]
+        earliest_end = f"{now_ms + 1:0{CURSOR_TIME_DIGITS}d}"
+        try:
+            (groups,) = await self._batcher.call("count_waiting_jobs", history, keys, (earliest_end,))
+        except StoreUnavailableError:
+            return None
+        service, _, caller = history.partition("/")
+        limited = {major: count for kind, major, count in groups if kind == b"limited"}
+        delayed = {major: count for kind, major, count in groups if kind == b"delayed"}
+        return [
+            WaitingJobs(service, caller, major, limited.get(major, 0), delayed.get(major, 0))
+            for major in limited | delayed
+        ]
 
     async def _raise_if_redis_is_down(self, query: JobQuery) -> None:
         """Tell an outage from one unreadable history, by repeating a read that depends on no history's keys."""
@@ -245,6 +286,9 @@ class RedisJobHistory:
 
     def _record_prefix(self, history: str) -> str:
         return f"{self._key_prefix}:job:{{{history}}}:"
+
+    def _cancelled_parents_key(self, service: str) -> str:
+        return f"{self._key_prefix}:cancelled:{{{service}}}:parents"
 
     def _history_key(self, history: str, suffix: str) -> str:
         return f"{self._key_prefix}:jobs:{{{history}}}:{suffix}"

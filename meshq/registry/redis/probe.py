@@ -30,9 +30,10 @@ TEST_COMMANDS = (
     "SET <key> 1 PX 60000; GET <key>; MGET <key>; GETRANGE <key> 0 1; EXISTS <key>; PEXPIRE <key> 60000",
     "HSET <key> a 1; HSETNX <key> b 1; HINCRBY <key> a 1; HDEL <key> a",
     "HGET <key> a; HMGET <key> a; HGETALL <key>; HKEYS <key>; HLEN <key>; HEXISTS <key> a",
-    "SADD <key> a; SISMEMBER <key> a; SRANDMEMBER <key> 1; SREM <key> a",
+    "SADD <key> a; SISMEMBER <key> a; SRANDMEMBER <key> 1; SREM <key> a; SPOP <key> 1",
     "ZADD <key> 1 a; ZSCORE <key> a; ZCARD <key>; ZREM <key> a",
     "ZRANGE <key> 0 1; ZRANGEBYSCORE <key> 0 1; ZRANGEBYLEX <key> - +",
+    "ZLEXCOUNT <key> - +; ZREMRANGEBYLEX <key> - +",
     "XADD <key> MAXLEN ~ 1 * a 1; XRANGE <key> - +; XREVRANGE <key> + -; XREAD BLOCK 1 STREAMS <key> 0",
 )
 """Sample uses of the commands that meshq's ACL rules allow. The test key is deleted after each line."""

@@ -45,6 +45,7 @@ READ_ONLY_FUNCTIONS = frozenset(
         "store/get",
         "store/list_histories",
         "store/scan_jobs",
+        "store/count_waiting_jobs",
     ),
 )
 """Functions flagged `no-writes`, which read-only users can call."""

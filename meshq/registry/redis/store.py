@@ -49,7 +49,7 @@ from meshq.core.delivery.idempotency import (
 )
 from meshq.core.job_limits import Allowance, AllowanceAction, Refusal
 from meshq.core.job_updates import JobUpdate
-from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState
+from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState, WaitingJobs
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, StoreFullError, StoreUnavailableError
 from meshq.registry.redis.batching import RedisBatcher
 from meshq.registry.redis.connection import TlsContextFactory
@@ -312,6 +312,12 @@ class RedisStore:
 
     async def count_jobs(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
         return await self._jobs.count(query, now_ms)
+
+    async def count_waiting_jobs(self, query: JobQuery, now_ms: int) -> list[WaitingJobs]:
+        return await self._jobs.count_waiting(query, now_ms)
+
+    async def pop_cancelled_parents(self, service: str, max_count: int) -> set[tuple[str, str]]:
+        return await self._jobs.pop_cancelled_parents(service, max_count)
 
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         (is_acquired,) = await self._batcher.call(

@@ -39,6 +39,7 @@ from meshq.core.http import (
 )
 from meshq.core.job_updates import apply_update
 from meshq.core.jobs import CANCELLED_BY_CALLER, JobRecord, JobState
+from meshq.core.names import get_topic_service
 from meshq.core.protocol.message import ErrorReply, Request, Response, is_valid_message_id
 from meshq.core.protocol.message_codec import decode
 from meshq.core.protocol.wire import DecodeError
@@ -153,9 +154,10 @@ class RequestsApi:
         for stream in list(self._event_streams):
             stream.abort("the sidecar is stopping")
 
-    def on_accepted(self, request: Request, callee: str) -> None:
+    def on_accepted(self, request: Request, topic: str) -> None:
         """Record a job that the broker or the spool has accepted."""
-        self._job_writer.put_accepted(request, callee)
+        self._job_writer.put_accepted(request, topic)
+        callee = get_topic_service(topic)
         self._unwritten_jobs[request.id] = _AcceptedJob(callee, request.durable.accepted_ms)
         if len(self._unwritten_jobs) > MAX_UNWRITTEN_JOBS:
             self._unwritten_jobs.popitem(last=False)

@@ -23,6 +23,7 @@ from meshq_sidecar.inbound.layers.limits import JobLimiter
 from meshq_sidecar.inbound.parents import Parents
 from meshq_sidecar.inbound.results import ResultWriter
 from meshq_sidecar.inbound.stacks import build_call_stack, build_stack
+from meshq_sidecar.inbound.waiting_jobs import WaitingJobMonitor
 
 
 class HeldMessage(NamedTuple):
@@ -48,6 +49,7 @@ class Receiver:
     ) -> None:
         self._context = context
         self._policy_updated_ms: int | None = None
+        self.waiting_jobs = WaitingJobMonitor(context)
         self.admission = context.admission
         self.jobs = JobTracker(context)
         self.dispatcher = DispatcherElection(context)

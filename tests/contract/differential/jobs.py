@@ -39,6 +39,7 @@ def _draw_update(rng: Random, now_ms: int, stored: JobRecord | None) -> JobUpdat
     created_ms = near(ended_ms, ended_ms - CLOCK_TOLERANCE_MS, ended_ms + KEY_TTL_MS)
     message = {
         "path": rng.choice(["/a", "/running/,order=7,", ""]),
+        "major": rng.choice([1, 1, 10]),
         "submission": rng.choice(SUBMISSIONS),
         "replays": rng.choice([0, 0, 0, stored.replays, stored.replays + 1]),
     }
@@ -57,7 +58,16 @@ def _draw_update(rng: Random, now_ms: int, stored: JobRecord | None) -> JobUpdat
         case "cancel":
             return Cancel(cancelled_by=rng.choice(["caller", "operator"]))
         case "defer":
-            return Defer(created_ms=created_ms, due_ms=now_ms + LEASE_MS, limit="rate 1/s")
+            return Defer(
+                **message,
+                created_ms=created_ms,
+                due_ms=rng.choice([0, now_ms + LEASE_MS]),
+                limit="rate 1/s",
+                attempt=rng.randint(1, 3),
+                labels=",order=7,",
+                root="other",
+                parent="middle",
+            )
         case "read":
             return Read()
 
@@ -104,6 +114,8 @@ async def merge_job_updates(store: Pair, timeline: Timeline, rng: Random) -> Non
             updates = [_draw_update(rng, timeline.now_ms, record) for record in records]
             await store.update_jobs("ocr", "shop", dict(zip(ids, updates, strict=True)))
             records = await gather(*(store.get_job("ocr", "shop", job_id) for job_id in ids))
+            await store.count_waiting_jobs(JobQuery(), timeline.now_ms)
+            await store.pop_cancelled_parents("ocr", len(ids))
             timeline.mark(LEASE_MS, SUCCESSOR_GRACE_MS)
             if rng.random() < 0.3:
                 timeline.jump()

@@ -43,7 +43,7 @@ STORE_WORKLOADS = [
     Workload(store.fill_quota, "reserve_quota", store.SMALL_QUOTA),
     Workload(store.use_leases_and_counters, "acquire_lease put get add_usage"),
     Workload(store.use_job_limits, "use_allowances pop_freed_allowances"),
-    Workload(jobs.merge_job_updates, "update_jobs"),
+    Workload(jobs.merge_job_updates, "update_jobs count_waiting_jobs add_cancelled_parent pop_cancelled_parents"),
     Workload(jobs.search_expiring_jobs, "scan_jobs list_histories report_history", jobs.SHORT_HISTORY),
     Workload(jobs.overflow_job_history, "update_jobs", jobs.SMALL_HISTORY),
     Workload(jobs.reuse_id_of_expired_job, "update_jobs", jobs.SMALL_HISTORY),

@@ -170,6 +170,20 @@ async def test_service_acl_allows_all_sidecar_operations(users: ServiceUsers) ->
             await registry.deregister("orders", "a", generation)
 
 
+async def test_service_counts_its_waiting_jobs_and_learns_of_cancelled_parents(users: ServiceUsers) -> None:
+    async with users.sidecar(OPERATOR_NAME) as (control, _):
+        await control.snapshot()  # loads the functions
+    async with users.sidecar("shop") as (_, shop), users.sidecar("orders") as (_, orders):
+        retry = Report(state=JobState.RETRYING, major=1, due_ms=9 * 10**12, has_children=True)
+        await orders.update_jobs("orders", "shop", {"a": retry, "b": retry})
+        await shop.update_jobs("orders", "shop", {"a": Cancel(cancelled_by="caller")})
+
+        assert [count.delayed for count in await orders.count_waiting_jobs(JobQuery(service="orders"), 0)] == [1]
+        with pytest.raises(StoreUnavailableError):
+            await shop.pop_cancelled_parents("orders", max_count=9)
+        assert await orders.pop_cancelled_parents("orders", max_count=9) == {("shop", "a")}
+
+
 async def test_service_acl_denies_access_to_other_services_data(users: ServiceUsers) -> None:
     async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("orders") as (registry, store):
         await control.put_policy("orders", Policy("orders", allow=frozenset({"shop"})))

@@ -364,10 +364,14 @@ def test_queues_table_shows_unknown_values_as_dash() -> None:
 
 def test_topics_table_adds_up_the_queues_of_a_topic_and_keeps_their_notes() -> None:
     call = QUEUES[0]
-    more_queues = [{"kind": "work"}, {"kind": "dead", "ready": 3}, {"kind": "delay", "ready": 2, "failures": ["503"]}]
-    assert render_lines(tables.topics_table([call, *(call | queue for queue in more_queues)]), 80) == [
-        "TOPIC     QUEUED  IN FLIGHT  RETRYING  DEAD  CONSUMERS  OLDEST  IN/S  OUT/S",
-        "orders@1      24          0         2     3          0  ~1h02m   0.5    0.0",
+    more_queues = [
+        {"kind": "work", "limited": 5, "delayed": 4},
+        {"kind": "dead", "ready": 3},
+        {"kind": "delay", "ready": 2, "failures": ["503"]},
+    ]
+    assert render_lines(tables.topics_table([call, *(call | queue for queue in more_queues)]), 100) == [
+        "TOPIC     QUEUED  LIMITED  DELAYED  IN FLIGHT  RETRYING  DEAD  CONSUMERS  OLDEST  IN/S  OUT/S",
+        "orders@1      24        5        4          0         2     3          0  ~1h02m   0.5    0.0",
         "  └ messages await a retry; the last attempt failed with 503",
     ]
 

@@ -26,6 +26,7 @@ from meshq.core.protocol.declarations import (
 from meshq.core.registry.instances import InstanceLoad, InstanceState
 from meshq.core.subscriptions.parser import parse_short_form
 from meshq.interfaces import Broker, BrokerState, QueueStats
+from meshq.registry.embedded.store import EmbeddedStore
 from meshq.runtime.clock import SystemClock
 from tests.support.control import (
     declare,
@@ -275,7 +276,8 @@ async def retire_with_undeleting_broker(
     clock = SystemClock()
     cache = RegistryCache(EmbeddedRegistryHub(clock).connect())
     broker = cast(Broker, UndeletingBroker(silent))
-    outcome = await VersionRetirer(cache, lambda: broker, listed, clock).retire(ServiceMajor("orders", 1))
+    retirer = VersionRetirer(cache, lambda: broker, listed, clock, lambda: EmbeddedStore(clock))
+    outcome = await retirer.retire(ServiceMajor("orders", 1))
     await cache.close()
     return outcome, lists
 

@@ -49,6 +49,17 @@ async def test_service_that_may_not_query_queues_sweeps_only_with_the_control_ap
     assert (unused.exists(), needed.exists()) == (False, True)
 
 
+async def test_held_job_keeps_the_objects_for_its_service(harness: Harness, add_object: AddObject) -> None:
+    needed = add_object("shop/calls/orders")
+    (await harness.start("orders")).app.respond_with(200)
+    shop = await harness.start("shop")
+    await harness.set_route("orders", limits=[{"rate": "1/h"}])
+    for _ in range(2):
+        await shop.send("orders")
+    await asyncio.sleep(3.5 * INTERVAL)
+    assert needed.exists()
+
+
 async def test_expired_objects_are_deleted_by_their_writer_in_the_second_sweep(
     harness: Harness, add_object: AddObject
 ) -> None:

@@ -74,7 +74,7 @@ async def test_cancellation_passes_from_service_to_service(harness: Harness, is_
     await send_child(ocr, await ocr.app.next_request(), "ocr", **{"Meshq-Delay": "1h"})
     if is_retrying:
         await asyncio.sleep(1)
-        parent.respond(503, headers={"Retry-After": "3"})
+        parent.respond(503, headers={"Retry-After": "600"})
         await asyncio.sleep(1)
 
     await shop.api(f"DELETE /v1/requests/{parent.id}")

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-from collections import Counter
 from contextlib import suppress
 
 from meshq.core.names import topic_name
@@ -33,16 +32,9 @@ class DispatcherElection:
         self._is_queue_declared = False
         self._declare_lock = asyncio.Lock()
         self._policy_event = asyncio.Event()
-        self._dispatcher: Dispatcher | None = None
 
     def on_policy_change(self) -> None:
         self._policy_event.set()
-
-    def count_by_queue(self) -> Counter[str] | None:
-        """Return the number of held jobs for each work queue, or None unless this sidecar is the dispatcher."""
-        if self._dispatcher is None:
-            return None
-        return Counter(job.queue for job in self._dispatcher.lanes.list_jobs())
 
     async def try_declare_queue(self) -> bool:
         """Return whether the held queue exists. A job that is sent to a missing queue would be dead-lettered."""
@@ -84,7 +76,6 @@ class DispatcherElection:
     async def _serve_term(self) -> None:
         logger.info("dispatching the jobs that wait for their limits")
         dispatcher = Dispatcher(self._context, self._source)
-        self._dispatcher = dispatcher
         try:
             async with asyncio.TaskGroup() as group:
                 tasks = [group.create_task(dispatcher.wake_jobs()), group.create_task(dispatcher.sweep_jobs())]
@@ -94,7 +85,6 @@ class DispatcherElection:
         except Exception:
             logger.exception("the dispatcher has failed; returning its jobs to the held queue")
         finally:
-            self._dispatcher = None
             await dispatcher.close()
             with suppress(StoreUnavailableError):
                 await run_with_timeout(self._acquire_lease(seconds=0.001), RESIGN_TIMEOUT_SECONDS)

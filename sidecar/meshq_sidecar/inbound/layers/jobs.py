@@ -39,7 +39,8 @@ from meshq.core.job_updates import (
     StartDecision,
     decide_start,
 )
-from meshq.core.jobs import CANCELLED_BY_CALLER, JobRecord, JobState, Progress, get_job_path
+from meshq.core.jobs import CANCELLED_BY_CALLER, CANCELLED_BY_OPERATOR, JobRecord, JobState, Progress, get_job_path
+from meshq.core.names import get_topic_major
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.cause import parse_cause, truncate_middle
 from meshq.core.protocol.message import Request
@@ -201,7 +202,7 @@ class JobTracker:
         self._context.metrics.count("cancelled")
         attempt.decision = CancelRequest()
         attempt.started_at = attempt.started_at or self._clock.monotonic()
-        if job.cancelled_by == CANCELLED_BY_CALLER:  # it needs no callback for what it has requested itself
+        if job.cancelled_by != CANCELLED_BY_OPERATOR:  # the caller knows already, and a purge invokes no callbacks
             attempt.request = attempt.request.with_delivery(callback=b"")
 
     async def claim(self, inner: Serve, message: Message) -> Attempt:
@@ -213,7 +214,7 @@ class JobTracker:
         claimant = self._claimed.setdefault((caller, request.id), job)
         if claimant is not job:  # this process has another message of the same job
             return Attempt(request, RetryAfterDelay(request, DEFERRAL_SECONDS))
-        claim = self._build_claim(request)
+        claim = self._build_claim(job, request)
         running = claim.to_report()
         try:
             records = await self._updates.submit(caller, (request.id, claim))
@@ -321,7 +322,7 @@ class JobTracker:
         claimant = self._claimed.get((job.message.sender.name, request.id))
         if claimant is not None and claimant is not job:
             return RetryAfterDelay(request, DEFERRAL_SECONDS)
-        decision = decide_start(record, self._build_claim(request), request.attempt, now_ms)
+        decision = decide_start(record, self._build_claim(job, request), request.attempt, now_ms)
         if record is None or decision is StartDecision.START:
             return None
         if decision is StartDecision.CANCELLED:
@@ -357,13 +358,14 @@ class JobTracker:
         # Suspects run one at a time.
         return request.crash_count > 0 or admission.slots.in_flight + len(admission.parked) <= 1
 
-    def _build_claim(self, request: Request) -> Claim:
+    def _build_claim(self, job: HeldJob, request: Request) -> Claim:
         now_ms = self._clock.mesh_ms()
         return Claim(
             created_ms=request.durable.accepted_ms,
             path=get_job_path(request.target),
             submission=request.durable.submission,
             replays=request.replays,
+            major=get_topic_major(job.message.source.topic),
             instance=self._instance,
             version=self._version,
             holder=self._holder_id,
@@ -378,7 +380,7 @@ class JobTracker:
         now_ms = self._clock.mesh_ms()
         report = job.lease_report
         if report is None:  # the job was not claimed, so the record keeps its attempt number
-            report = replace(self._build_claim(attempt.request).to_report(), attempt=None)
+            report = replace(self._build_claim(job, attempt.request).to_report(), attempt=None)
         status = None
         if attempt.outcome is not None:
             status = attempt.outcome.status or _NO_STATUS

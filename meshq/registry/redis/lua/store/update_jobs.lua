@@ -1,6 +1,7 @@
 -- Applies commands to the jobs that one service has sent to another, and evicts the oldest finished jobs.
 -- The field indexes, `new_record`, `read_summary` and the shared constants come from job_prelude.py.
--- KEYS: the index of unfinished jobs, the index of finished jobs, the hash of gaps (`HistoryGaps` in core/jobs.py).
+-- KEYS: the index of unfinished jobs, the index of finished jobs, the hash of gaps (`HistoryGaps` in core/jobs.py),
+--   the waiting index (see count_waiting_jobs.lua).
 --   An index is a sorted set of `Job.cursor` values. The key of a record is in the same hash slot. A cursor can outlive
 --   its record, whose ID a later job can reuse, so it is valid only if the creation times match.
 -- ARGS: key prefix of the records, encoded map of job ID to `JobUpdate`, maximum number of indexed jobs,
@@ -9,6 +10,7 @@
 local EXTRA_CLEANUP = 100 -- index entries removed per call beyond the number added, so that a lower limit takes effect
 local MIN_SCALED_LIMIT = 100
 local CURSOR_TIME_FORMAT = '%0' .. CURSOR_TIME_DIGITS .. 'd'
+local WAITING_ENTRY_FORMAT = '%s %d:' .. CURSOR_TIME_FORMAT
 local now = now_ms()
 
 -- The rules. They follow core/job_updates.py, which explains them, but they change `stored` in place.
@@ -41,12 +43,15 @@ local function is_restart(stored, update)
   return elapsed_ms >= KEY_TTL_MS
 end
 
+local function awaits_retry(stored, attempt)
+  return attempt < stored[NEXT_ATTEMPT] and now < stored[DUE_MS] + SUCCESSOR_GRACE_MS
+end
+
 -- Whether `decide_start` returns START for a job that is not being restarted.
 local function may_start(stored, claim)
   local is_over = IS_FINISHED[stored[STATE]] or stored[CANCELLED_BY] ~= ''
   local is_running = stored[LEASE_UNTIL_MS] > now and stored[HOLDER] ~= claim.holder
-  local awaits_retry = claim.attempt < stored[NEXT_ATTEMPT] and now < stored[DUE_MS] + SUCCESSOR_GRACE_MS
-  return not (is_over or is_running or awaits_retry)
+  return not (is_over or is_running or awaits_retry(stored, claim.attempt))
 end
 
 local function is_superseded(stored, report)
@@ -95,6 +100,8 @@ local function set_holder(record, update)
   record[PATH] = update.path ~= '' and update.path or record[PATH]
   record[SUBMISSION] = update.submission
   record[REPLAYS] = update.replays
+  record[MAJOR] = update.major
+  record[LIMIT] = ''
   record[INSTANCE] = update.instance
   record[VERSION] = update.version ~= '' and update.version or record[VERSION]
   record[HOLDER] = update.holder
@@ -119,6 +126,9 @@ function apply.accept(stored, accept)
       record[RESUBMITTED_MS] = math.max(stored[RESUBMITTED_MS], accept.created_ms)
     end
     may_set_parent = stored[PARENT] == ''
+  end
+  if record[MAJOR] == NO_MAJOR then
+    record[MAJOR] = accept.major
   end
   if accept.parent ~= '' and may_set_parent then
     record[ROOT] = accept.root
@@ -150,7 +160,6 @@ function apply.claim(stored, claim)
   record[DUE_MS] = 0
   record[REASON] = ''
   record[RESUBMITTED_MS] = 0
-  record[LIMIT] = ''
   return record
 end
 
@@ -198,8 +207,16 @@ function apply.cancel(stored, cancel)
 end
 
 function apply.defer(stored, defer)
-  local record = stored or create_record(defer.created_ms)
-  if IS_FINISHED[record[STATE]] then
+  local record = stored
+  if not stored then
+    record = create_record(defer.created_ms)
+    record[SUBMISSION] = defer.submission
+    record[REPLAYS] = defer.replays
+    record[ATTEMPT] = defer.attempt - 1
+  end
+  local is_copy = record[LEASE_UNTIL_MS] > now or awaits_retry(record, defer.attempt)
+  local is_unchanged = record[LIMIT] == defer.limit and record[DUE_MS] == defer.due_ms and record[MAJOR] == defer.major
+  if IS_FINISHED[record[STATE]] or is_copy or is_unchanged then
     return nil
   end
   if record[LEASE_UNTIL_MS] == 0 then
@@ -207,6 +224,11 @@ function apply.defer(stored, defer)
   end
   record[LIMIT] = defer.limit
   record[DUE_MS] = defer.due_ms
+  record[MAJOR] = defer.major
+  record[LABELS] = record[LABELS] ~= '' and record[LABELS] or defer.labels
+  record[PATH] = record[PATH] ~= '' and record[PATH] or defer.path
+  record[ROOT] = record[ROOT] ~= '' and record[ROOT] or defer.root
+  record[PARENT] = record[PARENT] ~= '' and record[PARENT] or defer.parent
   return record
 end
 
@@ -250,6 +272,16 @@ local function get_cursor(id, record)
   return string.format(CURSOR_TIME_FORMAT, record[CREATED_MS]) .. id
 end
 
+-- Returns a job's entry in the waiting index, or nil. Follows `is_limited` and `is_delayed` in core/jobs.py.
+local function get_waiting_entry(id, record, ttl_ms)
+  local state = record[STATE]
+  if record[LIMIT] ~= '' and record[CANCELLED_BY] == '' and not IS_FINISHED[state] then
+    return string.format(WAITING_ENTRY_FORMAT, 'limited', record[MAJOR], record[CREATED_MS] + ttl_ms) .. id
+  elseif state == 'scheduled' or state == 'retrying' then
+    return string.format(WAITING_ENTRY_FORMAT, 'delayed', record[MAJOR], record[DUE_MS]) .. id
+  end
+end
+
 -- Lowers the limit on a small server, and as memory fills up. It is never raised, because it bounds the cost of a scan.
 local function scale_limit(limit)
   local headroom = (RECORDS_FILL - get_memory().fill) / (RECORDS_FILL - HISTORY_FILL)
@@ -270,6 +302,22 @@ end
 local function remove_from_index(index, cursors)
   if #cursors > 0 then
     redis.call('ZREM', index, unpack(cursors))
+  end
+end
+
+-- Adds the entries, given by cursor, of the jobs that the history has room for. It also removes the entries that expired
+-- records have left in the same groups.
+local function add_to_waiting_index(index, unfinished_index, entries, ttl_ms)
+  local groups = {}
+  for cursor, entry in pairs(entries) do
+    if redis.call('ZSCORE', unfinished_index, cursor) then
+      redis.call('ZADD', index, '0', entry)
+      groups[entry:match('^.-:')] = true
+    end
+  end
+  for group in pairs(groups) do
+    redis.call('ZREMRANGEBYLEX', index, '[' .. group, '(' .. group .. string.format(CURSOR_TIME_FORMAT, now - ttl_ms))
+    redis.call('PEXPIRE', index, ttl_ms)
   end
 end
 
@@ -309,8 +357,8 @@ local function evict(index, prefix, count, ttl_ms)
   return cursors
 end
 
-return for_each_item(3, 7, function(key_offset, arg_offset)
-  local unfinished_index, finished_index, gaps = unpack(KEYS, key_offset + 1, key_offset + 3)
+return for_each_item(4, 7, function(key_offset, arg_offset)
+  local unfinished_index, finished_index, gaps, waiting_index = unpack(KEYS, key_offset + 1, key_offset + 4)
   local prefix, updates, limit, missed_ms = unpack(ARGS, arg_offset + 1, arg_offset + 4)
   -- Redis converts a number argument to a string on every call, which is slow.
   local unfinished_ttl = format_int(ARGS[arg_offset + 5])
@@ -320,6 +368,8 @@ return for_each_item(3, 7, function(key_offset, arg_offset)
   local added = {} -- the cursors in `opened` for which the index has room
   local finished = {}
   local noteworthy = {}
+  local ended_waits = {}
+  local new_waits = {}
   local written_indexes = {}
   local room -- read on demand: a job waits for its claim, which does not need it, and INFO is slow
   local function has_room()
@@ -332,8 +382,16 @@ return for_each_item(3, 7, function(key_offset, arg_offset)
     local value = redis.call('GET', key)
     local stored = value and cmsgpack.unpack(value)
     local was_finished = stored and IS_FINISHED[stored[STATE]]
+    local old_wait = stored and get_waiting_entry(id, stored, unfinished_ttl)
     local record = apply_update(stored, update)
     if record then
+      local new_wait = get_waiting_entry(id, record, unfinished_ttl)
+      if old_wait then
+        ended_waits[#ended_waits + 1] = old_wait
+      end
+      if new_wait then
+        new_waits[get_cursor(id, record)] = new_wait
+      end
       local is_finished = IS_FINISHED[record[STATE]]
       local must_store = true
       if is_finished then -- also if it was finished before: it may have been evicted, and gets a new TTL
@@ -372,6 +430,8 @@ return for_each_item(3, 7, function(key_offset, arg_offset)
   remove_from_index(finished_index, opened)
   add_to_index(unfinished_index, added)
   add_to_index(finished_index, finished)
+  remove_from_index(waiting_index, ended_waits)
+  add_to_waiting_index(waiting_index, unfinished_index, new_waits, unfinished_ttl)
   for index in pairs(written_indexes) do
     redis.call('PEXPIRE', index, unfinished_ttl) -- the longest TTL of a record in either index
   end

@@ -1,0 +1,80 @@
+"""Background tasks for this service's jobs while no instance is running them.
+
+The Redis ACL shows a caller only the jobs that it has sent itself. So only this service can count the limited jobs of
+all its callers, or find the children of a job that a caller has cancelled.
+"""
+
+import asyncio
+import re
+from contextlib import suppress
+
+from meshq.core.jobs import CANCELLED_BY_CALLER, UNFINISHED_STATES, JobQuery, JobState, sum_by_topic
+from meshq.core.names import SERVICE_ID_PATTERN
+from meshq.core.protocol import topology
+from meshq.core.protocol.job_ids import is_job_between
+from meshq.interfaces import Registry, RegistryUnavailableError, StoreUnavailableError
+from meshq.messaging.jobs import cancel_jobs, iter_job_pages
+from meshq.messaging.queue_depths import get_limited_scope
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.identity import SenderIdentity
+from meshq_sidecar.inbound.service_queues import REPORT_INTERVAL_SECONDS, REPORT_TTL_SECONDS
+
+MAX_PARENTS_PER_SCAN = 1000
+
+
+class WaitingJobMonitor:
+    """Cancels the children of cancelled parents, and reports the number of limited jobs for `backlogLimit`."""
+
+    def __init__(self, context: InboundContext) -> None:
+        self._context = context
+        self._store = context.store
+        self._service = context.identity.service
+        self._cancelled_parents: set[tuple[str, str]] = set()
+        """The caller and ID of each parent that was taken from the store, until its children are cancelled."""
+
+    async def run(self, registry: Registry, serving: asyncio.Event) -> None:
+        await serving.wait()
+        while True:
+            await asyncio.sleep(REPORT_INTERVAL_SECONDS)
+            with suppress(StoreUnavailableError):
+                await self._cancel_children()
+            if self._context.policy.limits:
+                with suppress(RegistryUnavailableError, StoreUnavailableError):
+                    await self._report_limited_jobs(registry)
+
+    async def _cancel_children(self) -> None:
+        if not self._cancelled_parents:
+            self._cancelled_parents = await self._store.pop_cancelled_parents(self._service, MAX_PARENTS_PER_SCAN)
+        parent_ids = {job_id for caller, job_id in self._cancelled_parents if await self._is_cancelled(caller, job_id)}
+        if parent_ids:
+            query = JobQuery(states=UNFINISHED_STATES, caller=self._service, is_child=True)
+            if len(parent_ids) == 1:  # the store can filter by one parent; several share a scan instead
+                query = query._replace(parent=next(iter(parent_ids)))
+            async for page in iter_job_pages(self._store, query, self._context.clock.mesh_ms()):
+                children = [job for job in page.jobs if job.record.parent in parent_ids and not job.record.cancelled_by]
+                await cancel_jobs(self._store, children, CANCELLED_BY_CALLER)
+        self._cancelled_parents.clear()
+
+    async def _is_cancelled(self, caller: str, job_id: str) -> bool:
+        # A caller can write a record with the ID of another caller's job.
+        if not re.fullmatch(SERVICE_ID_PATTERN, caller) or not is_job_between(job_id, caller, self._service):
+            return False
+        record = await self._store.get_job(self._service, caller, job_id)
+        return record is not None and record.state == JobState.CANCELLED
+
+    async def _report_limited_jobs(self, registry: Registry) -> None:
+        context = self._context
+        scope = get_limited_scope(self._service)
+        # One instance reports for all. Its lease expires early enough for another to renew the report.
+        if not await self._store.acquire_lease(
+            f"depths:meshq.{scope}", context.identity.instance, REPORT_TTL_SECONDS / 2
+        ):
+            return
+        counts = await self._store.count_waiting_jobs(JobQuery(service=self._service), context.clock.mesh_ms())
+        # A service that `allow` rejects can still write records, and must not be able to feign a backlog.
+        totals = sum_by_topic(count for count in counts if self._is_allowed(count.caller))
+        depths = {topology.work_queue(topic): count for topic, count in totals.limited.items()}
+        await registry.put_queue_depths(scope, depths, REPORT_TTL_SECONDS)
+
+    def _is_allowed(self, caller: str) -> bool:
+        return self._context.policy.check_caller(SenderIdentity(caller, verified=True)) is None
