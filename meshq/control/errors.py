@@ -11,6 +11,10 @@ class ConflictError(Exception):
     """The current state of the mesh prevents the request (409). The message gives the remedy."""
 
 
+class PreconditionFailedError(Exception):
+    """The object has changed since the client read it (412)."""
+
+
 class UnavailableError(Exception):
     """A server that the request needs is unavailable (503). The message names the server and gives the remedy."""
 

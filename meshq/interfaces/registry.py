@@ -164,11 +164,15 @@ class Registry(Protocol):
 
     # Versions, route policies and subscriptions.
 
-    async def put_policy(self, service: str, policy: Policy | None) -> None:
+    async def put_policy(self, service: str, policy: Policy | None, unchanged_since_ms: int | None = None) -> bool:
         """Set the route policy of a service, or remove it if `policy` is None.
 
         The service need not be registered. The revision always increases, because readers may hold a newer policy that
         the registry has lost.
+
+        Returns:
+            False if nothing was written, because the policy has changed after `unchanged_since_ms`. That argument is the
+            service's entry in `Snapshot.policy_updated_ms`, or 0 if it has none.
         """
 
     async def put_capture_table(self, name: str, table: CaptureTable | None) -> None:

@@ -58,11 +58,19 @@ class YamlDocument:
     """
 
     def __init__(self, source: str | Mapping[str, Any], expected_keys: str = "") -> None:
+        self._source = source
         self._root = _parse_yaml(source, expected_keys) if isinstance(source, str) else source
 
     def get(self, *location: str | int) -> Any:
         """Return the value at `location` as built-in types, or None if there is none."""
         return _to_builtin(_lookup(self._root, location))
+
+    def is_explicit_null(self, key: str) -> bool:
+        """Return whether a top-level key's value is written as null, rather than left empty as in `key:`."""
+        if not isinstance(self._source, str) or self.get(key) is not None:
+            return False
+        root_node = YAML(typ="rt", pure=True).compose(self._source)
+        return any(name.value == key and value.value != "" for name, value in root_node.value)
 
     def error_at(self, location: Location, message: str) -> SettingError:
         return SettingError(self._format_location(location), message, self.find_line(location))

@@ -15,6 +15,7 @@ from unittest.mock import ANY
 
 from meshq.core.names import topic_name, validate_service_name
 from meshq.core.protocol.topology import dead_letter_queue
+from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.messaging.dead_letters import decode_delivery
 from meshq.sdk import context as sdk_context
 from meshq.sdk.bodies import decode, encode
@@ -372,11 +373,12 @@ class TestMesh:
         return self._infrastructure.injected_failures[service]
 
     async def set_route(self, service: str, /, **policy: Any) -> None:
-        """Replace the route policy of a service, and wait until the change has reached every sidecar.
+        """Change keys of a service's route policy, and wait until the change has reached every sidecar.
 
         Args:
             service: The service name.
-            **policy: The keys of a route policy, such as `limits=[{"label": "tenant", "rate": "2/s"}]`.
+            **policy: The keys to set, such as `limits=[{"label": "tenant", "rate": "2/s"}]`. None removes a key. The
+                policy's other keys are kept.
 
         Raises:
             ValueError: The policy is invalid, or the service is not in this mesh.
@@ -384,7 +386,10 @@ class TestMesh:
         from meshq.policies.route_policy import RoutePolicy  # imported late: building the model is slow
 
         self._get_instances(service)  # rejects an unknown service
-        route = RoutePolicy.model_validate(policy).to_policy(service, now_ms=self._time.clock.mesh_ms())
+        snapshot = await self._infrastructure.registry.snapshot()
+        old_policy = policy_as_json(snapshot.policies[service]) if service in snapshot.policies else {}
+        merged_policy = {key: value for key, value in (old_policy | policy).items() if value is not None}
+        route = RoutePolicy.model_validate(merged_policy).to_policy(service, now_ms=self._time.clock.mesh_ms())
         await self._infrastructure.registry.put_policy(service, route)
         await self._time.run_with_auto_advance(self._wait_until_sidecars_synced())
 

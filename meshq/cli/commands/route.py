@@ -3,14 +3,14 @@
 Only the syntax of the options is checked here. The control API validates the resulting policy.
 
 A route policy is one JSON document with a service's traffic rules. `set` reads it, merges the options into it, and
-writes it back whole. Its `weights` divide the calls that name no version between major versions, whereas its `split`
-divides one major version's traffic between two releases.
+writes it back whole, or starts again if it has changed meanwhile. Its `weights` divide the calls that name no version
+between major versions, whereas its `split` divides one major version's traffic between two releases.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -30,11 +30,16 @@ from meshq.cli.output import (
 )
 from meshq.cli.output import show as show_bodies
 from meshq.cli.targets import Target, describe_unregistered, open_client_for, parse_target, select_target
-from meshq.core.http import get_header
+from meshq.core.http import HttpResponse, get_header
 from meshq.core.names import parse_service
 from meshq.core.registry.route_policy import WhenAbsent
 from meshq.core.registry.route_policy_codec import POLICY_KEYS
 
+if TYPE_CHECKING:
+    from meshq.policies.yaml_file import YamlDocument
+
+MAX_WRITE_ATTEMPTS = 20
+"""How often `set` tries to write. An attempt is repeated only if a concurrent edit has succeeded."""
 REMOVABLE_KEYS = tuple(key for key in POLICY_KEYS if key != "service")
 
 app = typer.Typer(
@@ -117,7 +122,13 @@ WeightsOption = Annotated[
 ]
 FileOption = Annotated[
     Path | None,
-    typer.Option(metavar="FILE", help="Replace the whole policy with this YAML or JSON file, or - for stdin."),
+    typer.Option(
+        metavar="FILE",
+        help="Set the top-level keys in this YAML or JSON file, or - for stdin. `KEY: null` removes a key.",
+    ),
+]
+ReplaceOption = Annotated[
+    bool, typer.Option("--replace", help="Replace the whole policy: remove the keys that this command does not set.")
 ]
 StickyHeaderOption = Annotated[
     str | None,
@@ -194,6 +205,7 @@ def set_policy(
     current: CurrentVersionOption = None,
     weight: WeightsOption = None,
     file: FileOption = None,
+    replace: ReplaceOption = False,
     sticky: StickyHeaderOption = None,
     affinity: AffinityOption = None,
     outlier_detection: OutlierDetectionOption = None,
@@ -214,8 +226,8 @@ def set_policy(
 ) -> None:
     """Create or update the route policy of a service.
 
-    Each option replaces one part of the policy and leaves the rest unchanged. --file replaces the whole policy. Every
-    sidecar applies the change within 2 s.
+    Each option, and each top-level key in --file, replaces one key of the policy. The other keys are kept, unless you
+    pass --replace. Every sidecar applies the change within 2 s.
     """
     overrides = {
         "current": current,
@@ -235,16 +247,24 @@ def set_policy(
     }
     if file is None and not unset and all(value is None for value in overrides.values()):
         raise typer.BadParameter("nothing to set: pass an option such as --weight 1=90 --weight 2=10, or --file")
-    file_policy = None if file is None else _read_policy(str(file))
+    document = None if file is None else read_document(str(file), "--file", "weights: {1: 90, 2: 10}")
+    file_policy = {} if document is None else document.as_json()
+    keys_to_remove = list(unset or [])
+    # Validation treats every other null as unset. An empty `allow:` stays an error, because it is what remains after
+    # deleting the list's last caller.
+    if document is not None and document.is_explicit_null("allow"):
+        keys_to_remove.append("allow")
+
+    def edit(policy: dict[str, Any]) -> dict[str, Any]:
+        new_policy = merge_policy(file_policy if replace else policy | file_policy, overrides, keys_to_remove)
+        if document is not None:
+            _check_file(str(file), document, new_policy)
+        return new_policy
+
     with open_client_for(control, service, namespace) as (mesh_client, target):
-        path = f"/v1/routes/{target.name}"
         if message := describe_unregistered(mesh_client, target):
             typer.echo(f"meshq: {message}", err=True)  # not an error: a policy may be set before the first deployment
-        old_policy = _fetch_policy(mesh_client, path, target.name)
-        base_policy = old_policy if file_policy is None else file_policy
-        new_policy = merge_policy(base_policy, overrides, unset or [])
-        request = build_request("PUT", path, new_policy, dryRun=dry_run)
-        response = mesh_client.request(request, client.REQUEST_TIMEOUT_SECONDS)
+        old_policy, response = _update_policy(mesh_client, target.name, edit, dry_run)
     saved_policy = parse_json_body(response)
     if output is not None:
         write_output(saved_policy, _single_policy_table, output)
@@ -252,6 +272,11 @@ def set_policy(
         typer.echo("\n".join(changes))
     else:
         typer.echo(f"{target}: nothing changed")
+    kept_keys = [
+        key for key in REMOVABLE_KEYS if key in saved_policy and key not in file_policy and overrides.get(key) is None
+    ]
+    if file is not None and kept_keys:
+        typer.echo(f"kept: {', '.join(kept_keys)}", err=output is not None)
     if warnings := get_header(response.headers, b"meshq-warnings"):
         for warning in warnings.decode("latin-1").split("; "):
             typer.echo(f"meshq: {warning}", err=True)
@@ -284,18 +309,17 @@ def clear(
         typer.echo(f"the route policy of {target} was removed")
 
 
-def _read_policy(file: str) -> dict[str, Any]:
-    """Read a policy file, and validate it locally: the control API receives JSON and cannot report line numbers."""
+def _check_file(file: str, document: "YamlDocument", merged_policy: dict[str, Any]) -> None:
+    """Exit if the file's part of a policy is invalid. The control API receives JSON, and cannot report line numbers."""
     from meshq.policies.route_policy import RoutePolicy
     from meshq.settings import InvalidSettingsError
 
-    document = read_document(file, "--file", "weights: {1: 90, 2: 10}")
+    values_as_written = {key: value for key, value in document.get().items() if key in merged_policy}
     try:
-        document.validate(RoutePolicy, document.get())
+        document.validate(RoutePolicy, merged_policy | values_as_written)
     except InvalidSettingsError as validation_error:
-        messages = [f"{file}: {error}" for error in validation_error.errors]
-        exit_with_error(EXIT_FAILURE, *messages)
-    return document.as_json()
+        if messages := [f"{file}: {error}" for error in validation_error.errors if error.line]:
+            exit_with_error(EXIT_FAILURE, *messages)
 
 
 def format_changes(old_policy: dict[str, Any], new_policy: dict[str, Any]) -> list[str]:
@@ -307,21 +331,39 @@ def format_changes(old_policy: dict[str, Any], new_policy: dict[str, Any]) -> li
     ]
 
 
-def _fetch_policy(mesh_client: client.MeshClient, path: str, service: str) -> dict[str, Any]:
+def _update_policy(
+    mesh_client: client.MeshClient, service: str, edit: Callable[[dict[str, Any]], dict[str, Any]], dry_run: bool
+) -> tuple[dict[str, Any], HttpResponse]:
+    """Replace the latest policy with its edited form. Return the old policy and the response with the new one."""
+    path = f"/v1/routes/{service}"
+    attempt = 1
+    while True:
+        policy, precondition = _fetch_policy(mesh_client, path, service)
+        request = build_request("PUT", path, edit(policy), dryRun=dry_run)
+        request.headers.append(precondition)
+        try:
+            return policy, mesh_client.request(request, client.REQUEST_TIMEOUT_SECONDS)
+        except client.ApiError as error:
+            if error.status != 412 or attempt == MAX_WRITE_ATTEMPTS:
+                raise
+        attempt += 1
+
+
+def _fetch_policy(
+    mesh_client: client.MeshClient, path: str, service: str
+) -> tuple[dict[str, Any], tuple[bytes, bytes]]:
+    """Return the policy, and the header with which a PUT succeeds only if the policy is unchanged."""
     try:
-        policy: dict[str, Any] = request_json(mesh_client, build_request("GET", path))
+        response = mesh_client.request(build_request("GET", path), client.REQUEST_TIMEOUT_SECONDS)
     except client.ApiError as error:
         if error.status != 404:
             raise
-        return {"service": service}
-    return policy
+        return {"service": service}, (b"If-None-Match", b"*")
+    return parse_json_body(response), (b"If-Match", get_header(response.headers, b"etag") or b"*")
 
 
 def merge_policy(policy: Mapping[str, Any], overrides: Mapping[str, Any], keys_to_remove: list[str]) -> dict[str, Any]:
     """Return `policy` with the command-line options applied.
-
-    If the fallback list changes and `whenAbsent` is not given, `whenAbsent` is removed so that its default follows the
-    new list. Otherwise the list might have no effect.
 
     Args:
         policy: The policy to start from.
@@ -334,8 +376,6 @@ def merge_policy(policy: Mapping[str, Any], overrides: Mapping[str, Any], keys_t
     for key in keys_to_remove:
         if key not in REMOVABLE_KEYS:
             raise typer.BadParameter(f"{key!r} is not one of {', '.join(REMOVABLE_KEYS)}", param_hint="--unset")
-    if overrides.get("fallback") is not None or "fallback" in keys_to_remove:
-        keys_to_remove = [*keys_to_remove, "whenAbsent"]
     merged_policy = {key: value for key, value in policy.items() if key not in keys_to_remove}
     for key, value in overrides.items():
         if value is None:

@@ -6,17 +6,17 @@ Kubernetes resources (its `owners`). This API does not replace a managed policy,
 
 from typing import Annotated, Any
 
-from fastapi import Query, Response
+from fastapi import Header, Query, Response
 
 from meshq.control.api.blocking import WatchedSnapshot
 from meshq.control.api.context import Mesh
 from meshq.control.api.parameters import Flag, Paging, ServiceName
 from meshq.control.api.routers import YAML_BODY, change_router, error_responses, read_router
-from meshq.control.errors import ConflictError, NotFoundError
+from meshq.control.errors import ConflictError, NotFoundError, PreconditionFailedError
 from meshq.core.errors import Code, as_problem_error
 from meshq.core.names import format_service
 from meshq.core.registry.capture import is_table_name
-from meshq.core.registry.instances import ServiceRecord
+from meshq.core.registry.instances import ServiceRecord, Snapshot
 from meshq.core.registry.route_policy import Policy, format_owners
 from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.policies.route_policy import RoutePolicy, find_policy_warnings
@@ -35,15 +35,18 @@ async def list_route_policies(snapshot: WatchedSnapshot, paging: Paging) -> Any:
 
 
 @read_router.get(POLICY_PATH, response_model=None, responses=_POLICY_RESPONSES | error_responses(404))
-async def get_route_policy(service: ServiceName, mesh: Mesh) -> Any:
-    policy = (await mesh.registry_cache.fetch()).policies.get(service)
+async def get_route_policy(service: ServiceName, mesh: Mesh, response: Response) -> Any:
+    """Return the policy. To edit it without undoing a concurrent change, send its `ETag` in `If-Match`."""
+    snapshot = await mesh.registry_cache.fetch()
+    policy = snapshot.policies.get(service)
     if policy is None:
         raise _no_policy_error(service)
+    response.headers["ETag"] = _get_etag(snapshot, service)
     return policy_as_json(policy)
 
 
 @change_router.put(
-    POLICY_PATH, response_model=None, responses=_POLICY_RESPONSES | error_responses(409), openapi_extra=YAML_BODY
+    POLICY_PATH, response_model=None, responses=_POLICY_RESPONSES | error_responses(409, 412), openapi_extra=YAML_BODY
 )
 async def set_route_policy(
     service: ServiceName,
@@ -51,14 +54,26 @@ async def set_route_policy(
     mesh: Mesh,
     response: Response,
     dry_run: Annotated[Flag, Query(alias="dryRun", description="Validate the policy without storing it.")] = False,
+    if_match: Annotated[
+        str | None, Header(alias="If-Match", description="Store the policy only if the present one has this `ETag`.")
+    ] = None,
+    if_none_match: Annotated[
+        str | None, Header(alias="If-None-Match", description="With `*`, store the policy only if there is none yet.")
+    ] = None,
 ) -> Any:
     """Replace the policy, and return its normalised form. The `Meshq-Warnings` header lists likely mistakes."""
     snapshot = await mesh.registry_cache.fetch()
     _check_not_managed(snapshot.policies.get(service))
+    matching_etags = ("*", _get_etag(snapshot, service)) if service in snapshot.policies else ()
+    if if_none_match in matching_etags or (if_match is not None and if_match not in matching_etags):
+        raise _changed_error(service)
     with as_problem_error(Code.BAD_REQUEST):
         policy = body.to_policy(service, now_ms=mesh.clock.mesh_ms(), previous_policy=snapshot.policies.get(service))
     if not dry_run:
-        await mesh.registry_cache.registry.put_policy(service, policy)
+        # Another request, possibly at another replica, may have written since the snapshot was read.
+        unchanged_since_ms = snapshot.policy_updated_ms.get(service, 0) if if_match or if_none_match else None
+        if not await mesh.registry_cache.registry.put_policy(service, policy, unchanged_since_ms):
+            raise _changed_error(service)
     record = snapshot.services.get(service, ServiceRecord(service, majors={}))
     if warnings := find_policy_warnings(policy, record.majors, record.instances):
         response.headers["Meshq-Warnings"] = "; ".join(warnings)
@@ -103,6 +118,17 @@ def _check_not_managed(policy: Policy | None) -> None:
             remedy = f"change `route` or `scale` in the MeshService (`{command}`), or remove both blocks"
     raise ConflictError(
         f"the route policy of {format_service(policy.service)} is managed by {format_owners(policy.owners)}: {remedy}"
+    )
+
+
+def _get_etag(snapshot: Snapshot, service: str) -> str:
+    return f'"{snapshot.policy_updated_ms.get(service, 0)}"'
+
+
+def _changed_error(service: str) -> PreconditionFailedError:
+    return PreconditionFailedError(
+        f"the route policy of {format_service(service)} has changed since it was read, so nothing was stored: "
+        "start your edit again"
     )
 
 

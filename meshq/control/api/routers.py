@@ -21,6 +21,7 @@ _ERROR_DESCRIPTIONS = {
     404: "The object does not exist.",
     405: "The path names an action, which needs another method.",
     409: "The current state of the mesh prevents the request.",
+    412: "The object has changed since it was read.",
     413: "The body is too large.",
     421: "The Host header does not name this server.",
     429: "A limit is reached. Retry later.",

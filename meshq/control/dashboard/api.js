@@ -26,11 +26,11 @@ export function buildHeaders(extraHeaders) {
 }
 
 // Resolves to the response's JSON body and headers. After a 403, prompts the user for a token and retries.
-export async function request(method, path, body, contentType = "application/json") {
+export async function request(method, path, body, contentType = "application/json", extraHeaders = {}) {
   const payload = contentType === "application/json" ? JSON.stringify(body) : body;
   const relativeUrl = path.slice(1); // so that the dashboard also works below a proxy's path prefix
   for (;;) {
-    const headers = buildHeaders(body === undefined ? {} : { "Content-Type": contentType });
+    const headers = buildHeaders(body === undefined ? extraHeaders : { "Content-Type": contentType, ...extraHeaders });
     let response;
     try {
       response = await fetch(relativeUrl, { method, headers, cache: "no-store", body: payload });

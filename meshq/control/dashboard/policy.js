@@ -19,6 +19,7 @@ const EXAMPLE_POLICY = 'current: 2\nweights: {"1": 90, "2": 10}\nwhenAbsent: fai
 export function policyEditor(render, service) {
   const path = `/v1/routes/${service}`;
   let savedPolicy = null;
+  let precondition = {}; // headers that keep a save from undoing a change made since the editor was opened
   let preview = null; // the result of a dry run: {policy, warnings}
   let isEditing = false;
   let status = "";
@@ -26,7 +27,11 @@ export function policyEditor(render, service) {
   async function load() {
     try {
       const { body } = await request("GET", "/v1/routes");
-      savedPolicy = body.find((policy) => policy.service === service) ?? {};
+      const response = body.some((policy) => policy.service === service) ? await request("GET", path) : null;
+      savedPolicy = response?.body ?? {};
+      // A proxy that compresses the response marks its ETag as weak.
+      const etag = response?.headers.get("ETag").replace("W/", "");
+      precondition = etag ? { "If-Match": etag } : { "If-None-Match": "*" };
     } catch (error) {
       status = error.message;
     }
@@ -35,7 +40,8 @@ export function policyEditor(render, service) {
 
   async function putPolicy({ dryRun }) {
     const body = document.getElementById("policy").value.trim() || "{}";
-    const response = await request("PUT", dryRun ? `${path}?dryRun=true` : path, body, "application/yaml");
+    const url = dryRun ? `${path}?dryRun=true` : path;
+    const response = await request("PUT", url, body, "application/yaml", precondition);
     return { policy: response.body, warnings: response.headers.get("Meshq-Warnings") };
   }
 
@@ -56,9 +62,10 @@ export function policyEditor(render, service) {
     status = "Saved. Every sidecar applies it within two seconds.";
   });
 
-  function onEdit() {
-    isEditing = true;
+  async function onEdit() {
     status = "";
+    await load();
+    isEditing = true;
     render();
   }
 

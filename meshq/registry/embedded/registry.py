@@ -243,9 +243,12 @@ class EmbeddedRegistry:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def put_policy(self, service: str, policy: Policy | None) -> None:
+    async def put_policy(self, service: str, policy: Policy | None, unchanged_since_ms: int | None = None) -> bool:
+        if unchanged_since_ms is not None and self._policy_updated_ms.get(service, 0) > unchanged_since_ms:
+            return False
         self._store_policy_or_table(service, policy, self._next_policy_time_ms(service))
         self._publish_change()
+        return True
 
     async def put_capture_table(self, name: str, table: CaptureTable | None) -> None:
         self._store_policy_or_table(name, table, self._next_policy_time_ms(name))

@@ -289,8 +289,9 @@ class RedisRegistry:
     async def wait_for_change(self, revision: int, timeout: float) -> int:
         return await self._snapshot_reader.wait_for_change(revision, timeout)
 
-    async def put_policy(self, service: str, policy: Policy | None) -> None:
-        await self._write_policy_key(service, records.encode_route_policy(policy))
+    async def put_policy(self, service: str, policy: Policy | None, unchanged_since_ms: int | None = None) -> bool:
+        content = records.encode_route_policy(policy)
+        return await self._write_policy_key(service, content, unchanged_since_ms=unchanged_since_ms)
 
     async def put_capture_table(self, name: str, table: CaptureTable | None) -> None:
         await self._write_policy_key(name, records.encode_capture_table(table))
@@ -306,10 +307,21 @@ class RedisRegistry:
         await self._write_policy_key(service, content, lost_data.policy_updated_ms, version_args)
 
     async def _write_policy_key(
-        self, name: str, content: bytes, updated_ms: int | None = None, version_args: Sequence[object] = ()
-    ) -> None:
-        args = (content, "" if updated_ms is None else updated_ms, *version_args)
-        await self._update_service("put_policy", name, self._keys.service_and_policy_keys(name), *args)
+        self,
+        name: str,
+        content: bytes,
+        updated_ms: int | None = None,
+        version_args: Sequence[object] = (),
+        unchanged_since_ms: int | None = None,
+    ) -> bool:
+        times = ["" if time_ms is None else time_ms for time_ms in (updated_ms, unchanged_since_ms)]
+        now, has_unlogged_change, is_written = await self._script_runner.run(
+            "service/put_policy", self._keys.service_and_policy_keys(name), (content, *times, *version_args)
+        )
+        if has_unlogged_change:
+            await self._change_log.append_change("put_policy", format_service_data_subject(name), NOTHING_DUE)
+            await self._mark_change_logged(name, now)
+        return bool(is_written)
 
     async def put_current_version(self, service: str, current: CurrentVersionRecord) -> None:
         await self._update_service(

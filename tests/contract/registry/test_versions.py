@@ -397,3 +397,13 @@ async def test_retiring_current_major_clears_current_version(registries: Registr
     assert (await registry.snapshot()).services["orders"].current == CurrentVersionRecord(100, 2)
     assert await registry.retire("orders", 2)
     assert (await registry.snapshot()).services["orders"].current is None
+
+
+async def test_only_one_of_two_conditional_policy_writes_succeeds(registries: RegistryBackend) -> None:
+    registry = await registries.connect()
+    for policy in (FULL_POLICY, None, FULL_POLICY):
+        updated_ms = (await registry.snapshot()).policy_updated_ms.get("orders", 0)
+
+        assert await registry.put_policy("orders", policy, updated_ms)
+        assert not await registry.put_policy("orders", Policy("orders", current=7), updated_ms)
+        assert (await registry.snapshot()).policies.get("orders") == policy

@@ -212,7 +212,7 @@ async def test_route_set_rejects_weights_that_are_not_two_releases(
     assert (result.code > 0, message in result.err) == (True, True)
 
 
-async def test_route_set_fallback_option_enables_fallback_unless_when_absent_is_also_given(harness: Harness) -> None:
+async def test_route_set_fallback_option_enables_fallback_unless_when_absent_is_set(harness: Harness) -> None:
     await register(harness, "orders", "host-a", "1.0.0")
 
     async def stored() -> tuple[tuple[int, ...], WhenAbsent | None]:
@@ -224,13 +224,13 @@ async def test_route_set_fallback_option_enables_fallback_unless_when_absent_is_
         assert result.code == 0, result.err
         return result.err
 
-    for before in (("--timeout", "10s"), ("--when-absent", "wait"), ("--when-absent", "fail")):
-        await put(*before)
-        assert await put("--fallback", "1") == ""
-        assert await stored() == ((1,), WhenAbsent.FALLBACK)
-        assert await put("--unset", "fallback") == ""
-        assert await stored() == ((), None)
-    warning = await put("--fallback", "1", "--when-absent", "wait")
+    await put("--timeout", "10s")
+    assert await put("--fallback", "1") == ""
+    assert await stored() == ((1,), WhenAbsent.FALLBACK)
+    assert await put("--unset", "fallback") == ""
+    assert await stored() == ((), None)
+    await put("--when-absent", "wait")
+    warning = await put("--fallback", "1")
     assert warning == "meshq: whenAbsent: wait turns fallback off\n"
     await put("--timeout", "5s")
     assert await stored() == ((1,), WhenAbsent.WAIT), "an unrelated change keeps it"
@@ -274,7 +274,9 @@ async def test_route_set_accepts_the_output_of_route_show(harness: Harness, tmp_
     assert YAML(typ="safe").load(shown.out)["weights"] == {"1": 90, "2": 10}
     result = await harness.cli("route", "set", "orders", "--file", "-", stdin=shown.out)
     assert result.out == "orders: nothing changed\n"
-    result = await harness.cli("route", "set", "orders", "--file", "-", "--weight", "2=1", stdin="timeout: 5s")
+    result = await harness.cli(
+        "route", "set", "orders", "--file", "-", "--replace", "--weight", "2=1", stdin="timeout: 5s"
+    )
     assert "whenAbsent: fail -> not set" in result.out.splitlines(), "the whole policy is replaced"
     table = await harness.cli("route", "show")
     assert table.out.splitlines()[1].split()[:3] == ["orders", "v2", "100%"]
@@ -285,6 +287,50 @@ async def test_route_set_accepts_the_output_of_route_show(harness: Harness, tmp_
     assert gone.err.startswith("meshq: orders has no route policy")
     assert (await harness.cli("route", "clear", "orders")).code == 1
     assert (await harness.cli("route", "show", "-o", "json")).json() == []
+
+
+async def test_policy_file_changes_only_the_keys_that_it_names(harness: Harness) -> None:
+    await harness.set_route("orders", allow=["shop"], fallback=[1], whenAbsent="fail", timeout="10s")
+    command = ("route", "set", "orders", "--file", "-")
+
+    result = await harness.cli(*command, stdin="whenAbsent: fallback\ntimeout: null")  # valid only with the stored list
+    assert result.out.splitlines() == [
+        "whenAbsent: fail -> not set",
+        "timeout: 10s -> not set",
+        "kept: fallback, allow",
+    ]
+
+    assert "line 1: allow: has no value" in (await harness.cli(*command, stdin="allow:\n# - shop")).err
+    result = await harness.cli(*command, "-o", "json", stdin="allow: null")
+    assert result.json() == {"service": "orders", "fallback": ["1"]}
+
+
+@pytest.mark.parametrize("has_policy", [False, True])
+async def test_route_set_keeps_a_concurrent_change(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, has_policy: bool
+) -> None:
+    if has_policy:
+        await harness.set_route("orders", current=2)
+    put_policy = harness.registry.put_policy
+
+    async def put_after_rival(service: str, policy: Policy, unchanged_since_ms: int | None) -> bool:
+        if policy.current != 1:
+            await put_policy(service, Policy(service, current=1))
+        return await put_policy(service, policy, unchanged_since_ms)
+
+    monkeypatch.setattr(harness.registry, "put_policy", put_after_rival)
+    result = await harness.cli("route", "set", "orders", "--timeout", "5s", "-o", "json")
+
+    assert result.json() == {"service": "orders", "current": 1, "timeout": "5s"}
+
+
+async def test_conditional_put_is_rejected_after_the_policy_has_changed(harness: Harness) -> None:
+    async def put_twice(headers: dict[str, str]) -> list[int]:
+        return [(await harness.control("PUT /v1/routes/orders", json=POLICY, headers=headers)).status for _ in range(2)]
+
+    assert await put_twice({"If-None-Match": "*"}) == [200, 412]
+    etag = (await harness.control("GET /v1/routes/orders")).headers["ETag"]
+    assert await put_twice({"If-Match": etag}) == [200, 412]
 
 
 async def test_errors_in_a_policy_file_are_reported_with_their_lines(harness: Harness) -> None:

@@ -9,7 +9,7 @@ from datetime import timedelta
 
 import pytest
 
-from meshq import Context, Mesh, Problem, Service
+from meshq import CallError, Context, Mesh, Problem, Service
 from meshq.settings import InvalidSettingsError
 from meshq.testing import TestMesh
 
@@ -408,3 +408,15 @@ async def test_misusing_test_mesh_raises_descriptive_errors() -> None:
         mesh.sent("orders")
     with pytest.raises(RuntimeError, match="a TestMesh can be opened only once"):
         await mesh.__aenter__()
+
+
+async def test_set_route_keeps_other_keys_and_removes_those_set_to_none() -> None:
+    async with TestMesh() as mesh:
+        await mesh.serve(Shop().orders)
+        await mesh.set_route("orders", allow=["admin"])
+        await mesh.set_route("orders", timeout="5s")
+        with pytest.raises(CallError, match="web"):
+            await mesh.client("web").call("orders", "POST /fast", Order("tea"))
+
+        await mesh.set_route("orders", allow=None)
+        await mesh.client("web").call("orders", "POST /fast", Order("tea"))

@@ -2,18 +2,20 @@
 -- A restored policy never overwrites a newer one.
 -- KEYS: see common.lua; KEYS[10] is the route policy.
 -- ARGV: the policy as JSON ('' to remove it); its timestamp ('' for now, the original time when restoring, 0 to leave
---   the policy unchanged); then pairs of major version and full version to restore.
--- Returns: {now, whether the change must be logged}.
-local policy, restored_ms = unpack(ARGV, 1, 2)
+--   the policy unchanged); the latest timestamp that the stored policy may have ('' for any); then pairs of major
+--   version and full version to restore.
+-- Returns: {now, whether the change must be logged, whether the policy was written}.
+local policy, restored_ms, unchanged_since_ms = unpack(ARGV, 1, 3)
 local stored_ms = tonumber(string.match(redis.call('GET', POLICY) or '', '^%d+')) or 0
 local updated_ms = tonumber(restored_ms) or math.max(NOW, stored_ms + 1)
-if updated_ms > stored_ms then
+local is_written = updated_ms > stored_ms and stored_ms <= (tonumber(unchanged_since_ms) or stored_ms)
+if is_written then
   redis.call('SET', POLICY, format_int(updated_ms) .. ' ' .. policy)
   mark_unreported('')
 end
-for i = 3, #ARGV, 2 do
+for i = 4, #ARGV, 2 do
   if redis.call('HSETNX', SERVICE_INFO, ARGV[i], ARGV[i + 1]) == 1 then
     mark_unreported('')
   end
 end
-return {NOW, is_unreported('')}
+return {NOW, is_unreported(''), is_written and 1 or 0}
