@@ -119,7 +119,7 @@ class VersionRetirer:
             *find_forwarding_obstacles(forwarding_queues, live_stats),
             *find_policy_obstacles(version.major, snapshot.policies.get(version.service)),
         ]
-        queues = [stats.queue for stats in version_queues] + _select_results_queue(version, service, all_queues)
+        queues = [stats.queue for stats in version_queues] + _select_results_queues(version, service, all_queues)
         # A forwarding queue holds one version's share of a subscription's events. Those of a remaining version may have
         # been checked above, but only this version's are deleted.
         queues += [stats.queue for stats in forwarding_queues if _is_forwarding_queue_of(stats.queue, version.major)]
@@ -231,7 +231,7 @@ def _may_have_other_consumers(queue: str) -> bool:
     subscription_queue = parse_subscription_queue(queue)
     if subscription_queue is not None:
         return subscription_queue.major is not None  # only a forwarding queue has a major version
-    return queue.endswith(".results")
+    return topology.parse_results_service(queue) is not None
 
 
 def _estimate_registry_time_ms(snapshot: Snapshot, clock: Clock) -> int:
@@ -248,17 +248,16 @@ def _estimate_registry_time_ms(snapshot: Snapshot, clock: Clock) -> int:
     return max(last_seen_times, default=clock.mesh_ms())
 
 
-def _select_results_queue(
+def _select_results_queues(
     version: ServiceMajor, service: ServiceRecord | None, all_queues: Sequence[QueueStats]
 ) -> list[str]:
-    """Return a list with the service's results queue if `version` is the service's last version, else an empty list."""
+    """Return the service's results and callbacks queues if `version` is its last version, else an empty list."""
     if service is not None:
         has_other_majors = any(major != version.major for major in service.majors)
         has_instances = any(instance.state is not InstanceState.DOWN for instance in service.instances)
         if has_other_majors or has_instances:
             return []
-    name = topology.results_queue(version.service)
-    return [name] if any(item.queue == name for item in all_queues) else []
+    return [stats.queue for stats in all_queues if topology.parse_results_service(stats.queue) == version.service]
 
 
 def _unknown_version_error(version: ServiceMajor, service: ServiceRecord | None) -> Exception:

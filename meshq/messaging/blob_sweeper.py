@@ -152,6 +152,7 @@ def _list_queues(snapshot: Snapshot, kind: str, recipient: str) -> Iterator[str]
     yield from _list_dead_letter_queues(snapshot, recipient)
     if kind == BlobKind.RESULT:
         yield topology.results_queue(recipient)
+        yield topology.callbacks_queue(recipient)
         return
     yield topology.held_queue(recipient)
     for topic in _list_topics(snapshot, recipient):

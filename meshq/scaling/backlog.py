@@ -67,7 +67,7 @@ class QueueIndex:
     def __init__(self, queues: Iterable[QueueStats], subscription_stats: Iterable[AttributedStats]) -> None:
         self.shared_by_topic: dict[str, list[QueueStats]] = defaultdict(list)
         self.per_instance_by_topic: dict[str, list[QueueStats]] = defaultdict(list)
-        self.results_by_service: dict[str, QueueStats] = {}
+        self.results_by_service: dict[str, list[QueueStats]] = defaultdict(list)
         self.others_by_name: dict[str, QueueStats] = {}
         """Event logs, held queues, and queues and streams outside the mesh."""
         for stats in queues:
@@ -78,7 +78,7 @@ class QueueIndex:
     def _add(self, stats: QueueStats) -> None:
         name = parse_queue_name(stats.queue)
         if service := parse_results_service(stats.queue):
-            self.results_by_service[service] = stats
+            self.results_by_service[service].append(stats)
         elif name is None or name.kind in ("log", "held"):
             self.others_by_name[stats.queue] = stats
         elif name.topic is not None and name.kind in SHARED_QUEUE_KINDS:
@@ -246,8 +246,8 @@ def _describe_queued_work(workload: Workload, mesh_stats: MeshStats) -> str | No
         "events are waiting for individual instances": mesh_stats.queues.per_instance_by_topic.get(workload.name, [])
     }
     if workload.is_primary and workload.service in mesh_stats.queues.results_by_service:
-        queues_by_description["results of its calls are waiting"] = [
-            mesh_stats.queues.results_by_service[workload.service]
+        queues_by_description["results of its calls are waiting"] = mesh_stats.queues.results_by_service[
+            workload.service
         ]
     # Any instance can dispatch them. A woken job enters its own version's queue, and is then that version's work.
     held_stats = mesh_stats.queues.others_by_name.get(held_queue(workload.service))

@@ -638,6 +638,7 @@ class Sidecar:
         self.requests_api.abort_event_streams()
         self._capture.release()
         await self._listeners.close_app_ports(max(MIN_SHUTDOWN_GRACE_SECONDS, deadline - loop.time()))
+        await self._receiver.consumers.drain_results()
         if self._spool_forwarder is not None:
             await self._spool_forwarder.drain(max(0.0, deadline - loop.time()))
 

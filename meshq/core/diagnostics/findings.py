@@ -7,7 +7,7 @@ from enum import Enum
 from typing import NamedTuple
 
 CONNECTIONS_PER_SIDECAR = 2
-CHANNELS_PER_SIDECAR = 7
+CHANNELS_PER_SIDECAR = 8
 """The number of broker channels that a sidecar opens if its app serves one major version.
 
 docs/how-to/configure-rabbitmq-and-redis.md, "Size the broker", lists the features that need more.

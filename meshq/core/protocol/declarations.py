@@ -32,6 +32,7 @@ from meshq.core.protocol.topology import (
     broadcast_queue,
     call_queue,
     call_routing_key,
+    callbacks_queue,
     dead_letter_queue,
     delayed_event_destination,
     key_queue,
@@ -239,14 +240,22 @@ def _key_queue_topology(name: str, key: str) -> Topology:
 
 
 def results_topology(service: str) -> Topology:
-    """Return the topology for the queue that receives the results of a service's jobs.
+    """Return the topology for the results of a service's jobs, and for their callbacks.
 
-    All versions of the service share this queue.
+    All versions of the service share both queues. Callbacks have their own, because they wait for the app, and the app
+    may be waiting for a result.
     """
-    queue = _quorum_queue(results_queue(service), UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH, CONSUMER_TIMEOUT)
-    binding = Binding(REPLIES_EXCHANGE, queue.name, results_routing_key(service))
-    unreported = Binding(DEAD_LETTER_EXCHANGE, queue.name, unreported_dead_letter_key(f"{service}.*"))
-    return Topology(queues=(queue,), bindings=(binding, unreported, _delay_return_binding(queue.name, queue.name)))
+    names = (results_queue(service), callbacks_queue(service))
+    return Topology(
+        queues=tuple(
+            _quorum_queue(name, UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH, CONSUMER_TIMEOUT) for name in names
+        ),
+        bindings=(
+            Binding(REPLIES_EXCHANGE, results_queue(service), results_routing_key(service)),
+            Binding(DEAD_LETTER_EXCHANGE, results_queue(service), unreported_dead_letter_key(f"{service}.*")),
+            *(_delay_return_binding(name, name) for name in names),
+        ),
+    )
 
 
 def _delay_return_binding(queue: str, destination: str) -> Binding:

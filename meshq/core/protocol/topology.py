@@ -152,6 +152,11 @@ def results_queue(service: str) -> str:
     return f"meshq.{service}.results"
 
 
+def callbacks_queue(service: str) -> str:
+    """Return the name of the queue in which stored results wait to be posted to the app. Its kind is `results`."""
+    return f"meshq.{service}.callbacks"
+
+
 def results_routing_key(service: str) -> str:
     """Return a service's routing key on the replies exchange, which is the `reply_to` of its jobs."""
     return f"{service}.results"
@@ -324,7 +329,7 @@ def parse_queue_name(queue: str) -> QueueName | None:
     _, _, rest = queue.removeprefix(NAME_PREFIX).partition(".")
     if rest == "held":
         return QueueName(topic=None, kind="held")
-    if rest == "results":
+    if rest in ("results", "callbacks"):
         return QueueName(topic=None, kind="results")
     return QueueName(topic=None, kind="reply") if rest.startswith("reply.") else None
 
@@ -347,11 +352,12 @@ def get_queue_namespace(queue: str) -> str:
 
 
 def parse_results_service(queue: str) -> str | None:
-    """Return the service of a results queue (`orders` for `meshq.orders.results`), or None for other queues."""
+    """Return the service of a results or callbacks queue (`orders` for `meshq.orders.results`), or else None."""
     name = parse_queue_name(queue)
     if name is None or name.kind != "results":
         return None
-    return queue.removeprefix(NAME_PREFIX).removesuffix(".results")
+    service, _, _ = queue.removeprefix(NAME_PREFIX).partition(".")
+    return service
 
 
 @lru_cache(maxsize=1024)  # the same few callers recur

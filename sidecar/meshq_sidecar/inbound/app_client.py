@@ -148,7 +148,7 @@ class AppClient:
         if request.unversioned:
             self._on_unversioned_call(source.topic)
         headers = self._build_headers(request, source, sender)
-        if source.holds_results:  # this sidecar built the callback request, so its mesh headers are trusted
+        if source.holds_callbacks:  # this sidecar built the callback request, so its mesh headers are trusted
             headers += [(name, value) for name, value in request.headers if name.lower().startswith(b"meshq-request-")]
         target = request.target if source.path is None else source.path
         if source.path is not None and source.path.startswith(_EVENTS_PATH):

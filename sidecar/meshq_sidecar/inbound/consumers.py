@@ -37,7 +37,7 @@ from meshq_sidecar.inbound.results import ResultWriter
 from meshq_sidecar.inbound.unreported import report_dead_letter
 
 RESULT_FLUSH_TIMEOUT_SECONDS = 2.0
-"""Time allowed in a drain to write the received results to the store. The unwritten ones are then requeued."""
+"""Time allowed at shutdown to write the received results to the store. The unwritten ones are then requeued."""
 
 
 class QueueConsumer:
@@ -68,6 +68,10 @@ class QueueConsumer:
         self._result_tasks = BackgroundTasks()
 
     @property
+    def holds_results(self) -> bool:
+        return self._source.holds_results
+
+    @property
     def is_subscribed(self) -> bool:
         return self._subscription is not None
 
@@ -92,8 +96,7 @@ class QueueConsumer:
         return [message for message, _ in self._held.values() if not message.lease.is_active]
 
     async def wait_until_idle(self) -> None:
-        if not await run_with_timeout(self._result_tasks.join(), RESULT_FLUSH_TIMEOUT_SECONDS):
-            await self._result_tasks.close()
+        await self._result_tasks.join()
         while tasks := self._list_unfinished_tasks():
             await asyncio.wait(tasks)
 
@@ -194,7 +197,7 @@ class QueueConsumer:
                 shared_delivery.requeue()
 
     async def _receive_result(self, delivery: Delivery, result: Response | ErrorReply) -> None:
-        """Store the result of a job that this service has sent, and deliver its callback, if any, to the app."""
+        """Store the result of a job that this service has sent, and pass its callback, if any, on to its queue."""
         attempt_key = result.id, 0, 0, 0  # a result has neither attempts nor replays
         fingerprint = get_fingerprint(self._source.queue, delivery, attempt_key)
         lease = Lease(delivery, attempt_key, fingerprint, settled=self._settled)
@@ -354,7 +357,13 @@ class DurableConsumers:
 
     @property
     def is_idle(self) -> bool:
-        return self._context.settlement.tasks.is_idle and all(consumer.is_idle for consumer in self._consumers.values())
+        return self._context.settlement.tasks.is_idle and all(
+            consumer.is_idle for consumer in self._list_app_consumers()
+        )
+
+    def _list_app_consumers(self) -> list[QueueConsumer]:
+        """Return the consumers that a drain waits for. Results keep arriving during a drain."""
+        return [consumer for consumer in self._consumers.values() if not consumer.holds_results]
 
     def add(self, source: QueueSource) -> None:
         """Consume a queue whenever admission allows it, replacing any earlier registration of the queue."""
@@ -429,9 +438,16 @@ class DurableConsumers:
         return [message for consumer in self._consumers.values() for message in consumer.list_waiting()]
 
     async def wait_until_idle(self) -> None:
-        """Wait until every fetched message is settled or requeued. Admission must have stopped."""
-        await asyncio.gather(*[consumer.wait_until_idle() for consumer in self._consumers.values()])
+        """Wait until every message for the app is settled or requeued. Admission must have stopped."""
+        await asyncio.gather(*[consumer.wait_until_idle() for consumer in self._list_app_consumers()])
         await self._context.settlement.tasks.join()
+
+    async def drain_results(self) -> None:
+        """Stop fetching results, and store those already fetched. Call this once the app can no longer read any."""
+        for consumer in list(self._consumers.values()):
+            if consumer.holds_results:
+                consumer.stop()
+                await run_with_timeout(consumer.wait_until_idle(), RESULT_FLUSH_TIMEOUT_SECONDS)
 
     async def close(self) -> None:
         await asyncio.gather(*[consumer.close() for consumer in self._consumers.values()])

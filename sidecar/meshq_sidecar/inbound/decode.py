@@ -73,7 +73,7 @@ def _decode(context: InboundContext, source: QueueSource, delivery: Delivery) ->
     for record in decode_delivery(delivery, source):
         if source.holds_results and isinstance(record, Response | ErrorReply):
             records.append((record, None))
-        elif source.holds_results and not _is_own(context, delivery):  # only a retried callback is a request
+        elif (source.holds_results or source.holds_callbacks) and not _is_own(context, delivery):  # a forged callback
             raise DecodeError(f"unexpected {type(record).__name__} from user {delivery.user_id!r} in the results queue")
         elif isinstance(record, Request) and not record.target.isascii():  # it would become an invalid job
             raise DecodeError("the path has non-ASCII bytes, which a durable message may not have")

@@ -26,7 +26,9 @@ class QueueSource(NamedTuple):
     holds_calls: bool = False
     """Whether the queue holds request-reply calls."""
     holds_results: bool = False
-    """Whether the queue holds the results of this service's own calls, which are consumed even if the app is down."""
+    """Whether the queue holds the results of this service's own jobs, which are stored whatever the app's state."""
+    holds_callbacks: bool = False
+    """Whether the queue holds the requests that post those results to the app."""
     format: Format | None = None
     """Set if the messages come from external AMQP clients."""
     retry_queue: str = ""
@@ -70,7 +72,7 @@ class QueueSource(NamedTuple):
     @property
     def is_shared(self) -> bool:
         """Whether another instance can take over a message for the app that this instance has not started."""
-        return not (self.ordered or self.exclusive or self.holds_results)
+        return not (self.ordered or self.exclusive or self.holds_callbacks)
 
     @property
     def external_queue(self) -> str:
@@ -79,4 +81,5 @@ class QueueSource(NamedTuple):
 
     @property
     def holds_jobs(self) -> bool:
-        return self.path is None and self.format is None and not (self.holds_calls or self.holds_results)
+        holds_other_messages = self.holds_calls or self.holds_results or self.holds_callbacks
+        return self.path is None and self.format is None and not holds_other_messages

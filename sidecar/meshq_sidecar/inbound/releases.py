@@ -78,7 +78,7 @@ class ReleaseRouter:
         return eligibility.may_take(instance, selector=None, side=get_side(self.split, instance))
 
     def should_consume(self, source: QueueSource) -> bool:
-        if not self.split or source.holds_results or is_broadcast_queue(source.queue):
+        if not self.split or source.holds_results or source.holds_callbacks or is_broadcast_queue(source.queue):
             return True
         instance = self._get_instance()
         eligibility = self._get_peers(source).eligibility

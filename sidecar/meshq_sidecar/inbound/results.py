@@ -15,6 +15,7 @@ import logging
 
 from msgspec.structs import replace
 
+from meshq.core.delivery.decisions import Forward
 from meshq.core.delivery.results import (
     CANCELLED_REASON,
     as_callback_request,
@@ -26,9 +27,11 @@ from meshq.core.delivery.results import (
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import encode
+from meshq.core.protocol.topology import callbacks_queue
 from meshq.interfaces import BlobError, StoreFullError, StoreUnavailableError
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.message import Attempt, Message
 
 logger = logging.getLogger(__name__)
 
@@ -40,6 +43,11 @@ REFERENCE_QUOTA_FACTOR = 1.25
 
 Once the quota is used up, bodies move to the object store, and the references to them must still fit.
 """
+
+
+async def forward_callback(context: InboundContext, message: Message) -> Attempt:
+    """Move a callback to the callbacks queue. If it waited for the app here, it would occupy the results' prefetch."""
+    return Attempt(message.request, Forward(queue=callbacks_queue(context.identity.service)))
 
 
 class ResultWriter:

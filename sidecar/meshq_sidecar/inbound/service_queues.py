@@ -72,6 +72,8 @@ class ServiceQueues:
                 required_topology += call_topology(topic)
         durable_topics = self.served_topics if self.has_durable_queues else ()
         await self.broker.declare(required_topology)
+        if durable_topics:
+            self._consume(QueueSource(topology.callbacks_queue(self.service), self.own_topic, holds_callbacks=True))
         for topic in durable_topics:
             queue = topology.work_queue(topic)
             self._consume(QueueSource(queue, topic, split_queue=topology.split_queue(queue)))
@@ -111,7 +113,7 @@ class ServiceQueues:
         if not self.has_ordered_queues:
             queues += [topology.key_queue(topic, partition=0) for topic in self.served_topics]
         if not self.has_durable_queues:
-            queues.append(topology.results_queue(self.service))
+            queues += [topology.results_queue(self.service), topology.callbacks_queue(self.service)]
             queues += [topology.work_queue(topic) for topic in self.served_topics]
         while True:
             connected = self.broker.state.can_consume

@@ -29,6 +29,7 @@ from meshq_sidecar.inbound.layers.limits import JobLimiter
 from meshq_sidecar.inbound.layers.observe import observe, trace
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
+from meshq_sidecar.inbound.results import forward_callback
 
 _Layers = list[Layer[Message, Attempt] | None]
 
@@ -57,6 +58,8 @@ def build_stack(
     context: InboundContext, jobs: JobTracker, limiter: JobLimiter, bodies: StoredBodies, source: QueueSource
 ) -> Serve:
     """Return the stack of a durable queue: settle each message, after routing, admitting and running its attempts."""
+    if source.holds_results:
+        return partial(consume, context.settlement, jobs.record_outcome, partial(forward_callback, context))
     return stack(
         # First, because a message that is redelivered before it is settled still needs its body.
         bodies.delete_when_finished if bodies.is_enabled else None,
@@ -107,7 +110,7 @@ def _list_admission_layers(
     """Decide whether the attempt starts. The resources that instances share are taken as late as possible."""
     return [
         # First, so that a denied sender occupies nothing. A callback was authenticated with its result.
-        None if source.holds_results else partial(authorize, context),
+        None if source.holds_callbacks else partial(authorize, context),
         # This can wait, and the message must not occupy a slot meanwhile.
         partial(deduplicate, context),
         partial(admit, context),

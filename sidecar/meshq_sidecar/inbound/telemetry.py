@@ -172,7 +172,7 @@ class Telemetry:
         A request-reply call fails if it gets no response, a 5xx status or its gRPC equivalent, or a truncated stream.
         A durable message fails if it is retried or dead-lettered. A deferral is not counted.
         """
-        if record.source.holds_results:
+        if record.source.holds_callbacks:
             return
         request = record.request
         outcome = record.outcome

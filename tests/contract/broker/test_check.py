@@ -110,7 +110,7 @@ def test_preflight_check_fails_if_user_channel_or_connection_limit_is_too_low(
         (error,) = run_failing_check(environment)
     finally:
         request("DELETE", f"users/{user}")
-    assert error["message"].startswith("cannot open the 2 connections and 7 channels")
+    assert error["message"].startswith("cannot open the 2 connections and 8 channels")
     assert list_created_objects(rabbitmq, vhost) == []
 
 

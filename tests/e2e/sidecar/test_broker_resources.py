@@ -19,7 +19,7 @@ class BrokerUsage(NamedTuple):
     connections: int = 2
 
 
-DEFAULT_USAGE = BrokerUsage(4 + 1, 7)
+DEFAULT_USAGE = BrokerUsage(5 + 1, 8)
 CASES: dict[str, tuple[dict[str, str], BrokerUsage]] = {
     "usual": ({}, DEFAULT_USAGE),
     "lean": ({"durable": "0"}, BrokerUsage(1 + 1, 5)),

@@ -18,7 +18,11 @@ from tests.support.control import (
 from tests.support.harness import Harness
 from tests.support.subscriptions import subscription_topology
 
-ORPHANED_QUEUES = ["meshq.billing.results", *(f"meshq.billing.v1.{kind}" for kind in ("call", "dead", "work"))]
+ORPHANED_QUEUES = [
+    "meshq.billing.callbacks",
+    "meshq.billing.results",
+    *(f"meshq.billing.v1.{kind}" for kind in ("call", "dead", "work")),
+]
 
 
 async def test_gc_deletes_only_empty_queues_of_unknown_services(harness: Harness) -> None:

@@ -66,7 +66,7 @@ class ConsumerTimeoutCheck:
         """Return why the queue must not be consumed, and the fix, or "" if its consumer timeout is long enough."""
         timeout = self._get_longest_timeout(source)
         required_seconds = timeout + CONSUMER_TIMEOUT_MARGIN_SECONDS
-        if required_seconds <= self.broker_timeout or source.holds_results:
+        if required_seconds <= self.broker_timeout or source.holds_callbacks:
             return ""
         if source.external_queue:
             cause = f"meshq cannot set the consumer timeout of the external queue {source.queue}"

@@ -258,8 +258,8 @@ class Admission:
         # The largest prefetch is used where no other instance could take the waiting messages. It also preserves order:
         # a quorum queue moves requeued messages behind those that a consumer with a small prefetch has not fetched.
         fixed_limit = compute_prefetch(self._max_concurrency, service_time_seconds=0.0)
-        if source.holds_results:  # results do not depend on the app
-            return Prefetch(0 if self.stop_reason is AdmissionReason.DRAINING else fixed_limit)
+        if source.holds_results:  # results do not depend on the app, and a draining app may be waiting for one
+            return Prefetch(fixed_limit)
         if self.consumer_timeouts.report_if_too_short(source) or not self._is_taking_messages():
             return Prefetch(limit=0)
         if source.is_shared:

@@ -7,7 +7,6 @@ A layer is middleware: it passes a `Message` toward the app by calling `inner`, 
 from collections.abc import Awaitable
 
 from meshq.core.delivery.decisions import Requeue, SendToDeadLetters, is_expired
-from meshq.core.errors import Code, problem_error
 from meshq.core.protocol import dead_letters
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message, Serve, end_early
@@ -18,13 +17,9 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
     with context.admission.request_slot(message) as slot:
         if slot.waiter is not None:  # the message is in the waiting line
             await slot.waiter
-        is_disconnected = not message.lease.delivery.can_settle
-        if is_disconnected:  # the broker may have given the message to another instance
+        is_disconnected = not message.lease.delivery.can_settle  # another instance may have the message by now
+        if is_disconnected or not slot.is_granted:
             return Attempt(message.request, Requeue())
-        if not slot.is_granted:
-            # Only a callback with a job's result gets here, because its queue is consumed even while the app takes no
-            # messages. The consumers of other queues cancel and requeue their waiting messages.
-            raise problem_error(Code.UNAVAILABLE, "the app is not taking messages")
         attempt = await inner(message)
         slot.outcome = attempt.outcome
     # The time for which a job waited for its child jobs is not processing time.

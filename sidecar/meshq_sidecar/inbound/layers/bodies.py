@@ -95,7 +95,7 @@ class StoredBodies:
         request = message.request
         key = BlobKey.parse(ref.key)
         sender = message.sender.verified_name if self._verifies_callers else message.sender.name
-        if message.source.holds_results:  # a callback's ID is "<job ID>-<suffix>"
+        if message.source.holds_callbacks:  # a callback's ID is "<job ID>-<suffix>"
             job_id, _, _ = request.id.rpartition("-")
             is_own = key.belongs_to(sender, BlobKind.RESULT, self._service, job_id)
         elif message.source.holds_jobs:  # a mirrored copy has an id of its own

@@ -107,11 +107,15 @@ def test_ordered_service_has_eight_partition_queues() -> None:
 
 def test_results_queue_is_shared_by_all_versions_of_a_service() -> None:
     declared = results_topology("orders")
-    assert queue_arguments(declared) == {"meshq.orders.results": CONSUMED_QUEUE_ARGUMENTS}
+    assert queue_arguments(declared) == {
+        "meshq.orders.results": CONSUMED_QUEUE_ARGUMENTS,
+        "meshq.orders.callbacks": CONSUMED_QUEUE_ARGUMENTS,
+    }
     assert binding_tuples(declared) == {
         ("meshq.replies", "orders.results", "meshq.orders.results"),
         ("meshq.dead", "meshq.orders.*.unreported", "meshq.orders.results"),
         ("meshq.return", f"{BITS}meshq.orders.results", "meshq.orders.results"),
+        ("meshq.return", f"{BITS}meshq.orders.callbacks", "meshq.orders.callbacks"),
     }
 
 

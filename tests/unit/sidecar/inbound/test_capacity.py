@@ -313,14 +313,14 @@ async def test_instance_with_capacity_zero_stores_results_and_defers_their_callb
 
     if result_arrives == "before":
         request.respond(201)
-        assert await harness.depth(RESULTS) == (0, 1)
+        assert await harness.depth("meshq.orders.callbacks") == (0, 1)
     await set_capacity(orders, 0)
     if result_arrives == "after":
         request.respond(201)
     running.respond()
 
     assert (await orders.result(call_id)).status == 201
-    assert await harness.depth(RESULTS) == (0, 0), "the callback waits in a delay queue"
+    assert await harness.depth(RESULTS) == (0, 0), "the callback waits in its own queue"
     await asyncio.sleep(12)
     assert orders.app.requests == [running]
     await set_capacity(orders, 1)

@@ -11,9 +11,11 @@ from meshq.core.protocol import topology
 from meshq.core.protocol.message import DurableOptions, ErrorReply, Record, Request, Response
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
+from meshq_sidecar.inbound.admission.limits import compute_prefetch
 from tests.support.harness import Harness, Pod
 
 RESULTS = "meshq.checkout.results"
+CALLBACKS = "meshq.checkout.callbacks"
 CALLBACK = {"Meshq-Callback": "/done?x=1"}
 RESULT = Response(id="", status=201, headers=[], body=b"made", served_by="orders/1.0.0/orders-1", callback=b"/done?x=1")
 
@@ -62,9 +64,9 @@ async def test_durable_call_result_is_stored_and_posted_to_the_callback_path(har
         "meshq-request-status": "done",
         "meshq-request-code": "201",
     }
-    assert ((await checkout.result(call_id)).body, await harness.depth(RESULTS)) == (b"made", (0, 1))
+    assert ((await checkout.result(call_id)).body, await harness.depth(CALLBACKS)) == (b"made", (0, 1))
     callback.respond()
-    assert (await harness.depth(RESULTS), len(checkout.broker.published)) == ((0, 0), 1)
+    assert (await harness.depth(CALLBACKS), await harness.depth(RESULTS)) == ((0, 0), (0, 0))
     assert await checkout.metric("meshq_forged_replies_total") == 0
 
 
@@ -162,62 +164,44 @@ async def test_results_stay_unacknowledged_until_store_is_available(harness: Har
     await asyncio.sleep(1)
 
     assert [(await checkout.result(call_id)).status for call_id in sent] == [201, 201]
-    assert (await harness.depth(RESULTS), len(checkout.app.requests)) == ((0, 1), 1)
+    assert (await harness.depth(RESULTS), len(checkout.app.requests)) == ((0, 0), 1)
 
 
-async def test_drain_waits_for_a_result_to_be_stored_but_leaves_its_callback_to_another_instance(
-    harness: Harness,
-) -> None:
+async def test_results_are_stored_while_callbacks_wait_for_a_busy_app(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
+    orders.app.respond_with(201)
+
+    for _ in range(compute_prefetch(1, service_time_seconds=0.0) + 1):
+        call_id = await checkout.send("orders", headers=CALLBACK)
+        await asyncio.sleep(0.1)  # so that the results are not batched
+        assert (await checkout.result(call_id)).status == 201
+
+
+async def test_draining_instance_stores_results_but_leaves_callbacks_to_another_instance(harness: Harness) -> None:
     orders, checkout = await start(harness)
     call_id = await checkout.send("orders", headers=CALLBACK)
-    request = await orders.app.next_request()
-    with harness.faults.latency("store", 1, checkout):
-        request.respond(201)
-        await harness.settle()
-
     await checkout.api("POST /v1/self/drain")
-    started_at = harness.now
-    assert (await checkout.request("GET /v1/self/drain/wait")).status == 200
-    assert (round(harness.now - started_at), await harness.depth(RESULTS)) == (1, (0, 0))
 
+    (await orders.app.next_request()).respond(201)
+
+    assert (await checkout.result(call_id)).status == 201
     other = await harness.start("checkout")
     callback = await other.app.next_request()
     assert (callback.headers["Meshq-Request-Id"], callback.attempt, checkout.app.requests) == (call_id, 1, [])
 
 
-async def test_drain_requeues_results_after_two_seconds_of_store_outage(harness: Harness) -> None:
-    orders, checkout = await start(harness)
-    orders.app.respond_with(201)
-
-    with harness.faults.outage("store", checkout):
-        await checkout.send("orders", headers=CALLBACK)
-        assert await harness.depth(RESULTS) == (0, 1)
-        await checkout.api("POST /v1/self/drain")
-        started_at = harness.now
-        assert (await checkout.request("GET /v1/self/drain/wait")).status == 200
-        assert round(harness.now - started_at, 1) == 2
-    await asyncio.sleep(10)
-
-    assert (await harness.depth(RESULTS), checkout.app.requests) == ((1, 0), [])
-
-
-async def test_drain_requeues_whole_batch_if_one_of_its_results_is_not_stored(harness: Harness) -> None:
+async def test_shutdown_requeues_a_batch_whose_results_are_not_all_stored_after_two_seconds(harness: Harness) -> None:
     _, checkout = await start(harness)
     first, second = [await checkout.send("orders", headers=CALLBACK) for _ in range(2)]
-    outage = harness.faults.outage(
-        "store", checkout, method="get_request"
-    )  # only the unverified result needs this lookup
+    checkout.app.respond_with(200)
+    harness.faults.outage("store", checkout, method="get_request")  # only the unverified result needs this lookup
     await publish(harness, "orders", replace(RESULT, id=first, callback=b""), replace(RESULT, id=second))
-    callback = await checkout.app.next_request()
-
-    await checkout.api("POST /v1/self/drain")
-    await asyncio.sleep(3)
-    outage.end()
-    await asyncio.sleep(2)
     assert await harness.depth(RESULTS) == (0, 1)
-    callback.respond()
+    started_at = harness.now
 
-    assert await harness.depth(RESULTS) == (1, 0)
+    await checkout.terminate()
+
+    assert (round(harness.now - started_at), await harness.depth(RESULTS)) == (2, (1, 0))
 
 
 # --- callbacks --------------------------------------------------------------------------------------------------------
@@ -252,7 +236,7 @@ async def test_callback_is_retried_then_dead_lettered(harness: Harness, user: st
     assert (dead_letter["id"], dead_letter["reason"], dead_letter["queue"]) == (
         f"{call_id}-callback",
         "attempts",
-        RESULTS,
+        CALLBACKS,
     )
     assert (await harness.depth(RESULTS), (await checkout.result(call_id)).status) == ((0, 0), 201)
 
@@ -295,7 +279,7 @@ async def test_paused_instance_stores_result_and_delays_callback_without_countin
     await checkout.api("POST /v1/self/resume")
 
     callback = await checkout.app.next_request()
-    assert (callback.attempt, round(callback.received_at - started_at)) == (1, 10)
+    assert (callback.attempt, round(callback.received_at - started_at)) == (1, 6)
 
 
 async def test_callback_is_retried_without_storing_its_result_again_if_the_app_refuses_the_connection(
