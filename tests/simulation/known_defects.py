@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tests.simulation import analysis, invariants
-from tests.simulation.analysis import REDIS_DOWN, REDIS_LOSS
+from tests.simulation.analysis import REDIS_DOWN
 from tests.simulation.history import History, Replica
 from tests.simulation.invariants import Check, Finding
 from tests.simulation.scenario import MAX_ATTEMPTS, Scenario
@@ -41,17 +41,10 @@ def _list_seconds(since: float, until: float) -> list[float]:
 # --- limits, child jobs and job records -------------------------------------------------------------------------------
 
 
-@known_defect(invariants.job_reaches_final_state, invariants.free_capacity_is_used, seed=0, options="jobs,redis-flush")
-def lost_job_record_is_invented(history: History, finding: Finding) -> bool:
-    """The caller's sidecar reports a job whose outcome Redis has lost as pending for ever.
-
-    A parent that polls such a child occupies a slot if its sidecar has seen the child finish.
-    """
-    jobs = [finding.message]
-    if finding.wait is not None:
-        parents = [each.message for each in history.list_open(finding.at) if not each.is_working(finding.at)]
-        jobs = [child for parent in parents for child in parent.children if child.last_seen_at < finding.at]
-    return any(history.had(REDIS_LOSS, job.last_seen_at - invariants.ROUNDING_SECONDS, finding.at) for job in jobs)
+@known_defect(invariants.job_reaches_final_state, seed=0, options="jobs,redis-failover")
+def failover_leaves_finished_job_pending(history: History, finding: Finding) -> bool:
+    """A failover that loses a job's outcome, but not its acceptance, leaves the records of a job that still waits."""
+    return history.had({"redis-failover"}, finding.message.last_seen_at - invariants.ROUNDING_SECONDS, finding.at)
 
 
 @known_defect(invariants.listed_state_is_true, seed=1, options="jobs,redis-outage,restart")

@@ -68,7 +68,12 @@ REQUESTS_PATH_PREFIX = b"/v1/requests/"
 MAX_UNWRITTEN_JOBS = 100_000
 """Maximum number of accepted jobs waiting to be written to the store. Above it, the oldest are dropped."""
 MAX_REMEMBERED_CALLEES = 10_000
-"""Number of jobs that stay in memory after they are written to the store, in case it loses data."""
+"""Number of jobs that stay in memory after they are written to the store, in case it is unavailable or loses data."""
+LOST_RECORD_GRACE_MS = 25_000
+"""How long a job whose records are lost stays pending after it was last known to be so. It then gets 404.
+
+Meanwhile, the instance that holds the job records it again, or its result arrives, so a waiting client is not failed.
+"""
 PENDING_CALL_TTL_SECONDS = 14 * 24 * 3600.0
 """How long the store keeps the record of a job that has no result yet.
 
@@ -97,6 +102,12 @@ _KEEPALIVE_COMMENT = b":\n\n"
 class _AcceptedJob(Struct, frozen=True):
     callee: str
     accepted_ms: int
+
+
+class _RememberedJob(Struct):
+    callee: str
+    pending_at_ms: int
+    """The latest mesh time at which the job was written to the store, or found pending there."""
 
 
 class RequestsApi:
@@ -136,8 +147,8 @@ class RequestsApi:
         self._service = service
         self._unwritten_jobs: OrderedDict[str, _AcceptedJob] = OrderedDict()
         """The jobs that are not yet in the store, by ID."""
-        self._callee_by_job_id: OrderedDict[str, str] = OrderedDict()
-        """The called service of the latest jobs that have left `_unwritten_jobs`."""
+        self._remembered_jobs: OrderedDict[str, _RememberedJob] = OrderedDict()
+        """The latest jobs that have left `_unwritten_jobs`."""
         self._read_semaphore = asyncio.Semaphore(MAX_CONCURRENT_READS)
         self._flush_loop = FlushLoop("record accepted calls", self._unwritten_jobs, self._flush, FLUSH_INTERVAL_SECONDS)
         self._tasks = BackgroundTasks()
@@ -165,9 +176,8 @@ class RequestsApi:
 
     def get_callee(self, job_id: str) -> str:
         """Return the service that a job was sent to, or "" if this sidecar did not accept the job."""
-        if job_id in self._unwritten_jobs:
-            return self._unwritten_jobs[job_id].callee
-        return self._callee_by_job_id.get(job_id, "")
+        job = self._unwritten_jobs.get(job_id) or self._remembered_jobs.get(job_id)
+        return "" if job is None else job.callee
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         method = exchange.request.method
@@ -332,20 +342,34 @@ class RequestsApi:
             job = apply_update(job, acceptance, self._clock.mesh_ms()) or job
         return job or JobRecord()
 
+    async def _is_lost(self, job_id: str, callee: str) -> bool:
+        """Return whether a job that has no `RequestRecord` may have finished, and its result may be gone."""
+        if job_id in self._unwritten_jobs or self._job_writer.get(callee, self._service, job_id):
+            return False
+        job = await self._store.get_job(callee, self._service, job_id)
+        return job is None or job.state in (JobState.SUCCEEDED, JobState.FAILED)
+
     async def _read_outcome(self, job_id: str, *, with_blob: bool) -> HttpResponse:
         record = await self._read_caller_record_with_retry(job_id)
         callee = self.get_callee(job_id) if record is None else record.callee
         if not callee:
             return _not_found_response(job_id)
+        remembered = self._remembered_jobs.get(job_id)
+        if record is None and await self._is_lost(job_id, callee):
+            if remembered is not None and self._clock.mesh_ms() < remembered.pending_at_ms + LOST_RECORD_GRACE_MS:
+                return _pending_response(job_id, job_fields={})
+            return _not_found_response(job_id)
         job = await self._read_job_unless_final(job_id, callee, record)
         if job is not None:
+            if remembered is not None:
+                remembered.pending_at_ms = self._clock.mesh_ms()
             if job.state == JobState.CANCELLED:
                 return _cancelled_response()
             if job.is_finished:  # its result is on the way
                 job = replace(job, state=JobState.RUNNING)
             return _pending_response(job_id, job.describe(self._clock.mesh_ms()))
         assert record is not None
-        self._callee_by_job_id.pop(job_id, None)
+        self._remembered_jobs.pop(job_id, None)
         return await self._read_result(record, with_blob=with_blob)
 
     async def _read_result(self, record: RequestRecord, *, with_blob: bool) -> HttpResponse:
@@ -376,7 +400,7 @@ class RequestsApi:
     async def _cancel(self, job_id: str) -> HttpResponse:
         record = await self._read_caller_record_with_retry(job_id)
         callee = self.get_callee(job_id) if record is None else record.callee
-        if not callee:
+        if not callee or (record is None and await self._is_lost(job_id, callee)):
             return _not_found_response(job_id)
         if record is not None and await self._read_job_unless_final(job_id, callee, record) is None:
             was_cancelled = record.result and _decode_result(record.result).failure_reason == CANCELLED_REASON
@@ -426,9 +450,9 @@ class RequestsApi:
     def _remove_from_unwritten(self, jobs: dict[str, _AcceptedJob]) -> None:
         for job_id, job in jobs.items():
             self._unwritten_jobs.pop(job_id, None)
-            self._callee_by_job_id[job_id] = job.callee
-        while len(self._callee_by_job_id) > MAX_REMEMBERED_CALLEES:
-            self._callee_by_job_id.popitem(last=False)
+            self._remembered_jobs[job_id] = _RememberedJob(job.callee, pending_at_ms=self._clock.mesh_ms())
+        while len(self._remembered_jobs) > MAX_REMEMBERED_CALLEES:
+            self._remembered_jobs.popitem(last=False)
 
 
 async def _abandon_wait(child: Child | None) -> HttpResponse:
@@ -509,5 +533,5 @@ def _not_found_response(job_id: str) -> HttpResponse:
     return problem_response(
         404,
         "No such request",
-        f"this service has sent no job with the id {job_id[:64]!r}, or its record has expired",
+        f"this service has sent no job with the id {job_id[:64]!r}, or its record has expired or was lost",
     )

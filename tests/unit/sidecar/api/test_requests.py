@@ -235,6 +235,24 @@ async def test_request_status_finds_a_call_that_another_instance_has_just_accept
     assert (await replica.result(call_id)).status == 202
 
 
+async def test_job_whose_record_is_lost_gets_404_until_it_is_recorded_again(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness, MESHQ_APP_TIMEOUT="5m")
+    finished = await checkout.send("orders")
+    (await orders.app.next_request()).respond(201)
+    running = await checkout.send("orders")
+    delayed = await checkout.send("orders", headers={"Meshq-Delay": "35s"})
+    await asyncio.sleep(1)
+
+    harness.faults.lose_store_data()
+    assert (await checkout.result(running)).json() == {"id": running, "status": "pending"}
+    await asyncio.sleep(30)
+
+    assert await cancel(checkout, finished) == 404
+    assert [(await checkout.result(job_id)).status for job_id in (finished, running, delayed)] == [404, 202, 404]
+    await asyncio.sleep(5)
+    assert (await checkout.result(delayed)).json()["state"] == "running"
+
+
 # --- cancellation -----------------------------------------------------------------------------------------------------
 
 
