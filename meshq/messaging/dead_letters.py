@@ -1,9 +1,15 @@
-"""Decodes a delivered dead letter."""
+"""Decodes a delivered dead letter, and recognizes an obsolete one."""
 
+from meshq.core.jobs import JobRecord, JobState
 from meshq.core.protocol.dead_letters import DeadLetterEntry, parse_dead_letter
 from meshq.core.protocol.message_codec import CONTENT_TYPE
 from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import Delivery
+
+
+def is_obsolete(letter: DeadLetterEntry, record: JobRecord | None) -> bool:
+    """Return whether the record of a dead letter's job shows a later success, as after a new submission."""
+    return record is not None and record.state == JobState.SUCCEEDED and record.finished_ms >= (letter.at_ms or 0)
 
 
 def decode_delivery(delivery: Delivery) -> DeadLetterEntry:

@@ -14,9 +14,10 @@ from typing import Any, Self, TypeVar, overload
 from unittest.mock import ANY
 
 from meshq.core.names import topic_name, validate_service_name
+from meshq.core.protocol.dead_letters import DeadLetterEntry
 from meshq.core.protocol.topology import dead_letter_queue
 from meshq.core.registry.route_policy_codec import policy_as_json
-from meshq.messaging.dead_letters import decode_delivery
+from meshq.messaging.dead_letters import decode_delivery, is_obsolete
 from meshq.sdk import context as sdk_context
 from meshq.sdk.bodies import decode, encode
 from meshq.sdk.errors import Problem
@@ -455,19 +456,25 @@ class TestMesh:
     def dead_letters(self, service: str) -> list[DeadLetter]:
         """Return the dead letters of a service, by major version and then oldest first.
 
+        Jobs that have since succeeded are omitted.
+
         Raises:
             ValueError: The service is not in this mesh.
         """
         majors = sorted({major for item in self._get_instances(service) for major in item.served_majors})
         queues = [dead_letter_queue(topic_name(service, major)) for major in majors]
-        return [dead_letter for queue in queues for dead_letter in self._read_dead_letters(queue)]
+        letters = [letter for queue in queues for letter in self._read_dead_letters(queue)]
+        return [build_dead_letter(letter) for letter in letters if not self._has_succeeded(service, letter)]
 
-    def _read_dead_letters(self, queue: str) -> list[DeadLetter]:
+    def _has_succeeded(self, service: str, letter: DeadLetterEntry) -> bool:
+        if letter.request is None:
+            return False
+        return is_obsolete(letter, self._infrastructure.store.get_job_nowait(service, letter.request.caller, letter.id))
+
+    def _read_dead_letters(self, queue: str) -> list[DeadLetterEntry]:
         # Browsing takes the messages without acknowledging them, and `requeue_all` puts them back.
         consumer, _ = self._infrastructure.hub.browse(queue, MAX_DEAD_LETTERS, client=None)
-        dead_letters = [
-            build_dead_letter(decode_delivery(delivery)) for delivery in consumer.unsettled_deliveries.values()
-        ]
+        dead_letters = [decode_delivery(delivery) for delivery in consumer.unsettled_deliveries.values()]
         consumer.requeue_all()
         return dead_letters
 

@@ -5,6 +5,7 @@ duplicate unless the message has a higher replay count. So `prepare_replay` rais
 published, and `record_replay` then reopens the record. Replays of events and results have no `reply_to` and no record.
 """
 
+import asyncio
 import re
 from collections.abc import Sequence
 from contextlib import suppress
@@ -18,8 +19,11 @@ from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import DeadLetterEntry
 from meshq.core.protocol.message import Record, Request
 from meshq.core.protocol.message_codec import decode, encode
-from meshq.interfaces import Store, StoreUnavailableError
+from meshq.interfaces import Delivery, Store, StoreUnavailableError
+from meshq.messaging.dead_letters import decode_delivery, is_obsolete
 from meshq.messaging.jobs import record_purged
+
+MAX_CONCURRENT_READS = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +32,34 @@ class DeadLetterJobs:
 
     store: Store | None
     verifies_senders: bool
+
+    async def remove_obsolete(self, deliveries: Sequence[Delivery]) -> list[Delivery]:
+        """Acknowledge the dead letters of jobs that have since succeeded, and return the others.
+
+        Hiding them would not be enough: once the record has expired, a replay would run the job again. During a store
+        outage, all are returned.
+        """
+        remaining: list[Delivery] = []
+        for start in range(0, len(deliveries), MAX_CONCURRENT_READS):
+            batch = deliveries[start : start + MAX_CONCURRENT_READS]
+            try:
+                successes = await asyncio.gather(*map(self._has_succeeded, batch))
+            except StoreUnavailableError:
+                return [*remaining, *deliveries[start:]]
+            for delivery, has_succeeded in zip(batch, successes, strict=True):
+                if has_succeeded:
+                    delivery.ack()
+                else:
+                    remaining.append(delivery)
+        return remaining
+
+    async def _has_succeeded(self, delivery: Delivery) -> bool:
+        letter = decode_delivery(delivery)
+        callee = topology.parse_job_service(letter.queue)
+        job = self._find_job(letter, letter.records)
+        if self.store is None or not callee or job is None:
+            return False
+        return is_obsolete(letter, await self.store.get_job(callee, job.caller, job.id))
 
     async def prepare_replay(self, letter: DeadLetterEntry, replay: ReplayMessage) -> ReplayMessage | ReplaySkipped:
         """Return the replay with a count above the record's, or skip it if the job has succeeded or is cancelled."""

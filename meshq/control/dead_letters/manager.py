@@ -1,7 +1,7 @@
 """Lists, replays and drops dead letters, and returns them to external queues.
 
-Listing never loses a dead letter: messages are fetched and then requeued. A control API serves one such request at a
-time. Messages that another process has fetched are invisible until that process requeues them.
+A listing fetches the messages and then requeues them, except those of jobs that have since succeeded. A control API
+serves one such request at a time. Messages that another process has fetched are invisible until it requeues them.
 
 Each topic (one major version of a service or an event) has its own dead-letter queue. One shared queue, `LOST_QUEUE`,
 holds the unroutable messages of all topics.
@@ -189,8 +189,9 @@ class DeadLetterManager:
         try:
             rows = []
             deliveries = []
-            unread_count = browse_result.remaining + len(browse_result.deliveries)
-            for delivery in browse_result.deliveries:
+            current_deliveries = await self._jobs.remove_obsolete(browse_result.deliveries)
+            unread_count = browse_result.remaining + len(current_deliveries)
+            for delivery in current_deliveries:
                 unread_count -= 1
                 dead_letter = decode_delivery(delivery)
                 if matches_topic(dead_letter, topic) and selection.matches(dead_letter):

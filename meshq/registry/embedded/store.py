@@ -403,6 +403,9 @@ class EmbeddedStore:
             self._put(name, gaps, self._retention.finished_job_ttl, on_disk=True)
 
     async def get_job(self, service: str, caller: str, job_id: str) -> JobRecord | None:
+        return self.get_job_nowait(service, caller, job_id)
+
+    def get_job_nowait(self, service: str, caller: str, job_id: str) -> JobRecord | None:
         return self._get(f"job:{service}:{caller}:{job_id}", JobRecord)
 
     async def list_jobs(self, query: JobQuery, now_ms: int) -> JobListing:

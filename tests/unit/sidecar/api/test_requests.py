@@ -66,6 +66,20 @@ async def test_request_status_shows_the_next_attempt_of_a_retried_or_replayed_ca
     assert status_and_reason(await checkout.result(call_id)) == (201, "done", None)
 
 
+async def test_job_that_has_since_succeeded_is_not_a_dead_letter(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+    job_ids = {}
+    for key, status in (("repeated", 422), ("failed", 422), ("repeated", 201)):
+        job_ids[key] = await checkout.send("orders", headers={"Idempotency-Key": key})
+        (await orders.app.next_request()).respond(status)
+        await asyncio.sleep(2)
+
+    with harness.faults.outage("store"):
+        assert len((await harness.control("GET /v1/dead")).json()) == 2
+    assert [row["id"] for row in (await harness.control("GET /v1/dead")).json()] == [job_ids["failed"]]
+    assert await harness.depth("meshq.orders.v1.dead") == (1, 0)
+
+
 async def test_expired_call_has_failed_status_with_deadline_error(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     call_id = await checkout.send("orders", headers={"Meshq-Delay": "2s", "Meshq-Deadline": str(harness.now_ms + 1000)})
