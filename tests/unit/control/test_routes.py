@@ -334,6 +334,7 @@ async def test_conditional_put_is_rejected_after_the_policy_has_changed(harness:
 
 
 async def test_errors_in_a_policy_file_are_reported_with_their_lines(harness: Harness) -> None:
+    await register(harness, "orders", "orders-1")
     text = "weights:\n  1: 90\n  2: some\ntiemout: 10s\nscale: {min: true}\n"
     result = await harness.cli("route", "set", "orders", "--file", "-", stdin=text)
     places = [line.split(": ")[2:4] for line in result.err.splitlines()]

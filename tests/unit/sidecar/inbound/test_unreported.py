@@ -81,7 +81,7 @@ async def test_job_that_outlives_its_dead_letter_succeeds_and_is_not_replayed(ha
     assert await observe(harness, front, job_id) == ("running", "pending", [])
     request.respond(200)
     assert await observe(harness, front, job_id) == ("succeeded", "done", [None])
-    assert await replay(harness) == "skipped"
+    assert (await harness.control("GET /v1/dead")).json() == []
 
 
 async def test_retry_that_is_too_large_fails_the_job(harness: Harness) -> None:
