@@ -90,7 +90,8 @@ def describe_no_problems(overview: Overview) -> str:
 
 
 def _get_search_text(view: View, row: Record) -> str:
-    return " ".join(str(column.value(row)) for column in view.columns.values()).lower()
+    values = (column.value(row) for column in view.columns.values())
+    return " ".join(str(value) for value in values if value is not None).lower()
 
 
 def as_table(view: View, rows: Sequence[Record], sort_column: int) -> Table:
