@@ -27,7 +27,7 @@ class LimitedJob:
     """What the dispatcher remembers of a job whose unacknowledged message it holds."""
 
     delivery: Delivery
-    digest: int
+    digest: bytes
     """A hash of the message, by which its redelivery is recognized."""
     size_bytes: int
     held_at: float
@@ -70,8 +70,15 @@ class Lanes:
 
     def __init__(self) -> None:
         self.limits: tuple[JobLimit, ...] = ()
-        self.job_count = 0
         self._lanes: dict[LaneKey, Lane] = {}
+        self._jobs_by_digest: dict[bytes, LimitedJob] = {}
+
+    @property
+    def job_count(self) -> int:
+        return len(self._jobs_by_digest)
+
+    def find(self, digest: bytes) -> LimitedJob | None:
+        return self._jobs_by_digest.get(digest)
 
     def __iter__(self) -> Iterator[Lane]:
         return iter(self._lanes.values())
@@ -82,7 +89,6 @@ class Lanes:
     def set_limits(self, limits: tuple[JobLimit, ...]) -> None:
         jobs = self.list_jobs()
         self.limits = limits
-        self.job_count = 0
         self._lanes = {}
         for job in jobs:
             self.add(job)
@@ -97,7 +103,7 @@ class Lanes:
         )
         job.lane = self._lanes.setdefault(key, Lane(key))
         insort(job.lane.jobs, job, key=_get_rank)
-        self.job_count += 1
+        self._jobs_by_digest[job.digest] = job
         return job.lane
 
     def discard(self, job: LimitedJob) -> None:
@@ -106,7 +112,7 @@ class Lanes:
             return
         job.lane = None
         del lane.jobs[bisect_left(lane.jobs, job.rank, key=_get_rank)]
-        self.job_count -= 1
+        del self._jobs_by_digest[job.digest]
         if not lane.jobs:
             del self._lanes[lane.key]
 

@@ -7,6 +7,7 @@ broker delivers exactly that message again. A message is acknowledged only after
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from hashlib import blake2b
 from itertools import count
 from typing import NamedTuple
 
@@ -36,7 +37,7 @@ MIN_OVERFLOW_DELAY_SECONDS = 60
 MAX_OVERFLOW_DELAY_SECONDS = 600
 MAX_CONCURRENT_FETCHES = 64
 MAX_MOVING_BYTES = 8 * 2**20
-FETCH_TIMEOUT_SECONDS = 5.0
+FETCH_TIMEOUT_SECONDS = 10.0
 """A message that has not returned by then has gone to another dispatcher, or will be indexed again."""
 MAX_INDEXED_PATH_BYTES = 1024
 
@@ -64,7 +65,7 @@ class HeldQueue:
         self._arrivals = count()
         self._pending_wakes: deque[tuple[LimitedJob, Move]] = deque()
         self._pending_moves: deque[tuple[LimitedJob, Move]] = deque()
-        self._fetches: dict[int, asyncio.Future[Message]] = {}
+        self._fetches: dict[bytes, asyncio.Future[Message]] = {}
         """By `LimitedJob.digest`."""
         self._moving_count = 0
         self._moving_bytes = 0
@@ -118,11 +119,18 @@ class HeldQueue:
         message = self._decode(delivery)
         if message is None:
             return
-        digest = hash(delivery.body)
+        digest = blake2b(delivery.body, digest_size=16).digest()
         if (fetch := self._fetches.pop(digest, None)) is not None:
             fetch.set_result(message)
             return
         self.forget_lost_jobs()
+        if (original := self._lanes.find(digest)) is not None:
+            if message.request.durable.may_recur:  # it may be new work, and republishing makes it differ
+                self._tasks.start(self._republish(message, Move(original.queue)), "return an identical job")
+                return
+            # A copy, or a redelivery after a partition between broker nodes. Only the newer one is certainly valid.
+            self._lanes.discard(original)
+            original.delivery.ack()
         job = self._index(message, digest)
         lane = self._lanes.add(job)
         max_jobs = MAX_HELD_JOBS if self._lanes.is_long(lane) else MAX_HELD_JOBS * SHORT_LANE_HEADROOM
@@ -159,7 +167,7 @@ class HeldQueue:
         held = request.durable.held if request.is_durable else None
         return held is not None and topology.parse_job_service(held.queue) == self._context.identity.service
 
-    def _index(self, message: Message, digest: int) -> LimitedJob:
+    def _index(self, message: Message, digest: bytes) -> LimitedJob:
         request = message.request
         options = request.durable
         held = options.held
