@@ -357,6 +357,7 @@ def _fetch_dead_letters(
     """Return the matching dead letters, oldest first, and the number of remaining ones."""
     rows = []
     remaining_count = 0
+    obsolete_count = 0
     check_namespace_options(namespace, all_namespaces)
     with connect.open_client(control) as client:
         topics = _list_topics(client, text, namespace, all_namespaces) if text else [None]  # None selects all topics
@@ -365,6 +366,13 @@ def _fetch_dead_letters(
             response = client.request(request, LIST_TIMEOUT_SECONDS)
             rows += json.loads(response.body)
             remaining_count += int(get_header(response.headers, b"meshq-remaining") or 0)
+            obsolete_count += int(get_header(response.headers, b"meshq-obsolete") or 0)
+    if obsolete_count:
+        typer.echo(
+            f"omitted {pluralize(obsolete_count, 'dead letter')} of jobs that have since succeeded: "
+            "the topic's next `meshq dead replay` or `drop` removes them",
+            err=True,
+        )
     if len(topics) > 1:
         rows.sort(key=lambda row: row["at"] or "")
     shown_rows = rows[:limit]

@@ -170,6 +170,7 @@ async def _list_dead_letters(
     else:
         listing = await mesh.dead_letters.list_summaries(topic, selection_filter)
     response.headers["Meshq-Remaining"] = str(listing.remaining)
+    response.headers["Meshq-Obsolete"] = str(listing.obsolete)
     return listing.rows
 
 

@@ -33,25 +33,14 @@ class DeadLetterJobs:
     store: Store | None
     verifies_senders: bool
 
-    async def remove_obsolete(self, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        """Acknowledge the dead letters of jobs that have since succeeded, and return the others.
-
-        Hiding them would not be enough: once the record has expired, a replay would run the job again. During a store
-        outage, all are returned.
-        """
-        remaining: list[Delivery] = []
-        for start in range(0, len(deliveries), MAX_CONCURRENT_READS):
-            batch = deliveries[start : start + MAX_CONCURRENT_READS]
-            try:
-                successes = await asyncio.gather(*map(self._has_succeeded, batch))
-            except StoreUnavailableError:
-                return [*remaining, *deliveries[start:]]
-            for delivery, has_succeeded in zip(batch, successes, strict=True):
-                if has_succeeded:
-                    delivery.ack()
-                else:
-                    remaining.append(delivery)
-        return remaining
+    async def find_obsolete(self, deliveries: Sequence[Delivery]) -> set[int]:
+        """Return the indexes of the dead letters whose jobs are known to have succeeded since."""
+        successes: list[bool] = []
+        with suppress(StoreUnavailableError):
+            for start in range(0, len(deliveries), MAX_CONCURRENT_READS):
+                batch = deliveries[start : start + MAX_CONCURRENT_READS]
+                successes += await asyncio.gather(*map(self._has_succeeded, batch))
+        return {index for index, has_succeeded in enumerate(successes) if has_succeeded}
 
     async def _has_succeeded(self, delivery: Delivery) -> bool:
         letter = decode_delivery(delivery)

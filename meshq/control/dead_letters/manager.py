@@ -1,7 +1,10 @@
 """Lists, replays and drops dead letters, and returns them to external queues.
 
-A listing fetches the messages and then requeues them, except those of jobs that have since succeeded. A control API
-serves one such request at a time. Messages that another process has fetched are invisible until it requeues them.
+Listing never loses a dead letter: messages are fetched and then requeued. A control API serves one such request at a
+time. Messages that another process has fetched are invisible until that process requeues them.
+
+The dead letter of a job that has since succeeded is *obsolete*. Listings and dry runs omit it, and any change to its
+topic's dead letters removes it.
 
 Each topic (one major version of a service or an event) has its own dead-letter queue. One shared queue, `LOST_QUEUE`,
 holds the unroutable messages of all topics.
@@ -69,6 +72,8 @@ class DeadLetterListing(NamedTuple):
     rows: list[dict[str, Any]]
     remaining: int
     """The number of dead letters that are not in `rows` but may match: those over the limit, and those not fetched."""
+    obsolete: int = 0
+    """The number of matching dead letters that were omitted because their jobs have since succeeded."""
 
 
 class ChangeResult(NamedTuple):
@@ -140,6 +145,7 @@ class DeadLetterManager:
     ) -> DeadLetterListing:
         rows: list[dict[str, Any]] = []
         remaining_count = 0
+        obsolete_count = 0
         async with self._exclusive_access(READ_TIMEOUT_SECONDS):
             budget_deadline = self._clock.monotonic() + READ_BUDGET_SECONDS
             queues = await self._resolve_queues(topic, selection.namespace)
@@ -152,22 +158,23 @@ class DeadLetterManager:
                 for listing in await _gather_listings(reads):
                     rows += listing.rows
                     remaining_count += listing.remaining
+                    obsolete_count += listing.obsolete
             if queues.unknown_topic and not rows:
                 raise await self._unknown_topic_error(queues.unknown_topic)
         _check_unambiguous_ids(selection, [entry["id"] for entry in rows])
         rows.sort(key=lambda entry: entry["at"] or "")
         page = rows[: selection.limit]
-        return DeadLetterListing(page, remaining_count + len(rows) - len(page))
+        return DeadLetterListing(page, remaining_count + len(rows) - len(page), obsolete_count)
 
     async def _read_queue(
         self, queue: str, topic: str | None, selection: DeadLetterFilter, to_row: RowBuilder
     ) -> DeadLetterListing:
-        async with self._browse(queue, topic, selection, to_row) as (listing, _):
+        async with self._browse(queue, topic, selection, to_row, is_read_only=True) as (listing, _):
             return listing
 
     @asynccontextmanager
     async def _browse(
-        self, queue: str, topic: str | None, selection: DeadLetterFilter, to_row: RowBuilder
+        self, queue: str, topic: str | None, selection: DeadLetterFilter, to_row: RowBuilder, is_read_only: bool
     ) -> AsyncIterator[tuple[DeadLetterListing, list[Delivery]]]:
         """Fetch the selected dead letters of one queue, oldest first, and yield their rows and deliveries.
 
@@ -187,19 +194,32 @@ class DeadLetterManager:
             max_messages = min(selection.limit, max_messages)
         browse_result = await self._broker.browse(queue, max_messages)
         try:
+            obsolete_indexes = await self._jobs.find_obsolete(browse_result.deliveries)
+            if obsolete_indexes and browse_result.remaining and max_messages < MAX_FETCHED_MESSAGES:
+                # Obsolete dead letters must not use up the limit.
+                await browse_result.release()
+                browse_result = await self._broker.browse(queue, MAX_FETCHED_MESSAGES)
+                obsolete_indexes = await self._jobs.find_obsolete(browse_result.deliveries)
             rows = []
             deliveries = []
-            current_deliveries = await self._jobs.remove_obsolete(browse_result.deliveries)
-            unread_count = browse_result.remaining + len(current_deliveries)
-            for delivery in current_deliveries:
-                unread_count -= 1
+            obsolete_count = 0
+            unread_count = browse_result.remaining + len(browse_result.deliveries) - len(obsolete_indexes)
+            for index, delivery in enumerate(browse_result.deliveries):
                 dead_letter = decode_delivery(delivery)
-                if matches_topic(dead_letter, topic) and selection.matches(dead_letter):
+                is_in_topic = matches_topic(dead_letter, topic)
+                is_selected = is_in_topic and selection.matches(dead_letter)
+                if index in obsolete_indexes:
+                    obsolete_count += is_selected
+                    if is_in_topic and not is_read_only:
+                        delivery.ack()
+                    continue
+                unread_count -= 1
+                if is_selected:
                     rows.append(to_row(dead_letter))
                     deliveries.append(delivery)
                     if len(rows) == selection.limit:
                         break
-            yield DeadLetterListing(rows, unread_count), deliveries
+            yield DeadLetterListing(rows, unread_count, obsolete_count), deliveries
         finally:
             with suppress(BrokerUnavailableError):  # the broker has requeued them already
                 await browse_result.release()
@@ -251,13 +271,13 @@ class DeadLetterManager:
             dry_run=dry_run,
             force=force,
         )
-        return await self._apply_change(topic, selection, replayer.replay)
+        return await self._apply_change(topic, selection, replayer.replay, dry_run)
 
     async def drop(self, topic: str | None, selection: DeadLetterFilter, *, dry_run: bool = False) -> ChangeResult:
         async def drop_all(deliveries: Sequence[Delivery]) -> list[dict[str, Any]]:
             return [await self._drop_delivery(delivery, dry_run) for delivery in deliveries]
 
-        return await self._apply_change(topic, selection, drop_all)
+        return await self._apply_change(topic, selection, drop_all, dry_run)
 
     async def _drop_delivery(self, delivery: Delivery, dry_run: bool) -> dict[str, Any]:
         dead_letter = decode_delivery(delivery)
@@ -272,7 +292,9 @@ class DeadLetterManager:
             await self._bodies.delete(dead_letter)
         return outcome_row(dead_letter, "dropped")
 
-    async def _apply_change(self, topic: str | None, selection: DeadLetterFilter, action: ApplyChange) -> ChangeResult:
+    async def _apply_change(
+        self, topic: str | None, selection: DeadLetterFilter, action: ApplyChange, dry_run: bool
+    ) -> ChangeResult:
         """Apply `action` to the selected dead letters. If the broker fails midway, return the partial result."""
         outcomes: list[dict[str, Any]] = []
         remaining_count = 0
@@ -283,8 +305,9 @@ class DeadLetterManager:
                 queue_selection = selection
                 if selection.limit is not None:
                     queue_selection = selection._replace(limit=selection.limit - len(outcomes))
+                browsing = self._browse(queue, topic, queue_selection, summary_row, is_read_only=dry_run)
                 try:
-                    async with self._browse(queue, topic, queue_selection, summary_row) as (listing, deliveries):
+                    async with browsing as (listing, deliveries):
                         _check_unambiguous_ids(selection, [entry["id"] for entry in (*outcomes, *listing.rows)])
                         outcomes += await action(deliveries)
                 except BrokerUnavailableError as broker_error:

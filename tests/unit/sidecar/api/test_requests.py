@@ -76,8 +76,13 @@ async def test_job_that_has_since_succeeded_is_not_a_dead_letter(harness: Harnes
 
     with harness.faults.outage("store"):
         assert len((await harness.control("GET /v1/dead")).json()) == 2
-    assert [row["id"] for row in (await harness.control("GET /v1/dead")).json()] == [job_ids["failed"]]
-    assert await harness.depth("meshq.orders.v1.dead") == (1, 0)
+    listing = await harness.cli("dead", "list", "--limit", "1", "-o", "json")
+    assert [row["id"] for row in listing.json()] == [job_ids["failed"]]
+    assert "omitted 1 dead letter" in listing.err
+    for dry_run, depth in ((True, 2), (False, 0)):
+        replay = await harness.control("POST /v1/dead/orders.v1/replay", json={"all": True, "dryRun": dry_run})
+        assert [row["id"] for row in replay.json()["deadLetters"]] == [job_ids["failed"]]
+        assert await harness.depth("meshq.orders.v1.dead") == (depth, 0)
 
 
 async def test_expired_call_has_failed_status_with_deadline_error(harness: Harness) -> None:
