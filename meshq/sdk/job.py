@@ -18,7 +18,7 @@ from urllib.parse import quote
 
 from meshq.core.errors import Code
 from meshq.core.http import HttpResponse, get_header
-from meshq.runtime.tasks import TimeLimit
+from meshq.runtime.tasks import TimeLimit, run_with_timeout
 from meshq.sdk.errors import APP_ERROR_CODE, AppError, CallError, mesh_error, parse_call_error
 from meshq.sdk.propagation import get_current_context
 from meshq.sdk.reply import Body, decode_response
@@ -30,6 +30,8 @@ INITIAL_POLL_INTERVAL_SECONDS = 0.02
 """The first interval between polls for a result. It grows by a factor of 1.5 after each poll."""
 MAX_POLL_INTERVAL_SECONDS = 1.0
 WATCH_INTERVAL_SECONDS = 0.5
+MAX_CHILD_TURN_WAIT_SECONDS = 45.0
+"""The time after which a child is polled out of turn. Its parent's timeout would run again after 60 s without a poll."""
 ABANDON_TIMEOUT_SECONDS = 10.0
 """The time allowed for one request to end a wait. The sidecar holds it for up to 5 s."""
 REQUEST_STATUS_HEADER = b"meshq-request-status"
@@ -154,7 +156,8 @@ class Job(Generic[Body]):
     async def _poll_status(self, delay_seconds: float) -> JobStatus:
         while True:
             # Sleeping with the semaphore held limits the total polling rate of all jobs.
-            async with self._mesh.transport.result_poll_semaphore:
+            with ExitStack() as turn:
+                await self._wait_for_turn(turn)
                 await asyncio.sleep(delay_seconds)
             try:
                 return await self.status()
@@ -257,9 +260,7 @@ class Job(Generic[Body]):
                 # The semaphore acts as a rate limit: a pending job keeps its turn for one interval, and no longer even if
                 # the sidecar holds the request. The first polls of a job bypass it, so that short jobs are not delayed.
                 if interval == MAX_POLL_INTERVAL_SECONDS:
-                    semaphore = self._mesh.transport.result_poll_semaphore
-                    await semaphore.acquire()
-                    turn.callback(semaphore.release)
+                    await self._wait_for_turn(turn)
                     timer = asyncio.get_running_loop().call_later(interval, turn.close)
                     turn.callback(timer.cancel)
                 try:
@@ -271,6 +272,12 @@ class Job(Generic[Body]):
                         raise
                 await asyncio.sleep(interval)
             interval = min(1.5 * interval, MAX_POLL_INTERVAL_SECONDS)
+
+    async def _wait_for_turn(self, turn: ExitStack) -> None:
+        """Acquire the poll semaphore until `turn` is closed."""
+        semaphore = self._mesh.transport.result_poll_semaphore
+        if await run_with_timeout(semaphore.acquire(), MAX_CHILD_TURN_WAIT_SECONDS if self._parent_query else None):
+            turn.callback(semaphore.release)
 
     async def _fetch_status(self) -> HttpResponse:
         response = await self._mesh.api_get(self._path + self._parent_query)

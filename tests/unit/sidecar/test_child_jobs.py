@@ -321,6 +321,27 @@ async def test_sdk_wait_uses_neither_the_timeout_nor_the_lifetime_of_results(siz
         assert await job.result() == [1, size, size]
 
 
+async def test_sdk_parent_does_not_time_out_while_other_jobs_use_all_polls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshq.sdk.transport.manager.MAX_CONCURRENT_POLLS", 0)
+    documents = Service("documents")
+    finished_attempts = []
+
+    @documents.post("/page")
+    async def page() -> None:
+        pass
+
+    @documents.post("/convert")
+    async def convert(ctx: Context) -> None:
+        await (await ctx.mesh.send("documents", "POST /page", delay=70)).result()
+        finished_attempts.append(ctx.attempt)
+
+    async with TestMesh() as mesh:
+        await mesh.serve(documents, settings={"MESHQ_APP_TIMEOUT": "5s"})
+        await mesh.client("shop").send("documents", "POST /convert")
+        await mesh.advance(110)
+        assert finished_attempts == [1]
+
+
 async def test_sdk_parent_fails_without_a_retry_if_it_does_not_catch_the_failure_of_a_child() -> None:
     documents = Service("documents")
 
