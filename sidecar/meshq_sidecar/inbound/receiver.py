@@ -49,12 +49,12 @@ class Receiver:
     ) -> None:
         self._context = context
         self._policy_updated_ms: int | None = None
-        self.waiting_jobs = WaitingJobMonitor(context)
         self.admission = context.admission
         self.jobs = JobTracker(context)
         self.dispatcher = DispatcherElection(context)
         self._limiter = JobLimiter(context, self.jobs, self.dispatcher)
         self.parents = Parents(context, self._limiter, settings.result_ttl)
+        self.waiting_jobs = WaitingJobMonitor(context, self.jobs)
         self.calls = CallReceiver(context, holder, topics, build_call_stack(context, self._list_running_calls))
         bodies = StoredBodies(context, claim_check, settings.max_stream_body)
         results = ResultWriter(context, claim_check, settings.result_ttl)

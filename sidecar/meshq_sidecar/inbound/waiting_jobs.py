@@ -5,6 +5,7 @@ all its callers, or find the children of a job that a caller has cancelled.
 """
 
 import asyncio
+import math
 import re
 from contextlib import suppress
 
@@ -17,43 +18,67 @@ from meshq.messaging.jobs import cancel_jobs, iter_job_pages
 from meshq.messaging.queue_depths import get_limited_scope
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.identity import SenderIdentity
+from meshq_sidecar.inbound.layers.jobs import JobTracker
 from meshq_sidecar.inbound.service_queues import REPORT_INTERVAL_SECONDS, REPORT_TTL_SECONDS
 
 MAX_PARENTS_PER_SCAN = 1000
+IDLE_AFTER_SECONDS = 600.0
+"""An instance that has had no job for this long, or none at all, is idle."""
+IDLE_CHECK_SECONDS = 60.0
+"""How often an idle instance checks for cancelled parents. It must, because the instance that ran them may be gone."""
 
 
 class WaitingJobMonitor:
     """Cancels the children of cancelled parents, and reports the number of limited jobs for `backlogLimit`."""
 
-    def __init__(self, context: InboundContext) -> None:
+    def __init__(self, context: InboundContext, jobs: JobTracker) -> None:
+        self._jobs = jobs
         self._context = context
         self._store = context.store
         self._service = context.identity.service
-        self._cancelled_parents: set[tuple[str, str]] = set()
-        """The caller and ID of each parent that was taken from the store, until its children are cancelled."""
+        self._cancelled_parent_ids: set[str] = set()
+        """The parents that were taken from the store, until their children are cancelled."""
+        self._found_none_at = -math.inf
 
     async def run(self, registry: Registry, serving: asyncio.Event) -> None:
         await serving.wait()
         while True:
             await asyncio.sleep(REPORT_INTERVAL_SECONDS)
             with suppress(StoreUnavailableError):
-                await self._cancel_children()
+                if self._is_check_due():
+                    await self._fetch_cancelled_parents()
+                if self._cancelled_parent_ids:
+                    await self._cancel_children()
             if self._context.policy.limits:
                 with suppress(RegistryUnavailableError, StoreUnavailableError):
                     await self._report_limited_jobs(registry)
 
+    def _is_check_due(self) -> bool:
+        now = self._context.clock.monotonic()
+        is_active = now < self._jobs.last_active_at + IDLE_AFTER_SECONDS
+        return is_active or now >= self._found_none_at + IDLE_CHECK_SECONDS
+
+    async def _fetch_cancelled_parents(self) -> None:
+        async def add_if_cancelled(caller: str, job_id: str) -> None:
+            # The read is not retried, because any service can name a record that it has made unreadable.
+            with suppress(StoreUnavailableError):
+                if await self._is_cancelled(caller, job_id):
+                    self._cancelled_parent_ids.add(job_id)
+
+        parents = await self._store.pop_cancelled_parents(self._service, MAX_PARENTS_PER_SCAN)
+        if not parents:
+            self._found_none_at = self._context.clock.monotonic()
+        await asyncio.gather(*(add_if_cancelled(caller, job_id) for caller, job_id in parents))
+
     async def _cancel_children(self) -> None:
-        if not self._cancelled_parents:
-            self._cancelled_parents = await self._store.pop_cancelled_parents(self._service, MAX_PARENTS_PER_SCAN)
-        parent_ids = {job_id for caller, job_id in self._cancelled_parents if await self._is_cancelled(caller, job_id)}
-        if parent_ids:
-            query = JobQuery(states=UNFINISHED_STATES, caller=self._service, is_child=True)
-            if len(parent_ids) == 1:  # the store can filter by one parent; several share a scan instead
-                query = query._replace(parent=next(iter(parent_ids)))
-            async for page in iter_job_pages(self._store, query, self._context.clock.mesh_ms()):
-                children = [job for job in page.jobs if job.record.parent in parent_ids and not job.record.cancelled_by]
-                await cancel_jobs(self._store, children, CANCELLED_BY_CALLER)
-        self._cancelled_parents.clear()
+        parent_ids = self._cancelled_parent_ids
+        query = JobQuery(states=UNFINISHED_STATES, caller=self._service, is_child=True)
+        if len(parent_ids) == 1:  # the store can filter by one parent; several share a scan instead
+            query = query._replace(parent=next(iter(parent_ids)))
+        async for page in iter_job_pages(self._store, query, self._context.clock.mesh_ms()):
+            children = [job for job in page.jobs if job.record.parent in parent_ids and not job.record.cancelled_by]
+            await cancel_jobs(self._store, children, CANCELLED_BY_CALLER)
+        parent_ids.clear()
 
     async def _is_cancelled(self, caller: str, job_id: str) -> bool:
         # A caller can write a record with the ID of another caller's job.

@@ -2,9 +2,12 @@
 
 import asyncio
 
+import pytest
+
 from meshq.core.job_updates import Cancel, Report
-from meshq.core.jobs import JobState
+from meshq.core.jobs import JobRecord, JobState
 from meshq.core.protocol.message_codec import decode
+from meshq.interfaces import StoreUnavailableError
 from meshq.messaging.jobs import build_deferral
 from meshq.scaling.signals import get_gauge_values
 from tests.support.harness import Harness, Pod
@@ -128,3 +131,31 @@ async def test_children_are_cancelled_by_a_purge_of_their_parent_but_not_by_a_fo
     await harness.control("POST /v1/purge/documents")
     await asyncio.sleep(3)
     assert (await documents.result(child_id)).status == 410
+
+
+async def test_idle_instance_rarely_checks_for_cancelled_parents_and_skips_unreadable_ones(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    documents = await harness.start("documents")
+    shop = await harness.start_client("shop")
+    parent_ids = [await shop.send("documents") for _ in range(2)]
+    for parent in await documents.app.next_requests(2):
+        child_id = await documents.send("documents", headers={"Meshq-Parent": parent.id, "Meshq-Delay": "1h"})
+        parent.respond(503, headers={"Retry-After": "600"})
+    await documents.terminate()
+    successor = await harness.start("documents")
+    await asyncio.sleep(30)
+    assert successor.store.calls.count("pop_cancelled_parents") == 1
+
+    for parent_id in parent_ids:
+        await shop.api(f"DELETE /v1/requests/{parent_id}")
+    get_job = harness.store.get_job
+
+    async def fail_for_first_parent(service: str, caller: str, job_id: str) -> JobRecord | None:
+        if job_id == parent_ids[0]:
+            raise StoreUnavailableError("WRONGTYPE")
+        return await get_job(service, caller, job_id)
+
+    monkeypatch.setattr(harness.store, "get_job", fail_for_first_parent)
+    await asyncio.sleep(35)
+    assert (await successor.result(child_id)).status == 410

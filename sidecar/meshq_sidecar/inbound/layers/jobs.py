@@ -14,6 +14,7 @@ through the job's record, where it also outlasts a retry or a crash, instead of 
 
 import asyncio
 import logging
+import math
 from dataclasses import dataclass
 from secrets import token_hex
 from typing import NamedTuple
@@ -117,6 +118,8 @@ class JobTracker:
         """By caller and job ID. The record cannot tell two messages in one process apart."""
         self._waiting_since: dict[int, float] = {}
         """When each redelivered job that was turned away first arrived (monotonic seconds), by its fingerprint."""
+        self.last_active_at = -math.inf
+        """The approximate monotonic time at which a job was last in this instance."""
         self._tasks = BackgroundTasks()
         self._poller: asyncio.Task[None] | None = None
         self._updates = BatchedOperation(self._execute_batch, MAX_UPDATES_PER_WRITE, self._tasks)
@@ -442,6 +445,7 @@ class JobTracker:
 
     async def _poll(self) -> None:
         while self._jobs:
+            self.last_active_at = self._clock.monotonic()
             await asyncio.sleep(CANCELLATION_CHECK_SECONDS)
             self._renew_leases()
             await self._interrupt_cancelled_jobs()
