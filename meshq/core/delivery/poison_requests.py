@@ -68,6 +68,10 @@ class PoisonRequestDetector:
         """Return how often this request has crashed the app since it last got a response."""
         return max((suspect.crash_count for suspect in self._find_suspects(request)), default=0)
 
+    def get_blame_score(self, request: Request) -> float:
+        """Return the score that is compared with `BLOCK_SCORE_THRESHOLD`; 0 if the request is not a suspect."""
+        return max((suspect.blame_score for suspect in self._find_suspects(request)), default=0.0)
+
     @property
     def is_app_suspect(self) -> bool:
         """Whether the app has sent no response since the last crash, so that the app itself may be broken."""

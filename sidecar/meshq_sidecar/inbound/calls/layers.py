@@ -16,6 +16,7 @@ slot.
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 
 from meshq.core.delivery.decisions import (
     NOT_READY,
@@ -25,14 +26,14 @@ from meshq.core.delivery.decisions import (
     decide_after_call,
     decide_before_call,
 )
-from meshq.core.delivery.poison_requests import PoisonRequestDetector
+from meshq.core.delivery.poison_requests import BLOCK_SCORE_THRESHOLD, PoisonRequestDetector
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.grpc import GRPC
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.protocol.message import Request
 from meshq.core.streams import BodyStream
 from meshq.messaging.calls.streams import BODY_TOO_LARGE_ERROR
-from meshq.runtime.tasks import wait_for_event
+from meshq.runtime.tasks import resolve_future, wait_for_event
 from meshq_sidecar.inbound.admission.call_line import MAX_WAIT_SECONDS
 from meshq_sidecar.inbound.calls.grpc import run_grpc_call
 from meshq_sidecar.inbound.context import InboundContext
@@ -126,6 +127,14 @@ def _count_as_open_stream(context: InboundContext, topic: str, body: BodyStream)
     body.add_done_callback(lambda _: context.remove_open_stream(topic))
 
 
+@dataclass(slots=True, eq=False)
+class _Suspect:
+    request: Request
+    arrived_at: float
+    block_reason: asyncio.Future[str] = field(default_factory=asyncio.Future)
+    """Resolved when the wait ends, with "" if the call may start."""
+
+
 class IsolatePoisonRequests:
     """A layer that separates the requests that have crashed the app from all others, and finally blocks them.
 
@@ -142,10 +151,13 @@ class IsolatePoisonRequests:
         self._clock = context.clock
         self._list_running = list_running
         self._detector = PoisonRequestDetector()
-        self._last_suspect_at = 0.0
-        """When the latest suspect started; 0 once the app has responded to it."""
-        self._waiting_suspects: dict[asyncio.Event, None] = {}
-        """The events that wake the waiting suspects, oldest first."""
+        self._waiting_suspects: dict[_Suspect, None] = {}
+        """Oldest first."""
+        self._current_turn: set[_Suspect] = set()
+        """The suspects that started most recently, and have had no response yet."""
+        self._turn_started_at = 0.0
+        self._turn_ended = asyncio.Event()
+        self._is_scheduling = False
 
     def __call__(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         has_recent_crash = self._detector.has_recent_crash(self._clock.monotonic())
@@ -179,42 +191,65 @@ class IsolatePoisonRequests:
 
     async def _run_suspect(self, inner: Serve, message: Message) -> Attempt:
         request = message.request
-        await self._wait_for_turn(message)
-        now = self._clock.monotonic()
-        if block_reason := self._detector.get_block_reason(request, now):
-            return Attempt(request, Problem(Code.BAD_GATEWAY, block_reason, retryable=False), started_at=now)
-        if not self._detector.get_crash_count(request):
-            return await self._run(inner, message)
-        self._last_suspect_at = now
+        suspect = _Suspect(request, arrived_at=self._clock.monotonic())
+        assert message.call is not None
+        # Free the place, so that other calls can use it during the wait. `admit` rejoins the line.
+        message.call.place.leave()
+        if block_reason := await self._wait_for_turn(suspect):
+            problem = Problem(Code.BAD_GATEWAY, block_reason, retryable=False)
+            return Attempt(request, problem, started_at=self._clock.monotonic())
         attempt = await self._run(inner, message)
-        if isinstance(attempt.outcome, HttpResponse) and self._last_suspect_at == now:
+        if isinstance(attempt.outcome, HttpResponse):
             # A crash can leave hundreds of suspects, so they follow each other at the app's own speed.
-            self._last_suspect_at = 0.0
-            if self._waiting_suspects:
-                next(iter(self._waiting_suspects)).set()
+            self._current_turn.discard(suspect)
+            if not self._current_turn:
+                self._turn_ended.set()
         return attempt
 
-    async def _wait_for_turn(self, message: Message) -> None:
-        """Poll until the suspect is cleared, blocked or allowed to start."""
-        request = message.request
-        arrived_at = self._clock.monotonic()
-        assert message.call is not None
-        wakeup = asyncio.Event()
-        self._waiting_suspects[wakeup] = None
+    async def _wait_for_turn(self, suspect: _Suspect) -> str:
+        """Return "" once the suspect may start, or the reason why it is blocked."""
+        self._waiting_suspects[suspect] = None
+        if not self._is_scheduling:
+            self._is_scheduling = True
+            self._context.tasks.start(self._schedule_suspects(), "schedule suspected poison requests")
         try:
-            while self._detector.get_crash_count(request):
-                block_reason = self._detector.get_block_reason(request, self._clock.monotonic())
-                if block_reason or self._may_start_suspect(request, arrived_at):
-                    return
-                # Free the place, so that other calls can use it during the wait. Only the first `leave` has an effect,
-                # and `admit` rejoins the line when the suspect starts.
-                message.call.place.leave()
-                await wait_for_event(wakeup, SUSPECT_POLL_SECONDS)
-                wakeup.clear()
+            return await suspect.block_reason
         finally:
-            del self._waiting_suspects[wakeup]
+            del self._waiting_suspects[suspect]
 
-    def _may_start_suspect(self, request: Request, arrived_at: float) -> bool:
+    async def _schedule_suspects(self) -> None:
+        while self._waiting_suspects:
+            now = self._clock.monotonic()
+            for suspect in self._waiting_suspects:
+                if block_reason := self._detector.get_block_reason(suspect.request, now):
+                    resolve_future(suspect.block_reason, result=block_reason)
+            if turn := self._choose_next_turn():
+                self._current_turn = set(turn)
+                self._turn_started_at = now
+                for suspect in turn:
+                    resolve_future(suspect.block_reason, result="")
+            self._turn_ended.clear()
+            await wait_for_event(self._turn_ended, SUSPECT_POLL_SECONDS)
+        self._is_scheduling = False
+
+    def _choose_next_turn(self) -> list[_Suspect]:
+        """Return all cleared suspects, or else the least blamed one if it may start.
+
+        The likeliest cause goes last, because each crash makes the calls behind it wait for another restart.
+        """
+        scores = {
+            suspect: self._detector.get_blame_score(suspect.request)
+            for suspect in self._waiting_suspects
+            if not suspect.block_reason.done()
+        }
+        if not scores:
+            return []
+        if cleared := [suspect for suspect, score in scores.items() if not score]:
+            return cleared
+        least_blamed = min(scores, key=lambda suspect: scores[suspect])
+        return [least_blamed] if self._may_start_suspect(least_blamed) else []
+
+    def _may_start_suspect(self, suspect: _Suspect) -> bool:
         """Return whether the app is idle and has responded since its crash, or the suspect has waited long enough.
 
         A suspect should run alone, because a crash then harms no other call and identifies its cause.
@@ -222,9 +257,15 @@ class IsolatePoisonRequests:
         running = self._list_running()
         if not (running or self._detector.is_app_suspect):
             return True
-        crashes_on_this_path = self._detector.get_crash_count(request)
-        has_waited = self._clock.monotonic() - max(arrived_at, self._last_suspect_at) >= SUSPECT_DELAY_SECONDS
+        crashes_on_this_path = self._detector.get_crash_count(suspect.request)
+        waiting_since = max(suspect.arrived_at, self._turn_started_at) if self._current_turn else suspect.arrived_at
+        has_waited = self._clock.monotonic() - waiting_since >= SUSPECT_DELAY_SECONDS
         # `other.crash_count` travels with one call, and counts the crashes that hit its own attempts on any instance.
         # Such a call is on its last attempt, so a suspect whose path has crashed this app more often must wait for it.
         endangers_retry = any(0 < other.crash_count < crashes_on_this_path for other in running)
-        return has_waited and not endangers_retry
+        # Two suspects that always crash together would both be blocked, so they are separated halfway to that point.
+        is_likely_poison = self._detector.get_blame_score(suspect.request) >= BLOCK_SCORE_THRESHOLD / 2
+        endangers_suspect = is_likely_poison and any(
+            other.target != suspect.request.target and self._detector.get_crash_count(other) for other in running
+        )
+        return has_waited and not (endangers_retry or endangers_suspect)

@@ -369,6 +369,22 @@ async def test_suspected_poison_request_waits_for_a_call_that_is_on_its_last_att
     assert [request.target for request in orders.app.in_flight] == ["/other", "/crash"]
 
 
+async def test_likeliest_poison_request_starts_after_the_other_suspects(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    for targets in (["/crash"], ["/buy", "/buy"]):  # a call that runs alone gets more of the blame
+        calls = [checkout.call("orders", f"POST {target}") for target in targets]
+        await orders.app.next_requests(len(calls))
+        orders.app.crash()
+        await asyncio.gather(*calls)
+    orders.app.respond_with(200, after=1)
+
+    await asyncio.gather(*(checkout.call("orders", f"POST {target}") for target in ["/crash", "/buy"]))
+
+    requests = orders.app.requests[3:]
+    starts = [(request.target, round(request.received_at - requests[0].received_at, 1)) for request in requests]
+    assert starts == [("/buy", 0), ("/crash", 1)]
+
+
 @pytest.mark.parametrize(("target", "seconds"), [("/same", 0.3), ("/orders/{}", 0.005)])
 async def test_calls_that_a_crash_has_interrupted_finish_soon_after_the_restart(
     harness: Harness, target: str, seconds: float
