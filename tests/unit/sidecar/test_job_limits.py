@@ -212,6 +212,15 @@ async def test_version_without_instances_takes_no_turns(harness: Harness) -> Non
     assert len(new.app.requests) == 5
 
 
+async def test_held_jobs_follow_a_rollout_to_the_next_major_version(harness: Harness) -> None:
+    shop, old = await start(harness, {"concurrency": 1}, after=1)
+    job_ids = await send(shop, 8)
+    (await harness.start("ocr", "2.0.0")).app.respond_with()
+    await old.terminate()
+    await asyncio.sleep(180)
+    assert {(await shop.result(job_id)).status for job_id in job_ids} == {200}
+
+
 async def test_only_limited_jobs_wait_while_the_store_is_unavailable(harness: Harness) -> None:
     shop, ocr = await start(harness, {"path": "/limited", "concurrency": 5})
     outage = harness.faults.outage("store")

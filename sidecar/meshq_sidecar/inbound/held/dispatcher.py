@@ -177,7 +177,7 @@ class Dispatcher:
         max_hold_seconds = min(MAX_HOLD_SECONDS, self._context.admission.consumer_timeouts.broker_timeout / 2)
         while True:
             await asyncio.sleep(RECHECK_MS / 1000)
-            self._signal_demand()
+            await self._release_unserved_jobs()
             remaining = iter(self.lanes.list_jobs())
             while jobs := list(islice(remaining, MAX_UPDATES_PER_WRITE)):
                 with suppress(StoreUnavailableError):
@@ -187,13 +187,21 @@ class Dispatcher:
                         self._queue.move(job, Move(self._source.queue))
                 await asyncio.sleep(len(jobs) / REWRITES_PER_SECOND)
 
-    def _signal_demand(self) -> None:
-        """Return one job to each work queue that has lost its instances, so that any autoscaler starts one."""
-        unserved_queues = self._find_unserved_queues()
-        for queue in unserved_queues - self._signalled_queues:
-            lane = next(lane for lane in self.lanes if lane.key.queue == queue)
-            self._queue.move(lane.jobs[0], Move(queue))
-        self._signalled_queues = unserved_queues
+    async def _release_unserved_jobs(self) -> None:
+        """Return one job to each work queue that has lost its instances, so that any autoscaler starts one.
+
+        If that job leaves the queue anyway, another major version is taking over, and all the others follow.
+        """
+        signalled_queues = self._signalled_queues
+        self._signalled_queues = self._find_unserved_queues()
+        for queue in sorted(self._signalled_queues):
+            jobs = [job for job in self.lanes.list_jobs() if job.queue == queue]
+            if queue not in signalled_queues:
+                jobs = jobs[:1]
+            elif any(stats.ready != 0 for stats in await self._context.broker.stats([queue])):
+                continue
+            for job in jobs:
+                self._queue.move(job, Move(queue))
 
     async def _rewrite_records(self, jobs: list[LimitedJob]) -> None:
         """Restore the records that Redis may have lost. Return cancelled and expired jobs for an instance to settle."""
