@@ -58,7 +58,7 @@ class Backlog:
         """Keep a call in its line, and set `call.is_queued`. The call gets `Signal.MOVED` when it moves on."""
         now = self._clock.monotonic()
         line = self._find_line(call, now)
-        call.is_queued = self._may_queue_new_call(line, now)
+        call.is_queued = self._may_queue_new_call(line, now) and not line.would_lose_position(call)
         call.is_invited = False
         if not line.overflow:
             line.refill_due_at = now + WAITING_REPEAT_SECONDS
@@ -203,7 +203,7 @@ class Backlog:
             return False
         for other in self.lines.values():
             is_ahead = other.key.topic == line.key.topic and other.key.priority >= line.key.priority
-            if is_ahead and other.overflow and other.may_queue:
+            if is_ahead and other.overflow and other.may_queue and not other.calls[-1].is_queued:
                 return False
         return self._count_free_copies(line.key.topic) > 0
 
@@ -223,8 +223,8 @@ class Backlog:
         if not line.key.fast_path or not line.targets:
             return True
         # A backlog that moves this slowly costs little in the queue, where any instance can find it.
-        avoids_queue = line.is_overloaded(now) and not self._is_snapshot_stale
-        return now >= line.refill_due_at and not avoids_queue
+        avoids_queue = line.is_overloaded(now) or line.would_lose_position(line.overflow[0])
+        return now >= line.refill_due_at and (self._is_snapshot_stale or not avoids_queue)
 
     def _try_enqueue_next(self, line: WaitingLine, now: float) -> bool:
         if self._count_free_copies(line.key.topic) <= 0:

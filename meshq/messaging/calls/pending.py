@@ -116,8 +116,6 @@ class PendingCall(AwaitedCall, kw_only=True):
     """The line in which the call waits for a holder, or last did."""
     is_queued: bool = False
     """Whether the waiting call keeps a copy in its queue. Otherwise it is in its line's overflow."""
-    is_displaced: bool = False
-    """Whether the call is queued behind newer ones, for example because an instance has released it."""
     is_invited: bool = False
     """Whether the call was queued for spare capacity, and so may start although it is late."""
     waited_seconds: float = 0.0

@@ -76,10 +76,14 @@ class WaitingLine:
     def add(self, call: PendingCall) -> None:
         """Insert a call by its age, so that one that an instance has released regains its position."""
         call.line = self
-        call.is_displaced = call.is_queued and _count_newer(self.calls, call) > _count_newer(self.overflow, call)
         insort(self.calls, call, key=_get_sequence)
         if not call.is_queued:
             insort(self.overflow, call, key=_get_sequence)
+
+    def would_lose_position(self, call: PendingCall) -> bool:
+        """Return whether a released call would be behind newer ones in the queue, and can await an offer instead."""
+        has_newer_copies = _count_newer(self.calls, call) > _count_newer(self.overflow, call)
+        return has_newer_copies and self.may_send_directly and bool(self.targets)
 
     def discard(self, call: PendingCall) -> None:
         _discard(self.calls, call)
@@ -104,7 +108,7 @@ class WaitingLine:
         if not self.calls:
             return False
         if self.may_send_directly:
-            return bool(self.overflow) or self.is_urgent or self.calls[0].is_displaced
+            return bool(self.overflow) or self.is_urgent
         return not self.queued_count and self.has_only_late_calls(now)
 
     def wants_turn(self, now: float) -> bool:
@@ -112,7 +116,7 @@ class WaitingLine:
         if not self.wants_room(now) or self.has_only_late_calls(now):
             return False
         call = self.get_next(now)
-        is_served_by_queue = self.may_queue and call.is_queued and not call.is_displaced
+        is_served_by_queue = self.may_queue and call.is_queued
         return self.is_urgent or not is_served_by_queue
 
     def get_priority(self, now: float) -> int:

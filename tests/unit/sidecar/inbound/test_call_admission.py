@@ -32,7 +32,8 @@ async def test_only_the_open_request_limit_applies_to_calls_by_default(harness: 
         shop.call("orders")
     await asyncio.sleep(10)
 
-    assert (len(orders.app.in_flight), (await harness.depth(QUEUE)).ready) == (40, 10)
+    (row,) = [row for row in (await harness.control("GET /v1/queues")).json() if row["queue"] == QUEUE]
+    assert (len(orders.app.in_flight), row["ready"]) == (40, 10)
 
 
 async def test_scaling_policy_limits_calls_and_no_policy_limits_jobs(harness: Harness) -> None:
