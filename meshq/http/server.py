@@ -190,7 +190,8 @@ class Server:
         """
         self.closing = True
         self.stop_listening()
-        await asyncio.gather(*(listener.close() for listener in self._listeners))
+        for listener in self._listeners:
+            await listener.close()
         deadline = self.now() + timeout
         if idle_grace:
             for connection in list(self._own_connections):
