@@ -45,6 +45,10 @@ PERIODIC_TASK_NAMES = frozenset(
         "serve the app's links",
         "delete expired objects",
         "watch jobs for cancellation",
+        "monitor waiting jobs",
+        "monitor other callers' overflows",
+        "dispatch held jobs",
+        "sweep held jobs",
     }
 )
 """The names of a sidecar's periodic tasks. They must match the names with which the sidecar creates these tasks."""

@@ -78,7 +78,10 @@ class DispatcherElection:
         dispatcher = Dispatcher(self._context, self._source)
         try:
             async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(dispatcher.wake_jobs()), group.create_task(dispatcher.sweep_jobs())]
+                tasks = [
+                    group.create_task(dispatcher.wake_jobs(), name="wake held jobs"),
+                    group.create_task(dispatcher.sweep_jobs(), name="sweep held jobs"),
+                ]
                 await self._keep_lease()
                 for task in tasks:
                     task.cancel()
