@@ -230,7 +230,7 @@ async def test_events_for_a_stopped_version_fail_over_to_a_running_version_after
         await publish_numbers(v1, [number], {"Meshq-Key": key})
     await asyncio.sleep(29)
     assert len(v1.app.requests) <= 4
-    await asyncio.sleep(7)
+    await asyncio.sleep(12)  # polls are 5 s apart, and rounding can put the sixth just before the timeout
     assert sorted(get_numbers(v1)) == list(range(8))
 
     v2 = await start_version(harness, 2, subscription(mode=mode))

@@ -89,7 +89,9 @@ def _message_as_json(message: HttpRequest | HttpResponse, frame: list[Any]) -> d
     if (stream := message.stream) is not None:
         options = {"length": stream.length, "tunnel": stream.is_tunnel, "continue": stream.expects_continue}
         data["stream"] = {"id": frames.get_stream_id(frame), **options}
-    return _without_defaults(data, stream=None, accepts_stream=False, idle_timeout=None, protocol="", trailers=())
+    return _without_defaults(
+        data, stream=None, accepts_stream=False, idle_timeout=None, extend_timeout=None, protocol="", trailers=()
+    )
 
 
 def _get_stream_id(data: dict[str, Any]) -> int:

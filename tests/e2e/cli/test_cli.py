@@ -68,8 +68,9 @@ def test_instances_command_prints_one_service_as_yaml(mesh: DevProcess) -> None:
 
 
 def test_queues_command_prints_one_row_per_topic_or_per_queue(mesh: DevProcess) -> None:
-    _, *topics = run_meshq("queues", "orders", cwd=mesh.folder).stdout.splitlines()
-    assert [(row.split()[0], row.split()[5]) for row in topics] == [("orders@2", "1")], "topic and consumers"
+    header, *topics = run_meshq("queues", "orders", cwd=mesh.folder).stdout.splitlines()
+    consumers = header.replace("IN FLIGHT", "IN-FLIGHT").split().index("CONSUMERS")
+    assert [(row.split()[0], row.split()[consumers]) for row in topics] == [("orders@2", "1")], "topic and consumers"
     _, *queues = run_meshq("queues", "orders", "--all", cwd=mesh.folder).stdout.splitlines()
     assert [row.split()[1] for row in queues] == [f"meshq.orders.v2.{kind}" for kind in ("call", "dead", "work")]
 

@@ -39,6 +39,7 @@ REQUEST = st.builds(
     st.booleans(),
     st.none(),
     st.just(""),
+    extend_timeout=st.none(),
 )
 RESPONSE = st.builds(HttpResponse, st.integers(200, 999), HEADERS, st.binary(max_size=50), st.none(), st.just(()))
 FAILED = st.builds(
