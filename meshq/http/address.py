@@ -24,17 +24,18 @@ class HttpAddress:
     async def connect(self, protocol_factory: Callable[[], asyncio.BaseProtocol]) -> tuple[asyncio.Transport, Any]:
         """Connect like `loop.create_connection`, trying each host. If all fail, raise the first `OSError`."""
         loop = asyncio.get_running_loop()
-        first_error = None
-        for host in self._hosts:
-            try:
-                connection = await loop.create_connection(protocol_factory, host, self.port)
-            except OSError as error:
-                first_error = first_error or error
-            else:
-                self._hosts = [host] + [other for other in self._hosts if other != host]
-                return connection
-        assert first_error is not None
-        raise first_error
+        first_host, *other_hosts = self._hosts
+        try:
+            return await loop.create_connection(protocol_factory, first_host, self.port)
+        except OSError:
+            # Keeping the error in a variable would form a reference cycle with its traceback, which holds the caller's
+            # request and thus its memory reservation.
+            for host in other_hosts:
+                with suppress(OSError):
+                    connection = await loop.create_connection(protocol_factory, host, self.port)
+                    self._hosts = [host] + [other for other in self._hosts if other != host]
+                    return connection
+            raise
 
 
 async def connect_to_first(

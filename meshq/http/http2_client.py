@@ -147,7 +147,7 @@ class Http2Client:
             try:
                 _, connection = await self._open_connection(lambda: _Connection(self._max_header, self._idle_timeout))
             except OSError as error:
-                self._connect_error = error
+                self._connect_error = OSError(*error.args)  # the original's traceback would keep the request alive
                 raise
             try:
                 # A gRPC server can listen long before it starts to serve.

@@ -6,6 +6,7 @@ import gc
 import socket
 import time
 import tracemalloc
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure
 from meshq.http.client import Client
+from meshq.http.http2_client import Http2Client
 from tests.support.fakes.doubles import until
 from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, RawPeer, echo, running_server, with_timeout
 
@@ -283,6 +285,25 @@ async def test_request_to_closed_port_fails_with_connection_refused(free_port: i
     assert failed.kind is FailureKind.CONNECTION_REFUSED
     assert str(free_port) in failed.detail
     await client.close()
+
+
+@pytest.mark.parametrize("client_type", [Client, Http2Client])
+async def test_request_to_closed_port_is_freed_without_garbage_collection(
+    client_type: type[Client | Http2Client], free_port: int
+) -> None:
+    """In a sidecar, `extend_timeout` refers to the delivery, which holds a memory reservation."""
+    client = client_type("localhost", free_port, max_response=1000, max_header=1000)
+    request = POST._replace(extend_timeout=lambda: 0)
+    reference = weakref.ref(request.extend_timeout)
+
+    gc.disable()
+    try:
+        client.request(request, WAIT_TIMEOUT_SECONDS, lambda _: None)
+        del request
+        await until(lambda: reference() is None)
+    finally:
+        gc.enable()
+        await client.close()
 
 
 async def test_response_over_size_limit_fails_as_too_large() -> None:
