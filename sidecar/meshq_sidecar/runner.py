@@ -155,10 +155,15 @@ def _set_malloc_thresholds() -> None:
 
 
 def _trim_heap_periodically() -> None:
-    """Return free heap memory to the system. glibc retains it otherwise, for example after a connection spike."""
+    """Collect garbage, and return free heap memory to the system, which glibc would otherwise retain.
+
+    A reference cycle, typically through an exception's traceback, can hold a `MemoryReservation`. Only allocations
+    trigger automatic collections, and a process whose memory budget is exhausted allocates almost nothing.
+    """
+    gc.collect()
     with suppress(AttributeError):  # the C library is not glibc
         ctypes.CDLL(None).malloc_trim(0)
-        asyncio.get_running_loop().call_later(HEAP_TRIM_INTERVAL_SECONDS, _trim_heap_periodically)
+    asyncio.get_running_loop().call_later(HEAP_TRIM_INTERVAL_SECONDS, _trim_heap_periodically)
 
 
 def _create_with_backends(settings: Settings, create_component: ComponentFactory) -> Component:
