@@ -27,11 +27,13 @@ RULES_BEYOND_JSON_SCHEMA = [
     "^'[ -~]{100}' is not a version selector",
     "at most 64 names and 4096 bytes",
     "since: '[0-9]{4}-[0-9]{2}-[0-9]{2}",
+    "allow: has no value",  # nullable on purpose, because Kubernetes would otherwise remove the key silently
     # Unicode categories.
     "printable",
     # The state of the mesh.
     "several services have an instance",
     "no service is in the namespace",
+    "has changed since it was read",
     "an event selector must be a major version",  # `orders.shop` is an event if there is no such namespace
 ]
 """Errors for requests that match the schema. JSON Schema cannot express these rules."""
