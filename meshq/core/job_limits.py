@@ -225,6 +225,7 @@ def _find_refusal(use: AllowanceUse, buckets: Sequence[tuple[Allowance, Bucket]]
                 bucket.contended_until_ms = max(bucket.contended_until_ms, use.now_ms + wait_ms + RECHECK_MS)
         elif _must_give_way(use.action, bucket) and bucket.contended_until_ms > use.now_ms:
             refusals.append(Refusal(allowance.name, wait_ms=0))
+            bucket.was_last_start_ordered = False  # give way only once, because the held jobs may be gone by now
     return max(refusals, key=lambda refusal: refusal.wait_ms, default=None)
 
 

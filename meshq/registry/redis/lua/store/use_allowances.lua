@@ -120,11 +120,9 @@ local function find_refusal(action, entries, permit, depth)
       if not refusal or wait > refusal[2] then
         refusal = {entry.name, wait}
       end
-    end
-  end
-  for _, entry in ipairs(entries) do
-    if not refusal and must_give_way(action, entry.bucket) and entry.bucket[CONTENDED_UNTIL] > now then
-      refusal = {entry.name, 0}
+    elseif must_give_way(action, entry.bucket) and entry.bucket[CONTENDED_UNTIL] > now then
+      refusal = refusal or {entry.name, 0}
+      entry.bucket[WAS_ORDERED] = false
     end
   end
   return refusal
