@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tests.simulation import analysis, invariants
-from tests.simulation.analysis import REDIS_DOWN
+from tests.simulation.analysis import REDIS_DOWN, REDIS_LOSS
 from tests.simulation.history import History, Replica
 from tests.simulation.invariants import Check, Finding
 from tests.simulation.scenario import MAX_ATTEMPTS, Scenario
@@ -70,6 +70,34 @@ def unwritten_state_ends_with_its_pod(history: History, finding: Finding) -> boo
     if not holders:  # any instance may have dead-lettered it
         holders = history.list_ready("work", job.last_seen_at)
     return any(has_exited_without_redis(holder, job.last_seen_at) for holder in holders)
+
+
+@known_defect(
+    invariants.job_reaches_final_state,
+    seed=11276,
+    options="affinity,broker-alarm,callback,calls,cancel,deadline,events,fan-out,impatient,jobs,operator-cancel,"
+    "queued-calls,redis-flush,retry,selector,slow,slow-confirms,slow-redis",
+)
+def late_confirm_records_finished_job_as_pending(history: History, finding: Finding) -> bool:
+    """A job is recorded when its confirm arrives, by which time it can have run, and Redis have lost its outcome."""
+    job = finding.message
+    confirmed_at = job.submissions[-1].ended_at
+    has_run_before = bool(job.attempts) and job.attempts[-1].ended_at < confirmed_at
+    return has_run_before and history.had(REDIS_LOSS, job.attempts[-1].ended_at, confirmed_at)
+
+
+@known_defect(
+    invariants.listed_state_is_true,
+    seed=11319,
+    options="allow,broker-alarm,callback,calls,canary,cancel,deadline,defer,delay,failing-dependency,follow-up,gc,jobs,"
+    "large,major-rollout,nack,overload,redis-cut,redis-failover,retry,shared-rate",
+)
+def cancellation_overtakes_blocked_dead_letter(history: History, finding: Finding) -> bool:
+    """An expired job is dead-lettered without a claim, so it can still be cancelled until the broker confirms that."""
+    cancelled_at = finding.message.cancel_confirmed_at
+    has_expired = any(each.reason == "deadline" and each.at <= cancelled_at for each in finding.message.dead_letters)
+    is_listed_as_cancelled = "listed as cancelled" in finding.detail
+    return is_listed_as_cancelled and has_expired and history.had({"broker-alarm"}, cancelled_at, cancelled_at)
 
 
 # --- the choice of an instance ----------------------------------------------------------------------------------------
