@@ -21,7 +21,7 @@ from meshq.core.labels import inherit_labels
 from meshq.core.protocol.message import Lineage
 from meshq.interfaces import Store, StoreUnavailableError
 from meshq.messaging.message import OutboundCall, SendCall
-from meshq_sidecar.inbound.layers.jobs import ChildKey, HeldJob
+from meshq_sidecar.inbound.layers.jobs import ChildKey, TrackedJob
 from meshq_sidecar.inbound.parents import Child, parent_requeued_response
 from meshq_sidecar.inbound.receiver import Receiver
 
@@ -90,7 +90,7 @@ class AdoptChildren:
             response.cancel()
         return response.result()
 
-    async def _send_unless_failed(self, inner: SendCall, child: OutboundCall, parent: HeldJob) -> HttpResponse:
+    async def _send_unless_failed(self, inner: SendCall, child: OutboundCall, parent: TrackedJob) -> HttpResponse:
         """Return the outcome of a child that has already failed, and send any other.
 
         The receiver drops the copy of a failed job, so a client that waits would not get its outcome.
@@ -105,7 +105,7 @@ class AdoptChildren:
                 return await self.get_outcome(child.id)
         return await self._send(inner, child, parent)
 
-    def _send(self, inner: SendCall, child: OutboundCall, parent: HeldJob) -> Awaitable[HttpResponse]:
+    def _send(self, inner: SendCall, child: OutboundCall, parent: TrackedJob) -> Awaitable[HttpResponse]:
         """Send the child, and remember it in case the parent is cancelled."""
         sending = inner(child)
         key = ChildKey(child.call.address.service, child.id)

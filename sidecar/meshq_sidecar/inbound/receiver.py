@@ -26,7 +26,7 @@ from meshq_sidecar.inbound.stacks import build_call_stack, build_stack
 from meshq_sidecar.inbound.waiting_jobs import WaitingJobMonitor
 
 
-class HeldMessage(NamedTuple):
+class LocalMessage(NamedTuple):
     """A message that has been waiting or running in this instance since `since` (monotonic seconds)."""
 
     request: Request
@@ -93,17 +93,17 @@ class Receiver:
         is_running = any(request.id == message_id for request in self.list_running_requests())
         return is_running and not self._context.app_client.is_cancelled(message_id)
 
-    def list_messages(self) -> Iterator[HeldMessage]:
+    def list_messages(self) -> Iterator[LocalMessage]:
         for call, message in self.calls.list_calls():
             since = call.started_at or message.received_at
             is_running = call.started_at is not None
             is_uploading = message.body_stream is not None and message.body_stream.is_started
             is_streaming = call.is_streaming or is_uploading
-            yield HeldMessage(message.request, message.source.topic, since, is_running, is_streaming)
+            yield LocalMessage(message.request, message.source.topic, since, is_running, is_streaming)
         for slot in self.admission.list_running():
-            yield HeldMessage(slot.message.request, slot.message.source.topic, slot.started_at, is_running=True)
+            yield LocalMessage(slot.message.request, slot.message.source.topic, slot.started_at, is_running=True)
         for message in self.consumers.list_waiting():
-            yield HeldMessage(message.request, message.source.topic, message.received_at, is_running=False)
+            yield LocalMessage(message.request, message.source.topic, message.received_at, is_running=False)
 
     async def wait_until_idle(self) -> None:
         """Wait until every message is settled or requeued. Admission must have stopped."""

@@ -37,7 +37,7 @@ MAX_HOLD_SECONDS = 3600.0
 """When a held job is republished. An unacknowledged message keeps the broker from truncating the queue's log."""
 
 
-class Dispatcher:
+class JobDispatcher:
     """One term as a service's dispatcher."""
 
     def __init__(self, context: InboundContext, source: QueueSource) -> None:

@@ -1,4 +1,4 @@
-"""Declares a service's held queue, and runs its `Dispatcher` in whichever sidecar has the lease."""
+"""Declares a service's held queue, and runs its `JobDispatcher` in whichever sidecar has the lease."""
 
 import asyncio
 import logging
@@ -10,7 +10,7 @@ from meshq.core.protocol.declarations import subscription_topology
 from meshq.interfaces import StoreUnavailableError
 from meshq.runtime.tasks import run_with_timeout
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.held.dispatcher import Dispatcher
+from meshq_sidecar.inbound.held.dispatcher import JobDispatcher
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 logger = logging.getLogger(__name__)
@@ -75,7 +75,7 @@ class DispatcherElection:
 
     async def _serve_term(self) -> None:
         logger.info("dispatching the jobs that wait for their limits")
-        dispatcher = Dispatcher(self._context, self._source)
+        dispatcher = JobDispatcher(self._context, self._source)
         try:
             async with asyncio.TaskGroup() as group:
                 tasks = [

@@ -82,7 +82,7 @@ class ChildKey(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class HeldJob:
+class TrackedJob:
     """A job whose message is in this instance."""
 
     message: Message
@@ -113,8 +113,8 @@ class JobTracker:
         self._instance = identity.instance
         self._holder_id = token_hex(4)
         """Identifies this process in the records of the jobs that it has claimed."""
-        self._jobs: dict[Lease, HeldJob] = {}
-        self._claimed: dict[tuple[str, str], HeldJob] = {}
+        self._jobs: dict[Lease, TrackedJob] = {}
+        self._claimed: dict[tuple[str, str], TrackedJob] = {}
         """By caller and job ID. The record cannot tell two messages in one process apart."""
         self._waiting_since: dict[int, float] = {}
         """When each redelivered job that was turned away first arrived (monotonic seconds), by its fingerprint."""
@@ -133,7 +133,7 @@ class JobTracker:
         """Renew a job's lease while its message is in this instance, and give the lease up if the message leaves."""
         if not message.reply_to:  # a mirrored copy, or a message from an external client
             return await inner(message)
-        job = HeldJob(message)
+        job = TrackedJob(message)
         self._jobs[message.lease] = job
         if self._poller is None or self._poller.done():
             self._poller = self._tasks.start(self._poll(), "watch jobs for cancellation")
@@ -186,7 +186,7 @@ class JobTracker:
         self._report_attempt(job, attempt)
         return attempt
 
-    async def _reconsider_dead_letter(self, job: HeldJob, attempt: Attempt) -> None:
+    async def _reconsider_dead_letter(self, job: TrackedJob, attempt: Attempt) -> None:
         """Change the decision if the record shows that the message is a copy, or has just been cancelled."""
         message = job.message
         message.lease.activate()
@@ -201,7 +201,7 @@ class JobTracker:
         if refusal is not None:
             attempt.decision = refusal
 
-    def _mark_cancelled(self, job: HeldJob, attempt: Attempt) -> None:
+    def _mark_cancelled(self, job: TrackedJob, attempt: Attempt) -> None:
         self._context.metrics.count("cancelled")
         attempt.decision = CancelRequest()
         attempt.started_at = attempt.started_at or self._clock.monotonic()
@@ -243,7 +243,7 @@ class JobTracker:
         return self._turn_away(message, request, refusal)
 
     async def _continue_from_record(
-        self, inner: Serve, message: Message, job: HeldJob, running: Report, record: JobRecord
+        self, inner: Serve, message: Message, job: TrackedJob, running: Report, record: JobRecord
     ) -> Attempt:
         """Run a claimed job whose record may know of more attempts, deferrals or crashes than its message."""
         request = replace(message.request, attempt=record.attempt)
@@ -272,7 +272,7 @@ class JobTracker:
             update = replace(build_deferral(message.request, message.lease.delivery.queue, limit), due_ms=due_ms)
             await self._updates.submit(message.sender.name, (message.request.id, update))
 
-    def find_running(self, job_id: str) -> HeldJob | None:
+    def find_running(self, job_id: str) -> TrackedJob | None:
         return next(
             (job for job in self._claimed.values() if job.message.request.id == job_id and job.lease_report), None
         )
@@ -285,14 +285,14 @@ class JobTracker:
                 job, replace(job.lease_report, progress_percent=progress.percent, progress_message=progress.message)
             )
 
-    def add_child(self, job: HeldJob, child: ChildKey) -> None:
+    def add_child(self, job: TrackedJob, child: ChildKey) -> None:
         if job.children is None:
             job.children = set()
         job.children.add(child)
         if job.lease_report and not job.lease_report.has_children:
             self._report(job, replace(job.lease_report, has_children=True))
 
-    async def _cancel_children(self, job: HeldJob) -> None:
+    async def _cancel_children(self, job: TrackedJob) -> None:
         job_id = job.message.request.id
         children: list[tuple[str, str]] = sorted(job.children or ())
         try:
@@ -316,7 +316,7 @@ class JobTracker:
         is_brief = decision.delay_seconds <= LEASE_MS // 1000 + 1
         return Attempt(request, decision, retries_in_place=is_immediate or (has_time and is_brief))
 
-    def _react_to_record(self, job: HeldJob, request: Request, record: JobRecord | None) -> DurableDecision | None:
+    def _react_to_record(self, job: TrackedJob, request: Request, record: JobRecord | None) -> DurableDecision | None:
         """Return what to do with a message that the record does not allow to run, or None if it does.
 
         If the record shows a cancellation, this also sets `job.cancelled_by` and starts to cancel the job's children.
@@ -361,7 +361,7 @@ class JobTracker:
         # Suspects run one at a time.
         return request.crash_count > 0 or admission.slots.in_flight + len(admission.parked) <= 1
 
-    def _build_claim(self, job: HeldJob, request: Request) -> Claim:
+    def _build_claim(self, job: TrackedJob, request: Request) -> Claim:
         now_ms = self._clock.mesh_ms()
         return Claim(
             created_ms=request.durable.accepted_ms,
@@ -378,7 +378,7 @@ class JobTracker:
             is_alone=self._is_alone(request),
         )
 
-    def _report_attempt(self, job: HeldJob, attempt: Attempt) -> None:
+    def _report_attempt(self, job: TrackedJob, attempt: Attempt) -> None:
         """Give up the lease of a job that continues, or prepare the report that `record_outcome` writes."""
         now_ms = self._clock.mesh_ms()
         report = job.lease_report
@@ -411,11 +411,11 @@ class JobTracker:
             case _:
                 self._release(job, replace(released, state=JobState.QUEUED, cause=_describe_cause(attempt.outcome)))
 
-    def _report(self, job: HeldJob, report: Report) -> None:
+    def _report(self, job: TrackedJob, report: Report) -> None:
         job.lease_report = report
         self._writer.put(self._service, job.message.sender.name, job.message.request.id, report)
 
-    def _release(self, job: HeldJob, report: Report | None) -> None:
+    def _release(self, job: TrackedJob, report: Report | None) -> None:
         """Forget this message's claim, and write `report`, if there is one, in the background."""
         if report is not None:
             self._report(job, report)
@@ -475,7 +475,7 @@ class JobTracker:
             if isinstance(self._react_to_record(job, request, record), CancelRequest):
                 self._interrupt(job, request)
 
-    def _interrupt(self, job: HeldJob, request: Request) -> None:
+    def _interrupt(self, job: TrackedJob, request: Request) -> None:
         """Abort the request to the app if the job is running, and otherwise end the job's wait."""
         lease = job.message.lease
         if lease.is_active:
