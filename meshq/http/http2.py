@@ -262,17 +262,12 @@ class Http2Connection(HttpConnection):
     def _process_frames(self) -> None:
         """Read some frames, dispatch the complete requests, and send what flow control allows."""
         self._is_processing_scheduled = True
-        if not (self.is_closed or self._is_client_stalled):
-            now = self._server.now()
-            try:
-                for event in self._session.read_events(now):
-                    self._on_event(event, now)
-            except ProtocolError as error:
-                self._close(repr(error), error.error_code)
-            except Exception as error:  # otherwise a scheduled call would leave the connection hanging
-                log.exception("failed to process an HTTP/2 frame on port %d; closing the connection", self._port)
-                self._close(repr(error), ErrorCodes.INTERNAL_ERROR)
+        while not (self.is_closed or self._is_client_stalled):
+            self._read_frames()
             self._dispatch_streams()
+            # Load shedding sees only the calls of one event-loop iteration, so the app's must not queue up here.
+            if not (self._is_own_app and self._session.has_unprocessed_input):
+                break
         while self._uploads_to_forward:
             stream, _ = self._uploads_to_forward.popitem()
             call_logging_errors(self._forward_upload, stream)
@@ -281,6 +276,17 @@ class Http2Connection(HttpConnection):
         if self._session.has_unprocessed_input and not (self.is_closed or self._is_client_stalled):
             self._schedule_processing()
         self._pause_or_resume_reading()
+
+    def _read_frames(self) -> None:
+        now = self._server.now()
+        try:
+            for event in self._session.read_events(now):
+                self._on_event(event, now)
+        except ProtocolError as error:
+            self._close(repr(error), error.error_code)
+        except Exception as error:  # otherwise a scheduled call would leave the connection hanging
+            log.exception("failed to process an HTTP/2 frame on port %d; closing the connection", self._port)
+            self._close(repr(error), ErrorCodes.INTERNAL_ERROR)
 
     @property
     def _is_client_stalled(self) -> bool:

@@ -2,14 +2,16 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 import pytest
 
+from meshq import Problem
+from meshq.core.grpc import Status
 from meshq.core.registry.request_stats import NoReplyKey, decode_window
 from meshq.messaging.load_shedder import LoadShedder
 from meshq.runtime.clock import ManualClock
-from tests.support.harness import Harness
+from tests.support.harness import Harness, Pod, grpc
 from tests.support.harness.capture import start_shop
 
 PEAK_RATE = 1000
@@ -120,6 +122,48 @@ async def test_lower_priorities_are_shed_first() -> None:
     ]
 
     assert low > normal > high
+
+
+def open_connection(shop: Pod, protocol: str) -> Callable[[], Awaitable[object]]:
+    """Return a function that calls `orders` on one shared connection, and returns the protocol's status."""
+    mesh = shop.sdk()
+
+    async def call() -> object:
+        if protocol == "grpc":
+            return (await grpc.call(shop)).grpc_status
+        if protocol == "http2":
+            return (await grpc.call(shop, content_type="text/plain")).status
+        with pytest.raises(Problem) as raised:
+            await mesh.call("orders", "POST /")
+        return raised.value.code
+
+    return call
+
+
+@pytest.mark.parametrize(
+    ("protocol", "rejection"), [("link", "overloaded"), ("http2", 429), ("grpc", Status.RESOURCE_EXHAUSTED)]
+)
+async def test_excess_is_shed_on_one_multiplexed_connection(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, protocol: str, rejection: object
+) -> None:
+    process = Process(timeout=0)
+    while not process.shedder.is_shedding:
+        await process.run_round([0] * 100)
+    admit = LoadShedder.admit
+
+    def admit_after_reading(_: LoadShedder, priority: bytes | None) -> bool:
+        process.clock.advance(0.0002)
+        return admit(process.shedder, priority)
+
+    monkeypatch.setattr(LoadShedder, "admit", admit_after_reading)
+    call = open_connection(await harness.start_client("shop"), protocol)
+    admitted = await call()  # the service is unknown, which keeps the test cheap
+
+    statuses = await asyncio.gather(*[call() for _ in range(70)])
+
+    assert set(statuses[:50]) == {admitted}
+    assert set(statuses[-5:]) == {rejection}
+    assert await call() == admitted
 
 
 async def test_sidecar_sheds_calls_and_reports_them_but_serves_its_api(
