@@ -272,6 +272,10 @@ class ControlledMesh:
         Raises:
             UnavailableError: The broker is unavailable.
         """
+        return (await self.read_queues()).to_rows(include_all=include_all)
+
+    async def read_queues(self) -> queues.QueueReading:
+        """Query the broker and the registry. Raise `UnavailableError` if the broker is unavailable."""
         broker = self._require_broker()
         snapshot = EMPTY_SNAPSHOT
         expected_queue_names: list[str] = []
@@ -291,12 +295,7 @@ class ControlledMesh:
             logger.warning("cannot read the registry: %s; showing only the queues that the broker lists", error)
         listed_names = {stats.queue for stats in listed_stats}
         queried_stats = await broker.stats([queue for queue in expected_queue_names if queue not in listed_names])
-        pending_retries = queues.count_pending_retries(reports)
-        all_stats = queues.add_unqueued_calls([*listed_stats, *queried_stats], reports)
-        all_stats = queues.add_overflows(all_stats, overflows)
-        rows = queues.build_rows(all_stats, include_all, pending_retries, snapshot, waiting_jobs)
-        queues.add_admission_reasons(rows, snapshot, reports)
-        return rows
+        return queues.QueueReading([*listed_stats, *queried_stats], snapshot, reports, overflows, waiting_jobs)
 
     async def _try_count_waiting_jobs(self) -> WaitingTotals | None:
         try:

@@ -5,7 +5,7 @@ that the sidecars write to the registry. Unknown values are None, never 0.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -26,6 +26,22 @@ from meshq.interfaces import QueueStats
 HIDDEN_QUEUE_KINDS = frozenset({"delay", "held", "reply"})
 """The kinds of queues whose depth does not reflect a topic's workload. They are shown only with `--all`."""
 MAX_FAILURES_PER_TOPIC = 3
+
+
+class QueueReading(NamedTuple):
+    """The broker's queue statistics, and the registry's data that supplements them."""
+
+    broker_stats: Sequence[QueueStats] = ()
+    snapshot: Snapshot = EMPTY_SNAPSHOT
+    reports: Sequence[InstanceReport] = ()
+    overflows: Sequence[Overflow] = ()
+    waiting_jobs: WaitingTotals | None = None
+
+    def to_rows(self, *, include_all: bool) -> list[dict[str, Any]]:
+        all_stats = add_overflows(add_unqueued_calls(self.broker_stats, self.reports), self.overflows)
+        rows = build_rows(all_stats, include_all, count_pending_retries(self.reports), self.snapshot, self.waiting_jobs)
+        add_admission_reasons(rows, self.snapshot, self.reports)
+        return rows
 
 
 def get_expected_queues(snapshot: Snapshot) -> list[str]:

@@ -2,14 +2,15 @@
 
 The table has a row for each workload: the instances of one major version, named by its topic (`orders.v2`), or the
 aggregate of a service's versions (`orders`). In each evaluation, the sampler calls `update`, then `adopt` if it follows
-another autoscaler replica, and then `record_decisions`. Between evaluations, `activate` scales a workload from zero.
-Readers get a row as a `ScalingSignal`.
+another autoscaler replica, and then `record_decisions`. Between evaluations, `activate` scales a workload from zero,
+and `update_overflows` keeps its depth current. Readers get a row as a `ScalingSignal`.
 """
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
+from meshq.core.registry.overflows import Overflow
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 from meshq.scaling.algorithm import recommender
 from meshq.scaling.algorithm.explain import INITIAL_DECISION, build_adopted_decision
@@ -37,6 +38,8 @@ class _Row:
     startup_times: StartupTimeTracker = field(default_factory=StartupTimeTracker)
     was_activated: bool = False
     """Whether a message has scaled the topic from zero since the last sample."""
+    overflow: int = 0
+    """The number of calls that wait at their callers. It can be newer than `sample`."""
 
 
 class DecisionTable:
@@ -76,6 +79,7 @@ class DecisionTable:
             row.workload = workload
             row.policy = policy
             row.sample = sample
+            row.overflow = sample.overflow
             row.at_ms = at_ms
             row.was_activated = False
             decide = recommender.hold if workload.is_paused else recommender.recommend
@@ -87,6 +91,14 @@ class DecisionTable:
         for row in rows.values():
             for name in row.workload.served_topics:
                 self._rows_by_served_topic.setdefault(name, []).append(row)
+
+    def update_overflows(self, overflows: Iterable[Overflow]) -> None:
+        """Update the depth of every signal. Decisions are unaffected, because their rates need a complete sample."""
+        counts = Counter[str]()
+        for overflow in overflows:
+            counts[overflow.topic] += overflow.waiting_calls
+        for row in self._rows.values():
+            row.overflow = sum(counts[topic] for topic in row.workload.served_topics)
 
     def activate(self, topic: str, now: float, at_ms: int) -> str | None:
         """Scale from zero the workloads that consume `topic`, unless they are paused.
@@ -166,13 +178,16 @@ class DecisionTable:
 
 def _to_signal(row: _Row) -> ScalingSignal:
     workload = row.workload
+    sample = row.sample
+    if sample.waiting is not None and row.overflow != sample.overflow:
+        sample = replace(sample, waiting=max(0, sample.waiting - sample.overflow) + row.overflow, overflow=row.overflow)
     return ScalingSignal(
         service=workload.service,
         major=workload.major,
         topic=workload.name,
         version=workload.version,
         policy=row.policy,
-        sample=row.sample,
+        sample=sample,
         decision=row.decision,
         at_ms=row.at_ms,
         past_decisions=row.past_decisions,

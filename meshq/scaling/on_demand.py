@@ -4,7 +4,7 @@ import asyncio
 from typing import Any
 
 from meshq.interfaces import Clock
-from meshq.runtime.tasks import BackgroundTasks
+from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
 from meshq.scaling.models import build_explanation, build_status
 from meshq.scaling.sampler import Sampler
 
@@ -66,4 +66,4 @@ class OnDemandSampler:
             sample_count += 1
             if sample_count == MIN_SAMPLES:
                 self._samples_ready_event.set()
-            await asyncio.sleep(self._sampler.interval)
+            await run_with_timeout(self._sampler.follow_overflows(), self._sampler.interval)

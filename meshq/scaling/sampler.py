@@ -22,7 +22,7 @@ from meshq.core import names
 from meshq.core.jobs import JobQuery, WaitingTotals, sum_by_topic
 from meshq.core.registry.instances import Snapshot, select_pauses
 from meshq.core.registry.load_reports import InstanceReport
-from meshq.core.registry.overflows import Overflow
+from meshq.core.registry.overflows import OVERFLOW_REPORT_SECONDS, Overflow, select_allowed
 from meshq.core.registry.recovery import SnapshotRecovery
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
 from meshq.interfaces import (
@@ -161,7 +161,15 @@ class Sampler:
         while True:
             await self.evaluate()
             next_evaluation_at = max(next_evaluation_at + self.interval, self.clock.monotonic())
-            await asyncio.sleep(next_evaluation_at - self.clock.monotonic())
+            await run_with_timeout(self.follow_overflows(), next_evaluation_at - self.clock.monotonic())
+
+    async def follow_overflows(self) -> None:
+        """Keep the signals' depths current between two evaluations, until cancelled."""
+        while True:
+            await asyncio.sleep(OVERFLOW_REPORT_SECONDS)
+            with suppress(RegistryUnavailableError):  # the next evaluation reports it
+                overflows = await self.registry.get_overflows()
+                self._decision_table.update_overflows(select_allowed(overflows, self.snapshot))
 
     async def evaluate(self) -> None:
         """Take one sample of the mesh, decide on every topic's replica count, and notify the `on_change` callbacks."""

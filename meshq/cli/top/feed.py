@@ -16,6 +16,8 @@ MAX_HISTORY_POINTS = 60
 """Maximum number of samples kept for a sparkline."""
 POLL_INTERVAL_SECONDS = 2.0
 """Interval between polls, and delay before reconnecting after a failure."""
+DIRECT_POLL_INTERVAL_SECONDS = 0.5
+"""Interval between reads of an overview that this process maintains itself. They cause no request to a server."""
 
 
 class Record(dict[str, Any]):
@@ -55,6 +57,8 @@ class Overview:
         elif event_type == "change":
             self._apply_changes(body.get("changes", {}))
             self._sample_backlogs()
+        elif event_type == "backlog":  # it arrives between two samples
+            self._apply_changes(body.get("changes", {}))
 
     def _replace_records(self, body: Mapping[str, Any]) -> None:
         for kind, raw_records in body.get("overview", {}).items():
@@ -106,7 +110,13 @@ def watch_overview(client: MeshClient) -> Iterator[OverviewEvent]:
             if isinstance(client, ControlApiClient):
                 yield from client.stream_events(OVERVIEW_PATH)
             else:
-                yield "overview", request_json(client, build_request("GET", OVERVIEW_PATH))
+                yield from _poll_overview(client)
         except (MeshUnreachableError, ApiError) as error:
             yield "unreachable", str(error)
         client.sleep(POLL_INTERVAL_SECONDS)
+
+
+def _poll_overview(client: MeshClient) -> Iterator[OverviewEvent]:
+    while True:
+        yield "overview", request_json(client, build_request("GET", OVERVIEW_PATH))
+        client.sleep(DIRECT_POLL_INTERVAL_SECONDS)

@@ -82,7 +82,8 @@ async def get_overview(request: Request, events: Annotated[Any, Depends(_subscri
     """Return all data that the dashboard shows.
 
     With `Accept: text/event-stream`, the response is a stream of server-sent events: one `overview` event, then a
-    `change` event for each update.
+    `change` event for each update. In between, `backlog` events of the same form update the topics whose calls wait at
+    their callers.
     """
     if events is None:
         return await get_context(request).overview.get()

@@ -65,7 +65,8 @@ async function readStream(onUpdate) {
 function handleEvent(event) {
   const fields = Object.fromEntries(event.split("\n").map((line) => line.split(/: (.*)/s, 2)));
   if (fields.event === "overview") applyOverview(JSON.parse(fields.data));
-  if (fields.event === "change") applyChanges(JSON.parse(fields.data));
+  if (fields.event === "change" || fields.event === "backlog") applyChanges(JSON.parse(fields.data));
+  if (fields.event === "change") appendSample(live.at);
 }
 
 function applyOverview({ at, overview, history, intervalSeconds }) {
@@ -84,7 +85,6 @@ function applyChanges({ at, changes }) {
       else live.state[kind][name] = record;
     }
   }
-  appendSample(at);
 }
 
 function appendSample(at) {

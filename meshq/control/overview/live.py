@@ -3,7 +3,8 @@
 Refreshing starts with the first request and stops `RETENTION_SECONDS` after the last one.
 
 The `overview` and `change` events contain records by kind and name (see state.py). In a `change` event, null means that
-the record was removed.
+the record was removed. Between refreshes, only the callers' overflows are read. Their changes are sent as `backlog`
+events, which have the form of a `change` event, but add no sample to the history.
 """
 
 import asyncio
@@ -22,12 +23,14 @@ from meshq.control.overview import problems, state
 from meshq.control.overview.events import EventTracker
 from meshq.control.overview.state import Overview, Records
 from meshq.control.overview.stats import GoldenMetrics
+from meshq.control.queues import QueueReading
 from meshq.control.registry_cache import translate_registry_errors
 from meshq.core import names
 from meshq.core.errors import Code, problem_error
 from meshq.core.registry.load_reports import InstanceReport
+from meshq.core.registry.overflows import OVERFLOW_REPORT_SECONDS
 from meshq.core.registry.views import format_unix_ms
-from meshq.runtime.tasks import BackgroundTasks, wait_for_event
+from meshq.runtime.tasks import BackgroundTasks, run_with_timeout, wait_for_event
 
 logger = logging.getLogger(__name__)
 RETENTION_SECONDS = 600.0
@@ -79,12 +82,13 @@ class LiveOverview:
         """Counts the updates, so that a stream can detect whether its client has missed one."""
         self._next_update = asyncio.Event()
         self._encoded_change = b""
-        """The encoded server-sent `change` event, which updates the previous overview to the current one."""
+        """The encoded `change` or `backlog` event, which updates the previous overview to the current one."""
         self._pubsub_tracker = EventTracker(CALLER_TTL_MS)
         self._callers_by_service: dict[str, set[str]] = {}
         """Maps each service to its callers, as `caller>topic` strings. The least recently read comes first."""
         self._problem_started_ms: dict[str, int] = {}
         """Maps each problem's name to the mesh time at which it was first detected."""
+        self._queue_reading = QueueReading()
         self._updated_at_ms = 0
         self._overview: Overview = {}
         """Empty before the first refresh, after a failed one and at shutdown. Streams end when it is empty."""
@@ -172,16 +176,32 @@ class LiveOverview:
         try:
             while self._viewer_count or clock() - self._last_request_at < RETENTION_SECONDS:
                 try:
-                    self._publish(await self._build_overview())
+                    overview = await self._build_overview()
+                    self._add_history_sample(overview)
+                    self._publish("change", overview)
                 except Exception:
                     logger.exception("failed to build the overview; retrying in %g s", self._refresh_interval)
                     self.end_streams()
                 self._first_refresh_done.set()
                 if self._viewer_count:
                     self._last_request_at = clock()
-                await asyncio.sleep(self._refresh_interval)
+                await run_with_timeout(self._follow_overflows(), self._refresh_interval)
         finally:
             self._is_loop_running = False
+
+    async def _follow_overflows(self) -> None:
+        """Combine the current overflows with the last broker statistics, which are expensive to read."""
+        while True:
+            await asyncio.sleep(OVERFLOW_REPORT_SECONDS)
+            try:
+                overflows = await self._mesh.registry_cache.get_overflows()
+            except UnavailableError:  # the next refresh reports it
+                continue
+            if self._overview and (overflows or self._queue_reading.overflows):
+                self._queue_reading = self._queue_reading._replace(overflows=overflows)
+                rows = self._queue_reading.to_rows(include_all=False)
+                topics = self._overview["topics"] | state.build_topic_records(self._queue_reading.snapshot, rows)
+                self._publish("backlog", {**self._overview, "topics": topics})
 
     def end_streams(self) -> None:
         """Discard the overview and end all streams, so that no client mistakes an old overview for the current one."""
@@ -196,7 +216,6 @@ class LiveOverview:
 
     async def _build_overview(self) -> Overview:
         mesh = self._mesh
-        rows = []
         registry_error = ""
         reports: Sequence[InstanceReport] = ()
         try:
@@ -204,9 +223,10 @@ class LiveOverview:
         except UnavailableError as error:
             registry_error = str(error)
         try:
-            rows = await mesh.get_queue_rows(include_all=False)
+            self._queue_reading = await mesh.read_queues()
         except UnavailableError:
-            with suppress(UnavailableError):  # `get_queue_rows` would have refreshed the snapshot
+            self._queue_reading = QueueReading()
+            with suppress(UnavailableError):  # `read_queues` would have refreshed the snapshot
                 await mesh.registry_cache.fetch()
         try:
             await self._refresh_callers()
@@ -224,6 +244,7 @@ class LiveOverview:
         callers = (caller for service_callers in self._callers_by_service.values() for caller in service_callers)
         snapshot = mesh.registry_cache.snapshot
         stats = GoldenMetrics(snapshot, reports, mesh.clock.mesh_ms(), mesh.get_own_stats())
+        rows = self._queue_reading.to_rows(include_all=False)
         overview = state.build_overview(mesh_info, snapshot, rows, stats, callers)
         mesh_info["missingData"] = problems.find_missing_data(overview)
         overview["events"] = self._pubsub_tracker.build_records(snapshot, overview, mesh.clock.mesh_ms())
@@ -269,14 +290,16 @@ class LiveOverview:
                 records[problem.name] = {**record, "since": format_unix_ms(self._problem_started_ms[problem.name])}
         return records
 
-    def _publish(self, overview: Overview) -> None:
-        changes = state.diff_overviews(self._overview, overview)
-        self._overview = overview
+    def _add_history_sample(self, overview: Overview) -> None:
         self._updated_at_ms = self._mesh.clock.mesh_ms()
         values = {name: tuple(topic[key] for key in HISTORY_FIELDS) for name, topic in overview["topics"].items()}
         self._history.append(_HistorySample(self._updated_at_ms, values))
+
+    def _publish(self, event_name: str, overview: Overview) -> None:
+        changes = state.diff_overviews(self._overview, overview)
+        self._overview = overview
         if self._viewer_count:
-            self._encoded_change = _encode_event("change", {"at": self._updated_at_ms, "changes": changes})
+            self._encoded_change = _encode_event(event_name, {"at": self._updated_at_ms, "changes": changes})
         self._wake_streams()
 
 

@@ -1,10 +1,12 @@
 """Calls that wait at their caller count as part of their queue's backlog."""
 
 import asyncio
+import json
 from typing import Any
 
 import pytest
 
+from meshq.cli.top.feed import Overview
 from meshq.core.protocol import frames
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import REPLIES_EXCHANGE
@@ -12,6 +14,7 @@ from meshq.core.registry.overflows import Overflow
 from meshq.interfaces import Publication
 from meshq.messaging.calls import backlog
 from tests.support.harness import Harness, Pod, Response
+from tests.support.http_tools import connected
 
 CALL_QUEUE = "meshq.orders.v1.call"
 
@@ -56,6 +59,38 @@ async def test_queue_depth_follows_the_overflow_of_every_kind_of_caller(harness:
     await asyncio.gather(*calls)
     await asyncio.sleep(2)
     assert (await get_queue_row(harness))["ready"] == 0
+
+
+async def test_top_and_signals_follow_the_overflow_between_broker_polls(harness: Harness) -> None:
+    _, shop = await start_paused(harness)
+    top = Overview()
+
+    async def watch_overview() -> None:
+        async with connected(await harness.control_port()) as peer:
+            peer.send(b"GET /v1/overview HTTP/1.0\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n")
+            await peer.read_head()
+            while event := await peer.reader.readuntil(b"\n\n"):
+                fields = dict(line.split(": ", 1) for line in event.decode().strip().splitlines())
+                top.apply_event((fields["event"], json.loads(fields["data"])))
+
+    async def get_depths() -> tuple[int, int]:
+        row = next(row for row in (await harness.control("GET /v1/scale")).json() if row["topic"] == "orders.v1")
+        return top.get_records("topics")["orders.v1"]["waiting"], row["ready"]
+
+    await harness.control("GET /v1/scale")  # waits for two samples
+    harness.spawn(watch_overview())
+    await harness.until(lambda: top.records_by_kind)
+    assert await get_depths() == (0, 0)
+
+    calls = make_calls(shop, 3)
+    await asyncio.sleep(2)
+    assert await get_depths() == (3, 3)
+
+    for call in calls:
+        call.cancel()
+    await asyncio.sleep(2)
+    assert await get_depths() == (0, 0)
+    assert list(top.backlog_history["orders.v1"]) == [0]
 
 
 async def test_overflow_of_a_killed_caller_expires(harness: Harness) -> None:
