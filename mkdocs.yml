@@ -159,6 +159,7 @@ nav:
       - Code tour: internals/code-tour.md
       - Broker topology: internals/broker-topology.md
       - The call protocol: internals/calls.md
+      - Choosing an instance: internals/instance-choice.md
       - Job limits: internals/job-limits.md
       - Routing between releases: internals/releases.md
       - Transparent capture: internals/capture.md

@@ -70,7 +70,7 @@ def list_purgeable_queues(service: ServiceRecord, majors: Sequence[int]) -> dict
         topic = names.topic_name(service.name, major)
         work_queue = topology.work_queue(topic)
         has_single_consumer |= dict.fromkeys(
-            (topology.call_queue(topic), work_queue, topology.split_queue(work_queue)), False
+            (topology.call_queue(topic), work_queue, *topology.split_queues(work_queue)), False
         )
         has_single_consumer |= {
             topology.key_queue(topic, partition): True for partition in range(topology.PARTITION_COUNT)

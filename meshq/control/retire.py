@@ -222,8 +222,8 @@ class VersionRetirer:
 
 
 def _is_forwarding_queue_of(queue: str, major: int) -> bool:
-    """Return whether the name is `<subscription queue>.v<major>`, or that of its companion for a traffic split."""
-    return queue.removesuffix(".split").endswith(f".v{major}")
+    """Return whether the name is `<subscription queue>.v<major>`, or that of one of its split queues."""
+    return queue.endswith((f".v{major}", *topology.split_queues(f".v{major}")))
 
 
 def _may_have_other_consumers(queue: str) -> bool:

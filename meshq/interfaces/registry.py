@@ -6,6 +6,7 @@ from typing import Protocol
 
 from meshq.core.registry.capture import CaptureTable
 from meshq.core.registry.instances import (
+    ConsumerStatus,
     CurrentVersionRecord,
     HeartbeatAck,
     Instance,
@@ -96,6 +97,9 @@ class Registry(Protocol):
 
     async def set_metadata(self, service: str, instance: str, generation: int, metadata: Mapping[str, str]) -> None:
         """Replace the instance's metadata. The revision increases if the metadata differs."""
+
+    async def set_consumer_status(self, service: str, instance: str, generation: int, status: ConsumerStatus) -> None:
+        """Replace the instance's consumer status. The revision increases if the status differs."""
 
     async def deregister(self, service: str, instance: str, generation: int) -> None:
         """Remove the instance immediately.

@@ -193,13 +193,19 @@ class Store(Protocol):
         """
 
     async def put_offset(self, name: str, offset: int, ttl_seconds: float | None = None) -> None:
-        """Store a named progress counter, such as a stream offset or a message's number of delivery attempts.
+        """Store a named progress counter, such as a stream offset.
 
         It expires after `ttl_seconds`, or never if that is None.
         """
 
     async def get_offset(self, name: str) -> int | None:
         """Return the value stored by `put_offset`, or None if it is absent or has expired."""
+
+    async def put_checkpoint(self, name: str, content: bytes, ttl_seconds: float) -> None:
+        """Store the next attempt of an ordered message. Checkpoints and offsets must have different names."""
+
+    async def get_checkpoint(self, name: str) -> bytes | None:
+        """Return the content stored by `put_checkpoint`, or None if it is absent, empty or has expired."""
 
     async def add_usage(self, service: str, usage_seconds: Mapping[str, float]) -> Mapping[str, float]:
         """Add usage to the leaky buckets that the instances of a service share for rate limiting.

@@ -4,9 +4,10 @@ import asyncio
 import logging
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 
 from meshq.core.errors import Code, Problem
-from meshq.core.protocol.topology import is_call_queue
+from meshq.core.protocol.topology import is_call_queue, parse_queue_name, split_queues
 from meshq.core.registry.overflows import OVERFLOW_REPORT_SECONDS, Overflow, count_by_queue, select_allowed
 from meshq.interfaces import BrokerUnavailableError, Registry, RegistryUnavailableError
 from meshq.messaging.overflow_reporter import OverflowReporter
@@ -86,18 +87,27 @@ class BacklogLimiter:
 
     async def poll(self) -> None:
         ready_counts: dict[str, int | None] = {}
+        companions = {queue: self._list_split_queues(queue) for queue in self._queue_depths}
         try:
             async with asyncio.timeout(STATS_TIMEOUT_SECONDS):
-                all_stats = await self._get_queue_stats(list(self._queue_depths))
+                all_stats = await self._get_queue_stats(list(chain(companions, *companions.values())))
             ready_counts = {stats.queue: stats.ready for stats in all_stats}
         except (BrokerUnavailableError, TimeoutError) as error:
             logger.debug("failed to read queue lengths: %s", error)
         for queue, depth in list(self._queue_depths.items()):
             depth.ready_count = ready_counts.get(queue)
+            if depth.ready_count is not None:
+                depth.ready_count += sum(ready_counts.get(each) or 0 for each in companions.get(queue, ()))
             depth.idle_polls += 1
             if depth.idle_polls > MAX_IDLE_POLLS:
                 del self._queue_depths[queue]
         await self._poll_limited_jobs()
+
+    def _list_split_queues(self, queue: str) -> tuple[str, ...]:
+        """Return the queues to which a traffic split moves the backlog of a work queue."""
+        policy = self._snapshot_source.snapshot.get_policy(self._queue_depths[queue].service)
+        name = parse_queue_name(queue) if policy.split else None
+        return split_queues(queue) if name is not None and name.kind == "work" else ()
 
     async def _poll_limited_jobs(self) -> None:
         snapshot = self._snapshot_source.snapshot

@@ -157,7 +157,7 @@ def _list_queues(snapshot: Snapshot, kind: str, recipient: str) -> Iterator[str]
     yield topology.held_queue(recipient)
     for topic in _list_topics(snapshot, recipient):
         yield topology.work_queue(topic)
-        yield topology.split_queue(topology.work_queue(topic))
+        yield from topology.split_queues(topology.work_queue(topic))
         yield from (topology.key_queue(topic, partition) for partition in range(topology.PARTITION_COUNT))
 
 

@@ -224,5 +224,4 @@ def _is_counted_through_base_queue(queue: SubscriptionQueue, routes: EventRoutes
 def _get_forwarded_backlog_change(base_queue: str, major: int, depth_changes: Mapping[str, int]) -> int:
     """Return the change in the number of events that were forwarded to a version, and that it has not consumed yet."""
     version_queue = topology.version_queue(base_queue, major)
-    canary_queue = topology.split_queue(version_queue)  # used while traffic is split within the version
-    return depth_changes.get(version_queue, 0) + depth_changes.get(canary_queue, 0)
+    return sum(depth_changes.get(queue, 0) for queue in (version_queue, *topology.split_queues(version_queue)))

@@ -45,6 +45,7 @@ PERIODIC_TASK_NAMES = frozenset(
         "serve the app's links",
         "delete expired objects",
         "watch jobs for cancellation",
+        "watch for stalled messages",
         "monitor waiting jobs",
         "monitor other callers' overflows",
         "dispatch held jobs",

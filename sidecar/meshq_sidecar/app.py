@@ -64,6 +64,7 @@ from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.idempotency import LEASE_MARGIN_SECONDS, IdempotencyGuard
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.load_counters import InboundCounters
+from meshq_sidecar.inbound.peers import Peers
 from meshq_sidecar.inbound.receiver import Receiver
 from meshq_sidecar.inbound.releases import ReleaseRouter
 from meshq_sidecar.inbound.route_policy import InboundPolicy
@@ -149,7 +150,14 @@ class Sidecar:
             if resource is not None:
                 self._close_on_stop(resource)
         self._counters = InboundCounters()
-        self._admission = Admission(settings, broker, clock, self.metrics, self._counters)
+        self._admission = Admission(
+            settings,
+            broker,
+            clock,
+            self.metrics,
+            self._counters,
+            has_healthy_peer=lambda source, selector: self._peers.get(source).has_healthy_peer(selector),
+        )
         self._snapshot_cache = _create_snapshot_cache(settings)
         self._membership = Membership(
             settings,
@@ -164,6 +172,7 @@ class Sidecar:
         self._close_on_stop(self._membership)
         self.watcher = self._membership.watcher
         self.registration = self._membership.registration
+        self._peers: Peers = Peers(self._membership, lambda: self.registration.instance)
         self._response_budget = ResponseBufferBudget(settings.max_memory // 4)
         self.app = LocalApp(settings, self._membership, self._admission, self._response_budget)
         self._init_dns()
@@ -313,9 +322,9 @@ class Sidecar:
                 max_stream_bytes=max(settings.max_body, settings.max_stream_body),
                 verifies_callers=verifies_callers,
             ),
-            releases=ReleaseRouter(
-                self._membership, lambda: self.registration.instance, clock, self.metrics, self._counters
-            ),
+            peers=self._peers,
+            set_consumer_status=self.registration.set_consumer_status,
+            releases=ReleaseRouter(self._peers, self.registration.instance.id, clock, self.metrics, self._counters),
             admission=self._admission,
             app_client=app_client,
             has_app_died=app.health.has_died,

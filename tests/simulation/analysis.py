@@ -126,6 +126,8 @@ def is_avoidable(history: History, attempt: Attempt, failures_to_detect: int) ->
         return False
     if history.had({"canary", "major-rollout", "failing-dependency"}, at - CIRCUIT_SECONDS, at):
         return False
+    if attempt.message.is_durable and history.had(REDIS_FAULTS, at - LEASE_SECONDS, at):
+        return False  # an instance needs the registry to compare itself with its peers
     similar = [each for each in history.attempts if each.message.is_durable == attempt.message.is_durable]
     failures = sum(each.fault == attempt.fault and each.ended_at < at - 1 for each in similar)
     return failures >= failures_to_detect and bool(list_healthy(history, "work", at))
@@ -209,6 +211,16 @@ def _is_behind_its_key(history: History, message: Message, at: float) -> bool:
     )
 
 
+def _is_in_quarantine(history: History, message: Message, at: float) -> bool:
+    """Return whether a message that may have caused a crash waits for another one, so that they can be told apart."""
+
+    def is_suspect(candidate: Message) -> bool:
+        ends = [each.ended_at for each in candidate.attempts if not each.status and each.ended_at <= at]
+        return candidate.is_durable and (len(ends) > 1 or any(history.had({"app-crash"}, end, end) for end in ends))
+
+    return is_suspect(message) and any(is_suspect(each.message) for each in history.list_open(at))
+
+
 def _is_disrupted(history: History, message: Message, at: float) -> bool:
     """Return whether a server that the message needs is down or its service is paused, or either has just been."""
     for period in history.find_periods(
@@ -225,14 +237,23 @@ def _is_disrupted(history: History, message: Message, at: float) -> bool:
 def list_startable_seconds(history: History, wait: Wait) -> list[float]:
     """Return the times, a second apart, at which a waiting message needed nothing but a slot."""
     seconds = (wait.due_at + offset for offset in range(int(wait.ended_at - wait.due_at)))
-    obstacles = (_is_disrupted, is_limit_reached, _is_behind_its_key)
+    obstacles = (_is_disrupted, is_limit_reached, _is_behind_its_key, _is_in_quarantine)
     return [at for at in seconds if not any(applies(history, wait.message, at) for applies in obstacles)]
 
 
 def has_free_slot(history: History, message: Message, at: float) -> bool:
     eligible = [each for each in history.list_ready(message.service, at) if message.version in ("", each.version)]
     healthy = list_healthy(history, message.service, at)
-    is_free = [replica in healthy and not is_full(history, replica, at) for replica in eligible]
+    # Only the next trial shows that an instance has recovered.
+    untried = [period.replica for period in history.find_periods(BROKEN_INSTANCE, at - CIRCUIT_SECONDS, at)]
+    is_free = [
+        replica in healthy and replica not in untried and not is_full(history, replica, at) for replica in eligible
+    ]
     # The client cannot see to which instance, subset or major version such a message is assigned.
-    is_assigned = message.session or history.had({"canary"}, at, at) or len({each.major for each in eligible}) > 1
+    is_assigned = (
+        message.session
+        or message.ordering_key
+        or history.had({"canary"}, at, at)
+        or len({each.major for each in eligible}) > 1
+    )
     return any(is_free) and (all(is_free) or not is_assigned)

@@ -11,7 +11,7 @@ from tests.simulation import analysis, invariants
 from tests.simulation.analysis import REDIS_DOWN, REDIS_LOSS
 from tests.simulation.history import History, Replica
 from tests.simulation.invariants import Check, Finding
-from tests.simulation.scenario import MAX_ATTEMPTS, Scenario
+from tests.simulation.scenario import Scenario
 
 Explanation = Callable[[History, Finding], bool]
 
@@ -103,12 +103,6 @@ def cancellation_overtakes_blocked_dead_letter(history: History, finding: Findin
 # --- the choice of an instance ----------------------------------------------------------------------------------------
 
 
-@known_defect(invariants.dead_letter_has_cause, seed=1, options="jobs,failing-instance")
-def failing_instance_takes_every_retry(_: History, finding: Finding) -> bool:
-    """Status 500 never opens the circuit, and an instance that fails at once is always free."""
-    return len(finding.attempts) >= MAX_ATTEMPTS and finding.attempts[-1].fault == "failing-instance"
-
-
 @known_defect(invariants.broken_instance_is_ejected, seed=1, options="calls,impatient,hanging-instance")
 def hanging_instance_is_not_ejected(history: History, finding: Finding) -> bool:
     """A call whose client disconnects has no outcome for outlier detection."""
@@ -125,55 +119,4 @@ def broken_instance_attracts_calls_of_busy_peers(history: History, finding: Find
     is_overloaded = history.had({"overload"}, finding.attempts[0].started_at, finding.at)
     return (
         is_overloaded or sum(are_peers_full(each.started_at) for each in finding.attempts) >= len(finding.attempts) / 2
-    )
-
-
-@known_defect(invariants.free_capacity_is_used, seed=1, options="jobs,slow,kill")
-def interrupted_jobs_run_one_at_a_time(history: History, finding: Finding) -> bool:
-    """All jobs of a lost pod are suspected of having crashed it, and fill the prefetch while they wait for each other."""
-    suspects = [each.message for each in history.attempts if not each.status and each.ended_at <= finding.at]
-    is_running = any(each.message in suspects for each in history.list_open(finding.at))
-    return finding.message.is_durable and is_running and history.had({"kill", "app-crash"}, until=finding.at)
-
-
-@known_defect(invariants.free_capacity_is_used, seed=2, options="jobs,events,ordered,slow")
-def ordered_work_uses_one_instance(history: History, finding: Finding) -> bool:
-    """The first instance takes all partitions, so ordered messages wait for its slots."""
-    seconds = _list_seconds(finding.wait.due_at, finding.at)
-    full = [at for at in seconds if any(analysis.is_full(history, each, at) for each in history.list_ready("work", at))]
-    return bool(finding.message.ordering_key) and len(full) >= invariants.MAX_JOB_WAIT_SECONDS
-
-
-@known_defect(invariants.free_capacity_is_used, seed=13, options="jobs,ordered,selector,canary")
-def partition_ignores_selector(history: History, finding: Finding) -> bool:
-    """An ordered job waits at the consumer of its partition, even if only other instances match its selector."""
-    job = finding.message
-    peers = [each for each in history.list_ready("work", finding.at) if job.version.startswith(f"{each.major}.")]
-    return bool(job.ordering_key) and any(each.version != job.version for each in peers)
-
-
-@known_defect(invariants.free_capacity_is_used, seed=2, options="jobs,calls,hanging-instance")
-def prefetched_job_waits_at_full_instance(history: History, finding: Finding) -> bool:
-    """Only slow jobs reduce the prefetch, so an instance keeps the messages that it has fetched while calls fill it."""
-    holders = {each.replica for each in analysis.list_working(history, finding.at) if not each.message.is_durable}
-    return finding.message.is_durable and any(analysis.is_full(history, replica, finding.at) for replica in holders)
-
-
-@known_defect(invariants.dead_letter_has_cause, seed=0, options="selected-pod-restart")
-def selector_does_not_wait_for_starting_pod(history: History, finding: Finding) -> bool:
-    """A job is dead-lettered within seconds if no instance matches its selector, even if one is about to."""
-    at = finding.at + invariants.ROUNDING_SECONDS
-    drained = [period.replica for period in history.find_periods({"drain"}, until=at)]
-    versions = [replica.version for replica in history.list_ready("work", at) if replica not in drained]
-    return "(no-such-version)" in finding.detail and finding.message.version not in versions
-
-
-@known_defect(invariants.retry_policy_holds, seed=3, options="jobs,ordered,retry,pause")
-def ordered_retry_loses_its_backoff(history: History, finding: Finding) -> bool:
-    """An ordered message that returns to its queue loses its due time, and sometimes its attempt count."""
-    message = finding.message
-    has_moved = len({each.replica for each in message.attempts if each.started_at <= finding.at}) > 1
-    requeues = {"pause", "canary", "major-rollout", "app-crash", "failing-dependency", "broker-outage", "broker-cut"}
-    return bool(message.ordering_key) and (
-        has_moved or history.had(requeues, message.attempts[0].started_at, finding.at)
     )

@@ -443,6 +443,19 @@ def _find_admission_problems(service: Record, version: Record, topic: Record) ->
             service=_get_service_name(service),
             topic=version["topic"],
         )
+    if count := counts[AdmissionReason.OUTLIER]:
+        yield MeshProblem(
+            name=f"outlier:{subject}",
+            severity=WARNING,
+            summary=f"Jobs and events keep failing on {pluralize(count, 'instance')} of {label}, and go to the others.",
+            detail=_describe_failures(version.get("failures", ())),
+            remedy=(
+                f"`meshq instances {_get_service_name(service)}` shows the affected instances. "
+                "Check their logs, or replace them."
+            ),
+            service=_get_service_name(service),
+            topic=version["topic"],
+        )
     if count := counts[AdmissionReason.CONSUMER_TIMEOUT]:
         yield MeshProblem(
             f"consumer-timeout:{subject}",

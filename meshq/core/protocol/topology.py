@@ -184,12 +184,12 @@ def version_queue(queue: str, major: int) -> str:
     return f"{queue}.v{major}"
 
 
-def split_queue(queue: str) -> str:
-    """Return the name of the companion queue that a work queue or a version queue has during a traffic split.
+def split_queues(queue: str) -> tuple[str, str]:
+    """Return the names of the companion queues that a work queue or a version queue has during a traffic split.
 
-    It holds the messages for the subset of instances with the smaller weight, such as a canary.
+    They hold the messages for the subset of instances with the larger weight, and for the one with the smaller weight.
     """
-    return f"{queue}.split"
+    return f"{queue}.heavy", f"{queue}.light"
 
 
 def broadcast_queue(topic: str, name: str, instance: str) -> str:
@@ -265,12 +265,12 @@ def _calls_exchange_destination(key: str) -> Destination:
 
 
 _TOPIC_QUEUE_REGEX = re.compile(
-    r"meshq\.(?P<topic>.+?\.v[0-9]+)\.(?P<rest>call|work(\.split)?|dead|key\.[0-9]+|on\..+)", re.ASCII
+    r"meshq\.(?P<topic>.+?\.v[0-9]+)\.(?P<rest>call|work(\.heavy|\.light)?|dead|key\.[0-9]+|on\..+)", re.ASCII
 )
 _DELAY_KEY_REGEX = re.compile(rf"(?:[01]\.){{{DELAY_LEVELS}}}(?P<destination>.+)", re.ASCII)
 _SUBSCRIPTION_QUEUE_REGEX = re.compile(
     r"(?P<base>meshq\.(?P<service>[a-z][a-z0-9_-]*)\.on\.(?P<name>[a-z0-9-]+)\.[0-9a-f]{8})"
-    r"(\.k(?P<partition>[0-7])|\.v(?P<major>[0-9]{1,9}|[12][0-9]{9})(\.split)?)?",
+    r"(\.k(?P<partition>[0-7])|\.v(?P<major>[0-9]{1,9}|[12][0-9]{9})(\.heavy|\.light)?)?",
     re.ASCII,
 )
 _REPLY_KEY_REGEX = re.compile(r"(?P<service>[a-z][a-z0-9_-]*)\.([a-z0-9-]+\.[a-z0-9-]+|results)", re.ASCII)
@@ -294,7 +294,7 @@ class SubscriptionQueue(NamedTuple):
     """The queue name without its partition or major version suffix."""
     partition: int | None
     major: int | None
-    """The major version if this is a `version_queue` or its `split_queue`, otherwise None."""
+    """The major version if this is a `version_queue` or one of its `split_queues`, otherwise None."""
 
 
 def parse_subscription_queue(queue: str) -> SubscriptionQueue | None:

@@ -133,6 +133,15 @@ class OperatorCommands(NamedTuple):
     """Whether the operator requested a drain. This applies only to the process that is currently registered."""
 
 
+class ConsumerStatus(NamedTuple):
+    """What an instance announces to the others of its service, so that they can divide the durable work."""
+
+    is_failing: bool = False
+    """Whether its app has recently failed many jobs or events in a row."""
+    partition_sets: tuple[int, ...] = ()
+    """The ordered queues that it can consume while it is ready (see `core.traffic.partitions`)."""
+
+
 @dataclass(frozen=True, slots=True)
 class Instance:
     """One registered instance. Times are Unix milliseconds of the registry's own clock."""
@@ -167,6 +176,8 @@ class Instance:
     """Whether it had a route policy for its service when it registered. This reveals a policy that the registry lost."""
     requires_mesh: bool = False
     """Whether it sets MESHQ_APP_CONCURRENCY or MESHQ_APP_TOKEN, which a call that passes through would bypass."""
+    consumer_status: ConsumerStatus = ConsumerStatus()  # noqa: RUF009
+    """Set through `Registry.set_consumer_status`. A registration resets it."""
 
     def select_pauses(self, records: Iterable[ServicePause]) -> dict[str, Pause]:
         """Return the active pauses of its service, its release, and its own and served major versions."""

@@ -231,7 +231,7 @@ class SubscriptionDeclaration(NamedTuple):
     def forwarded_queues(self, service: str, majors: Iterable[int]) -> list[str]:
         """Return the `version_queues` and their split queues. Any of them may not exist."""
         queues = self.version_queues(service, majors)
-        return [*queues, *map(topology.split_queue, queues)]
+        return queues + [split_queue for queue in queues for split_queue in topology.split_queues(queue)]
 
 
 def get_deduplication_scope(subscription: Subscription, instance: str) -> str:

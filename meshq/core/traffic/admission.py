@@ -22,6 +22,7 @@ class AdmissionReason(StrEnum):
     NOT_READY = "not-ready"
     CIRCUIT_OPEN = "circuit-open"
     CIRCUIT_HALF_OPEN = "circuit-half-open"
+    OUTLIER = "outlier"
     CONSUMER_TIMEOUT = "consumer-timeout"
     MEMORY = "memory"
     APP_CAPACITY = "app-capacity"
@@ -50,6 +51,7 @@ class AdmissionStatus(Struct, frozen=True, kw_only=True, array_like=True):
             AdmissionReason.NONE,
             AdmissionReason.CIRCUIT_OPEN,
             AdmissionReason.CIRCUIT_HALF_OPEN,
+            AdmissionReason.OUTLIER,
             AdmissionReason.CONSUMER_TIMEOUT,
             AdmissionReason.ADAPTIVE_LIMIT,
         )
@@ -76,6 +78,10 @@ _CAUSES_AND_FIXES: dict[str, tuple[str, str]] = {
     AdmissionReason.NOT_READY: ("the instance is not ready", ""),
     AdmissionReason.CIRCUIT_OPEN: ("the circuit breaker is open", _FIX_APP),
     AdmissionReason.CIRCUIT_HALF_OPEN: ("the circuit breaker is half-open", _FIX_APP),
+    AdmissionReason.OUTLIER: (
+        "the circuit breaker has opened, because the app keeps failing while other instances do not",
+        "check the instance's logs, or replace it",
+    ),
     AdmissionReason.CONSUMER_TIMEOUT: (
         "the broker's consumer timeout is too short",
         "raise consumer_timeout in rabbitmq.conf, and MESHQ_BROKER_CONSUMER_TIMEOUT to match",

@@ -24,6 +24,7 @@ from meshq.core.names import Version, parse_topic, parse_version, validate_servi
 from meshq.core.registry.capture import CaptureTable
 from meshq.core.registry.instances import (
     LEASE_TTL_MS,
+    ConsumerStatus,
     CurrentVersionRecord,
     HeartbeatAck,
     Instance,
@@ -129,7 +130,9 @@ class EmbeddedRegistry:
         now = self._advance_to_now()
         self._generation += 1
         commands = OperatorCommands(pause=self._get_operator_pause(instance, now))
-        record = replace(instance, generation=self._generation, last_seen_ms=now, commands=commands)
+        record = replace(
+            instance, generation=self._generation, last_seen_ms=now, commands=commands, consumer_status=ConsumerStatus()
+        )
         self._leases.put(record, now)
         self._record_majors(record)
         self._publish_change(instance.service)
@@ -157,6 +160,10 @@ class EmbeddedRegistry:
     async def set_metadata(self, service: str, instance: str, generation: int, metadata: Mapping[str, str]) -> None:
         if (lease := self._get_lease(service, instance, generation)) is not None:
             self._update_record(lease, replace(lease.record, metadata=MappingProxyType(dict(metadata))))
+
+    async def set_consumer_status(self, service: str, instance: str, generation: int, status: ConsumerStatus) -> None:
+        if (lease := self._get_lease(service, instance, generation)) is not None:
+            self._update_record(lease, replace(lease.record, consumer_status=status))
 
     async def deregister(self, service: str, instance: str, generation: int) -> None:
         if (lease := self._get_lease(service, instance, generation)) is not None:

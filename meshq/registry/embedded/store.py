@@ -179,6 +179,7 @@ _VALUE_TYPES: dict[str, type[Any]] = {
     "gaps": HistoryGaps,
     "leader": str,
     "offset": int,
+    "checkpoint": bytes,
 }
 """The value type for each key prefix. `retry` holds the state for the next attempt with the same idempotency key."""
 
@@ -438,6 +439,12 @@ class EmbeddedStore:
 
     async def get_offset(self, name: str) -> int | None:
         return self._get(f"offset:{name}", int)
+
+    async def put_checkpoint(self, name: str, content: bytes, ttl_seconds: float) -> None:
+        self._put(f"checkpoint:{name}", content, ttl_seconds, on_disk=True)
+
+    async def get_checkpoint(self, name: str) -> bytes | None:
+        return self._get(f"checkpoint:{name}", bytes) or None
 
     async def add_usage(self, service: str, usage_seconds: Mapping[str, float]) -> Mapping[str, float]:
         now = self._clock.monotonic()

@@ -15,6 +15,7 @@ from meshq.core.registry.capture import CaptureTable
 from meshq.core.registry.codec import decode_record, encode_record
 from meshq.core.registry.instance_updates import MAX_METADATA_ENTRIES, MAX_REASON_LENGTH
 from meshq.core.registry.instances import (
+    ConsumerStatus,
     CurrentVersionRecord,
     Instance,
     InstanceLoad,
@@ -107,6 +108,7 @@ class _ActiveCommands(NamedTuple):
 
 
 _NO_COMMANDS = _ActiveCommands()
+_DEFAULT_CONSUMER_STATUS = ConsumerStatus()
 
 
 class InstanceEntry(NamedTuple):
@@ -141,6 +143,10 @@ def encode_instance(instance: Instance, process: str = "") -> bytes:
 
 def encode_metadata(metadata: Mapping[str, str]) -> bytes:
     return encode_record(dict(sorted(metadata.items()))) if metadata else b""
+
+
+def encode_consumer_status(status: ConsumerStatus) -> bytes:
+    return b"" if status == _DEFAULT_CONSUMER_STATUS else encode_record(status)
 
 
 def encode_pause(pause: Pause | None) -> bytes:
@@ -200,8 +206,8 @@ class RecordCache:
     def __init__(self, previous: "RecordCache | None", reread_ids: Sequence[str] | None) -> None:
         self._previous_entries: dict[bytes, _ParsedField] = {} if previous is None else previous._entries
         self._entries: dict[bytes, _ParsedField] = {} if reread_ids is None else self._previous_entries.copy()
-        for instance_id in reread_ids or ():
-            for field in (instance_id.encode(), _metadata_field(instance_id.encode())):
+        for instance_id in map(str.encode, reread_ids or ()):
+            for field in (instance_id, _metadata_field(instance_id), _consumer_field(instance_id)):
                 self._entries.pop(field, None)
 
     def count_bytes(self) -> int:
@@ -247,6 +253,9 @@ def decode_instance(
     metadata = NO_METADATA
     if (packed_metadata := fields.get(_metadata_field(instance_id))) is not None:
         metadata = cache.get_or_parse(_metadata_field(instance_id), packed_metadata, _decode_metadata)
+    consumer_status = _DEFAULT_CONSUMER_STATUS
+    if (packed_status := fields.get(_consumer_field(instance_id))) is not None:
+        consumer_status = cache.get_or_parse(_consumer_field(instance_id), packed_status, _decode_consumer_status)
     state = visible_state(
         InstanceState(reported_state.decode()),
         commands.own_pause,
@@ -274,6 +283,7 @@ def decode_instance(
         inbox=record.inbox,
         holds_policy=record.holds_policy,
         requires_mesh=record.requires_mesh,
+        consumer_status=consumer_status,
     )
     awaits_eviction = is_expired and not is_evicted
     has_unlogged_expiry = commands.has_expired_pause or (awaits_eviction and expiry_marker == 0)
@@ -290,6 +300,14 @@ def parse_int(text: bytes | float) -> int:
 
 def _metadata_field(instance_id: bytes) -> bytes:
     return instance_id + b":meta"
+
+
+def _consumer_field(instance_id: bytes) -> bytes:
+    return instance_id + b":consumer"
+
+
+def _decode_consumer_status(packed: bytes) -> ConsumerStatus:
+    return decode_record(packed, ConsumerStatus, max_bytes=MAX_INSTANCE_RECORD_BYTES)
 
 
 def _decode_instance_record(packed: bytes) -> _InstanceRecord:

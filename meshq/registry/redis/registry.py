@@ -21,6 +21,7 @@ from meshq.core.registry.capture import CaptureTable
 from meshq.core.registry.instances import (
     LEASE_TTL_MS,
     PAUSE_RETENTION_MS,
+    ConsumerStatus,
     CurrentVersionRecord,
     HeartbeatAck,
     Instance,
@@ -200,7 +201,12 @@ class RedisRegistry:
         await self._update_instance("set_state", service, instance, generation, state.value)
 
     async def set_metadata(self, service: str, instance: str, generation: int, metadata: Mapping[str, str]) -> None:
-        await self._update_instance("set_metadata", service, instance, generation, records.encode_metadata(metadata))
+        content = records.encode_metadata(metadata)
+        await self._update_instance("set_field", service, instance, generation, "meta", content)
+
+    async def set_consumer_status(self, service: str, instance: str, generation: int, status: ConsumerStatus) -> None:
+        content = records.encode_consumer_status(status)
+        await self._update_instance("set_field", service, instance, generation, "consumer", content)
 
     async def deregister(self, service: str, instance: str, generation: int) -> None:
         await self._update_instance("deregister", service, instance, generation, PAUSE_RETENTION_MS)

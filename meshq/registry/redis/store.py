@@ -8,7 +8,7 @@ Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that desc
     req:{<caller>}:<id>                      the record of a job (record_accepted.lua)
     result:{<caller>}:<id>                   its result (put_result.lua)
     leader:{<name>}                          a leader lease (acquire_lease.lua)
-    offset:{<name>}                          a stream offset
+    offset:{<name>}                          a stream offset, or an ordered message's checkpoint
     rate:{<service>}:<name>                  a rate-limit bucket: the time at which it is empty (add_usage.lua)
     rate:{<service>}:jobs:buckets, :idle     the buckets of the service's job limits (use_allowances.lua)
     rate:{<service>}:jobs:freed              the allowances that the dispatcher should try again
@@ -326,13 +326,26 @@ class RedisStore:
         return bool(is_acquired)
 
     async def put_offset(self, name: str, offset: int, ttl_seconds: float | None = None) -> None:
-        args = (str(offset), 0 if ttl_seconds is None else _to_ms(ttl_seconds))
+        await self._put_named(name, b"%d" % offset, ttl_seconds)
+
+    async def get_offset(self, name: str) -> int | None:
+        raw_offset = await self._get_named(name)
+        return None if raw_offset is None else int(raw_offset)
+
+    async def put_checkpoint(self, name: str, content: bytes, ttl_seconds: float) -> None:
+        await self._put_named(name, content, ttl_seconds)
+
+    async def get_checkpoint(self, name: str) -> bytes | None:
+        return await self._get_named(name)
+
+    async def _put_named(self, name: str, content: bytes, ttl_seconds: float | None) -> None:
+        args = (content, 0 if ttl_seconds is None else _to_ms(ttl_seconds))
         if await self._batcher.call("put", name, [f"{self._key_prefix}:offset:{{{name}}}"], args) != [True]:
             raise StoreFullError(FULL_MESSAGE)
 
-    async def get_offset(self, name: str) -> int | None:
-        (raw_offset,) = await self._batcher.call("get", name, [f"{self._key_prefix}:offset:{{{name}}}"])
-        return int(raw_offset) if raw_offset else None
+    async def _get_named(self, name: str) -> bytes | None:
+        (content,) = await self._batcher.call("get", name, [f"{self._key_prefix}:offset:{{{name}}}"])
+        return bytes(content) if content else None
 
     async def add_usage(self, service: str, usage_seconds: Mapping[str, float]) -> Mapping[str, float]:
         if not usage_seconds:

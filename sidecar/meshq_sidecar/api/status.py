@@ -13,7 +13,6 @@ from typing import Any
 import msgspec
 
 from meshq import __version__
-from meshq.core.delivery.circuit_breaker import CircuitState
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import SplitHeaders, json_response
 from meshq.core.names import format_service
@@ -25,6 +24,7 @@ from meshq.messaging.durable.send import DurableSender
 from meshq.settings import Settings
 from meshq_sidecar.api.services import ServicesApi
 from meshq_sidecar.drain import DrainController
+from meshq_sidecar.inbound.admission.circuit_breaker import CircuitState
 from meshq_sidecar.inbound.receiver import Receiver
 from meshq_sidecar.local_app import LocalApp
 from meshq_sidecar.membership.membership import Membership

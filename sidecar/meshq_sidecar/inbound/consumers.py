@@ -7,8 +7,11 @@ or a duplicate is recognized by its *fingerprint*, and joins the existing lease 
 An ordered queue has one consumer at a time, and is given up in a *handover*: no further message starts, the active ones
 finish, and then the consumer unsubscribes and requeues the rest together.
 
+A consumer *yields* by leaving its queue to other instances for a moment: if a partition has another owner, or if its
+messages wait for a slot here while another instance may be idle (docs/internals/instance-choice.md).
+
 While the route policy splits the traffic between two subsets of instances, as for a canary, a queue also has a *split
-queue* for the smaller share (see `releases`).
+queue* for each share (see `releases`).
 """
 
 import asyncio
@@ -18,14 +21,17 @@ from msgspec.structs import replace
 
 from meshq.core.protocol.declarations import subscription_topology
 from meshq.core.protocol.message import ErrorReply, Request, Response
-from meshq.core.protocol.topology import DEAD_LETTER_EXCHANGE
+from meshq.core.protocol.topology import DEAD_LETTER_EXCHANGE, is_partition_queue
+from meshq.core.registry.instances import ConsumerStatus
 from meshq.core.selectors import Selector
+from meshq.core.traffic.eligibility import HEAVIER
+from meshq.core.traffic.partitions import parse_partition_queue
 from meshq.interfaces import BrokerState, ConsumerHandle, Delivery
 from meshq.messaging.interop.deliveries import get_stable_message_id
 from meshq.messaging.ordering import KeyLocks
 from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
 from meshq_sidecar.inbound.admission.controller import Prefetch
-from meshq_sidecar.inbound.admission.limits import MAX_UNSTARTED_SECONDS
+from meshq_sidecar.inbound.admission.limits import MAX_PREFETCH, MAX_UNSTARTED_SECONDS
 from meshq_sidecar.inbound.admission.memory import BODY_COPIES_IN_MEMORY, RESULT_COPIES_IN_MEMORY
 from meshq_sidecar.inbound.batch_delivery import share_delivery
 from meshq_sidecar.inbound.context import InboundContext
@@ -38,6 +44,13 @@ from meshq_sidecar.inbound.unreported import report_dead_letter
 
 RESULT_FLUSH_TIMEOUT_SECONDS = 2.0
 """Time allowed at shutdown to write the received results to the store. The unwritten ones are then requeued."""
+STALL_SECONDS = 3.0
+"""How long a fetched message can wait before it counts as stalled. A prefetch holds about 1 s of work."""
+STALL_CHECK_SECONDS = 1.0
+YIELD_SECONDS = 1.0
+"""The minimum duration of a yield, which lets the broker turn to another consumer."""
+REBALANCE_INTERVAL_SECONDS = 10.0
+"""The time between attempts to hand a partition to its owner, each of which interrupts the partition."""
 
 
 class QueueConsumer:
@@ -54,10 +67,13 @@ class QueueConsumer:
         self._results = results
         self._settled = settled
         self._source = source
+        self._is_partition = source.ordered and is_partition_queue(source.queue)
+        """False for an ordered subscription to external messages, which has only one queue."""
         self._serve: Serve | None = None
         """Delivers and settles one message. None while the consumer is stopped."""
         self._memory = context.admission.result_memory if source.holds_results else context.admission.memory
         self._subscription: ConsumerHandle | None = None
+        self._subscribed_at = 0.0
         self._prefetch = Prefetch(limit=0)
         self._held: dict[Lease, tuple[Message, asyncio.Task[None] | None]] = {}
         """The unsettled messages, in arrival order, each with its task. During a handover, a waiting one has none."""
@@ -65,6 +81,10 @@ class QueueConsumer:
         self._key_locks = KeyLocks()
         self._is_handing_over = False
         """Whether this ordered queue is released as soon as no message is active. No message starts until then."""
+        self._is_yielding = False
+        self._balancing_tasks = BackgroundTasks()
+        self._rebalance_at = 0.0
+        """The earliest monotonic time for the next attempt to hand this partition to its owner."""
         self._result_tasks = BackgroundTasks()
 
     @property
@@ -107,6 +127,7 @@ class QueueConsumer:
         """Cancel all tasks. The broker requeues their messages when the connection closes."""
         self._serve = None
         self._unsubscribe()
+        await self._balancing_tasks.close()
         await self._result_tasks.close()
         tasks = self._list_unfinished_tasks()
         for task in tasks:
@@ -118,8 +139,7 @@ class QueueConsumer:
 
     def reconcile(self) -> None:
         """Bring the subscription in line with admission, and requeue the messages that should not wait here."""
-        should_consume = self._serve is not None and self._context.releases.should_consume(self._source)
-        prefetch = self._context.admission.get_prefetch(self._source) if should_consume else Prefetch(limit=0)
+        prefetch = self._context.admission.get_prefetch(self._source) if self._should_consume() else Prefetch(limit=0)
         waiting = self.list_waiting()
         cutoff = self._context.clock.monotonic() - MAX_UNSTARTED_SECONDS
         overdue = [message for message in waiting if message.received_at < cutoff]
@@ -148,6 +168,24 @@ class QueueConsumer:
             self._requeue(message)
         if self._subscription is None and prefetch.limit and not self._memory.is_full:
             self._subscribe(min(prefetch.limit, self._memory.max_prefetch))
+        if self._is_partition:
+            self._rebalance()
+
+    def _should_consume(self) -> bool:
+        if self._serve is None or self._is_yielding or not self._context.releases.may_consume(self._source):
+            return False
+        if not self._is_partition or self._held:  # a busy partition is left by yielding
+            return True
+        return self._context.peers.get(self._source).is_subscriber
+
+    def reroute(self) -> None:
+        """Requeue the waiting messages that an earlier traffic split may have assigned to this instance."""
+        if self._source.split_queues:
+            for message in self.list_waiting():
+                self._requeue(message)
+        elif self._source.ordered and not self._context.peers.get(self._source).may_take(selector=None, side=HEAVIER):
+            self._is_handing_over = True
+            self.reconcile()
 
     def _select_surplus(self, waiting: list[Message], new_prefetch: Prefetch) -> list[Message]:
         """Return the waiting messages for which a new prefetch has no room."""
@@ -158,6 +196,7 @@ class QueueConsumer:
         return waiting[room:]
 
     def _subscribe(self, prefetch: int) -> None:
+        self._subscribed_at = self._context.clock.monotonic()
         self._subscription = self._context.broker.subscribe(
             self._source.queue, prefetch, self._on_delivery, in_order=self._source.ordered
         )
@@ -170,6 +209,88 @@ class QueueConsumer:
     def _continue_handover(self) -> None:
         if self._is_handing_over:
             self.reconcile()
+        elif self._is_partition:
+            self._rebalance()
+
+    # --- partitions ---------------------------------------------------------------------------------------------------
+
+    def _rebalance(self) -> None:
+        if not self._held or self._subscription is None or not self._balancing_tasks.is_idle:
+            return
+        if self._should_yield_partition():
+            self._balancing_tasks.start(self._yield_partition(), "hand over a partition")
+            self._set_yielding(is_yielding=True)  # at once, so that a message that has just arrived does not start
+
+    def _set_yielding(self, *, is_yielding: bool) -> None:
+        self._is_yielding = is_yielding
+        self.reconcile()
+
+    def _should_yield_partition(self) -> bool:
+        peers = self._context.peers.get(self._source)
+        oldest, _ = next(iter(self._held.values()))
+        if self._is_handing_over or not peers.should_hand_over(oldest.selector):
+            return False
+        if not peers.may_take(oldest.selector, HEAVIER) and not oldest.lease.is_active:
+            return True
+        is_due = self._context.clock.monotonic() >= self._rebalance_at
+        return is_due and not self._context.admission.has_slow_message(self._source.queue)
+
+    async def _yield_partition(self) -> None:
+        """Wait for the handover, or call it off if a slow message would keep the partition's other keys waiting."""
+        while self._is_handing_over:
+            await asyncio.sleep(YIELD_SECONDS)
+            if self._subscription is not None and self._context.admission.has_slow_message(self._source.queue):
+                self._call_off_handover()
+                break
+        else:
+            await asyncio.sleep(YIELD_SECONDS)
+        self._rebalance_at = self._context.clock.monotonic() + REBALANCE_INTERVAL_SECONDS
+        self._set_yielding(is_yielding=False)
+
+    def _call_off_handover(self) -> None:
+        if self._serve is None:
+            return
+        self._is_handing_over = False
+        for message, task in list(self._held.values()):
+            if task is None:
+                message.lease.may_have_checkpoint |= message.lease.was_active
+                self._start(message, self._serve)
+
+    # --- stalled messages of a shared queue ---------------------------------------------------------------------------
+
+    async def _watch_for_stalls(self) -> None:
+        while self._held:
+            await asyncio.sleep(STALL_CHECK_SECONDS)
+            cutoff = self._context.clock.monotonic() - STALL_SECONDS
+            stalled = [message for message in self.list_waiting() if message.received_at < cutoff]
+            if not stalled or not self.is_subscribed:
+                continue
+            if self._context.admission.is_full:
+                await self._yield_to_idle_instances()
+            elif stalled[-1].received_at >= self._subscribed_at:
+                self._fetch_past_stalled_messages()
+
+    def _fetch_past_stalled_messages(self) -> None:
+        """Renew a used-up prefetch, whose messages wait for something other than a slot, such as their running copy."""
+        fetched_count = sum(message.received_at >= self._subscribed_at for message, _ in self._held.values())
+        if fetched_count >= self._prefetch.limit and len(self._held) < MAX_PREFETCH:
+            self._unsubscribe()
+            self.reconcile()
+
+    async def _yield_to_idle_instances(self) -> None:
+        """Stop consuming until a slot is free, or a backlog shows that no other instance has room either."""
+        admission = self._context.admission
+        try:
+            while admission.is_full and admission.get_prefetch(self._source).limit and await self._may_others_be_idle():
+                self._set_yielding(is_yielding=True)
+                await asyncio.sleep(YIELD_SECONDS)
+        finally:
+            self._set_yielding(is_yielding=False)
+
+    async def _may_others_be_idle(self) -> bool:
+        all_stats = await self._context.broker.stats([self._source.queue])
+        own_count = 1 if self.is_subscribed else 0
+        return any(stats.ready == 0 and (stats.consumers or 0) > own_count for stats in all_stats)
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
@@ -264,6 +385,10 @@ class QueueConsumer:
             self._requeue(message)
         else:
             self._start(message, self._serve)
+            if self._is_partition:
+                self._rebalance()
+            elif self._balancing_tasks.is_idle and self._source.is_shared and not self.holds_results:
+                self._balancing_tasks.start(self._watch_for_stalls(), "watch for stalled messages")
 
     def _resume_lease(self, lease: Lease) -> bool:
         """Hand a redelivery to the lease that has started its message. Return whether there is one."""
@@ -341,8 +466,11 @@ class DurableConsumers:
         self._build_stack = build_stack
         self._settled = SettledMessages()
         self._consumers: dict[str, QueueConsumer] = {}
-        self._split_sources_by_added_queue: dict[str, QueueSource] = {}
-        self._checked_split_queues: set[str] = set()
+        self._sources: dict[str, QueueSource] = {}
+        """The queues that were added, which excludes split queues."""
+        self._partition_sets: tuple[int, ...] = ()
+        self._split = context.peers.split
+        self._checked_split_queues: set[tuple[str, ...]] = set()
         """The split queues that have been declared or looked for since the route policy last changed."""
         self._split_check_event = asyncio.Event()
         context.admission.on_change(self.reconcile)
@@ -368,12 +496,11 @@ class DurableConsumers:
     def add(self, source: QueueSource) -> None:
         """Consume a queue whenever admission allows it, replacing any earlier registration of the queue."""
         self.remove(source.queue)
+        self._sources[source.queue] = source
         self._start(source)
-        if source.split_queue:
-            main_queue = source.forwarded_from_queue or source.queue
-            self._split_sources_by_added_queue[source.queue] = source._replace(
-                queue=source.split_queue, event_splitter=None, forwarded_from_queue=main_queue
-            )
+        if source.ordered:
+            self._update_partition_sets()
+        if source.split_queues:
             self._split_check_event.set()
 
     def _start(self, source: QueueSource) -> None:
@@ -384,12 +511,32 @@ class DurableConsumers:
     def remove(self, queue: str) -> None:
         """Stop consuming a queue. Its active messages finish."""
         self._stop(queue)
-        split = self._split_sources_by_added_queue.pop(queue, None)
-        if split is not None and split.queue not in self._index_by_split_queue():
-            self._stop(split.queue)
-            self._context.releases.split_queues.discard(split.queue)
-            self._context.broker.forget_topology(subscription_topology(split.queue))
-            self._checked_split_queues.discard(split.queue)
+        source = self._sources.pop(queue, None)
+        if source is None:
+            return
+        if source.ordered:
+            self._update_partition_sets()
+        if source.split_queues not in self._index_by_split_queues():
+            for split_queue in source.split_queues:
+                self._stop(split_queue)
+                self._context.broker.forget_topology(subscription_topology(split_queue))
+            self._context.releases.declared_split_queues.discard(source.split_queues)
+            self._checked_split_queues.discard(source.split_queues)
+
+    def _update_partition_sets(self) -> None:
+        partitions = [parse_partition_queue(queue) for queue in self._sources if is_partition_queue(queue)]
+        self._partition_sets = tuple(sorted({partition_set for partition_set, _ in partitions}))
+        self._announce_status()
+
+    def _announce_status(self) -> None:
+        admission = self._context.admission
+        can_consume = (
+            self._context.broker.state.can_consume
+            and admission.capacity.current_capacity > 0
+            and not admission.consumer_timeouts.error
+        )
+        partition_sets = self._partition_sets if can_consume else ()
+        self._context.set_consumer_status(ConsumerStatus(admission.circuit_breaker.is_failing, partition_sets))
 
     def _stop(self, queue: str) -> None:
         if queue in self._consumers:
@@ -398,40 +545,47 @@ class DurableConsumers:
             self._consumers = {name: consumer for name, consumer in self._consumers.items() if not consumer.is_obsolete}
 
     def on_policy_change(self) -> None:
-        self._checked_split_queues.clear()
+        self._checked_split_queues &= self._context.releases.declared_split_queues
         self._split_check_event.set()
+        if self._split != self._context.peers.split:
+            self._split = self._context.peers.split
+            for consumer in self._consumers.values():
+                consumer.reroute()
 
     async def consume_split_queues(self) -> None:
         """Declare the split queues when a split begins, and adopt those that an earlier split has left."""
         while True:
             self._split_check_event.clear()
             while self._context.broker.state.can_consume:
-                unchecked_queues = self._index_by_split_queue().keys() - self._checked_split_queues
+                unchecked_queues = self._index_by_split_queues().keys() - self._checked_split_queues
                 if not unchecked_queues:
                     break
-                await self._check_split_queue(min(unchecked_queues))
+                await self._check_split_queues(min(unchecked_queues))
             await self._split_check_event.wait()
 
-    async def _check_split_queue(self, queue: str) -> None:
-        """Consume a split queue if there is a split, or if the queue exists."""
+    async def _check_split_queues(self, queues: tuple[str, ...]) -> None:
+        """Consume a queue's split queues if there is a split, or if they exist."""
         broker = self._context.broker
-        releases = self._context.releases
-        self._checked_split_queues.add(queue)
-        if not releases.split and not await broker.stats([queue]):
+        self._checked_split_queues.add(queues)
+        if not self._context.peers.split and not await broker.stats(queues):
             return
-        await broker.declare(subscription_topology(queue))
-        source = self._index_by_split_queue().get(queue)
-        if source is not None:  # it may have been removed in the meantime
-            releases.split_queues.add(queue)
-            self._stop(queue)  # the messages that wait here are requeued, and so routed again
-            self._start(source)
+        for queue in queues:
+            await broker.declare(subscription_topology(queue))
+        source = self._index_by_split_queues().get(queues)
+        if source is None:  # it has been removed in the meantime
+            return
+        self._context.releases.declared_split_queues.add(queues)
+        main_queue = source.forwarded_from_queue or source.queue
+        for queue in queues:
+            self._start(source._replace(queue=queue, event_splitter=None, forwarded_from_queue=main_queue))
+        self.reconcile()
 
-    def _index_by_split_queue(self) -> dict[str, QueueSource]:
-        return {source.queue: source for source in self._split_sources_by_added_queue.values()}
+    def _index_by_split_queues(self) -> dict[tuple[str, ...], QueueSource]:
+        return {source.split_queues: source for source in self._sources.values() if source.split_queues}
 
     def _on_broker_state(self, state: BrokerState) -> None:
         if not state.can_consume:  # a queue may have seemed to be missing
-            self._checked_split_queues &= self._context.releases.split_queues
+            self._checked_split_queues &= self._context.releases.declared_split_queues
         self._split_check_event.set()
 
     def list_waiting(self) -> list[Message]:
@@ -454,5 +608,6 @@ class DurableConsumers:
         await self._context.settlement.tasks.close()
 
     def reconcile(self) -> None:
+        self._announce_status()
         for consumer in self._consumers.values():
             consumer.reconcile()

@@ -7,6 +7,7 @@ from meshq.core.delivery.decisions import get_remaining_ms
 from meshq.core.diagnostics.journal import Journal
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.topology import REPLIES_EXCHANGE
+from meshq.core.registry.instances import ConsumerStatus
 from meshq.interfaces import Broker, Clock, Delivery, Metrics, Store, Tracer
 from meshq.messaging.denial_cache import UNVERIFIED_CALLER_KEY
 from meshq.messaging.publisher import Publisher
@@ -16,6 +17,7 @@ from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.idempotency import IdempotencyGuard
 from meshq_sidecar.inbound.identity import InstanceIdentity, SenderIdentity, identify_sender
 from meshq_sidecar.inbound.load_counters import InboundCounters
+from meshq_sidecar.inbound.peers import Peers
 from meshq_sidecar.inbound.releases import ReleaseRouter
 from meshq_sidecar.inbound.route_policy import InboundPolicy
 from meshq_sidecar.inbound.settlement import Settlement
@@ -35,6 +37,8 @@ class InboundContext:
     verifies_callers: bool
     """Whether each service has a broker user with its own name, so that the broker authenticates senders."""
     policy: InboundPolicy
+    peers: Peers
+    set_consumer_status: Callable[[ConsumerStatus], None]
     releases: ReleaseRouter
     admission: Admission
     app_client: AppClient

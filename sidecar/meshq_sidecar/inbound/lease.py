@@ -90,7 +90,7 @@ class Lease:
         "get_remaining_seconds",
         "is_active",
         "is_unique",
-        "may_have_run_elsewhere",
+        "may_have_checkpoint",
         "was_active",
     )
 
@@ -112,8 +112,8 @@ class Lease:
         self.is_active = False
         """Whether the message is in flight or being settled."""
         self.was_active = False
-        self.may_have_run_elsewhere = delivery.redelivered
-        """Whether the broker has redelivered the message since it last started here."""
+        self.may_have_checkpoint = delivery.redelivered
+        """Whether the message was redelivered or restarted since it last ran here (see `layers.ordering`)."""
         self.abort: Callable[[], object] = noop
         """Cancels the request to the app. The attempt ends as a failure once the app has stopped working on it."""
         self.get_remaining_seconds: Callable[[], float] | None = None
@@ -127,7 +127,7 @@ class Lease:
         """Keep the consumer from requeueing the message, because it now goes to the app or is being settled."""
         self.is_active = True
         self.was_active = True
-        self.may_have_run_elsewhere = False
+        self.may_have_checkpoint = False
 
     async def deactivate(self) -> None:
         """Let the consumer requeue the message again, as during the backoff before a retry."""
@@ -158,5 +158,5 @@ class Lease:
             return False
         self.delivery.ack()  # keep the newer one: the broker may have taken the older one back without notice
         self.delivery = other.delivery
-        self.may_have_run_elsewhere |= other.delivery.redelivered
+        self.may_have_checkpoint |= other.delivery.redelivered
         return True

@@ -62,6 +62,8 @@ class Attempt(Struct):
     """The response's body, if it is in the object store."""
     retries_in_place: bool = False
     """Whether the message waits for its retry in the sidecar, like an ordered one."""
+    waits_for: str = ""
+    """What a message lacks that is delayed without having started. A job's record shows it to operators."""
 
 
 Serve = Handler[Message, Attempt]

@@ -40,8 +40,8 @@ class QueueSource(NamedTuple):
 
     Retries and replayed dead letters go to the main queue, because it outlives the share.
     """
-    split_queue: str = ""
-    """The queue for the smaller share of a traffic split, such as a canary's; "" if the messages cannot be divided."""
+    split_queues: tuple[str, ...] = ()
+    """The queue for each side of a traffic split; empty if the messages cannot be divided."""
     exclusive: bool = False
     """Whether only one instance at a time consumes this queue (subscription mode `exclusive`).
 

@@ -9,7 +9,7 @@ from functools import partial
 from typing import NamedTuple
 
 from meshq.core.protocol.message import Request
-from meshq.core.registry.instances import Snapshot
+from meshq.core.registry.instances import Instance, Snapshot
 from meshq.messaging.calls.holder import Holder
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.settings import Settings
@@ -49,6 +49,8 @@ class Receiver:
     ) -> None:
         self._context = context
         self._policy_updated_ms: int | None = None
+        self._instances: tuple[Instance, ...] | None = None
+        """This service's instances in the latest snapshot; None if that is stale."""
         self.admission = context.admission
         self.jobs = JobTracker(context)
         self.dispatcher = DispatcherElection(context)
@@ -62,7 +64,7 @@ class Receiver:
         self.consumers = DurableConsumers(context, results, build_queue_stack)
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
-        """Update the consumers after a route policy change or, while traffic is split, after any registry change."""
+        """Update the consumers when this service's route policy or instances have changed."""
         self.parents.on_snapshot(snapshot)
         updated_ms = snapshot.policy_updated_ms.get(self._context.identity.service)
         has_changed = updated_ms != self._policy_updated_ms
@@ -70,7 +72,11 @@ class Receiver:
         if has_changed:
             self.consumers.on_policy_change()
             self.dispatcher.on_policy_change()
-        if has_changed or self._context.releases.split:
+        instances = None if snapshot.stale else snapshot.get_instances(self._context.identity.service)
+        if has_changed or instances is None or instances != self._instances:
+            self._instances = instances
+            self._context.releases.on_peers_change()
+            self.admission.circuit_breaker.on_peers_change()
             self.consumers.reconcile()
             self.calls.reconcile()
 

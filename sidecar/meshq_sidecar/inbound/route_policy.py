@@ -61,6 +61,11 @@ class InboundPolicy:
         policy = self._snapshot_source.snapshot.policies.get(self._service)
         return () if policy is None else policy.limits
 
+    @property
+    def has_ready_instance(self) -> bool:
+        instances = self._snapshot_source.snapshot.get_instances(self._service)
+        return any(instance.majors and instance.state is InstanceState.READY for instance in instances)
+
     def count_ready_slots(self, topic: str) -> int | None:
         """Return the total capacity of the ready instances that serve a topic, or None without a current snapshot."""
         snapshot = self._snapshot_source.snapshot

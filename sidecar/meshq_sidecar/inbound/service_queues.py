@@ -76,7 +76,7 @@ class ServiceQueues:
             self._consume(QueueSource(topology.callbacks_queue(self.service), self.own_topic, holds_callbacks=True))
         for topic in durable_topics:
             queue = topology.work_queue(topic)
-            self._consume(QueueSource(queue, topic, split_queue=topology.split_queue(queue)))
+            self._consume(QueueSource(queue, topic, split_queues=topology.split_queues(queue)))
             if self.has_ordered_queues:
                 for partition in range(topology.PARTITION_COUNT):
                     self._consume(QueueSource(topology.key_queue(topic, partition), topic, ordered=True))
@@ -145,12 +145,12 @@ class ServiceQueues:
 
     async def _read_depths(self, topic: str) -> dict[str, int | None]:
         """Return each queue's number of ready messages: None if it is unknown, `NO_QUEUE` if it is not declared."""
-        split_queue = topology.split_queue(topology.work_queue(topic))
         declared_by_queue = {
             topology.call_queue(topic): True,
             topology.work_queue(topic): self.has_durable_queues,
-            split_queue: split_queue in self.consumers,
         }
+        for split_queue in topology.split_queues(topology.work_queue(topic)):
+            declared_by_queue[split_queue] = split_queue in self.consumers
         for partition in range(topology.PARTITION_COUNT):
             declared_by_queue[topology.key_queue(topic, partition)] = self.has_ordered_queues
         all_stats = await self.broker.stats([queue for queue, declared in declared_by_queue.items() if declared])

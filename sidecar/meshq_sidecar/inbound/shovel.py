@@ -145,7 +145,7 @@ class StoppedVersionShovel:
 
     async def _sweep(self, stopped_topic: str) -> None:
         work_queue = topology.work_queue(stopped_topic)
-        queues = [topology.call_queue(stopped_topic), work_queue, topology.split_queue(work_queue)]
+        queues = [topology.call_queue(stopped_topic), work_queue, *topology.split_queues(work_queue)]
         queues += [topology.key_queue(stopped_topic, partition) for partition in range(topology.PARTITION_COUNT)]
         for stats in await self._broker.stats(queues):
             unmovable_count = self._unmovable_counts_by_queue.get(stats.queue, 0)

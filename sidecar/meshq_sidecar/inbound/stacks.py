@@ -18,7 +18,7 @@ from meshq_sidecar.inbound.calls.deduplicate import DeduplicateCalls
 from meshq_sidecar.inbound.calls.ports import check_port
 from meshq_sidecar.inbound.consume import consume
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.layers import external, ordering, subscription
+from meshq_sidecar.inbound.layers import external, subscription
 from meshq_sidecar.inbound.layers.admit import admit, check_deadline, commit
 from meshq_sidecar.inbound.layers.authorize import authorize
 from meshq_sidecar.inbound.layers.bodies import StoredBodies
@@ -27,6 +27,7 @@ from meshq_sidecar.inbound.layers.deduplicate import deduplicate
 from meshq_sidecar.inbound.layers.jobs import JobTracker
 from meshq_sidecar.inbound.layers.limits import JobLimiter
 from meshq_sidecar.inbound.layers.observe import observe, trace
+from meshq_sidecar.inbound.layers.ordering import OrderedRetries
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.results import forward_callback
@@ -60,6 +61,7 @@ def build_stack(
     """Return the stack of a durable queue: settle each message, after routing, admitting and running its attempts."""
     if source.holds_results:
         return partial(consume, context.settlement, jobs.record_outcome, partial(forward_callback, context))
+    retries = OrderedRetries(context)
     return stack(
         # First, because a message that is redelivered before it is settled still needs its body.
         bodies.delete_when_finished if bodies.is_enabled else None,
@@ -73,23 +75,23 @@ def build_stack(
         limiter.return_reservation if source.holds_jobs else None,
         # Waits for a job's backoff, and is above an attempt's other waits, so that a cancellation interrupts them.
         jobs.watch if source.holds_jobs else None,
-        *_list_routing_layers(context, source),
+        *_list_routing_layers(context, retries, source),
         # Turns a `ProblemError` into a retry or a dead letter, so it is above every layer that raises one.
         partial(decide, context),
         *_list_admission_layers(context, jobs, limiter, source),
         # Above this layer, a pause or a drain requeues the message. Below it, they wait for the attempt.
         commit,
-        *_list_running_layers(context, bodies, source),
+        *_list_running_layers(context, retries, bodies, source),
         to=context.app_client.deliver,
     )
 
 
-def _list_routing_layers(context: InboundContext, source: QueueSource) -> _Layers:
+def _list_routing_layers(context: InboundContext, retries: OrderedRetries, source: QueueSource) -> _Layers:
     """Decide whether the message is for this instance, and what its app receives."""
     return [
         # First, because the major version or the subset that gets the message applies its own format and filter.
         partial(subscription.split, context, source.event_splitter) if source.event_splitter else None,
-        context.releases.route if source.split_queue else None,
+        context.releases.route if source.split_queues else None,
         # Above the filter, which tests the unwrapped headers.
         partial(external.unwrap, source.format) if source.format else None,
         # Early, so that a message that keeps crashing its consumers gets no further.
@@ -98,8 +100,8 @@ def _list_routing_layers(context: InboundContext, source: QueueSource) -> _Layer
         partial(subscription.apply_filter, context, source.message_filter) if source.message_filter else None,
         partial(external.translate, context, source.format) if source.format else None,
         # Waits for an ordered event's backoff. It is above `decide`, whose decisions it amends.
-        partial(ordering.resume_attempts, context) if source.ordered else None,
-        # Ordered jobs have no split queue, but can have a selector. A job for other instances is retried in place.
+        retries.resume if source.ordered else None,
+        # An ordered job for other instances waits in place until its partition is handed over.
         context.releases.route if source.ordered and source.holds_jobs else None,
     ]
 
@@ -123,10 +125,12 @@ def _list_admission_layers(
     ]
 
 
-def _list_running_layers(context: InboundContext, bodies: StoredBodies, source: QueueSource) -> _Layers:
+def _list_running_layers(
+    context: InboundContext, retries: OrderedRetries, bodies: StoredBodies, source: QueueSource
+) -> _Layers:
     return [
         # Counts only attempts that start, and does so beforehand, in case one crashes this instance.
-        partial(ordering.count_attempt, context) if source.ordered else None,
+        retries.count_attempt if source.ordered else None,
         # Below the waits, which have a span of their own.
         partial(trace, context.tracer) if context.tracer else None,
         # After admission, so that only running messages hold a download open.

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from meshq.core.registry.instances import (
     HEARTBEAT_INTERVAL_SECONDS,
+    ConsumerStatus,
     Instance,
     InstanceLoad,
     InstanceState,
@@ -49,6 +50,7 @@ class _ReportedValues(NamedTuple):
     state: InstanceState
     pause: ActivePause | None
     metadata: Mapping[str, str]
+    consumer_status: ConsumerStatus = ConsumerStatus()
 
 
 @dataclass(eq=False)
@@ -109,6 +111,10 @@ class Registration:
 
     def set_metadata(self, metadata: Mapping[str, str]) -> None:
         self._update_instance(replace(self.instance, metadata=metadata))
+
+    def set_consumer_status(self, status: ConsumerStatus) -> None:
+        if status != self.instance.consumer_status:
+            self._update_instance(replace(self.instance, consumer_status=status))
 
     def set_pause(self, pause: ActivePause | None) -> None:
         if pause != self._pause:
@@ -242,7 +248,9 @@ class Registration:
                 await registry.pause(instance.service, instance.id, pause.reason, remaining_ms, generation)
         if self._reported.metadata != instance.metadata:
             await registry.set_metadata(instance.service, instance.id, generation, instance.metadata)
-        self._reported = _ReportedValues(instance.state, pause, instance.metadata)
+        if self._reported.consumer_status != instance.consumer_status:
+            await registry.set_consumer_status(instance.service, instance.id, generation, instance.consumer_status)
+        self._reported = _ReportedValues(instance.state, pause, instance.metadata, instance.consumer_status)
 
     def _set_error(self, error: str) -> None:
         if error and error != self.error:

@@ -2,7 +2,7 @@
 
 New events arrive in the subscription's *main queue*. If several major versions of the service share them, an
 `EventSplitter` forwards each other version's share to its *version queue*. `EventRoutes` decides which version consumes
-which queue. A *split queue* divides one version's share further, for a canary (see `inbound.releases`).
+which queue. *Split queues* divide one version's share further, for a canary (see `inbound.releases`).
 An *external queue* is not managed by meshq, so its messages are retried through the main queue.
 """
 
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from meshq.core.names import topic_name
 from meshq.core.protocol.declarations import Topology, subscription_topology
-from meshq.core.protocol.topology import parse_subscription_queue, split_queue, subscription_queue, version_queue
+from meshq.core.protocol.topology import parse_subscription_queue, split_queues, subscription_queue, version_queue
 from meshq.core.registry.instances import ServiceRecord
 from meshq.core.subscriptions.declarations import is_declared_by_other_version
 from meshq.core.subscriptions.model import (
@@ -154,7 +154,7 @@ def build_queue_source(
         return source._replace(retry_queue=main_queue)
     parsed_name = parse_subscription_queue(queue)
     if parsed_name is not None and parsed_name.major is not None:  # a version queue
-        return source._replace(event_splitter=None, forwarded_from_queue=main_queue, split_queue=split_queue(queue))
+        return source._replace(event_splitter=None, forwarded_from_queue=main_queue, split_queues=split_queues(queue))
     if event_splitter is not None:
-        return source._replace(split_queue=split_queue(version_queue(queue, identity.version.major)))
+        return source._replace(split_queues=split_queues(version_queue(queue, identity.version.major)))
     return source

@@ -15,6 +15,7 @@ from meshq.core.registry.instances import (
     MAX_SELF_PRESERVATION_MS,
     PAUSE_RETENTION_MS,
     SECOND_MS,
+    ConsumerStatus,
     CurrentVersionRecord,
     Instance,
     InstanceLoad,
@@ -179,6 +180,8 @@ class _Mesh:
                 await self.call("set_state", service, instance, state=rng.choice(STATES))
             case "metadata":
                 await self.call("set_metadata", service, instance, metadata=rng.choice([{}, {"zone": "b"}]))
+                status = ConsumerStatus(is_failing=rng.random() < 0.5, partition_sets=rng.choice([(), (2**64 - 1,)]))
+                await self.call("set_consumer_status", service, instance, status=status)
             case "pause":
                 await self.call("pause", service, instance, reason=rng.choice("xy"), duration_ms=self._draw_duration())
             case "resume":

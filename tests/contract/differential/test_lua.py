@@ -52,7 +52,7 @@ STORE_WORKLOADS = [
 REGISTRY_WORKLOADS = [
     Workload(
         registry.run_instances,
-        "register heartbeat set_state set_metadata pause resume request_drain deregister reports snapshot "
+        "register heartbeat set_state set_field pause resume request_drain deregister reports snapshot "
         "read_instances append_change read_changes mark_reported",
     ),
     Workload(

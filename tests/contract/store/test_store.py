@@ -405,6 +405,14 @@ async def test_exactly_one_of_many_owners_acquires_lease(stores: StoreBackend) -
 
 
 @pytest.mark.on_disk
+async def test_checkpoint_is_shared_until_it_is_emptied(stores: StoreBackend) -> None:
+    a, b = await stores.connect(), await stores.connect()
+    await a.put_checkpoint("attempts", b"\x00\xff", ttl_seconds=60)
+    assert await b.get_checkpoint("attempts") == b"\x00\xff"
+    await a.put_checkpoint("attempts", b"", ttl_seconds=60)
+    assert await b.get_checkpoint("attempts") is None
+
+
 async def test_get_offset_returns_latest_value_until_it_expires(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
     assert await a.get_offset("copy") is None

@@ -214,6 +214,8 @@ async def test_version_without_instances_takes_no_turns(harness: Harness) -> Non
 
 async def test_held_jobs_follow_a_rollout_to_the_next_major_version(harness: Harness) -> None:
     shop, old = await start(harness, {"concurrency": 1}, after=1)
+    for _ in range(3):  # these stay behind, and must not keep the others from moving
+        await shop.send("ocr@1")
     job_ids = await send(shop, 8)
     (await harness.start("ocr", "2.0.0")).app.respond_with()
     await old.terminate()

@@ -136,6 +136,20 @@ async def test_subset_without_ready_instances_gives_its_share_to_the_other(harne
     await wait_for_total(harness, [canary], 20)
 
 
+@pytest.mark.parametrize("kind", ["job", "event"])
+async def test_canary_gets_its_share_while_the_stable_release_takes_nothing(harness: Harness, kind: str) -> None:
+    stable, canary, web = await start(harness), await start(harness, CANARY), await harness.start_client("web")
+    await set_split(harness, 50, backlogLimit=10)
+    await stable.api("PATCH /v1/self", json={"capacity": 0})
+
+    await send(web, kind, 30)
+    await asyncio.sleep(6)
+
+    assert 14 <= len(canary.app.requests) <= 16
+    if kind == "job":
+        assert (await web.call("ocr", "POST /job", headers={"Prefer": "respond-async"})).error == "overloaded"
+
+
 async def test_ordered_and_exclusive_queues_go_to_the_heavier_subset(harness: Harness) -> None:
     settings = {"MESHQ_ORDERED": "1", "MESHQ_SUBSCRIBE": "scans:page.scanned=/event:exclusive"}
     pods, web = [await start(harness, each, **settings) for each in (STABLE, CANARY)], await harness.start_client("web")
@@ -175,15 +189,16 @@ async def test_operators_and_the_autoscaler_see_everything_that_waits_for_a_cana
     await asyncio.sleep(12)
 
     rows = {row["queue"]: row for row in (await harness.cli("queues", "-o", "json")).json()}
-    split_queue = rows[topology.split_queue(WORK)]
-    assert (split_queue["topic"], split_queue["ready"] + split_queue["inFlight"]) == ("ocr.v1", 10)
+    split_queue = rows[topology.split_queues(WORK)[1]]
+    assert split_queue["topic"] == "ocr.v1"
+    assert split_queue["ready"] + split_queue["inFlight"] + rows[WORK]["inFlight"] == 10
     assert rows[topology.call_queue("ocr.v1")]["ready"] == 4
     sampler = harness.sampler()
     await sampler.evaluate()
     assert [signal.sample.waiting for signal in sampler.list_service_signals("ocr")] == [split_queue["ready"] + 4]
 
     assert (await harness.cli("queues", "purge", "ocr", "--yes")).code == 0
-    assert (await harness.depth(topology.split_queue(WORK))).ready == 0
+    assert (await harness.depth(topology.split_queues(WORK)[1])).ready == 0
 
 
 # --- selectors --------------------------------------------------------------------------------------------------------
@@ -220,7 +235,16 @@ async def test_messages_wait_for_their_release_and_fail_when_it_is_gone(harness:
     await canary.stop()
 
     assert (await call).error == "no-such-version"
-    (dead_letter,) = await harness.until(lambda: harness.dead_letters("ocr.v1"))
+    await asyncio.sleep(300)
+    replacement = harness.create("ocr", CANARY, app=True)  # it matches without becoming ready, which restarts the wait
+    await replacement.start()
+    await asyncio.sleep(2)
+    await replacement.stop()
+    await asyncio.sleep(590)
+    (job,) = (await harness.cli("jobs", "list", "-o", "json")).json()
+    assert (job["state"], job["limit"]) == ("queued", f"an instance that satisfies {CANARY}")
+    await asyncio.sleep(25)
+    (dead_letter,) = await harness.dead_letters("ocr.v1")
     assert (dead_letter["reason"], dead_letter["attempts"], stable.app.requests) == ("no-such-version", 0, [])
 
 

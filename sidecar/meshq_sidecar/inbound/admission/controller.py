@@ -18,12 +18,10 @@ runs, and releases the slot, whereupon its outcome adjusts the limits. Request-r
 """
 
 import asyncio
-import logging
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from typing import NamedTuple, Self
 
-from meshq.core.delivery.circuit_breaker import CircuitBreaker, CircuitState, is_breaker_failure
 from meshq.core.delivery.decisions import is_deferral
 from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS, AppTimeouts
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
@@ -32,9 +30,10 @@ from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
 from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
 from meshq.interfaces import Broker, BrokerState, Clock, Delivery, Metrics
-from meshq.runtime.tasks import TimerGroup, resolve_future
+from meshq.runtime.tasks import resolve_future
 from meshq.settings import Settings
 from meshq_sidecar.inbound.admission.call_line import CallLine
+from meshq_sidecar.inbound.admission.circuit_breaker import CircuitBreaker, CircuitState, HealthyPeerCheck
 from meshq_sidecar.inbound.admission.consumer_timeout import ConsumerTimeoutCheck
 from meshq_sidecar.inbound.admission.limits import (
     SLOW_JOB_SECONDS,
@@ -49,8 +48,6 @@ from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
 from meshq_sidecar.inbound.load_counters import InboundCounters
 from meshq_sidecar.inbound.message import Message
 from meshq_sidecar.inbound.queue_source import QueueSource
-
-logger = logging.getLogger(__name__)
 
 
 class Prefetch(NamedTuple):
@@ -112,10 +109,15 @@ class Admission:
     """
 
     def __init__(
-        self, settings: Settings, broker: Broker, clock: Clock, metrics: Metrics, counters: InboundCounters
+        self,
+        settings: Settings,
+        broker: Broker,
+        clock: Clock,
+        metrics: Metrics,
+        counters: InboundCounters,
+        has_healthy_peer: HealthyPeerCheck,
     ) -> None:
         self._clock = clock
-        self._metrics = metrics
         self._service = settings.service
         concurrency = settings.max_concurrency
         self._max_concurrency = concurrency
@@ -129,7 +131,7 @@ class Admission:
         self.memory = IntakeBudget(settings.max_memory // 2, self._update)
         self.result_memory = IntakeBudget(settings.max_memory // 4, self._update)
         """A separate budget, so that results cannot block other messages during a store outage."""
-        self.circuit_breaker = CircuitBreaker()
+        self.circuit_breaker = CircuitBreaker(has_healthy_peer, metrics, self._on_circuit_change)
         # The SDK declares its concurrency, so an app without a port starts at the maximum limit. So does an app with
         # long jobs whose concurrency is configured, because its first measurement could take hours.
         has_long_jobs = self.timeouts.longest > DEFAULT_APP_TIMEOUT_SECONDS
@@ -162,7 +164,6 @@ class Admission:
         self.limit_during_slow_jobs: int | None = None
         """The number of durable messages that may run concurrently; None unless slow jobs limit the prefetch."""
         self._listeners: list[Callable[[], None]] = []
-        self._timers = TimerGroup()
         self._can_consume = False
         broker.on_state_change(self._on_broker_state)
         self.slots.add_source(self._grant_next, self._resuming_line, self._waiting_line, self._suspect_line)
@@ -206,7 +207,7 @@ class Admission:
                 self._update_slow_jobs(may_lift_limit=not is_app_slow)
                 self._update()
         finally:
-            self._timers.close()
+            self.circuit_breaker.cancel_timers()
 
     # --- decisions ----------------------------------------------------------------------------------------------------
 
@@ -227,7 +228,7 @@ class Admission:
             return lowest
         # These stop or slow the consumers, even if they do not lower the limit.
         if self.circuit_breaker.state is CircuitState.HALF_OPEN:
-            return AdmissionStatus(reason=AdmissionReason.CIRCUIT_HALF_OPEN, limit=1)
+            return AdmissionStatus(reason=self._get_circuit_reason(), limit=1)
         if self.memory.is_full:
             return AdmissionStatus(
                 reason=AdmissionReason.MEMORY, limit=1 if self.memory.is_over_budget else lowest.limit
@@ -243,7 +244,7 @@ class Admission:
             yield AdmissionStatus(reason=self.stop_reason, limit=0)
         yield AdmissionStatus(reason=AdmissionReason.APP_CAPACITY, limit=self.capacity.current_capacity)
         if self.circuit_breaker.state is CircuitState.OPEN:
-            yield AdmissionStatus(reason=AdmissionReason.CIRCUIT_OPEN, limit=0)
+            yield AdmissionStatus(reason=self._get_circuit_reason(), limit=0)
         if self.consumer_timeouts.error:
             yield AdmissionStatus(reason=AdmissionReason.CONSUMER_TIMEOUT, limit=0)
         yield AdmissionStatus(reason=AdmissionReason.APP_CONNECTIONS, limit=self._connection_limit)
@@ -252,6 +253,32 @@ class Admission:
         )
         if not self.adaptive_limit.has_capacity:
             yield AdmissionStatus(reason=AdmissionReason.ADAPTIVE_LIMIT, limit=self.adaptive_limit.limit)
+
+    def _get_circuit_reason(self) -> AdmissionReason:
+        if self.circuit_breaker.is_outlier:
+            return AdmissionReason.OUTLIER
+        is_open = self.circuit_breaker.state is CircuitState.OPEN
+        return AdmissionReason.CIRCUIT_OPEN if is_open else AdmissionReason.CIRCUIT_HALF_OPEN
+
+    @property
+    def is_full(self) -> bool:
+        """Whether a further durable message would have to wait for a slot."""
+        return not (self.slots.has_capacity and self._may_grant())
+
+    @property
+    def is_suspect_running(self) -> bool:
+        return self._running_suspect is not None
+
+    def has_slow_message(self, queue: str) -> bool:
+        """Return whether one of the queue's running messages is too slow for its other messages to wait for it.
+
+        Without a free slot they have to wait anyway, so a message must then also be unusually slow for this app.
+        """
+        seconds = SLOW_JOB_SECONDS
+        if self.is_full:
+            seconds = max(seconds, 2 * (self._service_time.seconds or 0.0))
+        cutoff = self._clock.monotonic() - seconds
+        return any(slot.message.source.queue == queue and slot.started_at < cutoff for slot in self._running)
 
     def get_prefetch(self, source: QueueSource) -> Prefetch:
         """Return how a durable queue is to be consumed, as long as its memory budget has room."""
@@ -420,7 +447,7 @@ class Admission:
         else:
             self.adaptive_limit.on_stop_unmeasured()
         if outcome is not None and not is_deferral(slot.message.request, outcome, self._clock.mesh_ms()):
-            self._update_circuit(outcome)
+            self.circuit_breaker.record(slot.message, outcome)
 
     def _on_slow_job_end(self) -> None:
         # Resubscribing is expensive, so it waits for the next sample in `run`, unless the prefetch is 0, which has
@@ -437,26 +464,9 @@ class Admission:
         if self._trial is slot:
             self._trial = None
 
-    def _update_circuit(self, outcome: HttpResponse | RequestFailure) -> None:
-        if is_breaker_failure(outcome):
-            seconds = self.circuit_breaker.record_failure()
-            if seconds is None:
-                return
-            logger.warning(
-                "circuit breaker opened: the app failed repeatedly; pausing jobs and events for %g s", seconds
-            )
-            self._metrics.count("circuit_opened")
-            self._timers.call_later(seconds, self._half_open_circuit)
-        else:
-            has_closed = self.circuit_breaker.record_success()
-            if not has_closed:
-                return
-            logger.info("circuit breaker closed: the app has recovered; consuming jobs and events again")
-        self._trial = None
-        self._update()
-
-    def _half_open_circuit(self) -> None:
-        self.circuit_breaker.enter_half_open()
+    def _on_circuit_change(self) -> None:
+        if self.circuit_breaker.state is not CircuitState.HALF_OPEN:
+            self._trial = None
         self._update()
 
     def _get_long_jobs(self) -> list[Slot]:

@@ -177,7 +177,7 @@ class JobDispatcher:
         max_hold_seconds = min(MAX_HOLD_SECONDS, self._context.admission.consumer_timeouts.broker_timeout / 2)
         while True:
             await asyncio.sleep(RECHECK_MS / 1000)
-            await self._release_unserved_jobs()
+            self._release_unserved_jobs()
             remaining = iter(self.lanes.list_jobs())
             while jobs := list(islice(remaining, MAX_UPDATES_PER_WRITE)):
                 with suppress(StoreUnavailableError):
@@ -187,10 +187,10 @@ class JobDispatcher:
                         self._queue.move(job, Move(self._source.queue))
                 await asyncio.sleep(len(jobs) / REWRITES_PER_SECOND)
 
-    async def _release_unserved_jobs(self) -> None:
+    def _release_unserved_jobs(self) -> None:
         """Return one job to each work queue that has lost its instances, so that any autoscaler starts one.
 
-        If that job leaves the queue anyway, another major version is taking over, and all the others follow.
+        While another major version is ready, all the others follow, because it may be taking over.
         """
         signalled_queues = self._signalled_queues
         self._signalled_queues = self._find_unserved_queues()
@@ -198,7 +198,7 @@ class JobDispatcher:
             jobs = [job for job in self.lanes.list_jobs() if job.queue == queue]
             if queue not in signalled_queues:
                 jobs = jobs[:1]
-            elif any(stats.ready != 0 for stats in await self._context.broker.stats([queue])):
+            elif not self._context.policy.has_ready_instance:
                 continue
             for job in jobs:
                 self._queue.move(job, Move(queue))

@@ -4,27 +4,50 @@ A layer is middleware: it passes a `Message` toward the app by calling `inner`, 
 *slot* is one of the app's concurrent requests.
 """
 
+import asyncio
 from collections.abc import Awaitable
 
-from meshq.core.delivery.decisions import Requeue, SendToDeadLetters, is_expired
+from meshq.core.delivery.decisions import DEFERRAL_SECONDS, Requeue, RetryAfterDelay, SendToDeadLetters, is_expired
 from meshq.core.protocol import dead_letters
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message, Serve, end_early
 
+SUSPECT_WAIT_SECONDS = 1.0
+"""How long a crash suspect occupies the prefetch while it waits for another suspect to finish."""
+
 
 async def admit(context: InboundContext, inner: Serve, message: Message) -> Attempt:
     """Wait for a slot at the app, and hold it during the attempt."""
+    request = message.request
     with context.admission.request_slot(message) as slot:
         if slot.waiter is not None:  # the message is in the waiting line
+            may_back_off = request.crash_count and not message.source.ordered
+            if may_back_off and await _stays_behind_other_suspect(context, slot.waiter):
+                delay_seconds = 1 + int(DEFERRAL_SECONDS * context.rng())
+                backoff = RetryAfterDelay(request, delay_seconds, is_throttled=True)
+                return Attempt(request, backoff, waits_for="the other messages that were running during a crash")
             await slot.waiter
         is_disconnected = not message.lease.delivery.can_settle  # another instance may have the message by now
         if is_disconnected or not slot.is_granted:
-            return Attempt(message.request, Requeue())
+            return Attempt(request, Requeue())
+        is_last_retry = request.attempt > 1 and request.counted_attempts >= context.policy.retry_policy.attempts
+        if is_last_retry and context.admission.circuit_breaker.try_spare(message):
+            # Opening the circuit makes the consumer cancel this task, and requeue its messages in order.
+            return await end_early(Attempt(request, Requeue()))
         attempt = await inner(message)
         slot.outcome = attempt.outcome
     # The time for which a job waited for its child jobs is not processing time.
     attempt.duration_seconds -= min(slot.parked_seconds, attempt.duration_seconds)
     return attempt
+
+
+async def _stays_behind_other_suspect(context: InboundContext, waiter: asyncio.Future[None]) -> bool:
+    while True:
+        await asyncio.wait([waiter], timeout=SUSPECT_WAIT_SECONDS)
+        if waiter.done():
+            return False
+        if context.admission.is_suspect_running:
+            return True
 
 
 def commit(inner: Serve, message: Message) -> Awaitable[Attempt]:

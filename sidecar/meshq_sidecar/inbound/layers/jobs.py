@@ -27,6 +27,7 @@ from meshq.core.delivery.decisions import (
     Completion,
     DropRequest,
     DurableDecision,
+    Forward,
     RetryAfterDelay,
     SendToDeadLetters,
 )
@@ -173,6 +174,10 @@ class JobTracker:
             attempt = await inner(message)
             if isinstance(attempt.decision, SendToDeadLetters):
                 await self._reconsider_dead_letter(job, attempt)
+            elif attempt.waits_for:
+                assert isinstance(attempt.decision, RetryAfterDelay | Forward)
+                due_ms = self._clock.mesh_ms() + attempt.decision.delay_seconds * 1000
+                await self.record_limit(message, attempt.waits_for, due_ms)
         except asyncio.CancelledError:
             # Absorb only the interruption's own cancellation. Any other comes from the message's consumer.
             if not job.is_interrupted or job.task.uncancel() > 0:
@@ -248,7 +253,7 @@ class JobTracker:
         """Run a claimed job whose record may know of more attempts, deferrals or crashes than its message."""
         request = replace(message.request, attempt=record.attempt)
         request = request.with_delivery(deferrals=max(request.durable.deferrals, record.deferrals))
-        decision = self._decide_after_crash(request) if record.crashes else None
+        decision = self._decide_after_crash(request, record.crashes) if record.crashes else None
         if decision is not None:
             job.lease_report = replace(running, attempt=max(1, record.attempt - 1))  # this attempt has not started
             return self._turn_away(message, request, decision)
@@ -339,17 +344,18 @@ class JobTracker:
         # Another message of this job is running or awaits its retry. Keep this one, in case the other is lost.
         return RetryAfterDelay(request, _get_recheck_seconds(record, now_ms))
 
-    def _decide_after_crash(self, request: Request) -> DurableDecision | None:
+    def _decide_after_crash(self, request: Request, lost_holders: int) -> DurableDecision | None:
         """Dead-letter a job whose holder died in its last attempt, or retry it as a crash suspect.
 
-        Suspects run one at a time (the quarantine). Return None if the job is already a suspect, and may start.
+        Suspects run one at a time (the quarantine). Pods are lost for many reasons, so only the second loss makes a job
+        a suspect. Return None if the job may start.
         """
         if request.counted_attempts > self._context.policy.retry_policy.attempts:
             detail = (
                 f"the instance died during the last of {request.attempt - 1} attempts: check its memory and disk limits"
             )
             return SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail)
-        if request.crash_count:
+        if request.crash_count or lost_holders == 1:
             return None
         return RetryAfterDelay(replace(request, crash_count=1), delay_seconds=0)  # into quarantine
 

@@ -141,9 +141,7 @@ class JobLimiter:
         # `hops` counts how often the job was republished for this attempt, so each deferral doubles the bound.
         max_seconds = min(2 ** min(request.durable.hops, MAX_BACKOFF_DOUBLINGS), MAX_BACKOFF_SECONDS)
         delay_seconds = 1 + int(max_seconds * self._context.rng())
-        if reason:
-            await self._jobs.record_limit(message, reason, self._context.clock.mesh_ms() + delay_seconds * 1000)
-        return Attempt(request, RetryAfterDelay(request, delay_seconds, is_throttled=True))
+        return Attempt(request, RetryAfterDelay(request, delay_seconds, is_throttled=True), waits_for=reason)
 
     # --- the permits of running jobs ----------------------------------------------------------------------------------
 

@@ -1,116 +1,137 @@
-"""Keeps the attempt count and deferrals of an ordered message in Redis, for an instance that takes over its queue.
+"""Keeps the retries of an ordered message in Redis, so that they continue wherever the message is redelivered.
 
-An ordered message is retried in place, so no republished copy carries the count. The broker's delivery count cannot be
-used, because it includes requeues of messages that never started.
+An ordered message is retried *in place*: it stays unacknowledged in this sidecar during its backoff, so no republished
+copy carries its attempt number. The broker's delivery count cannot be used, because it includes requeues of messages
+that never started.
 
-*In place* means that the message stays unacknowledged in this sidecar during its backoff. A *deferral* is a retry that
-the app requested with 429 and `Retry-After`, and does not count against the retry limit. `resume_attempts` reads the
-stored numbers, and `count_attempt` writes them when an attempt starts. Both are layers: middleware around `inner`.
+A *deferral* is a retry that the app requested with 429 and `Retry-After`, and does not count against the retry limit.
 """
 
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
-from typing import NamedTuple
 
+from msgspec import Struct
 from msgspec.structs import replace
 
-from meshq.core.delivery.decisions import MAX_RETRY_AFTER_SECONDS, Requeue, RetryAfterDelay, SendToDeadLetters
+from meshq.core.delivery.decisions import Requeue, RetryAfterDelay, SendToDeadLetters
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import Request
+from meshq.core.registry.codec import Count, decode_record, encode_record
 from meshq.interfaces import StoreUnavailableError
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
-ATTEMPT_COUNT_TTL_SECONDS = 2.0 * MAX_RETRY_AFTER_SECONDS
-"""Lifetime of a message's attempt count in the store. It exceeds any delay between two attempts."""
+RETENTION_SECONDS = 2 * 24 * 3600
+"""How long a checkpoint is stored after its attempt is due."""
+MAX_CHECKPOINT_BYTES = 16 * 1024
+MAX_LOCAL_CHECKPOINTS = 1000
 
 
-class _StoreKeys(NamedTuple):
-    """The keys of the numbers that are stored for one message."""
+class _Checkpoint(Struct, frozen=True, kw_only=True, array_like=True):
+    """A message's next attempt. Times are mesh time, and the other fields are those of its `Request`."""
 
-    attempts: str
-    deferrals: str
-    first_deferred_ms: str
-    due_ms: str
+    attempt: Count
+    due_ms: Count
+    crash_count: Count
+    retry_state: str
+    deferrals: Count
+    first_deferred_ms: Count
 
-
-async def resume_attempts(context: InboundContext, inner: Serve, message: Message) -> Attempt:
-    """Wait for the backoff, then continue from the attempts that any instance has made."""
-    if message.backoff_seconds:
-        await asyncio.sleep(message.backoff_seconds)
-    prior_attempts = 0
-    if message.lease.may_have_run_elsewhere:
-        with suppress(StoreUnavailableError):
-            message, prior_attempts = await _take_over(context, message)
-    if prior_attempts >= max(DELIVERY_LIMIT, context.policy.retry_policy.attempts):
-        detail = f"{prior_attempts} attempts ended without an outcome: the instance crashed or disconnected each time"
-        attempt = Attempt(message.request, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail))
-    else:
-        attempt = await inner(message)
-    _handle_decision(context, message, attempt)
-    return attempt
+    def apply(self, request: Request) -> Request:
+        crash_count = max(request.crash_count, self.crash_count)  # a job's record can also make it a suspect
+        request = replace(request, attempt=self.attempt, crash_count=crash_count, retry_state=self.retry_state)
+        return request.with_delivery(deferrals=self.deferrals, first_deferred_ms=self.first_deferred_ms)
 
 
-def _handle_decision(context: InboundContext, message: Message, attempt: Attempt) -> None:
-    """Update the stored numbers after an attempt, and turn a refused connection into a retry in place."""
-    decision = attempt.decision
-    is_from_external_client = message.source.format is not None
-    if isinstance(decision, Requeue):
-        was_connection_refused = attempt.outcome is not None
-        if was_connection_refused:
-            # A requeue could change the order. Undo the count, and retry until a health check stops the consumer.
-            _store_numbers(context, message, message.request, attempts=message.request.attempt - 1)
+class OrderedRetries:
+    """The layers `resume` and `count_attempt` of one queue."""
+
+    def __init__(self, context: InboundContext) -> None:
+        self._context = context
+        self._local_checkpoints: dict[str, _Checkpoint] = {}
+        """This instance's latest checkpoints, for messages that come back to it while Redis lacks them."""
+
+    async def resume(self, inner: Serve, message: Message) -> Attempt:
+        """Wait for the backoff, then continue from the attempts that any instance has made."""
+        if message.backoff_seconds:
+            await asyncio.sleep(message.backoff_seconds)
+        checkpoint = await self._load(message) if message.lease.may_have_checkpoint else None
+        if checkpoint is not None and checkpoint.attempt >= message.request.attempt:
+            message = replace(message, request=checkpoint.apply(message.request))
+            await asyncio.sleep(max(0, checkpoint.due_ms - self._context.clock.mesh_ms()) / 1000)
+        prior_attempts = message.request.counted_attempts - 1
+        if prior_attempts >= max(DELIVERY_LIMIT, self._context.policy.retry_policy.attempts):
+            detail = (
+                f"{prior_attempts} attempts ended without an outcome: the instance crashed or disconnected each time"
+            )
+            attempt = Attempt(message.request, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail))
+        else:
+            attempt = await inner(message)
+        has_reached_app = attempt.outcome is not None
+        if has_reached_app and isinstance(attempt.decision, Requeue):
+            # The connection was refused. A requeue could change the order, so retry until a health check fails.
             attempt.decision = RetryAfterDelay(attempt.request, delay_seconds=1)
-    elif isinstance(decision, RetryAfterDelay):
-        if decision.is_deferral:
-            due_ms = context.clock.mesh_ms() + decision.delay_seconds * 1000
-            _store_numbers(context, message, decision.request, attempts=message.request.attempt, due_ms=due_ms)
-    elif is_from_external_client:
-        # Reset the numbers: an external client's next message may be identical, and would inherit them.
-        _store_numbers(context, message, message.request.with_delivery(deferrals=0, first_deferred_ms=0), attempts=0)
+        if has_reached_app and isinstance(attempt.decision, RetryAfterDelay):
+            # The message is still active, so it cannot be handed over before this is written.
+            await self._save(message, attempt.decision.request, attempt.decision.delay_seconds)
+        elif _is_repeated(message) and not isinstance(attempt.decision, RetryAfterDelay | Requeue):
+            self._forget(message)
+        return attempt
+
+    def count_attempt(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
+        """Count an attempt beforehand, in case it crashes this instance. A first delivery costs no write."""
+        request = message.request
+        has_job_record = message.source.holds_jobs and message.reply_to  # which counts crashes more precisely
+        if _is_repeated(message) and not has_job_record:
+            self._save(message, replace(request, attempt=request.attempt + 1), delay_seconds=0)
+        return inner(message)
+
+    async def _load(self, message: Message) -> _Checkpoint | None:
+        name = _get_name(message)
+        with suppress(StoreUnavailableError, ValueError):
+            stored = await self._context.store.get_checkpoint(name)
+            if stored is not None:
+                checkpoint = decode_record(stored, _Checkpoint, max_bytes=MAX_CHECKPOINT_BYTES)
+                local = self._local_checkpoints.get(name, checkpoint)
+                return max(checkpoint, local, key=lambda each: each.due_ms)
+        return self._local_checkpoints.get(name)
+
+    def _save(self, message: Message, next_request: Request, delay_seconds: int) -> asyncio.Task[None]:
+        name = _get_name(message)
+        checkpoint = _Checkpoint(
+            attempt=next_request.attempt,
+            due_ms=self._context.clock.mesh_ms() + delay_seconds * 1000,
+            crash_count=next_request.crash_count,
+            retry_state=next_request.retry_state,
+            deferrals=next_request.durable.deferrals,
+            first_deferred_ms=next_request.durable.first_deferred_ms,
+        )
+        self._local_checkpoints[name] = checkpoint
+        if len(self._local_checkpoints) > MAX_LOCAL_CHECKPOINTS:
+            del self._local_checkpoints[next(iter(self._local_checkpoints))]
+        return self._write(name, encode_record(checkpoint), ttl_seconds=delay_seconds + RETENTION_SECONDS)
+
+    def _forget(self, message: Message) -> None:
+        name = _get_name(message)
+        self._local_checkpoints.pop(name, None)
+        # Empty it at once, because an external client's next message may be identical, and would inherit it.
+        self._write(name, content=b"", ttl_seconds=1)
+
+    def _write(self, name: str, content: bytes, ttl_seconds: float) -> asyncio.Task[None]:
+        async def write() -> None:
+            with suppress(StoreUnavailableError):  # another instance would undercount
+                await self._context.store.put_checkpoint(name, content, ttl_seconds)
+
+        return self._context.tasks.start(write(), "store a checkpoint")
 
 
-async def _take_over(context: InboundContext, message: Message) -> tuple[Message, int]:
-    """Wait until a deferral is due. Return the updated message, and how many earlier attempts were not deferred."""
-    # The store's "offsets" are plain integers with an expiry.
-    stored = await asyncio.gather(*[context.store.get_offset(key) for key in _get_keys(message)])
-    attempts, deferrals, first_deferred_ms, due_ms = [value or 0 for value in stored]
-    if attempts >= message.request.attempt:
-        request = replace(message.request, attempt=attempts + 1)
-        request = request.with_delivery(deferrals=deferrals, first_deferred_ms=first_deferred_ms)
-        message = replace(message, request=request)
-        await asyncio.sleep(max(0, due_ms - context.clock.mesh_ms()) / 1000)
-    return message, attempts - deferrals
+def _is_repeated(message: Message) -> bool:
+    return message.request.attempt > 1 or message.lease.delivery.redelivered
 
 
-def count_attempt(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
-    _store_numbers(context, message, message.request, attempts=message.request.attempt)
-    return inner(message)
-
-
-def _store_numbers(context: InboundContext, message: Message, request: Request, attempts: int, due_ms: int = 0) -> None:
-    """Store the message's attempt count, and the deferrals of `request`, in the background."""
-    if request.attempt == 1 and not message.lease.delivery.redelivered:
-        return  # most messages succeed at once, and should not cost a write
-    keys = _get_keys(message)
-    values = {keys.attempts: attempts}
-    if request.durable.deferrals or message.request.durable.deferrals:
-        values[keys.deferrals] = request.durable.deferrals
-        values[keys.first_deferred_ms] = request.durable.first_deferred_ms
-        values[keys.due_ms] = due_ms
-    for key, value in values.items():
-        context.tasks.start(_write(context, key, value), "store an attempt count")
-
-
-async def _write(context: InboundContext, key: str, value: int) -> None:
-    with suppress(StoreUnavailableError):  # the next instance will undercount
-        await context.store.put_offset(key, value, ATTEMPT_COUNT_TTL_SECONDS)
-
-
-def _get_keys(message: Message) -> _StoreKeys:
+def _get_name(message: Message) -> str:
     queue = message.lease.delivery.queue
     attempt_key = ":".join(str(part) for part in message.lease.attempt_key)
-    key = f"attempts:{queue}:{message.sender.idempotency_scope}:{message.request.durable.submission}:{attempt_key}"
-    return _StoreKeys(key, f"{key}:deferrals", f"{key}:first-deferred", f"{key}:due")
+    return f"attempts:{queue}:{message.sender.idempotency_scope}:{message.request.durable.submission}:{attempt_key}"

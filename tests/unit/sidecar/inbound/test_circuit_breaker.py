@@ -55,7 +55,9 @@ async def test_each_failed_trial_message_doubles_the_circuit_open_time_up_to_30_
 
 
 @pytest.mark.parametrize(("status", "expected"), [(429, "open"), (502, "open"), (504, "open"), (500, "closed")])
-async def test_only_statuses_429_502_503_and_504_open_the_circuit(harness: Harness, status: int, expected: str) -> None:
+async def test_only_429_502_503_and_504_open_the_circuit_of_a_sole_instance(
+    harness: Harness, status: int, expected: str
+) -> None:
     orders, checkout = await start(harness)
     await fail_calls(orders, checkout, 10, status)
     assert await circuit_state(orders) == expected

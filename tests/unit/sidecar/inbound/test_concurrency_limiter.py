@@ -41,7 +41,7 @@ def test_concurrency_limit_is_minimum_of_capacity_and_app_connection_limit(
     # Not on the harness: the sidecar learns the number of connections from the kernel's accept queue.
     servers = {"MESHQ_BROKER_URL": "embedded:", "MESHQ_REGISTRY_URL": "embedded:"}
     settings = load_settings({"MESHQ_SERVICE": "orders", "MESHQ_SERVICE_VERSION": "1.0.0", **servers})
-    admission = Admission(settings, Mock(), ManualClock(), Mock(), InboundCounters())
+    admission = Admission(settings, Mock(), ManualClock(), Mock(), InboundCounters(), has_healthy_peer=Mock())
     admission.set_stop_reason(AdmissionReason.NONE)
 
     admission.set_connection_limit(1)

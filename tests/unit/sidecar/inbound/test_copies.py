@@ -72,6 +72,11 @@ async def test_pod_death_counts_as_an_attempt_only_for_a_job_that_ran_alone(harn
     orders, shop = await harness.start("orders", MESHQ_RETRY="2:1s"), await harness.start_client("shop")
     poison, innocent = [await shop.send("orders", f"POST /{path}") for path in ("poison", "innocent")]
     starts = []
+    await asyncio.sleep(1)
+    await orders.kill()
+    orders = await harness.start("orders", MESHQ_RETRY="2:1s")
+    await orders.app.next_requests(2)
+    assert len(orders.app.in_flight) == 2, "one lost pod makes no job a suspect"
     for _ in range(3):
         await asyncio.sleep(1)
         await orders.kill()
@@ -112,7 +117,8 @@ async def test_ordered_event_that_kills_every_instance_is_dead_lettered_at_the_d
         await orders.kill()
         orders = await harness.start("orders", MESHQ_SUBSCRIBE=subscription, MESHQ_RETRY="2:1s")
 
-    assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")] == ["delivery-limit"]
+    (dead_letter,) = await harness.until(lambda: harness.dead_letters("orders.v1"))
+    assert dead_letter["reason"] == "delivery-limit"
 
 
 async def get_state(harness: Harness, job_id: str) -> str:
@@ -167,7 +173,7 @@ async def test_copy_does_not_replace_a_success_that_is_not_yet_recorded(harness:
 async def test_pod_death_counts_for_a_crash_suspect_on_a_busy_instance(harness: Harness) -> None:
     orders, shop = await harness.start("orders", MESHQ_RETRY="2:1s"), await harness.start_client("shop")
     job_id = await shop.send("orders")
-    for is_busy in (False, True):
+    for is_busy in (False, True, True):
         await asyncio.sleep(15)
         if is_busy:
             await shop.send("orders")

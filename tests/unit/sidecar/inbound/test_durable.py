@@ -487,18 +487,6 @@ async def test_expired_durable_call_is_dead_lettered_without_reaching_the_app(ha
     assert (orders.app.requests, await harness.depth(WORK)) == ([first], (0, 0))
 
 
-async def test_call_is_dead_lettered_after_three_deferrals_if_its_version_range_excludes_the_instance(
-    harness: Harness,
-) -> None:
-    orders = await harness.start("orders", "1.1.0")
-    await publish(harness, encode(replace(CALL, selector="^1.2")))
-    await publish(harness, encode(replace(CALL, id="m2", selector="^1.1")))
-
-    (dead_letter,) = await harness.until(lambda: harness.dead_letters("orders.v1"))
-    assert (dead_letter["id"], dead_letter["reason"], dead_letter["attempts"]) == ("m1", "no-such-version", 0)
-    assert (len(published(orders, topology.DELAY_EXCHANGE)), ids(orders.app.requests)) == (3, ["m2"])
-
-
 async def test_cancelled_call_is_not_started(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await pause(orders)

@@ -309,7 +309,7 @@ async def test_pause_releases_the_ordered_partition_without_waiting_for_a_pendin
 
     assert await harness.depth(QUEUE) == (2, 0)
     await resume(orders)
-    request = await expect(orders, "a1")
+    request = await expect(orders, "a1", 2)
     await asyncio.sleep(3)
     assert received_names(orders) == ["a1", "a1"], "the retry timer from before the pause must not start the call again"
     request.respond()
@@ -329,18 +329,17 @@ async def test_order_is_kept_if_the_instance_resumes_while_a_call_is_still_runni
     assert (await harness.depth(QUEUE), received_names(orders)) == ((0, 0), ["a1", "a2", "a3"])
 
 
-@pytest.mark.parametrize(("failures", "attempt"), [(0, 1), (1, 3)])
+@pytest.mark.parametrize(("failures", "attempt"), [(0, 2), (1, 3)])
 async def test_call_in_progress_is_retried_first_when_another_instance_takes_over_its_partition(
     harness: Harness, failures: int, attempt: int
 ) -> None:
     orders, checkout = await start(harness)
-    other = await start_orders(harness)
     await send(checkout, "a1", "a2", "a3")
     running = await expect(orders, "a1")
     if failures:
         running.respond(500)
         running = await expect(orders, "a1", 2)
-    await harness.settle()
+    other = await start_orders(harness)
 
     harness.faults.outage("broker", orders)
     (await expect(other, "a1", attempt)).respond()
@@ -364,16 +363,20 @@ async def test_partition_takeover_does_not_wait_for_an_unavailable_store(harness
     await expect(other, "a1", 2)
 
 
-async def test_attempt_count_persists_when_another_instance_takes_over_the_partition(harness: Harness) -> None:
+async def test_retry_keeps_its_attempt_due_time_and_state_at_another_instance(harness: Harness) -> None:
     holder, checkout = await start(harness)
-    other = await start_orders(harness)
     await send(checkout, "a1", "a2")
+    request = await expect(holder, "a1")
 
-    for attempt in (1, 1, 2):  # the very first attempt is not recorded in the store
-        (await expect(holder, "a1", attempt)).respond(500)
-        await reconnect(harness, holder)
-        holder, other = other, holder
-    (await expect(holder, "a1", 3)).respond(500)
+    for attempt in (2, 3):
+        failed_at = request.received_at
+        request.respond(500, headers={"Retry-After": "20", "Meshq-Retry-State": f"page-{attempt}"})
+        await holder.terminate()
+        holder = await start_orders(harness)
+        request = await expect(holder, "a1", attempt)
+        assert round(request.received_at - failed_at) == 20
+        assert request.headers["Meshq-Retry-State"] == f"page-{attempt}"
+    request.respond(500)
 
     await expect(holder, "a2")
     assert [(item["reason"], item["attempts"]) for item in await harness.dead_letters("orders.v1")] == [("attempts", 3)]

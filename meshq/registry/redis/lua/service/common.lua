@@ -4,6 +4,7 @@
 --   1 inst     hash    <id>: the instance's registration record (msgpack)
 --                      <id>:status: see read_status()
 --                      <id>:meta: its metadata (msgpack), if any
+--                      <id>:consumer: its consumer status (msgpack), unless that is the default
 --                      <id>:commands: its pauses and drain request, if any, as msgpack of {own = pause, operator = pause,
 --                        drain = true}; a pause is {reason, until}
 --                      <id>:lost: present if a failover lost recent writes, so that the owner must register again
@@ -50,7 +51,7 @@ local SERVICE_PAUSES = KEYS[11] -- likewise
 local TIME = redis.call('TIME')
 local NOW = TIME[1] * 1000 + math.floor(TIME[2] / 1000)
 local MAX_ENTRIES = 10000 -- per service: instances, or other entries of one key
-local FIELDS_PER_INSTANCE = 5 -- in the hash `inst`
+local FIELDS_PER_INSTANCE = 6 -- in the hash `inst`
 local RUN_ID_CACHE_MS = 5000 -- how long the server's run ID is cached, except before an eviction
 
 local function format_int(number)
@@ -239,7 +240,7 @@ end
 
 local function delete_instance(id)
   update_ready_index(id, false)
-  redis.call('HDEL', INSTANCES, id, id .. ':status', id .. ':meta', id .. ':commands', id .. ':lost')
+  redis.call('HDEL', INSTANCES, id, id .. ':status', id .. ':meta', id .. ':consumer', id .. ':commands', id .. ':lost')
   redis.call('ZREM', LEASES, id)
   redis.call('ZREM', EVICTED, id)
   redis.call('ZREM', PAUSE_EXPIRIES, id)

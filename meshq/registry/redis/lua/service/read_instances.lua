@@ -7,7 +7,7 @@ local leases = {}
 local evicted = {}
 for i = 1, #ARGV - 1 do
   local id = ARGV[i]
-  local names = {id, id .. ':status', id .. ':meta', id .. ':commands'}
+  local names = {id, id .. ':status', id .. ':meta', id .. ':consumer', id .. ':commands'}
   for n, content in ipairs(redis.call('HMGET', INSTANCES, unpack(names))) do
     if content then
       fields[#fields + 1] = names[n]

@@ -1,0 +1,161 @@
+"""The circuit breaker that pauses durable messages while the app is failing.
+
+After several consecutive failures the circuit opens, and durable messages stay in their queue. After a pause it becomes
+half-open and admits one message at a time. A success closes it, and a failure reopens it for twice as long.
+
+A status such as 500 is ambiguous, because apps also return it for an invalid message. It therefore opens the circuit
+only beside a *healthy peer*: an instance that could take the same message, and has not announced that it is failing too.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from enum import Enum
+
+from meshq.core.http import FailureKind, HttpResponse, RequestFailure
+from meshq.core.selectors import Selector
+from meshq.interfaces import Metrics
+from meshq_sidecar.inbound.message import Message
+from meshq_sidecar.inbound.queue_source import QueueSource
+
+logger = logging.getLogger(__name__)
+
+BREAKER_FAILURE_THRESHOLD = 10
+"""The number of consecutive failures that opens the circuit."""
+INITIAL_OPEN_SECONDS = 1.0
+MAX_OPEN_SECONDS = 30.0
+FAILING_SECONDS = 2 * MAX_OPEN_SECONDS
+"""How long an instance counts as failing after the last failure of a streak. It spans the pause between two trials."""
+
+HealthyPeerCheck = Callable[[QueueSource, Selector | None], bool | None]
+"""Returns None while the registry snapshot is stale."""
+
+
+class CircuitState(Enum):
+    """The state of a `CircuitBreaker`."""
+
+    CLOSED = "closed"
+    OPEN = "open"
+    HALF_OPEN = "half-open"
+
+
+def _shows_unavailable_app(outcome: HttpResponse | RequestFailure) -> bool:
+    if isinstance(outcome, HttpResponse):
+        return outcome.status in (429, 502, 503, 504)
+    return outcome.kind not in (FailureKind.TOO_LARGE, FailureKind.CANCELLED)
+
+
+class CircuitBreaker:
+    """Follows the outcomes of durable messages, and calls `on_change` when `state` or `is_failing` has changed."""
+
+    def __init__(self, has_healthy_peer: HealthyPeerCheck, metrics: Metrics, on_change: Callable[[], None]) -> None:
+        self.state = CircuitState.CLOSED
+        self._check_peers = has_healthy_peer
+        self._metrics = metrics
+        self._on_change = on_change
+        self._failure_count = 0
+        """The length of the current streak of failures, including ambiguous ones."""
+        self._unavailable_count = 0
+        """The length of the current streak of failures that are not ambiguous."""
+        self._last_failure: tuple[QueueSource, Selector | None] | None = None
+        self._could_peer_take_last_failure = False
+        self._open_seconds = INITIAL_OPEN_SECONDS
+        self._pause_timer: asyncio.TimerHandle | None = None
+        self._failing_timer: asyncio.TimerHandle | None = None
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether other instances must not count this one as a healthy peer."""
+        return self._failing_timer is not None
+
+    @property
+    def is_outlier(self) -> bool:
+        """Whether the circuit has opened for failures that some other instance does not have."""
+        return self.state is not CircuitState.CLOSED and self.is_failing and self._could_peer_take_last_failure
+
+    def record(self, message: Message, outcome: HttpResponse | RequestFailure) -> None:
+        if _shows_unavailable_app(outcome):
+            self._unavailable_count += 1
+            self._count_failure(message)
+            return
+        self._unavailable_count = 0
+        if isinstance(outcome, HttpResponse) and outcome.status >= 500:
+            self._count_failure(message)
+        elif self._failure_count:
+            self._failure_count = 0
+            self._close(cause="the app has recovered")
+
+    def try_spare(self, message: Message) -> bool:
+        """Open the circuit instead of making this message a trial, if a healthy peer can take it."""
+        if self._failure_count < BREAKER_FAILURE_THRESHOLD:
+            return False
+        if not self._has_healthy_peer(message.source, message.selector):
+            return False
+        self._count_failure(message)
+        return True
+
+    def on_peers_change(self) -> None:
+        if self.state is CircuitState.CLOSED:
+            return
+        assert self._last_failure is not None
+        self._could_peer_take_last_failure = self._has_healthy_peer(*self._last_failure)
+        if not self._should_be_open():
+            self._close(cause="no other instance is known to be healthy")
+
+    def cancel_timers(self) -> None:
+        for timer in filter(None, (self._pause_timer, self._failing_timer)):
+            timer.cancel()
+
+    def _count_failure(self, message: Message) -> None:
+        self._failure_count += 1
+        if self._failure_count < BREAKER_FAILURE_THRESHOLD:
+            return
+        self._last_failure = message.source, message.selector
+        self._could_peer_take_last_failure = self._has_healthy_peer(message.source, message.selector)
+        if not self._should_be_open():
+            self._close(cause="no other instance is known to be healthy")
+        elif self.state is not CircuitState.OPEN:  # otherwise the message was in flight when the circuit opened
+            self._open()
+        self._mark_failing()
+
+    def _should_be_open(self) -> bool:
+        return self._unavailable_count >= BREAKER_FAILURE_THRESHOLD or self._could_peer_take_last_failure
+
+    def _has_healthy_peer(self, source: QueueSource, selector: Selector | None) -> bool:
+        # Without the registry, failures that all instances share would open every circuit. So no instance becomes an
+        # outlier then, but one that already is must not get the backlog either.
+        has_peer = self._check_peers(source, selector)
+        return self.is_outlier if has_peer is None else has_peer
+
+    def _mark_failing(self) -> None:
+        previous_timer = self._failing_timer
+        self._failing_timer = asyncio.get_running_loop().call_later(FAILING_SECONDS, self._unmark_failing)
+        if previous_timer is None:
+            self._on_change()
+        else:
+            previous_timer.cancel()
+
+    def _unmark_failing(self) -> None:
+        self._failing_timer = None
+        self._on_change()
+
+    def _open(self) -> None:
+        seconds = self._open_seconds
+        self._open_seconds = min(2 * seconds, MAX_OPEN_SECONDS)
+        logger.warning("circuit breaker opened: the app failed repeatedly; pausing jobs and events for %g s", seconds)
+        self._metrics.count("circuit_opened")
+        self._pause_timer = asyncio.get_running_loop().call_later(seconds, self._set_state, CircuitState.HALF_OPEN)
+        self._set_state(CircuitState.OPEN)
+
+    def _close(self, cause: str) -> None:
+        if self.state is CircuitState.CLOSED:
+            return
+        logger.info("circuit breaker closed: %s; consuming jobs and events again", cause)
+        assert self._pause_timer is not None
+        self._pause_timer.cancel()
+        self._open_seconds = INITIAL_OPEN_SECONDS
+        self._set_state(CircuitState.CLOSED)
+
+    def _set_state(self, state: CircuitState) -> None:
+        self.state = state
+        self._on_change()

@@ -1,0 +1,240 @@
+"""Jobs and events go to the instances that can run them: past broken and full ones, and across all partitions."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Sequence
+
+import pytest
+
+from meshq.core.protocol import topology
+from meshq.core.traffic.partitions import assign_owners
+from tests.support.harness import AppRequest, Harness, Pod
+
+KEYS = list({topology.get_partition(str(n)): str(n) for n in range(100)}.values())
+"""One ordering key for each partition."""
+ORDERED = {"MESHQ_ORDERED": "1", "MESHQ_SUBSCRIBE": "scans:scanned=/event:ordered"}
+
+
+async def start(
+    harness: Harness,
+    version: str = "1.0.0",
+    *,
+    status: int = 200,
+    seconds: float = 0.1,
+    slots: int = 1,
+    **settings: str,
+) -> Pod:
+    pod = harness.create("ocr", version, app=True, MESHQ_APP_CONCURRENCY=str(slots), **settings)
+    pod.app.respond_with(status, after=seconds)
+    await pod.app.start()
+    await pod.start()
+    await harness.until(pod.is_ready)
+    await harness.sync()
+    return pod
+
+
+async def send(web: Pod, count: int, path: str = "/") -> None:
+    for _ in range(count):
+        await web.send("ocr", f"POST {path}")
+
+
+async def send_ordered(web: Pod, rounds: int, kind: str = "job") -> None:
+    for number in range(rounds):
+        for key in KEYS:
+            headers = {"Meshq-Key": key, "X-Key": key, "X-Number": str(number)}
+            await (web.send("ocr", headers=headers) if kind == "job" else web.publish("scanned", headers=headers))
+
+
+def list_requests(pods: Sequence[Pod], path: str = "") -> list[AppRequest]:
+    requests = [request for pod in pods for request in pod.app.requests if path in ("", request.target)]
+    return sorted(requests, key=lambda request: request.received_at)
+
+
+# --- failing instances ------------------------------------------------------------------------------------------------
+
+
+async def test_instance_that_fails_beside_a_healthy_peer_takes_only_trials_until_it_recovers(harness: Harness) -> None:
+    healthy = await start(harness, seconds=1, MESHQ_RETRY="2:1s")
+    broken = await start(harness, status=500, seconds=0, MESHQ_RETRY="2:1s")
+    await send(healthy, count=20)
+    await harness.until(lambda: len(healthy.app.requests) == 20)
+
+    assert {request.attempt for request in broken.app.requests} == {1}, "a last retry is never a trial"
+    assert "keeps failing while other instances do not" in (await harness.cli("instances")).out
+    assert "keep failing on 1 instance of ocr@1" in (await harness.cli("check")).out
+
+    broken.app.respond_with(200, after=1)
+    await asyncio.sleep(30)
+    await send(healthy, count=4)
+    await asyncio.sleep(2)
+    assert (await broken.status())["circuit"] == "closed"
+
+
+async def test_jobs_that_fail_everywhere_do_not_delay_others(harness: Harness) -> None:
+    pods = [await start(harness, status=500, MESHQ_RETRY="2:1h") for _ in range(2)]
+    await send(pods[0], count=60)
+    await send(pods[0], count=1, path="/good")
+    await asyncio.sleep(4)
+    assert list_requests(pods, "/good")
+
+
+async def test_circuit_that_500s_have_opened_closes_without_a_healthy_peer(harness: Harness) -> None:
+    peer = await start(harness, seconds=25, MESHQ_RETRY="2:1h")
+    broken = await start(harness, status=500, MESHQ_RETRY="2:1h")
+    await send(peer, count=25)
+    await asyncio.sleep(5)
+    assert (await broken.status())["circuit"] == "open"
+
+    await peer.api("POST /v1/self/pause")
+    await harness.sync()
+
+    assert (await broken.status())["circuit"] == "closed"
+
+
+async def test_registry_outage_neither_makes_nor_readmits_an_outlier(harness: Harness) -> None:
+    pods = [await start(harness, status=status, MESHQ_RETRY="2:1h") for status in (200, 500)]
+    await send(pods[0], count=30)
+    await asyncio.sleep(5)
+    harness.faults.outage("registry")
+    await asyncio.sleep(10)
+
+    pods[0].app.respond_with(500, after=0.1)
+    await send(pods[0], count=20)
+    await asyncio.sleep(3)
+
+    assert [await pod.metric("meshq_circuit_open") for pod in pods] == [0, 1]
+
+
+# --- messages that cannot start ---------------------------------------------------------------------------------------
+
+
+async def test_crash_suspects_wait_visibly_and_leave_the_other_slots_to_new_jobs(harness: Harness) -> None:
+    pod = await start(harness, seconds=600, slots=4, MESHQ_APP_TIMEOUT="1h")
+    web = await harness.start_client("web")
+    await send(web, count=4, path="/old")
+    await asyncio.sleep(3)
+    pod.app.crash()
+    await asyncio.sleep(10)
+    await send(web, count=3, path="/new")
+    await asyncio.sleep(10)
+
+    assert sorted(request.target for request in pod.app.in_flight) == ["/new", "/new", "/new", "/old"]
+    jobs = (await harness.cli("jobs", "list", "--state", "queued", "-o", "json")).json()
+    assert ["during a crash" in job["limit"] for job in jobs] == [True] * 3
+
+
+async def test_duplicate_that_waits_for_its_original_does_not_block_other_jobs(harness: Harness) -> None:
+    pod = await start(harness, seconds=600, slots=2, MESHQ_APP_TIMEOUT="1h")
+    for _ in range(2):
+        await pod.send("ocr", "POST /original", headers={"Idempotency-Key": "a"})
+    await send(pod, count=1, path="/other")
+    await asyncio.sleep(8)
+    assert [request.target for request in pod.app.in_flight] == ["/original", "/other"]
+
+
+async def test_instance_that_calls_have_filled_gives_its_jobs_to_an_idle_one(harness: Harness) -> None:
+    full = await start(harness, seconds=20)
+    web = await harness.start_client("web")
+    call = web.call("ocr")
+    await asyncio.sleep(0.5)
+    await send(web, count=1)
+    await asyncio.sleep(8)
+    assert await full.metric("meshq_requeued_total") == 0, "without another consumer, the job keeps its place"
+
+    idle = await start(harness)
+    await asyncio.sleep(5)
+    assert len(idle.app.requests) == 1
+
+    await idle.stop()
+    await call
+    await send(web, count=1)
+    await asyncio.sleep(2)
+    assert len(full.app.requests) == 2
+
+
+# --- partitions -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("instance_count", range(1, 11))
+def test_partitions_are_divided_evenly(instance_count: int) -> None:
+    instance_ids = frozenset(f"ocr-{n}" for n in range(instance_count))
+    shares = [assign_owners(7, instance_ids).count(instance_id) for instance_id in instance_ids]
+    assert max(shares) - min(shares) <= 1
+
+
+@pytest.mark.parametrize(("kind", "seconds"), [("job", 1), ("event", 5)])
+async def test_scaling_out_and_in_keeps_the_order_and_uses_every_instance(
+    harness: Harness, kind: str, seconds: int
+) -> None:
+    pods = [await start(harness, seconds=seconds, **ORDERED)]
+    await send_ordered(await harness.start_client("web"), rounds=12, kind=kind)
+
+    pods += [await start(harness, seconds=seconds, **ORDERED) for _ in range(3)]
+    await asyncio.sleep(14)
+    count_before = len(list_requests(pods))
+    await asyncio.sleep(4 * seconds)
+    assert len(list_requests(pods)) - count_before >= 15
+
+    await asyncio.gather(*[pod.terminate() for pod in pods[1:]])
+    await harness.until(lambda: len(list_requests(pods)) >= 12 * len(KEYS))
+    numbers = defaultdict(list)
+    for request in list_requests(pods):
+        numbers[request.headers["X-Key"]].append(int(request.headers["X-Number"]))
+    assert numbers == {key: list(range(12)) for key in KEYS}
+
+
+@pytest.mark.parametrize("obstacle", ["no ordered queues", "no broker", "no capacity"])
+async def test_instances_that_cannot_consume_partitions_get_none(harness: Harness, obstacle: str) -> None:
+    others = [await start(harness, **({} if obstacle == "no ordered queues" else ORDERED)) for _ in range(3)]
+    pod = await start(harness, **ORDERED)
+    for other in others:
+        if obstacle == "no broker":
+            harness.faults.outage("broker", other)
+        elif obstacle == "no capacity":
+            await other.api("PATCH /v1/self", json={"capacity": 0})
+
+    await send_ordered(pod, rounds=1)
+    await asyncio.sleep(4)
+
+    assert len(pod.app.requests) == len(KEYS)
+
+
+async def test_failing_instance_loses_its_partitions_until_it_recovers(harness: Harness) -> None:
+    healthy = await start(harness, **ORDERED)
+    broken = await start(harness, status=500, **ORDERED)
+    await send_ordered(healthy, rounds=2)
+    await harness.until(lambda: len(healthy.app.requests) == 2 * len(KEYS))
+
+    broken.app.respond_with(200)
+    broken.app.requests.clear()
+    await asyncio.sleep(60)
+    await send_ordered(healthy, rounds=1)
+    await asyncio.sleep(3)
+    assert len(broken.app.requests) == len(KEYS) // 2
+
+
+async def test_slow_job_postpones_the_handover_instead_of_blocking_its_partition(harness: Harness) -> None:
+    first = await start(harness, seconds=600, slots=16, MESHQ_APP_TIMEOUT="1h", **ORDERED)
+    await send_ordered(first, rounds=1)
+    await harness.settle()
+    first.app.respond_with(200)
+    await start(harness, **ORDERED)
+
+    for number in range(20):
+        await first.send("ocr", "POST /fast", headers={"Meshq-Key": f"other-{number}"})
+    await asyncio.sleep(4)
+
+    assert len(list_requests([first], "/fast")) == 20
+
+
+async def test_partition_moves_to_the_release_that_its_oldest_job_selects(harness: Harness) -> None:
+    pods = [await start(harness, version, **ORDERED) for version in ("1.0.0", "1.0.0", "1.0.1")]
+    split = [{"match": {"version": "1.0.0"}, "weight": 1}, {"match": {"version": "1.0.1"}, "weight": 0}]
+    await harness.set_route("ocr", split=split)
+
+    for number, address in enumerate(["ocr", "ocr@1.0.1"] * 2):
+        await pods[0].send(address, f"POST /{number}", headers={"Meshq-Key": "a"})
+    await asyncio.sleep(5)
+
+    assert [request.target for request in list_requests(pods)] == ["/0", "/1", "/2", "/3"]
+    assert [request.target for request in pods[2].app.requests] == ["/1", "/3"]
