@@ -133,6 +133,9 @@ class Job(Generic[Body]):
         The client polls its sidecar twice per second, or less often if it awaits more than 100 jobs, so it can miss a
         brief state. It continues after a sidecar restart or a store outage. Leaving the loop does not cancel the job.
 
+        A job that watches its child frees its slot between changes, and gets each change only once it fits its limits
+        again. If the child has the only slot, the parent therefore gets no progress while the child works.
+
         Raises:
             CallError: The job is unknown (status 404), or the sidecar is unreachable.
 
@@ -142,16 +145,19 @@ class Job(Generic[Body]):
                 print(status.state, status.percent, status.message)
             ```
         """
-        previous_status: JobStatus | None = None
         try:
-            while previous_status is None or not previous_status.is_finished:
-                status = await self._poll_status(0 if previous_status is None else WATCH_INTERVAL_SECONDS)
-                if status != previous_status:
-                    previous_status = status
-                    yield status
-        except (asyncio.CancelledError, GeneratorExit):
+            status = await self._poll_status(delay_seconds=0)
+            while not status.is_finished:
+                await self._abandon_wait()  # the loop's body is the handler's own work, and may not return here
+                yield status
+                await self._begin_wait()
+                previous_status = status
+                while status == previous_status:
+                    status = await self._poll_status(WATCH_INTERVAL_SECONDS)
+        except asyncio.CancelledError:
             await self._abandon_wait()
             raise
+        yield status
 
     async def _poll_status(self, delay_seconds: float) -> JobStatus:
         while True:
@@ -220,6 +226,13 @@ class Job(Generic[Body]):
             error.is_child_failure = has_failed and bool(self._parent_query)
             raise error
         return response
+
+    async def _begin_wait(self) -> None:
+        """Free the slot of the job's parent, if it has one. The sidecar does that at the second poll."""
+        if self._parent_query:
+            with suppress(CallError):  # the regular polls report a lasting error
+                if not await self.done():
+                    await self.done()
 
     async def _abandon_wait(self) -> None:
         """Return once the job's parent, if it has one, may continue without the job's outcome."""

@@ -194,14 +194,13 @@ class RequestsApi:
             exchange.respond(_not_found_response(job_id))
             return
         parent_id = dict(parse_qsl(query.decode("latin-1"))).get("parent", "")
-        child = self._get_parents().find_child(job_id, parent_id)
         if ends_wait:
-            response_coroutine = _abandon_wait(child)
+            response_coroutine = _abandon_wait(self._get_parents().find_child(job_id, parent_id))
         elif method == b"DELETE":
             response_coroutine = self._cancel(job_id)
         else:
             accept = get_header(exchange.request.headers, b"accept") if method == b"GET" else None
-            response_coroutine = self.get_status(job_id, accept or b"", child)
+            response_coroutine = self.get_status(job_id, accept or b"", parent_id)
         self._tasks.start(self._respond(exchange, job_id, response_coroutine), "handle /v1/requests")
 
     async def _respond(self, exchange: HttpExchange, job_id: str, response_coroutine: Awaitable[HttpResponse]) -> None:
@@ -233,14 +232,15 @@ class RequestsApi:
             record = await self._store.get_request(self._service, job_id)
         return record._replace(expired=False) if record is not None and is_just_accepted else record
 
-    async def get_status(self, job_id: str, accept: bytes, child: Child | None = None) -> HttpResponse:
+    async def get_status(self, job_id: str, accept: bytes, parent_id: str = "") -> HttpResponse:
         """Return `get_outcome`, or a stream of server-sent events if the Accept header asks for one.
 
-        `child` is set if the request comes from the job's running parent.
+        `parent_id` names the running job that makes the request, if that is known.
 
         Raises:
             StoreUnavailableError: As for `get_outcome`.
         """
+        child = self._get_parents().find_child(job_id, parent_id)
         if b"text/event-stream" not in accept.lower():
             return await (self.get_outcome(job_id) if child is None else self._poll_child(child))
         outcome = await self.get_outcome(job_id, with_blob=False)
@@ -252,7 +252,7 @@ class RequestsApi:
             return Problem(Code.OVERLOADED, "too many status URLs are being streamed: poll instead").as_response()
         stream = BodyStream()
         self._event_streams.add(stream)
-        self._tasks.start(self._write_events(job_id, outcome, stream, child), "stream the state of a job")
+        self._tasks.start(self._write_events(job_id, outcome, stream, parent_id), "stream the state of a job")
         headers = [(b"Content-Type", b"text/event-stream"), (b"Cache-Control", b"no-store")]
         return HttpResponse(200, headers, stream=stream)
 
@@ -282,12 +282,14 @@ class RequestsApi:
         """Report a finished child as running, because its parent may not continue yet."""
         return _pending_response(child.id, JobRecord(state=JobState.RUNNING).describe(self._clock.mesh_ms()))
 
-    async def _write_events(self, job_id: str, outcome: HttpResponse, stream: BodyStream, child: Child | None) -> None:
+    async def _write_events(self, job_id: str, outcome: HttpResponse, stream: BodyStream, parent_id: str) -> None:
         """Write an event for each change. The last one describes the finished job, and has no result body."""
         last_data = b""
         keepalive_at = 0.0
+        child: Child | None = None
         try:
             while await wait_writable(stream):
+                child = child or self._get_parents().find_child(job_id, parent_id)
                 if child is not None:
                     outcome = await self._follow_streamed_child(child, outcome)
                 status = get_header(outcome.headers, b"meshq-request-status")
@@ -365,6 +367,8 @@ class RequestsApi:
                 remembered.pending_at_ms = self._clock.mesh_ms()
             if job.state == JobState.CANCELLED:
                 return _cancelled_response()
+            if job.parent:
+                self._get_parents().on_pending_child(job_id, callee, job)
             if job.is_finished:  # its result is on the way
                 job = replace(job, state=JobState.RUNNING)
             return _pending_response(job_id, job.describe(self._clock.mesh_ms()))

@@ -18,6 +18,7 @@ from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import HttpResponse
 from meshq.core.jobs import JobState, derive_child_submission, is_same_run
 from meshq.core.labels import inherit_labels
+from meshq.core.names import parse_topic
 from meshq.core.protocol.message import Lineage
 from meshq.interfaces import Store, StoreUnavailableError
 from meshq.messaging.message import OutboundCall, SendCall
@@ -63,9 +64,8 @@ class AdoptChildren:
             lineage=Lineage(parent=parent_request.id, root=parent_lineage.root, depth=parent_lineage.depth + 1),
         )
         send = self._send_unless_failed if options.wait_seconds and child.submission else self._send
-        tracked = receiver.parents.add_child(
-            parent.message.lease, child.id, child.call.address.service, child.route.topic
-        )
+        _, major = parse_topic(child.route.topic)
+        tracked = receiver.parents.add_child(parent.message.lease, child.id, child.call.address.service, major)
         response = send(inner, child, parent)
         return self._wait(tracked, response) if options.wait_seconds else response
 

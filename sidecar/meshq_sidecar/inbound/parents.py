@@ -13,13 +13,14 @@ from dataclasses import dataclass
 
 from meshq.core.delivery.timeouts import PausableTimeout
 from meshq.core.http import HttpResponse, problem_response
-from meshq.core.names import parse_topic
+from meshq.core.jobs import JobRecord
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState, Snapshot
 from meshq.core.traffic.admission import AdmissionReason
 from meshq.interfaces import StoreUnavailableError
 from meshq.runtime.tasks import run_with_timeout
 from meshq_sidecar.inbound.admission.controller import Slot
 from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.layers.jobs import JobTracker
 from meshq_sidecar.inbound.layers.limits import JobLimiter
 from meshq_sidecar.inbound.lease import Lease
 
@@ -43,10 +44,11 @@ class Child:
 
 
 class Parents:
-    """The running jobs that have sent children in their current attempt. `result_ttl` is in seconds."""
+    """The running jobs that have sent or polled children in their current attempt. `result_ttl` is in seconds."""
 
-    def __init__(self, context: InboundContext, limiter: JobLimiter, result_ttl: float) -> None:
+    def __init__(self, context: InboundContext, jobs: JobTracker, limiter: JobLimiter, result_ttl: float) -> None:
         self._context = context
+        self._jobs = jobs
         self._limiter = limiter
         self._result_ttl = result_ttl
         self._parents: dict[Lease, Parent] = {}
@@ -55,15 +57,26 @@ class Parents:
     def on_snapshot(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
 
-    def add_child(self, lease: Lease, job_id: str, service: str, topic: str) -> Child:
+    def add_child(self, lease: Lease, job_id: str, service: str, major: int) -> Child:
         """Register a child of the running job that has `lease`."""
         if lease not in self._parents:
             slot = next(slot for slot in self._context.admission.list_running() if slot.message.lease is lease)
             self._parents[lease] = Parent(self._context, self._limiter, slot, self._result_ttl)
             slot.on_release = lambda: self._parents.pop(lease).close()
         parent = self._parents[lease]
-        _, major = parse_topic(topic)
         return parent.children.setdefault(job_id, Child(parent, job_id, service, major))
+
+    def on_pending_child(self, job_id: str, service: str, record: JobRecord) -> None:
+        """Register a polled child that an earlier attempt has sent, if its parent is running here."""
+        if self.find_child(job_id, record.parent) is not None:
+            return
+        job = self._jobs.find_running(record.parent)
+        if job is None:
+            return
+        lease = job.message.lease
+        if any(slot.message.lease is lease for slot in self._context.admission.list_running()):
+            child = self.add_child(lease, job_id, service, record.major)
+            child.poll_count = 1
 
     def find_child(self, job_id: str, parent_id: str) -> Child | None:
         """Return the child with this ID, of the given parent or, if `parent_id` is empty, of any.

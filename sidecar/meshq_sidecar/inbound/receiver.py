@@ -55,7 +55,7 @@ class Receiver:
         self.jobs = JobTracker(context)
         self.dispatcher = DispatcherElection(context)
         self._limiter = JobLimiter(context, self.jobs, self.dispatcher)
-        self.parents = Parents(context, self._limiter, settings.result_ttl)
+        self.parents = Parents(context, self.jobs, self._limiter, settings.result_ttl)
         self.waiting_jobs = WaitingJobMonitor(context, self.jobs)
         self.calls = CallReceiver(context, holder, topics, build_call_stack(context, self._list_running_calls))
         bodies = StoredBodies(context, claim_check, settings.max_stream_body)

@@ -149,6 +149,29 @@ async def test_stream_or_send_with_wait_ends_only_when_the_parent_has_a_slot(har
     assert (await wait).status == (202 if way == "wait=1" else 200)
 
 
+@pytest.mark.parametrize("way", ["poll", "stream"])
+async def test_parent_waits_for_a_child_that_an_earlier_attempt_sent_from_another_instance(
+    harness: Harness, way: str
+) -> None:
+    _, old, first_attempt = await start_parent(harness)
+    child_id = await send_child(old, first_attempt, **{"Meshq-Delay": "10s"})
+    first_attempt.respond(503, headers={"Retry-After": "5"})
+    await old.terminate()
+    documents = await harness.start("documents", MESHQ_APP_CONCURRENCY="1")
+    parent = await documents.app.next_request()
+    if way == "poll":
+        await poll(documents, child_id, times=1)
+    await asyncio.sleep(10)
+    assert [request.id for request in documents.app.in_flight] == [first_attempt.id]
+
+    headers = {"Accept": "text/event-stream"} if way == "stream" else {}
+    wait = documents.request(f"GET /v1/requests/{child_id}", headers=headers)
+    await asyncio.sleep(1)
+    assert [request.id for request in documents.app.in_flight] == [parent.id, child_id]
+    (await documents.app.next_request()).respond()
+    await wait
+
+
 async def test_redelivered_parents_leave_the_prefetch_to_other_jobs(harness: Harness) -> None:
     documents = await harness.start("documents", MESHQ_APP_CONCURRENCY="1")
     shop = await harness.start_client("shop")
@@ -293,6 +316,54 @@ async def test_sdk_parent_that_abandons_its_wait_continues_only_within_its_limit
         await mesh.client("shop").send("documents", "POST /convert")
         await mesh.advance(16)
         assert finished == ["child", "parent"]
+
+
+async def test_sdk_parent_has_its_slot_inside_and_after_a_watch_loop() -> None:
+    documents = Service("documents")
+    steps = []
+
+    @documents.post("/page")
+    async def page() -> None:
+        await asyncio.sleep(7)
+        steps.append("child")
+
+    @documents.post("/convert")
+    async def convert(ctx: Context) -> None:
+        job = await ctx.mesh.send("documents", "POST /page")
+        async for status in job.watch():
+            if status.state != "queued":
+                steps.append("inside")
+                break
+        steps.append("after")
+
+    async with TestMesh() as mesh:
+        await mesh.serve(documents, settings={"MESHQ_APP_CONCURRENCY": "1"})
+        await mesh.client("shop").send("documents", "POST /convert")
+        await mesh.advance(10)
+        assert steps == ["child", "inside", "after"]
+
+
+async def test_sdk_parent_that_watches_constant_progress_does_not_use_its_timeout() -> None:
+    documents = Service("documents")
+    ocr = Service("ocr")
+
+    @ocr.post("/page")
+    async def page(ctx: Context) -> None:
+        for percent in range(40):
+            ctx.progress(percent)
+            await asyncio.sleep(0.25)
+
+    @documents.post("/convert")
+    async def convert(ctx: Context) -> int:
+        job = await ctx.mesh.send("ocr", "POST /page")
+        return len([status async for status in job.watch()])
+
+    async with TestMesh() as mesh:
+        await mesh.serve(ocr)
+        await mesh.serve(documents, settings={"MESHQ_APP_TIMEOUT": "2s", "MESHQ_RETRY": "1"})
+        job = await mesh.client("shop").send("documents", "POST /convert")
+        await mesh.advance(12)
+        assert await job.result() >= 8
 
 
 @pytest.mark.parametrize("size", [10, 200_000], ids=["in Redis", "in the object store"])
