@@ -7,6 +7,7 @@ time, so they run by themselves.
 import os
 import statistics
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import accumulate
@@ -28,7 +29,7 @@ WORK_QUEUE = "meshq.worker.v1.work"
 SLOTS_PER_WORKER = 16
 MIN_UTILIZATION = 0.85
 MAX_DELIVERIES_PER_JOB = 6
-STATISTICS_LAG_SECONDS = 6
+STATISTICS_TIMEOUT_SECONDS = 60
 MIB = 2**20
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.timeout(2 * TIMEOUT_SECONDS)]
@@ -64,17 +65,32 @@ def measure_median_call_seconds(caller: SidecarProcess, address: str) -> float:
     return statistics.median(durations)
 
 
+def wait_for_delivery_count(pipeline: Pipeline, cluster: Cluster, vhost: str, job_count: int) -> int:
+    """Return the deliveries from the work queue and the held queue, once the broker's statistics cover all jobs."""
+
+    def read_counts(queue: str) -> Counter[str]:
+        return Counter(cluster.management.request("GET", f"queues/{vhost}/{queue}").get("message_stats", {}))
+
+    def are_statistics_complete() -> bool:
+        work = read_counts(WORK_QUEUE)
+        held = read_counts(HELD_QUEUE)
+        # Each job leaves the work queue once for each time that it is held, and once when it has run. A fetch requeues
+        # its delivery, so the held queue's acknowledgements never equal its deliveries.
+        return work["ack"] >= job_count + held["publish"] and held["ack"] >= held["publish"] > 0
+
+    pipeline.shop.wait(are_statistics_complete, "the broker's statistics", STATISTICS_TIMEOUT_SECONDS)
+    return read_counts(WORK_QUEUE)["deliver_get"] + read_counts(HELD_QUEUE)["deliver_get"]
+
+
 def check_efficient_drain(pipeline: Pipeline, cluster: Cluster, vhost: str, *, job_count: int, capacity: int) -> None:
     """Wait for all jobs. Utilization is the used share of `capacity` between the first start and the last start."""
     print(f"broker memory with the backlog: {read_broker_mib(cluster)} MiB")
     pipeline.wait_for_ends(job_count, TIMEOUT_SECONDS)
-    time.sleep(STATISTICS_LAG_SECONDS)
+    deliveries = wait_for_delivery_count(pipeline, cluster, vhost, job_count) / job_count
 
     starts = [event.at for event in pipeline.events("start")]
     busy_seconds = sum(min(event.at, starts[-1]) for event in pipeline.events("end")) - sum(starts)
     utilization = busy_seconds / (capacity * (starts[-1] - starts[0]))
-    queues = [cluster.management.request("GET", f"queues/{vhost}/{name}") for name in (WORK_QUEUE, HELD_QUEUE)]
-    deliveries = sum(queue["message_stats"]["deliver_get"] for queue in queues) / job_count
     print(f"{utilization:.1%} in use; {deliveries:.2f} deliveries per job; broker: {read_broker_mib(cluster)} MiB")
     assert len(starts) == job_count
     assert count_peak_concurrency(pipeline.events()) <= capacity
