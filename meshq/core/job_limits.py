@@ -41,6 +41,8 @@ MAX_RESERVED_MS = 1000
 BRIEF_PERMIT_MS = 100
 """After a permit this brief, new jobs may use free permits during a wake. Otherwise one burst would make every later
 job wait for a wake, which takes longer than the job."""
+ORDERED_TURN_MS = 2000
+"""How long a turn is kept for an ordered job. It polls every second, so the dispatcher would otherwise always be first."""
 WAKE_CATCH_UP_MS = 100
 """How late the dispatcher can be without lowering the rate."""
 
@@ -131,6 +133,7 @@ class AllowanceAction(StrEnum):
     RESERVE = "reserve"
     RESUME = "resume"  # take back lent permits
     UNRESERVE = "unreserve"
+    CONTEND = "contend"  # make new jobs line up for `RECHECK_MS`, even if the allowance is free
     RENEW = "renew"  # also restores lost permits, even beyond the limit
     LEND = "lend"
     RELEASE = "release"
@@ -173,12 +176,16 @@ class Bucket:
     permits: dict[str, _Permit] = field(default_factory=dict)
     was_last_permit_brief: bool = False
     was_last_start_ordered: bool = False
+    ordered_turn_until_ms: int = 0
+    ordered_turn_depth: int = 0
+    """The depth of the ordered job that is next. Deeper jobs ignore its turn, because it may be waiting for their parent."""
 
     @property
     def idle_at_ms(self) -> float:
         """When the bucket can be deleted."""
         expiries_ms = [permit.expires_ms for permit in self.permits.values()]
-        return max(self.next_start_ms, self.next_wake_ms, self.contended_until_ms, *self.reservations, *expiries_ms)
+        times_ms = (self.next_start_ms, self.next_wake_ms, self.contended_until_ms, self.ordered_turn_until_ms)
+        return max(*times_ms, *self.reservations, *expiries_ms)
 
 
 class AllowanceUse(NamedTuple):
@@ -203,6 +210,9 @@ def use_allowances(use: AllowanceUse, buckets: Sequence[tuple[Allowance, Bucket]
     refusal = _find_refusal(use, buckets) if can_be_refused else None
     freed = set()
     for allowance, bucket in buckets:
+        if use.action is AllowanceAction.CONTEND:
+            bucket.contended_until_ms = max(bucket.contended_until_ms, use.now_ms + RECHECK_MS)
+            continue
         if allowance.is_rate:
             is_freed = _use_rate(use, allowance, bucket, is_refused=refusal is not None)
         else:
@@ -211,22 +221,34 @@ def use_allowances(use: AllowanceUse, buckets: Sequence[tuple[Allowance, Bucket]
             freed.add(allowance.name)
         if refusal is None and use.action in _STARTS:
             bucket.was_last_start_ordered = use.action is AllowanceAction.TAKE_ORDERED
+            if bucket.was_last_start_ordered:
+                bucket.ordered_turn_until_ms = 0
     return refusal, freed
 
 
 def _find_refusal(use: AllowanceUse, buckets: Sequence[tuple[Allowance, Bucket]]) -> Refusal | None:
     """Return why the action is refused, and mark the exhausted allowances as contended if the job will be held."""
     refusals = []
+    exhausted = []
     for allowance, bucket in buckets:
         wait_ms = ceil(_get_wait_ms(use, allowance, bucket))
         if wait_ms > 0:
             refusals.append(Refusal(allowance.name, wait_ms))
+            exhausted.append(bucket)
             if use.action not in (AllowanceAction.TAKE_ORDERED, AllowanceAction.RESUME):
                 bucket.contended_until_ms = max(bucket.contended_until_ms, use.now_ms + wait_ms + RECHECK_MS)
         elif _must_give_way(use.action, bucket) and bucket.contended_until_ms > use.now_ms:
             refusals.append(Refusal(allowance.name, wait_ms=0))
             bucket.was_last_start_ordered = False  # give way only once, because the held jobs may be gone by now
+    # With a second exhausted allowance, the job might not be able to use the turn.
+    if use.action is AllowanceAction.TAKE_ORDERED and len(exhausted) == 1 and not exhausted[0].was_last_start_ordered:
+        exhausted[0].ordered_turn_until_ms = use.now_ms + ORDERED_TURN_MS
+        exhausted[0].ordered_turn_depth = use.depth
     return max(refusals, key=lambda refusal: refusal.wait_ms, default=None)
+
+
+def _is_ordered_job_next(use: AllowanceUse, bucket: Bucket) -> bool:
+    return bucket.ordered_turn_until_ms > use.now_ms and use.depth <= bucket.ordered_turn_depth
 
 
 def _must_give_way(action: AllowanceAction, bucket: Bucket) -> bool:
@@ -246,6 +268,8 @@ def _get_wait_ms(use: AllowanceUse, allowance: Allowance, bucket: Bucket) -> flo
     if use.action is AllowanceAction.RESERVE:
         if _is_fully_reserved(allowance, bucket):
             return RECHECK_MS
+        if _is_ordered_job_next(use, bucket):
+            return min(allowance.interval_ms, ORDERED_TURN_MS)
         return _get_wake_time_ms(allowance, bucket) - use.now_ms
     if use.action is AllowanceAction.TAKE:
         return max(bucket.next_start_ms, bucket.next_wake_ms) - use.now_ms
@@ -258,6 +282,8 @@ def _count_used_permits(use: AllowanceUse, bucket: Bucket) -> int:
     count = sum(each.state is not _PermitState.LENT or each.depth >= use.depth for each in bucket.permits.values())
     if use.action is AllowanceAction.RESERVE or _must_give_way(use.action, bucket):
         count += len(bucket.reservations)
+    if use.action is AllowanceAction.RESERVE and _is_ordered_job_next(use, bucket):
+        count += 1
     return count
 
 

@@ -54,6 +54,13 @@ async def test_lent_permit_serves_only_deeper_jobs_until_its_owner_resumes(store
     assert await try_use(store, "resume", "parent")
 
 
+async def test_turn_of_an_ordered_job_does_not_keep_a_child_from_a_lent_permit(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    await try_use(store, "lend", "parent")
+    assert not await try_use(store, "take-ordered", "ordered")
+    assert await try_use(store, "reserve", depth=1)
+
+
 async def test_job_that_one_limit_defers_uses_no_other_allowance(stores: StoreBackend) -> None:
     store, rate, concurrency = await stores.connect(), allowances_of("a", "1/h"), allowances_of("a", concurrency=1)
     assert await take(store, concurrency, "a") is None

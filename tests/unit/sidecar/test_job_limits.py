@@ -119,6 +119,67 @@ async def test_tenants_take_turns_at_a_shared_limit(harness: Harness, shared: di
     assert b"".join([request.body for request in ocr.app.requests[:8]]) == b"aabababa"
 
 
+@pytest.mark.parametrize(
+    ("shared", "own", "seconds"),
+    [
+        ({"rate": "30/m"}, {"concurrency": 1}, 2),
+        ({"rate": "30/m"}, {"rate": "30/m"}, 2),
+        ({"concurrency": 1}, {"concurrency": 1}, 48),
+    ],
+    ids=["rate and concurrency", "rates", "concurrencies whose turns outlast a refusal"],
+)
+async def test_job_starts_although_its_two_limits_are_never_free_together(
+    harness: Harness, shared: dict[str, Any], own: dict[str, Any], seconds: int
+) -> None:
+    limits = [{"path": "/shared", **shared}, {"label": "tenant", **own}]
+    shop, ocr = await start(harness, *limits, after=seconds, MESHQ_APP_TIMEOUT="5m")
+    await send(shop, 1, "acme")
+    await asyncio.sleep(seconds / 2)
+    await send(shop, 1, "globex", "/shared")
+    (job_id,) = await send(shop, 1, "acme", "/shared")
+    for number in range(17):
+        await send(shop, 1, "acme")
+        await send(shop, 1, f"new{number}", "/shared")
+        await asyncio.sleep(seconds / 6)
+    assert job_id in [request.id for request in ocr.app.requests]
+
+
+async def test_tenant_with_slow_jobs_does_not_keep_a_shared_limit_idle(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"path": "/shared", "concurrency": 1}, {"label": "tenant", "concurrency": 1})
+    loop = asyncio.get_running_loop()
+    ocr.app.handler = lambda request: loop.call_later(1 if request.target == "/shared" else 7.5, request.respond)
+    await send(shop, 5, "acme")
+    await send(shop, 30, "globex", "/shared")
+    (job_id,) = await send(shop, 1, "acme", "/shared")
+    await asyncio.sleep(27)
+    started = [request.id for request in ocr.app.requests if request.target == "/shared"]
+    assert job_id in started
+    assert len(started) >= 24
+
+
+async def test_burst_of_brief_jobs_does_not_send_later_jobs_through_the_held_queue(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"concurrency": 1}, after=0.05)
+    await send(shop, 3)
+    await harness.until(lambda: len(ocr.app.requests) == 3)
+    for _ in range(5):
+        await asyncio.sleep(0.5)
+        await send(shop, 1)
+    await harness.until(lambda: len(ocr.app.requests) == 8)
+    assert await ocr.metric("meshq_throttled_total") == 2
+
+
+@pytest.mark.parametrize("limit", [{"concurrency": 1}, {"rate": "20/m"}])
+async def test_ordered_and_held_backlogs_share_a_limit(harness: Harness, limit: dict[str, Any]) -> None:
+    shop, ocr = await start(harness, limit, after=1.3, MESHQ_ORDERED="1")
+    for _ in range(8):
+        await shop.send("ocr", "POST /ordered", headers={"Meshq-Key": "a"})
+    await harness.until(lambda: ocr.app.requests)
+    await send(shop, 8, path="/held")
+    await harness.until(lambda: len(ocr.app.requests) >= 8)
+    targets = [request.target for request in ocr.app.requests]
+    assert min(targets.count("/ordered"), targets.count("/held")) >= 3, targets
+
+
 async def test_held_jobs_start_by_priority_and_then_in_order(harness: Harness) -> None:
     shop, ocr = await start(harness, {"concurrency": 1}, after=1)
     for number, priority in enumerate(["normal", "low", "normal", "normal", "high"]):

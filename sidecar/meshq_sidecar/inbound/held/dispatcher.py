@@ -32,6 +32,7 @@ MAX_POLL_SECONDS = 0.5
 POLL_FRACTION = 0.1
 """Freed permits are polled at this fraction of the time since the last wake, which bounds the share that is wasted."""
 MAX_LANES_PER_ROUND = 64
+CONTEND_INTERVAL_SECONDS = RECHECK_MS / 1000 / 2
 REWRITES_PER_SECOND = 1000
 MAX_HOLD_SECONDS = 3600.0
 """When a held job is republished. An unacknowledged message keeps the broker from truncating the queue's log."""
@@ -47,8 +48,8 @@ class JobDispatcher:
         self._source = source
         self.lanes = Lanes()
         self.lanes.set_limits(context.policy.limits)
-        self._blocked_until: dict[tuple[str, int], float] = {}
-        """By allowance name and depth: the monotonic time until which a refusal stands, unless the allowance is freed."""
+        self._turns = self.lanes.turns
+        self._contend_at = -math.inf
         self._signalled_queues: set[str] = set()
         self._last_wake_at = -math.inf
         self._new_lane_event = asyncio.Event()
@@ -65,11 +66,11 @@ class JobDispatcher:
             self._new_lane_event.clear()
             self._queue.forget_lost_jobs()
             if not self.lanes.job_count:
-                self._blocked_until.clear()
                 await self._new_lane_event.wait()
                 continue
             try:
-                await self._unblock()
+                await self._contend_earmarked()
+                await self._start_pass()
                 has_progressed = await self._give_turns()
             except StoreUnavailableError as error:
                 logger.debug("failed to wake held jobs: %s", error)
@@ -80,41 +81,35 @@ class JobDispatcher:
 
     def _get_poll_seconds(self) -> float:
         now = self._clock.monotonic()
-        next_due_at = min(self._blocked_until.values(), default=math.inf)
-        seconds = min(MAX_POLL_SECONDS, POLL_FRACTION * (now - self._last_wake_at), next_due_at - now)
+        seconds = min(MAX_POLL_SECONDS, POLL_FRACTION * (now - self._last_wake_at), self._turns.next_due_at - now)
         return max(MIN_POLL_SECONDS, seconds)
 
-    async def _unblock(self) -> None:
+    async def _contend_earmarked(self) -> None:
+        """Keep new jobs from taking the allowances that held jobs leave unused."""
+        now = self._clock.monotonic()
+        if now < self._contend_at:
+            return
+        self._contend_at = now + CONTEND_INTERVAL_SECONDS
+        remaining = iter(self._turns.list_earmarked())
+        while allowances := list(islice(remaining, MAX_LANES_PER_ROUND)):
+            await self._context.store.use_allowances(self._service, AllowanceAction.CONTEND, allowances)
+
+    async def _start_pass(self) -> None:
         if self.lanes.limits != self._context.policy.limits:
             self.lanes.set_limits(self._context.policy.limits)
-            self._blocked_until.clear()
-        freed = await self._context.store.pop_freed_allowances(self._service) if self._blocked_until else set()
-        now = self._clock.monotonic()
-        self._blocked_until = {
-            (name, depth): until
-            for (name, depth), until in self._blocked_until.items()
-            if until > now and name not in freed
-        }
-
-    def _find_blocker(self, lane: Lane) -> str:
-        """Return the description of an allowance that blocks the lane, or ""."""
-        for allowance in lane.key.allowances:
-            if (allowance.name, lane.key.depth) in self._blocked_until:
-                return allowance.description
-        return ""
+        may_be_blocked = self._turns.next_due_at < math.inf
+        freed = await self._context.store.pop_freed_allowances(self._service) if may_be_blocked else set()
+        # A reservation for a version without instances would keep the permit from the other versions.
+        self._turns.start_pass(self._clock.monotonic(), freed, self._find_unserved_queues())
 
     async def _give_turns(self) -> bool:
         """Try to wake one job of each lane that is not blocked. Return whether there was such a lane.
 
         The rounds start small, because one refusal by a shared limit answers for all lanes.
         """
-        # A reservation for a version without instances would keep the permit from the other versions.
-        unserved_queues = self._find_unserved_queues()
-        served = [lane for lane in self.lanes if lane.key.queue not in unserved_queues]
-        unblocked = (lane for lane in served if lane.jobs and not self._find_blocker(lane))
         round_size = 1
         has_progressed = False
-        while not self._queue.is_busy and (lanes := list(islice(unblocked, round_size))):
+        while not self._queue.is_busy and (lanes := self._turns.choose_lanes(round_size)):
             await asyncio.gather(*[self._give_turn(lane) for lane in lanes])
             round_size = min(MAX_LANES_PER_ROUND, 2 * round_size)
             has_progressed = True
@@ -127,9 +122,9 @@ class JobDispatcher:
                 self._service, AllowanceAction.RESERVE, key.allowances, depth=key.depth
             )
             if refusal is not None:
-                self._blocked_until[refusal.allowance, key.depth] = self._clock.monotonic() + refusal.wait_ms / 1000
+                self._turns.block(lane, refusal.allowance, until=self._clock.monotonic() + refusal.wait_ms / 1000)
                 return
-        self.lanes.end_turn(lane)
+        self._turns.end_turn(lane)
         job = await self._find_next_job(lane)
         if job is not None:
             self._last_wake_at = self._clock.monotonic()
@@ -139,25 +134,17 @@ class JobDispatcher:
 
     def _choose_priority(self, lane: Lane) -> int | None:
         """Let a job with a reserved permit overtake a backlog, unless woken jobs could take all slots from new ones."""
-        if all(allowance.is_rate for allowance in lane.key.allowances):
+        if lane.key.tightest_concurrency is None:
             return None
         slot_count = self._count_slots(lane.key.queue) or 0
-        concurrencies: dict[str, int] = {}
-        for other in self.lanes:
-            limits = [allowance for allowance in other.key.allowances if not allowance.is_rate]
-            if limits:
-                tightest = min(limits, key=lambda allowance: allowance.concurrency)
-                concurrencies[tightest.name] = tightest.concurrency
-            if len(concurrencies) >= slot_count:
-                return None
-        return PRIORITIES[b"high"] if sum(concurrencies.values()) < slot_count else None
+        return PRIORITIES[b"high"] if self.lanes.total_concurrency < slot_count else None
 
     def _count_slots(self, queue: str) -> int | None:
         name = parse_queue_name(queue)
         return None if name is None or name.topic is None else self._context.policy.count_ready_slots(name.topic)
 
     def _find_unserved_queues(self) -> set[str]:
-        return {queue for queue in {lane.key.queue for lane in self.lanes} if self._count_slots(queue) == 0}
+        return {queue for queue in self.lanes.list_queues() if self._count_slots(queue) == 0}
 
     async def _find_next_job(self, lane: Lane) -> LimitedJob | None:
         """Return the lane's first job that is neither cancelled nor expired, so that those use no turn."""
@@ -210,8 +197,8 @@ class JobDispatcher:
             if job.deadline_ms is not None and job.deadline_ms <= self._clock.mesh_ms():
                 self._queue.move(job, Move(job.queue))
             elif job.lane is not None and job.lane.key.allowances and job.deferral is not None:
-                limit = self._find_blocker(job.lane) or job.lane.key.allowances[0].description
-                updates_by_caller[job.caller][job.id] = replace(job.deferral, limit=limit)
+                blocker = self._turns.find_blocker(job.lane) or job.lane.key.allowances[0]
+                updates_by_caller[job.caller][job.id] = replace(job.deferral, limit=blocker.description)
         for caller, updates in updates_by_caller.items():
             cancelled = await self._context.store.update_jobs(self._service, caller, updates)
             for job in jobs:

@@ -1,6 +1,7 @@
 """The dispatcher's index of held jobs. Jobs that need the same allowances form a *lane*, and lanes take turns."""
 
 from bisect import bisect_left, insort
+from collections import Counter, OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from operator import attrgetter
@@ -10,6 +11,7 @@ from meshq.core.job_limits import Allowance, JobLimit, find_allowances
 from meshq.core.job_updates import Defer
 from meshq.core.labels import split_labels
 from meshq.interfaces import Delivery
+from meshq_sidecar.inbound.held.turns import Group, Turns
 
 _get_rank = attrgetter("rank")
 
@@ -56,6 +58,11 @@ class LaneKey(NamedTuple):
     """The values of all labels that the limits name, so that they also take turns at a limit without a label."""
     queue: str
 
+    @property
+    def tightest_concurrency(self) -> Allowance | None:
+        concurrencies = [allowance for allowance in self.allowances if not allowance.is_rate]
+        return min(concurrencies, key=attrgetter("concurrency"), default=None)
+
 
 @dataclass(slots=True, eq=False)
 class Lane:
@@ -66,11 +73,16 @@ class Lane:
 
 
 class Lanes:
-    """Iterates over the lanes, starting with the one that has waited longest for its turn."""
+    """The lanes that have jobs. `turns` has their order."""
 
     def __init__(self) -> None:
         self.limits: tuple[JobLimit, ...] = ()
-        self._lanes: dict[LaneKey, Lane] = {}
+        self.turns: Turns[Lane] = Turns()
+        self.total_concurrency = 0
+        """An upper bound of the jobs that can run concurrently, of all lanes that have a concurrency."""
+        self._lane_counts_by_concurrency: Counter[Allowance] = Counter()
+        self._lane_counts_by_queue: Counter[str] = Counter()
+        self._lanes: OrderedDict[LaneKey, Lane] = OrderedDict()  # a dict finds its first item slowly after deletions
         self._jobs_by_digest: dict[bytes, LimitedJob] = {}
 
     @property
@@ -86,10 +98,14 @@ class Lanes:
     def list_jobs(self) -> list[LimitedJob]:
         return [job for lane in self for job in lane.jobs]
 
+    def list_queues(self) -> list[str]:
+        return [queue for queue, lane_count in self._lane_counts_by_queue.items() if lane_count]
+
     def set_limits(self, limits: tuple[JobLimit, ...]) -> None:
         jobs = self.list_jobs()
         self.limits = limits
-        self._lanes = {}
+        for lane in list(self):
+            self._remove_lane(lane)
         for job in jobs:
             self.add(job)
 
@@ -101,7 +117,7 @@ class Lanes:
             tenant=tuple([values.get(limit.label, "") for limit in self.limits]),
             queue=job.queue,
         )
-        job.lane = self._lanes.setdefault(key, Lane(key))
+        job.lane = self._lanes.get(key) or self._add_lane(key, job)
         insort(job.lane.jobs, job, key=_get_rank)
         self._jobs_by_digest[job.digest] = job
         return job.lane
@@ -114,11 +130,29 @@ class Lanes:
         del lane.jobs[bisect_left(lane.jobs, job.rank, key=_get_rank)]
         del self._jobs_by_digest[job.digest]
         if not lane.jobs:
-            del self._lanes[lane.key]
+            self._remove_lane(lane)
 
-    def end_turn(self, lane: Lane) -> None:
-        if lane.key in self._lanes:
-            self._lanes[lane.key] = self._lanes.pop(lane.key)
+    def _add_lane(self, key: LaneKey, job: LimitedJob) -> Lane:
+        lane = Lane(key)
+        self._lanes[key] = lane
+        shared = find_allowances([limit for limit in self.limits if not limit.label], job.path, labels="")
+        self.turns.add(lane, Group(key.queue, key.depth, tuple(shared)), key.allowances, job.held_at)
+        self._lane_counts_by_queue[key.queue] += 1
+        if (tightest := key.tightest_concurrency) is not None:
+            if tightest not in self._lane_counts_by_concurrency:
+                self.total_concurrency += tightest.concurrency
+            self._lane_counts_by_concurrency[tightest] += 1
+        return lane
+
+    def _remove_lane(self, lane: Lane) -> None:
+        del self._lanes[lane.key]
+        self.turns.remove(lane)
+        self._lane_counts_by_queue[lane.key.queue] -= 1
+        if (tightest := lane.key.tightest_concurrency) is not None:
+            self._lane_counts_by_concurrency[tightest] -= 1
+            if not self._lane_counts_by_concurrency[tightest]:
+                del self._lane_counts_by_concurrency[tightest]
+                self.total_concurrency -= tightest.concurrency
 
     def is_long(self, lane: Lane) -> bool:
         """Return whether a lane has at least the average number of jobs."""

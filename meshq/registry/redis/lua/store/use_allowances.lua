@@ -13,6 +13,8 @@ local RESERVATIONS = 4
 local PERMITS = 5
 local WAS_BRIEF = 6
 local WAS_ORDERED = 7
+local ORDERED_TURN_UNTIL = 8
+local ORDERED_TURN_DEPTH = 9
 local STATE = 1
 local DEPTH = 2
 local EXPIRES = 3
@@ -25,6 +27,7 @@ local WAKE_LEAD_MS = 250
 local MAX_RESERVED_MS = 1000
 local MAX_CONCURRENCY = 1000
 local BRIEF_PERMIT_MS = 100
+local ORDERED_TURN_MS = 2000
 local WAKE_CATCH_UP_MS = 100
 local MAX_REMOVALS = 100
 local now = now_ms()
@@ -39,7 +42,7 @@ end
 
 local function load(hash, allowance)
   local value = redis.call('HGET', hash, allowance[1])
-  local bucket = value and cmsgpack.unpack(value) or {0, 0, 0, {}, {}, false, false}
+  local bucket = value and cmsgpack.unpack(value) or {0, 0, 0, {}, {}, false, false, 0, 0}
   for name, permit in pairs(bucket[PERMITS]) do
     if permit[EXPIRES] <= now then
       bucket[PERMITS][name] = nil
@@ -53,7 +56,8 @@ end
 
 local function save(hash, index, entry)
   local bucket = entry.bucket
-  local idle_at = math.max(bucket[NEXT_START], bucket[NEXT_WAKE], bucket[CONTENDED_UNTIL], unpack(bucket[RESERVATIONS]))
+  local idle_at = math.max(bucket[NEXT_START], bucket[NEXT_WAKE], bucket[CONTENDED_UNTIL], bucket[ORDERED_TURN_UNTIL])
+  idle_at = math.max(idle_at, unpack(bucket[RESERVATIONS]))
   for _, permit in pairs(bucket[PERMITS]) do
     idle_at = math.max(idle_at, permit[EXPIRES])
   end
@@ -79,6 +83,10 @@ local function must_give_way(action, bucket)
   return action == 'take' and not bucket[WAS_BRIEF]
 end
 
+local function is_ordered_job_next(bucket, depth)
+  return bucket[ORDERED_TURN_UNTIL] > now and depth <= bucket[ORDERED_TURN_DEPTH]
+end
+
 local function is_fully_reserved(entry)
   return #entry.bucket[RESERVATIONS] >= math.min(MAX_CONCURRENCY, MAX_RESERVED_MS / entry.interval)
 end
@@ -87,7 +95,12 @@ local function get_wait(action, entry, own_permit, depth)
   local bucket = entry.bucket
   if entry.concurrency == 0 then
     if action == 'reserve' then
-      return is_fully_reserved(entry) and RECHECK_MS or get_wake_time(entry) - now
+      if is_fully_reserved(entry) then
+        return RECHECK_MS
+      elseif is_ordered_job_next(bucket, depth) then
+        return math.min(entry.interval, ORDERED_TURN_MS)
+      end
+      return get_wake_time(entry) - now
     elseif action == 'take' then
       return math.max(bucket[NEXT_START], bucket[NEXT_WAKE]) - now
     end
@@ -106,14 +119,19 @@ local function get_wait(action, entry, own_permit, depth)
       used = used + 1
     end
   end
+  if action == 'reserve' and is_ordered_job_next(bucket, depth) then
+    used = used + 1
+  end
   return used >= entry.concurrency and RECHECK_MS or 0
 end
 
 local function find_refusal(action, entries, permit, depth)
   local refusal
+  local exhausted = {}
   for _, entry in ipairs(entries) do
     local wait = math.ceil(get_wait(action, entry, permit, depth))
     if wait > 0 then
+      table.insert(exhausted, entry.bucket)
       if action ~= 'take-ordered' and action ~= 'resume' then
         entry.bucket[CONTENDED_UNTIL] = math.max(entry.bucket[CONTENDED_UNTIL], now + wait + RECHECK_MS)
       end
@@ -124,6 +142,10 @@ local function find_refusal(action, entries, permit, depth)
       refusal = refusal or {entry.name, 0}
       entry.bucket[WAS_ORDERED] = false
     end
+  end
+  if action == 'take-ordered' and #exhausted == 1 and not exhausted[1][WAS_ORDERED] then
+    exhausted[1][ORDERED_TURN_UNTIL] = now + ORDERED_TURN_MS
+    exhausted[1][ORDERED_TURN_DEPTH] = depth
   end
   return refusal
 end
@@ -202,7 +224,9 @@ return for_each_item(3, 5, function(key_offset, arg_offset)
   local refusal = (is_new_job or action == 'resume') and find_refusal(action, entries, permit, depth)
   for _, entry in ipairs(entries) do
     local is_freed
-    if entry.concurrency == 0 then
+    if action == 'contend' then
+      entry.bucket[CONTENDED_UNTIL] = math.max(entry.bucket[CONTENDED_UNTIL], now + RECHECK_MS)
+    elseif entry.concurrency == 0 then
       is_freed = use_rate(action, entry, refusal)
     else
       is_freed = use_concurrency(action, entry.bucket, permit, depth, refusal)
@@ -213,6 +237,9 @@ return for_each_item(3, 5, function(key_offset, arg_offset)
     end
     if not refusal and is_start(action) then
       entry.bucket[WAS_ORDERED] = action == 'take-ordered'
+      if entry.bucket[WAS_ORDERED] then
+        entry.bucket[ORDERED_TURN_UNTIL] = 0
+      end
     end
     save(hash, index, entry)
   end
