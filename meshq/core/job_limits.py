@@ -172,7 +172,7 @@ class Bucket:
     """The same for reservations."""
     contended_until_ms: float = 0
     reservations: list[int] = field(default_factory=list)
-    """Their expiry times, in ascending order. Any woken job may use any reservation."""
+    """Their expiry times, in ascending order. A woken job uses the newest, so that the one of a lost wake expires."""
     permits: dict[str, _Permit] = field(default_factory=dict)
     was_last_permit_brief: bool = False
     was_last_start_ordered: bool = False
@@ -298,7 +298,7 @@ def _use_rate(use: AllowanceUse, allowance: Allowance, bucket: Bucket, *, is_ref
     if use.action in (AllowanceAction.TAKE_WOKEN, AllowanceAction.UNRESERVE) and bucket.reservations:
         is_unused = is_refused or use.action is AllowanceAction.UNRESERVE
         is_freed = is_unused or _is_fully_reserved(allowance, bucket)
-        del bucket.reservations[0]
+        del bucket.reservations[-1]
         if is_unused:
             bucket.next_wake_ms -= min(allowance.interval_ms, PERMIT_LEASE_MS)
     if is_refused:
@@ -322,7 +322,7 @@ def _use_concurrency(use: AllowanceUse, bucket: Bucket, *, is_refused: bool) -> 
     taken_ms = use.now_ms if previous is None else previous.taken_ms
     expires_ms = use.now_ms + PERMIT_LEASE_MS
     if action in (AllowanceAction.TAKE_WOKEN, AllowanceAction.UNRESERVE):
-        del bucket.reservations[:1]
+        del bucket.reservations[-1:]
         if is_refused or action is AllowanceAction.UNRESERVE:
             return True
     if action is AllowanceAction.RELEASE:

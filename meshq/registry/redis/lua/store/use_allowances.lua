@@ -157,7 +157,7 @@ local function use_rate(action, entry, is_refused)
   if (action == 'take-woken' or action == 'unreserve') and #bucket[RESERVATIONS] > 0 then
     local is_unused = is_refused or action == 'unreserve'
     is_freed = is_unused or is_fully_reserved(entry)
-    table.remove(bucket[RESERVATIONS], 1)
+    table.remove(bucket[RESERVATIONS])
     if is_unused then
       bucket[NEXT_WAKE] = bucket[NEXT_WAKE] - math.min(entry.interval, PERMIT_LEASE_MS)
     end
@@ -183,7 +183,7 @@ local function use_concurrency(action, bucket, name, depth, is_refused)
   local previous = bucket[PERMITS][name]
   local taken = previous and previous[TAKEN] or now
   if action == 'take-woken' or action == 'unreserve' then
-    table.remove(bucket[RESERVATIONS], 1)
+    table.remove(bucket[RESERVATIONS])
     if is_refused or action == 'unreserve' then
       return true
     end
