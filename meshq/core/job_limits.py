@@ -155,6 +155,11 @@ class _PermitState(Enum):
     RESUMING = auto()  # no further job may borrow it
 
 
+class _Reservation(NamedTuple):
+    token: str
+    expires_ms: int
+
+
 class _Permit(NamedTuple):
     state: _PermitState
     depth: int
@@ -171,8 +176,8 @@ class Bucket:
     next_wake_ms: float = 0
     """The same for reservations."""
     contended_until_ms: float = 0
-    reservations: list[int] = field(default_factory=list)
-    """Their expiry times, in ascending order. A woken job uses the newest, so that the one of a lost wake expires."""
+    reservations: list[_Reservation] = field(default_factory=list)
+    """Oldest first. A job ends only its own, or later jobs would keep renewing one whose job has been lost."""
     permits: dict[str, _Permit] = field(default_factory=dict)
     was_last_permit_brief: bool = False
     was_last_start_ordered: bool = False
@@ -184,16 +189,18 @@ class Bucket:
     def idle_at_ms(self) -> float:
         """When the bucket can be deleted."""
         expiries_ms = [permit.expires_ms for permit in self.permits.values()]
+        expiries_ms += [reservation.expires_ms for reservation in self.reservations]
         times_ms = (self.next_start_ms, self.next_wake_ms, self.contended_until_ms, self.ordered_turn_until_ms)
-        return max(*times_ms, *self.reservations, *expiries_ms)
+        return max(*times_ms, *expiries_ms)
 
 
 class AllowanceUse(NamedTuple):
-    """One action for one job. `permit` is a token that identifies the attempt."""
+    """One action for one job. The token `permit` identifies the attempt, and `reservation` the wake."""
 
     action: AllowanceAction
     permit: str
     depth: int
+    reservation: str
     now_ms: int
 
 
@@ -205,7 +212,7 @@ def use_allowances(use: AllowanceUse, buckets: Sequence[tuple[Allowance, Bucket]
     """
     for _, bucket in buckets:
         bucket.permits = {name: permit for name, permit in bucket.permits.items() if permit.expires_ms > use.now_ms}
-        bucket.reservations = [expires_ms for expires_ms in bucket.reservations if expires_ms > use.now_ms]
+        bucket.reservations = [each for each in bucket.reservations if each.expires_ms > use.now_ms]
     can_be_refused = use.action in (*_STARTS, AllowanceAction.RESERVE, AllowanceAction.RESUME)
     refusal = _find_refusal(use, buckets) if can_be_refused else None
     freed = set()
@@ -292,19 +299,28 @@ def _get_wake_time_ms(allowance: Allowance, bucket: Bucket) -> float:
     return max(bucket.next_wake_ms, bucket.next_start_ms - lead_ms)
 
 
+def _end_reservation(use: AllowanceUse, bucket: Bucket) -> bool:
+    """Remove the job's reservation, and return whether it still had one."""
+    for index, reservation in enumerate(bucket.reservations):
+        if reservation.token == use.reservation:
+            del bucket.reservations[index]
+            return True
+    return False
+
+
 def _use_rate(use: AllowanceUse, allowance: Allowance, bucket: Bucket, *, is_refused: bool) -> bool:
     """Update the reservations and times, and return whether a waiting job may fit now."""
     is_freed = False
-    if use.action in (AllowanceAction.TAKE_WOKEN, AllowanceAction.UNRESERVE) and bucket.reservations:
+    was_fully_reserved = _is_fully_reserved(allowance, bucket)
+    if use.action in (AllowanceAction.TAKE_WOKEN, AllowanceAction.UNRESERVE) and _end_reservation(use, bucket):
         is_unused = is_refused or use.action is AllowanceAction.UNRESERVE
-        is_freed = is_unused or _is_fully_reserved(allowance, bucket)
-        del bucket.reservations[-1]
+        is_freed = is_unused or was_fully_reserved
         if is_unused:
             bucket.next_wake_ms -= min(allowance.interval_ms, PERMIT_LEASE_MS)
     if is_refused:
         return is_freed
     if use.action is AllowanceAction.RESERVE:
-        bucket.reservations.append(use.now_ms + PERMIT_LEASE_MS)
+        bucket.reservations.append(_Reservation(use.reservation, use.now_ms + PERMIT_LEASE_MS))
         due_ms = _get_wake_time_ms(allowance, bucket)
         woken_ms = due_ms if use.now_ms - due_ms <= WAKE_CATCH_UP_MS else use.now_ms
         bucket.next_wake_ms = woken_ms + min(allowance.interval_ms, PERMIT_LEASE_MS)
@@ -322,7 +338,7 @@ def _use_concurrency(use: AllowanceUse, bucket: Bucket, *, is_refused: bool) -> 
     taken_ms = use.now_ms if previous is None else previous.taken_ms
     expires_ms = use.now_ms + PERMIT_LEASE_MS
     if action in (AllowanceAction.TAKE_WOKEN, AllowanceAction.UNRESERVE):
-        del bucket.reservations[-1:]
+        _end_reservation(use, bucket)
         if is_refused or action is AllowanceAction.UNRESERVE:
             return True
     if action is AllowanceAction.RELEASE:
@@ -336,7 +352,7 @@ def _use_concurrency(use: AllowanceUse, bucket: Bucket, *, is_refused: bool) -> 
         if action is AllowanceAction.RESUME:
             bucket.permits[use.permit] = _Permit(_PermitState.RESUMING, use.depth, expires_ms, taken_ms)
     elif action is AllowanceAction.RESERVE:
-        bucket.reservations.append(expires_ms)
+        bucket.reservations.append(_Reservation(use.reservation, expires_ms))
     else:
         bucket.permits[use.permit] = _Permit(_PermitState.WORKING, use.depth, expires_ms, taken_ms)
     return False

@@ -227,6 +227,7 @@ class Store(Protocol):
         allowances: Sequence[Allowance],
         permit: str = "",
         depth: int = 0,
+        reservation: str = "",
     ) -> Refusal | None:
         """Apply an action to all of a job's allowances, or refuse it (see `meshq.core.job_limits`).
 
@@ -236,6 +237,7 @@ class Store(Protocol):
             allowances: The rate and concurrency limits that apply to the job.
             permit: A token that identifies this attempt at the job. A reservation has none.
             depth: The number of the job's ancestors.
+            reservation: A token that identifies the reservation to make or to end.
         """
 
     async def pop_freed_allowances(self, service: str) -> set[str]:

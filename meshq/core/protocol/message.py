@@ -97,8 +97,8 @@ class Held(Struct, frozen=True, kw_only=True, array_like=True):
     """The work queue to which the job returns."""
     priority: Annotated[int, Meta(ge=0, le=255)] | None
     """The job's own priority. A woken job may be published with a high one."""
-    is_woken: bool = False
-    """Whether the dispatcher has reserved the job's allowances."""
+    reservation: Token = ""
+    """Set while the job is woken: the token under which the dispatcher has reserved its allowances."""
 
 
 class DurableOptions(WireStruct, frozen=True, kw_only=True, tag="d"):

@@ -462,10 +462,11 @@ class EmbeddedStore:
         allowances: Sequence[Allowance],
         permit: str = "",
         depth: int = 0,
+        reservation: str = "",
     ) -> Refusal | None:
         now_ms = self._clock.mesh_ms()
         buckets = [(item, self._get(f"bucket:{service}:{item.name}", Bucket) or Bucket()) for item in allowances]
-        refusal, freed = use_allowances(AllowanceUse(action, permit, depth, now_ms), buckets)
+        refusal, freed = use_allowances(AllowanceUse(action, permit, depth, reservation, now_ms), buckets)
         if freed:
             self._put(f"freed:{service}", freed.union(self._get(f"freed:{service}", set) or ()), RECHECK_MS / 1000)
         for allowance, bucket in buckets:

@@ -363,11 +363,12 @@ class RedisStore:
         allowances: Sequence[Allowance],
         permit: str = "",
         depth: int = 0,
+        reservation: str = "",
     ) -> Refusal | None:
         keys = [f"{self._key_prefix}:rate:{{{service}}}:jobs:{name}" for name in ("buckets", "idle", "freed")]
         limit = self._retention_limits.max_limit_buckets
         rows = [(allowance.name, allowance.interval_ms, allowance.concurrency) for allowance in allowances]
-        args = (action.value, rows, permit, depth, limit)
+        args = (action.value, rows, permit, depth, reservation, limit)
         (refusal,) = await self._batcher.call("use_allowances", service, keys, args)
         return Refusal(allowance=refusal[0].decode(), wait_ms=refusal[1]) if refusal else None
 

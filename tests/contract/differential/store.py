@@ -135,7 +135,9 @@ class _LimitedTenant:
     async def act(self) -> None:
         action = self._rng.choice(self._actions)
         permit = self._rng.choice("abc")
-        refusal = await self._store.use_allowances("ocr", action, self._allowances, permit, self._rng.randrange(3))
+        refusal = await self._store.use_allowances(
+            "ocr", action, self._allowances, permit, self._rng.randrange(3), permit
+        )
         self._timeline.mark(job_limits.PERMIT_LEASE_MS if refusal is None else refusal.wait_ms)
 
 

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from meshq.core.job_limits import AllowanceAction, JobLimit, find_allowances
 from meshq.core.protocol.message import Held
 from meshq.core.protocol.message_codec import decode, encode
 from meshq_sidecar.inbound.held import queue as held_queue
@@ -244,7 +245,7 @@ async def test_caller_cannot_jump_the_line_by_posing_as_the_dispatcher(harness: 
         await send(await harness.start_client("web"), 1)
         original = fault.held[0].publication
         (request,) = decode(original.body)
-        forged = request.with_delivery(held=Held(queue="meshq.ocr.v1.work", priority=None, is_woken=True))
+        forged = request.with_delivery(held=Held(queue="meshq.ocr.v1.work", priority=None, reservation="a"))
         await harness.publish_raw(replace(original, body=encode(forged)), user="shop")
         await asyncio.sleep(1)
     first, second = ocr.app.requests
@@ -259,6 +260,17 @@ async def test_woken_jobs_do_not_starve_another_tenant_when_slots_are_scarce(har
     (job_id,) = await send(shop, 1, "globex")
     await asyncio.sleep(6)
     assert (await shop.result(job_id)).status == 200
+
+
+async def test_reservation_of_a_lost_wake_expires_under_a_backlog(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"concurrency": 2}, after=2)
+    allowances = find_allowances((JobLimit(concurrency=2),), b"/", "")
+    await harness.store.use_allowances("ocr", AllowanceAction.RESERVE, allowances, reservation="lost")
+    await send(shop, 20)
+    await asyncio.sleep(1)
+    assert len(ocr.app.in_flight) == 1
+
+    await harness.until(lambda: len(ocr.app.in_flight) == 2)
 
 
 async def test_version_without_instances_takes_no_turns(harness: Harness) -> None:

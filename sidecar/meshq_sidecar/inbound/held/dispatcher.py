@@ -10,6 +10,7 @@ import math
 from collections import defaultdict
 from contextlib import suppress
 from itertools import islice
+from secrets import token_hex
 
 from msgspec.structs import replace
 
@@ -117,9 +118,10 @@ class JobDispatcher:
 
     async def _give_turn(self, lane: Lane) -> None:
         key = lane.key
+        reservation = token_hex(4)
         if key.allowances:
             refusal = await self._context.store.use_allowances(
-                self._service, AllowanceAction.RESERVE, key.allowances, depth=key.depth
+                self._service, AllowanceAction.RESERVE, key.allowances, depth=key.depth, reservation=reservation
             )
             if refusal is not None:
                 self._turns.block(lane, refusal.allowance, until=self._clock.monotonic() + refusal.wait_ms / 1000)
@@ -128,9 +130,11 @@ class JobDispatcher:
         job = await self._find_next_job(lane)
         if job is not None:
             self._last_wake_at = self._clock.monotonic()
-            self._queue.move(job, Move(job.queue, is_wake=True, priority=self._choose_priority(lane)))
+            self._queue.move(job, Move(job.queue, reservation=reservation, priority=self._choose_priority(lane)))
         elif key.allowances:
-            await self._context.store.use_allowances(self._service, AllowanceAction.UNRESERVE, key.allowances)
+            await self._context.store.use_allowances(
+                self._service, AllowanceAction.UNRESERVE, key.allowances, reservation=reservation
+            )
 
     def _choose_priority(self, lane: Lane) -> int | None:
         """Let a job with a reserved permit overtake a backlog, unless woken jobs could take all slots from new ones."""

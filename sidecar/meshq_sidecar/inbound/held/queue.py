@@ -46,7 +46,8 @@ class Move(NamedTuple):
     """Where a held job goes."""
 
     queue: str
-    is_wake: bool = False
+    reservation: str = ""
+    """Set for a wake."""
     delay_seconds: int = 0
     priority: int | None = None
     """Replaces the job's own priority for this trip."""
@@ -93,7 +94,7 @@ class HeldQueue:
         if job.lane is None:
             return
         self._lanes.discard(job)
-        pending = self._pending_wakes if move.is_wake else self._pending_moves
+        pending = self._pending_wakes if move.reservation else self._pending_moves
         pending.append((job, move))
         self._start_fetches()
 
@@ -243,7 +244,7 @@ class HeldQueue:
     async def _republish(self, message: Message, move: Move) -> None:
         held = message.request.durable.held
         assert held is not None
-        request = message.request.with_delivery(held=replace(held, is_woken=move.is_wake))
+        request = message.request.with_delivery(held=replace(held, reservation=move.reservation))
         try:
             await self._context.settlement.republish(message, request, move.delay_seconds, move.queue, move.priority)
         except BaseException:

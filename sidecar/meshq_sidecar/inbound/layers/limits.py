@@ -40,6 +40,7 @@ class _Permit:
     id: str
     allowances: list[Allowance]
     depth: int
+    reservation: str
     action: AllowanceAction
     """What the next write does. A delayed write therefore cannot restore an earlier state."""
 
@@ -58,7 +59,7 @@ class JobLimiter:
     def return_reservation(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         """Free the reservation of a woken job that does not get to use it, for example because it is a duplicate."""
         held = message.request.durable.held
-        return self._run_woken(inner, message) if held is not None and held.is_woken else inner(message)
+        return self._run_woken(inner, message) if held is not None and held.reservation else inner(message)
 
     async def _run_woken(self, inner: Serve, message: Message) -> Attempt:
         self._unused_reservations.add(message.lease)
@@ -91,7 +92,9 @@ class JobLimiter:
     def _build_permit(self, message: Message, action: AllowanceAction) -> _Permit:
         request = message.request
         allowances = find_allowances(self._context.policy.limits, request.target, request.durable.labels)
-        return _Permit(token_hex(6), allowances, get_depth(request), action)
+        held = request.durable.held
+        reservation = "" if held is None else held.reservation
+        return _Permit(token_hex(6), allowances, get_depth(request), reservation, action)
 
     async def _run_or_hold(self, inner: Serve, message: Message, permit: _Permit) -> Attempt:
         """Take the job's allowances and run it, or hold it if the store refuses them or is unavailable."""
@@ -187,7 +190,7 @@ class JobLimiter:
     async def _write(self, permit: _Permit) -> Refusal | None:
         service = self._context.identity.service
         return await self._context.store.use_allowances(
-            service, permit.action, permit.allowances, permit.id, permit.depth
+            service, permit.action, permit.allowances, permit.id, permit.depth, permit.reservation
         )
 
 
@@ -196,4 +199,4 @@ def _end_wake(message: Message) -> Message:
     held = message.request.durable.held
     if held is None:
         return message
-    return replace(message, request=message.request.with_delivery(held=replace(held, is_woken=False)))
+    return replace(message, request=message.request.with_delivery(held=replace(held, reservation="")))

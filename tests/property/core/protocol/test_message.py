@@ -82,7 +82,7 @@ durable_options = st.builds(
     labels=st.sampled_from(["", ",order=7,tenant=a b,"]),
     lineage=st.none() | st.builds(Lineage, parent=ids, root=ids, depth=numbers),
     held=st.none()
-    | st.builds(Held, queue=short_tokens, priority=st.none() | st.integers(0, 255), is_woken=st.booleans()),
+    | st.builds(Held, queue=short_tokens, priority=st.none() | st.integers(0, 255), reservation=short_tokens),
     deferrals=numbers,
     first_deferred_ms=numbers,
     hops=numbers,

@@ -1,11 +1,11 @@
 -- Follows `use_allowances` in core/job_limits.py, which explains the terms, and bounds the number of buckets.
 -- KEYS: a hash of the service's buckets, a sorted set of their names by `Bucket.idle_at_ms`, and a sorted set of the
 --   names of the freed allowances.
--- ARGS: the `AllowanceAction`, a list of {name, interval, concurrency}, the permit, the job's depth, and the maximum
---   number of buckets.
+-- ARGS: the `AllowanceAction`, a list of {name, interval, concurrency}, the permit, the job's depth, the
+--   reservation, and the maximum number of buckets.
 -- Returns: {}, or the `Refusal`.
 
--- The positions of the fields of a stored bucket, and of one of its permits.
+-- The positions of the fields of a stored bucket, of a permit, and of a reservation.
 local NEXT_START = 1
 local NEXT_WAKE = 2
 local CONTENDED_UNTIL = 3
@@ -19,6 +19,8 @@ local STATE = 1
 local DEPTH = 2
 local EXPIRES = 3
 local TAKEN = 4
+local TOKEN = 1
+local RESERVED_UNTIL = 2
 
 local PERMIT_LEASE_MS = 10000
 local RECHECK_MS = 5000
@@ -48,7 +50,7 @@ local function load(hash, allowance)
       bucket[PERMITS][name] = nil
     end
   end
-  while bucket[RESERVATIONS][1] and bucket[RESERVATIONS][1] <= now do
+  while bucket[RESERVATIONS][1] and bucket[RESERVATIONS][1][RESERVED_UNTIL] <= now do
     table.remove(bucket[RESERVATIONS], 1)
   end
   return {name = allowance[1], interval = allowance[2], concurrency = allowance[3], is_new = not value, bucket = bucket}
@@ -57,7 +59,9 @@ end
 local function save(hash, index, entry)
   local bucket = entry.bucket
   local idle_at = math.max(bucket[NEXT_START], bucket[NEXT_WAKE], bucket[CONTENDED_UNTIL], bucket[ORDERED_TURN_UNTIL])
-  idle_at = math.max(idle_at, unpack(bucket[RESERVATIONS]))
+  for _, reservation in ipairs(bucket[RESERVATIONS]) do
+    idle_at = math.max(idle_at, reservation[RESERVED_UNTIL])
+  end
   for _, permit in pairs(bucket[PERMITS]) do
     idle_at = math.max(idle_at, permit[EXPIRES])
   end
@@ -150,14 +154,24 @@ local function find_refusal(action, entries, permit, depth)
   return refusal
 end
 
+local function end_reservation(bucket, token)
+  for i, reservation in ipairs(bucket[RESERVATIONS]) do
+    if reservation[TOKEN] == token then
+      table.remove(bucket[RESERVATIONS], i)
+      return true
+    end
+  end
+  return false
+end
+
 -- Returns whether a waiting job may fit now.
-local function use_rate(action, entry, is_refused)
+local function use_rate(action, entry, reservation, is_refused)
   local bucket = entry.bucket
   local is_freed = false
-  if (action == 'take-woken' or action == 'unreserve') and #bucket[RESERVATIONS] > 0 then
+  local was_fully_reserved = is_fully_reserved(entry)
+  if (action == 'take-woken' or action == 'unreserve') and end_reservation(bucket, reservation) then
     local is_unused = is_refused or action == 'unreserve'
-    is_freed = is_unused or is_fully_reserved(entry)
-    table.remove(bucket[RESERVATIONS])
+    is_freed = is_unused or was_fully_reserved
     if is_unused then
       bucket[NEXT_WAKE] = bucket[NEXT_WAKE] - math.min(entry.interval, PERMIT_LEASE_MS)
     end
@@ -165,7 +179,7 @@ local function use_rate(action, entry, is_refused)
   if is_refused then
     return is_freed
   elseif action == 'reserve' then
-    table.insert(bucket[RESERVATIONS], now + PERMIT_LEASE_MS)
+    table.insert(bucket[RESERVATIONS], {reservation, now + PERMIT_LEASE_MS})
     local due = get_wake_time(entry)
     bucket[NEXT_WAKE] = (now - due <= WAKE_CATCH_UP_MS and due or now) + math.min(entry.interval, PERMIT_LEASE_MS)
   elseif is_start(action) then
@@ -178,12 +192,12 @@ local function use_rate(action, entry, is_refused)
 end
 
 -- Returns whether a waiting job may fit now.
-local function use_concurrency(action, bucket, name, depth, is_refused)
+local function use_concurrency(action, bucket, name, depth, reservation, is_refused)
   local expires = now + PERMIT_LEASE_MS
   local previous = bucket[PERMITS][name]
   local taken = previous and previous[TAKEN] or now
   if action == 'take-woken' or action == 'unreserve' then
-    table.remove(bucket[RESERVATIONS])
+    end_reservation(bucket, reservation)
     if is_refused or action == 'unreserve' then
       return true
     end
@@ -200,16 +214,16 @@ local function use_concurrency(action, bucket, name, depth, is_refused)
       bucket[PERMITS][name] = {'resuming', depth, expires, taken}
     end
   elseif action == 'reserve' then
-    table.insert(bucket[RESERVATIONS], expires)
+    table.insert(bucket[RESERVATIONS], {reservation, expires})
   else
     bucket[PERMITS][name] = {'working', depth, expires, taken}
   end
   return false
 end
 
-return for_each_item(3, 5, function(key_offset, arg_offset)
+return for_each_item(3, 6, function(key_offset, arg_offset)
   local hash, index, freed = unpack(KEYS, key_offset + 1, key_offset + 3)
-  local action, allowances, permit, depth, max_buckets = unpack(ARGS, arg_offset + 1, arg_offset + 5)
+  local action, allowances, permit, depth, reservation, max_buckets = unpack(ARGS, arg_offset + 1, arg_offset + 6)
   remove_idle(hash, index)
   local is_new_job = is_start(action) or action == 'reserve'
   local entries = {}
@@ -227,9 +241,9 @@ return for_each_item(3, 5, function(key_offset, arg_offset)
     if action == 'contend' then
       entry.bucket[CONTENDED_UNTIL] = math.max(entry.bucket[CONTENDED_UNTIL], now + RECHECK_MS)
     elseif entry.concurrency == 0 then
-      is_freed = use_rate(action, entry, refusal)
+      is_freed = use_rate(action, entry, reservation, refusal)
     else
-      is_freed = use_concurrency(action, entry.bucket, permit, depth, refusal)
+      is_freed = use_concurrency(action, entry.bucket, permit, depth, reservation, refusal)
     end
     if is_freed and entry.bucket[CONTENDED_UNTIL] > now and redis.call('ZCARD', freed) < max_buckets then
       redis.call('ZADD', freed, 0, entry.name)
