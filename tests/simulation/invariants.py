@@ -235,6 +235,9 @@ def retry_policy_holds(history: History) -> Iterator[Finding]:
             is_outcome_lost = bool(first.status) and analysis.was_holder_lost(history, first, at)
             if is_outcome_lost or analysis.may_have_copies(history, message, at) or analysis.was_restarted(message, at):
                 break
+            has_moved = len({each.replica for each in message.attempts if each.started_at <= at}) > 1
+            if message.ordering_key and has_moved and history.had(REDIS_FAULTS, message.attempts[0].started_at - 1, at):
+                break  # it cannot leave its queue, so only Redis can carry its retries to another instance
             backoff = analysis.get_backoff(first, counts_interruptions=False)
             failures = sum(each.status >= 500 for each in message.attempts if each.started_at < at)
             if first.status == 400 or failures >= MAX_ATTEMPTS:

@@ -44,9 +44,10 @@ from meshq_sidecar.inbound.unreported import report_dead_letter
 
 RESULT_FLUSH_TIMEOUT_SECONDS = 2.0
 """Time allowed at shutdown to write the received results to the store. The unwritten ones are then requeued."""
-STALL_SECONDS = 3.0
-"""How long a fetched message can wait before it counts as stalled. A prefetch holds about 1 s of work."""
-STALL_CHECK_SECONDS = 1.0
+MAX_SLOT_WAIT_SECONDS = 3.0
+"""How long a message can wait for a slot before it counts as stalled. A prefetch holds about 1 s of work."""
+STALL_CHECK_SECONDS = 0.5
+"""Also how long a message can wait beside a free slot before it counts as stalled."""
 YIELD_SECONDS = 1.0
 """The minimum duration of a yield, which lets the broker turn to another consumer."""
 REBALANCE_INTERVAL_SECONDS = 10.0
@@ -261,12 +262,14 @@ class QueueConsumer:
     async def _watch_for_stalls(self) -> None:
         while self._held:
             await asyncio.sleep(STALL_CHECK_SECONDS)
-            cutoff = self._context.clock.monotonic() - STALL_SECONDS
+            is_full = self._context.admission.is_full
+            cutoff = self._context.clock.monotonic() - (MAX_SLOT_WAIT_SECONDS if is_full else STALL_CHECK_SECONDS)
             stalled = [message for message in self.list_waiting() if message.received_at < cutoff]
             if not stalled or not self.is_subscribed:
                 continue
-            if self._context.admission.is_full:
+            if is_full:
                 await self._yield_to_idle_instances()
+                await asyncio.sleep(YIELD_SECONDS)  # each try costs a request to the broker
             elif stalled[-1].received_at >= self._subscribed_at:
                 self._fetch_past_stalled_messages()
 
