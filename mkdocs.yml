@@ -161,6 +161,7 @@ nav:
       - The call protocol: internals/calls.md
       - Choosing an instance: internals/instance-choice.md
       - Job limits: internals/job-limits.md
+      - Lost outcomes: internals/lost-outcomes.md
       - Routing between releases: internals/releases.md
       - Transparent capture: internals/capture.md
       - Streaming: internals/streaming.md

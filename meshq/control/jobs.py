@@ -183,7 +183,7 @@ class JobAdmin:
 
     async def _resolve_stale(self, jobs: Sequence[Job]) -> list[Job]:
         now_ms = self.clock.mesh_ms()
-        stale_jobs = [job for job in jobs if job.record.is_stale(now_ms)][:MAX_RESULT_LOOKUPS]
+        stale_jobs = [job for job in jobs if job.record.is_stale(now_ms) or job.record.misses][:MAX_RESULT_LOOKUPS]
         updated_jobs = await asyncio.gather(*map(self._with_stored_result, stale_jobs))
         resolved = {(job.id, job.service, job.caller): job for job in updated_jobs}
         return [resolved.get((job.id, job.service, job.caller), job) for job in jobs]

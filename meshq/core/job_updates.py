@@ -34,6 +34,8 @@ CLOCK_TOLERANCE_MS = 1000
 A submission that is dated up to this long before a job's failure still counts as made after it, and restarts the job.
 """
 KEY_TTL_MS = round(KEY_TTL_SECONDS * 1000)
+MAX_MISSES = 4
+"""The number of `Miss` commands in a row that make a job unknown."""
 
 
 class _Command(Struct, frozen=True, tag=str.lower):
@@ -137,14 +139,22 @@ class Defer(_MessageCommand, frozen=True, kw_only=True):
 
 
 class Read(_Command, frozen=True):
-    """Changes nothing. Like any command, it returns the record of a job that is being cancelled."""
+    """The writer has the job's message. Like any command, it returns the record of a job that is being cancelled."""
 
 
-JobUpdate = Accept | Claim | Report | Cancel | Defer | Read
+class Miss(_Command, frozen=True):
+    """The job is in no queue. A sidecar may have its message, and that sidecar's next command resets the count."""
+
+
+JobUpdate = Accept | Claim | Report | Cancel | Defer | Read | Miss
 
 
 def apply_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> JobRecord | None:
     """Return the record that results from a command, or None if the command does not apply."""
+    found = None
+    if stored is not None and stored.misses and not isinstance(update, Cancel | Miss):
+        found = replace(stored, misses=0, state=JobState.QUEUED if stored.state == JobState.UNKNOWN else stored.state)
+        stored = found
     match update:
         case Accept():
             record: JobRecord | None = _apply_accept(stored, update, now_ms)
@@ -158,6 +168,9 @@ def apply_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> Jo
             record = _apply_defer(stored, update, now_ms)
         case Read():
             record = None
+        case Miss():
+            record = _apply_miss(stored, now_ms)
+    record = record or found
     if record is None:
         return None
     if record.cancelled_by and not record.lease_until_ms and not record.is_finished:  # there is no attempt to stop
@@ -389,6 +402,15 @@ def _apply_cancel(stored: JobRecord | None, cancel: Cancel) -> JobRecord | None:
     if record.is_finished:
         return None
     return replace(record, cancelled_by=cancel.cancelled_by)
+
+
+def _apply_miss(stored: JobRecord | None, now_ms: int) -> JobRecord | None:
+    if stored is None or stored.is_finished or max(stored.lease_until_ms, stored.due_ms) > now_ms:
+        return None
+    record = replace(stored, misses=stored.misses + 1)
+    if record.misses < MAX_MISSES:
+        return record
+    return replace(record, state=JobState.UNKNOWN, lease_until_ms=0, limit="")
 
 
 def _apply_defer(stored: JobRecord | None, defer: Defer, now_ms: int) -> JobRecord | None:

@@ -55,6 +55,7 @@ class JobState(StrEnum):
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     CANCELLED = "cancelled"
+    UNKNOWN = "unknown"  # its message cannot be found, but would still run
 
 
 FINISHED_STATES = frozenset((JobState.SUCCEEDED, JobState.FAILED, JobState.CANCELLED))
@@ -123,6 +124,8 @@ class JobRecord(Struct, frozen=True, kw_only=True, array_like=True):
     """The limit that has deferred the job since its latest attempt."""
     major: int = NO_MAJOR
     """The major version that the job was sent to, or whose queue last delivered it."""
+    misses: int = 0
+    """How many sweeps have not found the job's message since a sidecar last had it."""
     root: str = ""
     """The ID of a child's top-level ancestor."""
     parent: str = ""
@@ -237,6 +240,11 @@ def parse_progress(body: object) -> Progress:
     return Progress(NO_PERCENT if percent is None else percent, text)
 
 
+def format_cursor_time(created_ms: int) -> str:
+    """Return the start of a `Job.cursor`. As `JobQuery.before`, it selects the jobs that were created earlier."""
+    return f"{created_ms:0{CURSOR_TIME_DIGITS}d}"
+
+
 class Job(NamedTuple):
     """A job in a listing."""
 
@@ -248,7 +256,7 @@ class Job(NamedTuple):
     @property
     def cursor(self) -> str:
         """A string that sorts jobs by creation time, for `JobQuery.before`."""
-        return f"{self.record.created_ms:0{CURSOR_TIME_DIGITS}d}{self.id}"
+        return format_cursor_time(self.record.created_ms) + self.id
 
 
 class JobQuery(NamedTuple):

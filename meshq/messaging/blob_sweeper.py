@@ -156,9 +156,7 @@ def _list_queues(snapshot: Snapshot, kind: str, recipient: str) -> Iterator[str]
         return
     yield topology.held_queue(recipient)
     for topic in _list_topics(snapshot, recipient):
-        yield topology.work_queue(topic)
-        yield from topology.split_queues(topology.work_queue(topic))
-        yield from (topology.key_queue(topic, partition) for partition in range(topology.PARTITION_COUNT))
+        yield from topology.list_job_queues(topic)
 
 
 def _list_dead_letter_queues(snapshot: Snapshot, service: str) -> list[str]:

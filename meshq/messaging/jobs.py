@@ -246,9 +246,14 @@ async def cancel_children(
 
 async def cancel_jobs(store: Store, jobs: Iterable[Job | JobRef], cancelled_by: str) -> None:
     """Cancel jobs in batches, like `cancel_job`."""
+    await update_jobs(store, jobs, Cancel(cancelled_by=cancelled_by))
+
+
+async def update_jobs(store: Store, jobs: Iterable[Job | JobRef], update: JobUpdate) -> None:
+    """Apply one command to jobs of any history, in batches. Raises `StoreUnavailableError`."""
     updates: defaultdict[_History, dict[str, JobUpdate]] = defaultdict(dict)
     for job in jobs:
-        updates[job.service, job.caller][job.id] = Cancel(cancelled_by=cancelled_by)
+        updates[job.service, job.caller][job.id] = update
     for (service, caller), history_updates in updates.items():
         for batch in _split_into_batches(history_updates):
             await store.update_jobs(service, caller, batch)

@@ -47,6 +47,7 @@ PERIODIC_TASK_NAMES = frozenset(
         "watch jobs for cancellation",
         "watch for stalled messages",
         "monitor waiting jobs",
+        "detect lost job outcomes",
         "monitor other callers' overflows",
         "dispatch held jobs",
         "sweep held jobs",

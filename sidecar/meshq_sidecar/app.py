@@ -75,6 +75,7 @@ from meshq_sidecar.inbound.telemetry import Telemetry
 from meshq_sidecar.load_report import LoadReporter
 from meshq_sidecar.local_app import LocalApp
 from meshq_sidecar.membership.membership import Membership
+from meshq_sidecar.outbound.lost_outcomes import LostOutcomeDetector
 from meshq_sidecar.outbound.passthrough import PassthroughProxy
 from meshq_sidecar.outbound.proxy import OutboundProxy
 from meshq_sidecar.outbound.spool_forwarder import SpoolForwarder
@@ -230,6 +231,13 @@ class Sidecar:
         clock = self._clock
         tasks = self._tasks
         sender = self._sender
+        self._lost_outcomes = LostOutcomeDetector(
+            sender=sender,
+            store=self._store,
+            registry=self._registry,
+            get_queue_stats=self._queue_depths.get,
+            has_spool=self.spool is not None,
+        )
         self.requests_api = self._close_on_stop(
             RequestsApi(
                 store=self._store,
@@ -239,6 +247,7 @@ class Sidecar:
                 secret=self._broker.secret,
                 result_ttl=settings.result_ttl,
                 get_parents=lambda: self._receiver.parents,
+                lost_outcomes=self._lost_outcomes,
             )
         )
         self._spool_forwarder: SpoolForwarder | None = None
@@ -561,6 +570,7 @@ class Sidecar:
             "report queue depths",
         )
         self._tasks.start(self._receiver.waiting_jobs.run(self._registry, self.app.serving), "monitor waiting jobs")
+        self._tasks.start(self._lost_outcomes.run(), "detect lost job outcomes")
         if self._spool_forwarder is not None:
             self._tasks.start(self._spool_forwarder.run(), "forward spooled messages")
         if settings.subscribe:  # the snapshot decides whether this version consumes them

@@ -80,6 +80,20 @@ def list_true_outcomes(history: History, job: Message) -> tuple[str, ...]:
     return tuple(state for state in has_happened if has_happened[state] or state == job.final_state)
 
 
+def was_accepted_without_redis(history: History, job: Message) -> bool:
+    """Return whether a sidecar that accepted the job could not reach Redis from then until it exited."""
+
+    def lacked_redis(sender: Replica, since: float) -> bool:
+        outages = [each for each in history.find_periods(REDIS_DOWN) if each.replica in (None, sender)]
+        until = since
+        for outage in sorted(outages, key=lambda outage: outage.started_at):
+            if outage.started_at - 1 <= until:  # a write is retried once a second
+                until = max(until, outage.ended_at + 1)
+        return since < until and sender.gone_at <= until
+
+    return any(lacked_redis(each.sender, each.ended_at) for each in job.submissions)
+
+
 def get_backoff(attempt: Attempt, *, counts_interruptions: bool) -> float:
     """Return the seconds until the next attempt. An interruption may or may not count as a failure."""
     if attempt.status == 429:

@@ -10,8 +10,11 @@ from typing import Any
 
 import pytest
 
+from meshq.core.job_updates import MAX_MISSES
 from meshq.messaging.calls import backlog
+from meshq_sidecar.outbound.lost_outcomes import SWEEP_INTERVAL_SECONDS
 from tests.simulation import apps, operations, workload
+from tests.simulation.analysis import REDIS_FAULTS
 from tests.simulation.cluster import Cluster, Deployment, run_autoscaler, run_orders_service
 from tests.simulation.faults import FAULTS
 from tests.simulation.history import History, Message
@@ -76,6 +79,7 @@ def simulate(harness: Harness, history: History) -> None:
         await _wait_until_idle(cluster)
         await workload.probe_capacity(cluster)
         await _wait_until_idle(cluster)
+        await _wait_for_lost_outcomes(cluster)
         await _record_outcomes(cluster)
 
     with pytest.MonkeyPatch.context() as patch, TemporaryDirectory() as volume:
@@ -181,6 +185,28 @@ async def _wait_for_scale_to_zero(cluster: Cluster) -> None:
         await asyncio.sleep(5)
 
 
+async def _wait_for_lost_outcomes(cluster: Cluster) -> None:
+    """After a Redis fault, give the callers the documented time to detect the jobs that only seem to be pending."""
+    history = cluster.history
+    if not history.had(REDIS_FAULTS, until=history.now):
+        return
+    for _ in range(MAX_MISSES + 1):
+        states = await asyncio.gather(*(_read_state(cluster, job) for job in history.select_accepted("job")))
+        listing = await operations.run_command(cluster, "GET /v1/jobs?state=queued&state=retrying")
+        if "pending" not in states and not listing.json()["jobs"]:
+            return
+        await asyncio.sleep(SWEEP_INTERVAL_SECONDS)
+
+
+async def _read_state(cluster: Cluster, job: Message) -> str | None:
+    """Return the state at the job's status URL, or None if its caller has no instance."""
+    callers = cluster.list_ready(job.submissions[0].sender.service)
+    if not callers:
+        return None
+    response = await callers[0].pod.result(job.id)
+    return response.headers.get("Meshq-Job-State", "unknown" if response.status == 404 else "pending")
+
+
 async def _record_outcomes(cluster: Cluster) -> None:
     history = cluster.history
     await operations.inspect(cluster)
@@ -194,11 +220,8 @@ async def _record_outcomes(cluster: Cluster) -> None:
                 history.final_gauges[f"{name} of {member.replica.name}"] = float(value)
 
     async def record_state(job: Message) -> None:
-        for member in cluster.list_ready(job.submissions[0].sender.service)[:1]:
-            response = await member.pod.result(job.id)
-            job.final_state = response.headers.get(
-                "Meshq-Job-State", "unknown" if response.status == 404 else "pending"
-            )
+        if state := await _read_state(cluster, job):
+            job.final_state = state
             history.log(f"{job.name} is finally {job.final_state}")
 
     await asyncio.gather(*map(record_state, history.select_accepted("job")))

@@ -95,9 +95,9 @@ def list_jobs(
 ) -> None:
     """List jobs: the top-level jobs and then the children, each newest first.
 
-    The states are scheduled, queued, running, retrying, succeeded, failed and cancelled. The list comes from the job
-    history, so it includes the jobs of services that have scaled to zero. If it may be incomplete, the reason is
-    printed to stderr.
+    The states are scheduled, queued, running, retrying, succeeded, failed, cancelled and unknown. The list comes from
+    the job history, so it includes the jobs of services that have scaled to zero. If it may be incomplete, the reason
+    is printed to stderr.
     """
     target = select_target(service, namespace, all_namespaces)
     filters = {"state": state or None, "label": label or None, "parent": parent, "since": since}

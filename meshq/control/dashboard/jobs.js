@@ -21,7 +21,7 @@ const MIN_POLL_INTERVAL_MS = 1000;
 const MAX_POLL_INTERVAL_MS = 20000;
 const POLL_PAUSE_FACTOR = 10; // a request may scan the whole history in Redis, so a slow one is repeated less often
 const FILTER_NAMES = ["service", "state", "since", "label", "parent"];
-const PENDING_STATES = ["scheduled", "queued", "running", "retrying"];
+const PENDING_STATES = ["scheduled", "queued", "running", "retrying", "unknown"];
 const STATES = [...PENDING_STATES, "succeeded", "failed", "cancelled"];
 const PERIODS = { "15m": "Last 15 minutes", "1h": "Last hour", "6h": "Last 6 hours", "24h": "Last 24 hours" };
 
@@ -173,7 +173,8 @@ export function jobsPage(render) {
         h("b.job-state", { "data-state": counts[value] ? value : null }, formatOrUnknown(counts[value], formatCount)),
         ` ${value || "total"}`,
       );
-    return h("div.job-counts", { role: "group", "aria-label": "Jobs by state" }, ["", ...STATES].map(drawCount));
+    const states = STATES.filter((state) => state !== "unknown" || counts.unknown);
+    return h("div.job-counts", { role: "group", "aria-label": "Jobs by state" }, ["", ...states].map(drawCount));
   }
 
   function buildPath() {

@@ -143,6 +143,12 @@ def partition_routing_key(topic: str, partition: int) -> str:
     return f"{topic}{PARTITION_INFIX}{partition}"
 
 
+def list_job_queues(topic: str) -> list[str]:
+    """Return the queues from which a topic's instances can receive jobs."""
+    partitions = [key_queue(topic, partition) for partition in range(PARTITION_COUNT)]
+    return [work_queue(topic), *split_queues(work_queue(topic)), *partitions]
+
+
 def held_queue(service: str) -> str:
     """Return the name of the queue for the jobs that wait for their limits, which all major versions share."""
     return f"meshq.{service}.held"

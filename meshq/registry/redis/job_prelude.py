@@ -4,7 +4,7 @@ import json
 
 from msgspec.structs import astuple
 
-from meshq.core.job_updates import CLOCK_TOLERANCE_MS, KEY_TTL_MS, SUCCESSOR_GRACE_MS
+from meshq.core.job_updates import CLOCK_TOLERANCE_MS, KEY_TTL_MS, MAX_MISSES, SUCCESSOR_GRACE_MS
 from meshq.core.jobs import CURSOR_TIME_DIGITS, FINISHED_STATES, NO_MAJOR, NO_PERCENT, RUN_DIGITS, JobRecord
 
 JOB_SCRIPTS = ("update_jobs", "scan_jobs")
@@ -24,6 +24,7 @@ def build_job_prelude() -> str:
         "CLOCK_TOLERANCE_MS": CLOCK_TOLERANCE_MS,
         "CURSOR_TIME_DIGITS": CURSOR_TIME_DIGITS,
         "KEY_TTL_MS": KEY_TTL_MS,
+        "MAX_MISSES": MAX_MISSES,
         "NO_MAJOR": NO_MAJOR,
         "NO_PERCENT": NO_PERCENT,
         "RUN_DIGITS": RUN_DIGITS,

@@ -29,7 +29,6 @@ import msgspec
 from meshq.core.delivery.idempotency import RetentionLimits, job_history_share
 from meshq.core.job_updates import JobUpdate, list_cancelled_parents
 from meshq.core.jobs import (
-    CURSOR_TIME_DIGITS,
     FINISHED_STATES,
     HistoryGaps,
     Job,
@@ -39,6 +38,7 @@ from meshq.core.jobs import (
     JobState,
     WaitingJobs,
     build_listing,
+    format_cursor_time,
 )
 from meshq.interfaces import StoreUnavailableError
 from meshq.registry.redis.batching import RedisBatcher
@@ -208,7 +208,7 @@ class RedisJobHistory:
     async def _count_waiting_in(self, history: str, now_ms: int) -> list[WaitingJobs] | None:
         """Return None if the history is unreadable."""
         keys = [self._history_key(history, "waiting")]
-        earliest_end = f"{now_ms + 1:0{CURSOR_TIME_DIGITS}d}"
+        earliest_end = format_cursor_time(now_ms + 1)
         try:
             (groups,) = await self._batcher.call("count_waiting_jobs", history, keys, (earliest_end,))
         except StoreUnavailableError:
@@ -269,7 +269,7 @@ class RedisJobHistory:
             args = _ScanArgs(
                 record_prefix=self._record_prefix(history),
                 newest_bound=f"({before}" if before else "+",
-                oldest_bound=f"[{query.since_ms:0{CURSOR_TIME_DIGITS}d}",
+                oldest_bound=f"[{format_cursor_time(query.since_ms)}",
                 page_size=SCAN_PAGE_SIZE,
                 max_matches=query.limit,
                 id_prefix=query.id_prefix,

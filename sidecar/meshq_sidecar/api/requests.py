@@ -61,6 +61,7 @@ from meshq.messaging.jobs import CancelOutcome, JobWriter, cancel_job
 from meshq.runtime.streams import wait_writable
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.parents import Child, Parents, parent_requeued_response
+from meshq_sidecar.outbound.lost_outcomes import LostOutcomeDetector
 
 logger = logging.getLogger(__name__)
 
@@ -123,6 +124,7 @@ class RequestsApi:
         secret: The key from which the object keys of jobs are derived (`Broker.secret`).
         result_ttl: The lifetime of a result, in seconds.
         get_parents: Returns the running jobs that may be waiting for the requested job.
+        lost_outcomes: Decides when a job without a result stops being pending.
     """
 
     def __init__(
@@ -134,7 +136,9 @@ class RequestsApi:
         secret: bytes,
         result_ttl: float,
         get_parents: Callable[[], Parents],
+        lost_outcomes: LostOutcomeDetector,
     ) -> None:
+        self._lost_outcomes = lost_outcomes
         self._get_parents = get_parents
         self._result_ttl = result_ttl
         self._store = store
@@ -168,6 +172,7 @@ class RequestsApi:
     def on_accepted(self, request: Request, topic: str) -> None:
         """Record a job that the broker or the spool has accepted."""
         self._job_writer.put_accepted(request, topic)
+        self._lost_outcomes.on_pending(request.id)
         callee = get_topic_service(topic)
         self._unwritten_jobs[request.id] = _AcceptedJob(callee, request.durable.accepted_ms)
         if len(self._unwritten_jobs) > MAX_UNWRITTEN_JOBS:
@@ -367,6 +372,8 @@ class RequestsApi:
                 remembered.pending_at_ms = self._clock.mesh_ms()
             if job.state == JobState.CANCELLED:
                 return _cancelled_response()
+            if await self._lost_outcomes.is_lost(job_id, callee, job):
+                return _not_found_response(job_id)
             if job.parent:
                 self._get_parents().on_pending_child(job_id, callee, job)
             if job.is_finished:  # its result is on the way
@@ -374,6 +381,7 @@ class RequestsApi:
             return _pending_response(job_id, job.describe(self._clock.mesh_ms()))
         assert record is not None
         self._remembered_jobs.pop(job_id, None)
+        self._lost_outcomes.on_result(job_id)
         return await self._read_result(record, with_blob=with_blob)
 
     async def _read_result(self, record: RequestRecord, *, with_blob: bool) -> HttpResponse:

@@ -56,12 +56,12 @@ class Receiver:
         self.dispatcher = DispatcherElection(context)
         self._limiter = JobLimiter(context, self.jobs, self.dispatcher)
         self.parents = Parents(context, self.jobs, self._limiter, settings.result_ttl)
-        self.waiting_jobs = WaitingJobMonitor(context, self.jobs)
         self.calls = CallReceiver(context, holder, topics, build_call_stack(context, self._list_running_calls))
         bodies = StoredBodies(context, claim_check, settings.max_stream_body)
         results = ResultWriter(context, claim_check, settings.result_ttl)
         build_queue_stack = partial(build_stack, context, self.jobs, self._limiter, bodies)
         self.consumers = DurableConsumers(context, results, build_queue_stack)
+        self.waiting_jobs = WaitingJobMonitor(context, self.jobs, self.consumers)
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
         """Update the consumers when this service's route policy or instances have changed."""

@@ -16,6 +16,7 @@ from meshq.core.protocol.job_ids import is_job_between
 from meshq.interfaces import Registry, RegistryUnavailableError, StoreUnavailableError
 from meshq.messaging.jobs import cancel_jobs, iter_job_pages
 from meshq.messaging.queue_depths import get_limited_scope
+from meshq_sidecar.inbound.consumers import DurableConsumers
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.layers.jobs import JobTracker
@@ -31,7 +32,8 @@ IDLE_CHECK_SECONDS = 60.0
 class WaitingJobMonitor:
     """Cancels the children of cancelled parents, and reports the number of limited jobs for `backlogLimit`."""
 
-    def __init__(self, context: InboundContext, jobs: JobTracker) -> None:
+    def __init__(self, context: InboundContext, jobs: JobTracker, consumers: DurableConsumers) -> None:
+        self._consumers = consumers
         self._jobs = jobs
         self._context = context
         self._store = context.store
@@ -44,6 +46,7 @@ class WaitingJobMonitor:
         await serving.wait()
         while True:
             await asyncio.sleep(REPORT_INTERVAL_SECONDS)
+            self._reset_misses_of_ordered_jobs()
             with suppress(StoreUnavailableError):
                 if self._is_check_due():
                     await self._fetch_cancelled_parents()
@@ -52,6 +55,13 @@ class WaitingJobMonitor:
             if self._context.policy.limits:
                 with suppress(RegistryUnavailableError, StoreUnavailableError):
                     await self._report_limited_jobs(registry)
+
+    def _reset_misses_of_ordered_jobs(self) -> None:
+        """A job that waits for its ordering key has not reached `JobTracker`, which polls the records of the others."""
+        cutoff = self._context.clock.monotonic() - REPORT_INTERVAL_SECONDS
+        for message in self._consumers.list_waiting():
+            if message.source.ordered and message.reply_to and message.received_at < cutoff:
+                self._jobs.reset_misses(message)
 
     def _is_check_due(self) -> bool:
         now = self._context.clock.monotonic()

@@ -9,12 +9,14 @@ from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.job_updates import (
     CLOCK_TOLERANCE_MS,
     KEY_TTL_MS,
+    MAX_MISSES,
     SUCCESSOR_GRACE_MS,
     Accept,
     Cancel,
     Claim,
     Defer,
     JobUpdate,
+    Miss,
     Read,
     Report,
 )
@@ -113,6 +115,8 @@ async def merge_job_updates(store: Pair, timeline: Timeline, rng: Random) -> Non
         for _ in range(10):
             updates = [_draw_update(rng, timeline.now_ms, record) for record in records]
             await store.update_jobs("ocr", "shop", dict(zip(ids, updates, strict=True)))
+            for _ in range(rng.choice([0, 1, MAX_MISSES - 1, MAX_MISSES])):
+                await store.update_jobs("ocr", "shop", dict.fromkeys(ids[:15], Miss()))
             records = await gather(*(store.get_job("ocr", "shop", job_id) for job_id in ids))
             await store.count_waiting_jobs(JobQuery(), timeline.now_ms)
             await store.pop_cancelled_parents("ocr", len(ids))

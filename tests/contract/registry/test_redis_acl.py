@@ -124,6 +124,7 @@ async def test_service_acl_allows_all_sidecar_operations(users: ServiceUsers) ->
             assert (await callers.snapshot()).services["orders"].subscriptions == ()
             await registry.put_replay_progress("orders", PAID_QUEUE, {"meshq.log.paid.v1": 7})
             assert len(await control.get_reports()) == 2
+            assert len(await registry.get_reports()) == 2
             await control.broadcast(BroadcastChannel.SCALING_DECISIONS, ["[1]"])
             assert (await control.read_broadcasts(BroadcastChannel.SCALING_DECISIONS, BROADCAST_START, 0))[1] == (
                 "[1]",

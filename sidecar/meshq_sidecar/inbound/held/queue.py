@@ -7,6 +7,7 @@ broker delivers exactly that message again. A message is acknowledged only after
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from hashlib import blake2b
 from itertools import count
 from typing import NamedTuple
@@ -14,11 +15,12 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from meshq.core.job_limits import get_depth
+from meshq.core.job_updates import Read
 from meshq.core.protocol import topology
 from meshq.core.protocol.call import NORMAL_PRIORITY
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.wire import DecodeError
-from meshq.interfaces import Delivery
+from meshq.interfaces import Delivery, StoreUnavailableError
 from meshq.messaging.jobs import build_deferral
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.context import InboundContext
@@ -251,3 +253,7 @@ class HeldQueue:
             message.lease.delivery.requeue()
             raise
         message.lease.delivery.ack()
+        if move.delay_seconds and message.reply_to:  # the record does not show this delay, so the job could seem lost
+            with suppress(StoreUnavailableError):
+                service = self._context.identity.service
+                await self._context.store.update_jobs(service, message.sender.name, {request.id: Read()})

@@ -205,6 +205,17 @@ class JobTracker:
         refusal = self._react_to_record(job, attempt.request, record)
         if refusal is not None:
             attempt.decision = refusal
+        elif job.lease_report is None:
+            await self._lease_without_attempt(job, attempt.request)
+
+    async def _lease_without_attempt(self, job: TrackedJob, request: Request) -> None:
+        """Take the lease of a job that fails unclaimed. A cancellation would otherwise overtake its dead letter."""
+        caller = job.message.sender.name
+        self._claimed[caller, request.id] = job
+        job.lease_report = replace(self._build_claim(job, request).to_report(), attempt=None, is_alone=False)
+        records = await self._updates.submit(caller, (request.id, job.lease_report))
+        if records and request.id in records:  # it has been cancelled since the record was read
+            self._react_to_record(job, request, records[request.id])
 
     def _mark_cancelled(self, job: TrackedJob, attempt: Attempt) -> None:
         self._context.metrics.count("cancelled")
@@ -276,6 +287,10 @@ class JobTracker:
         if message.lease in self._jobs:
             update = replace(build_deferral(message.request, message.lease.delivery.queue, limit), due_ms=due_ms)
             await self._updates.submit(message.sender.name, (message.request.id, update))
+
+    def reset_misses(self, message: Message) -> None:
+        """Record in the background that a job's message exists, so that its caller does not consider it lost."""
+        self._reads.submit(message.sender.name, (message.request.id, _READ))
 
     def find_running(self, job_id: str) -> TrackedJob | None:
         return next(
@@ -404,6 +419,8 @@ class JobTracker:
                 job.final_report = replace(finished, state=JobState.FAILED, reason=reason, cause=cause)
             case CancelRequest():  # the record keeps the time at which the cancellation took effect
                 job.final_report = replace(finished, state=JobState.CANCELLED, finished_ms=None)
+            case RetryAfterDelay() | Forward() as move if job.lease_report is None and move.delay_seconds:
+                self.reset_misses(job.message)  # the record does not show this delay
             case _ if job.lease_report is None:
                 return  # this message has no lease to give up
             case DropRequest():  # its stored body was deleted when an earlier copy succeeded

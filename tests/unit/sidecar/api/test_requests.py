@@ -85,6 +85,19 @@ async def test_job_that_has_since_succeeded_is_not_a_dead_letter(harness: Harnes
         assert await harness.depth("meshq.orders.v1.dead") == (depth, 0)
 
 
+async def test_cancellation_does_not_overtake_the_dead_letter_of_an_expired_job(harness: Harness) -> None:
+    orders, checkout = await start_pods(harness)
+    job_id = await checkout.send("orders", headers={"Meshq-Delay": "2s", "Meshq-Deadline": str(harness.now_ms + 1000)})
+    with harness.faults.hold_publishes(orders):
+        await asyncio.sleep(3)
+        assert (await checkout.api(f"DELETE /v1/requests/{job_id}")).status == 202
+        await asyncio.sleep(1)
+    await asyncio.sleep(1)
+
+    (job,) = (await harness.control("GET /v1/jobs")).json()["jobs"]
+    assert (job["state"], job["attempt"]) == ("failed", 0)
+
+
 async def test_expired_call_has_failed_status_with_deadline_error(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
     call_id = await checkout.send("orders", headers={"Meshq-Delay": "2s", "Meshq-Deadline": str(harness.now_ms + 1000)})

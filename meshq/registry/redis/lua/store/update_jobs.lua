@@ -206,6 +206,19 @@ function apply.cancel(stored, cancel)
   return record
 end
 
+function apply.miss(stored)
+  if not stored or IS_FINISHED[stored[STATE]] or math.max(stored[LEASE_UNTIL_MS], stored[DUE_MS]) > now then
+    return nil
+  end
+  stored[MISSES] = stored[MISSES] + 1
+  if stored[MISSES] >= MAX_MISSES then
+    stored[STATE] = 'unknown'
+    stored[LEASE_UNTIL_MS] = 0
+    stored[LIMIT] = ''
+  end
+  return stored
+end
+
 function apply.defer(stored, defer)
   local record = stored
   if not stored then
@@ -237,7 +250,13 @@ function apply.read()
 end
 
 local function apply_update(stored, update)
-  local record = apply[update.type](stored, update)
+  local found
+  if stored and stored[MISSES] ~= 0 and update.type ~= 'cancel' and update.type ~= 'miss' then
+    stored[MISSES] = 0
+    stored[STATE] = stored[STATE] == 'unknown' and 'queued' or stored[STATE]
+    found = stored
+  end
+  local record = apply[update.type](stored, update) or found
   if not record then
     return nil
   end

@@ -1,0 +1,93 @@
+"""A job whose outcome is lost becomes unknown, and a job that still waits does not."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from meshq_sidecar.outbound import lost_outcomes
+from tests.support.harness import Harness
+
+DETECTION_SECONDS = 26
+
+
+@pytest.fixture(autouse=True)
+def _shorten_minutes_to_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("SWEEP_INTERVAL_SECONDS", "LOST_AFTER_MS", "RESULT_CHECK_MS"):
+        monkeypatch.setattr(lost_outcomes, name, getattr(lost_outcomes, name) // 60)
+
+
+async def list_states(harness: Harness) -> dict[str, str]:
+    return {job["id"]: job["state"] for job in (await harness.control("GET /v1/jobs")).json()["jobs"]}
+
+
+async def test_only_the_job_whose_outcome_is_lost_becomes_unknown_in_a_busy_service(harness: Harness) -> None:
+    ocr = await harness.start("ocr", MESHQ_ORDERED="1", MESHQ_APP_TIMEOUT="10m")
+    shop = await harness.start_client("shop")
+    await harness.set_route("ocr", limits=[{"label": "tenant", "concurrency": 1}])
+    expected = {await shop.send("ocr"): "unknown"}
+    request = await ocr.app.next_request()
+    await asyncio.sleep(1)
+    with harness.faults.stop_replication():
+        request.respond(200)
+        await asyncio.sleep(1)
+    for headers in ({"Meshq-Key": "a"}, {"Meshq-Label": "tenant=acme"}):
+        for state in ("running", "queued"):
+            expected[await shop.send("ocr", headers=headers)] = state
+    expected[await shop.send("ocr", headers={"Meshq-Delay": "1h"})] = "scheduled"
+
+    await asyncio.sleep(10 + DETECTION_SECONDS)
+
+    assert await list_states(harness) == expected
+    assert [(await shop.result(job_id)).status for job_id in expected] == [404, 202, 202, 202, 202, 202]
+
+
+async def test_jobs_in_a_queue_or_in_the_spool_of_a_peer_stay_queued(harness: Harness, tmp_path: Path) -> None:
+    await (await harness.start("ocr")).terminate()
+    await harness.start("mail")
+    shop = await harness.start_client("shop", MESHQ_SPOOL_DIR=str(tmp_path / "shop"))
+    await shop.send("ocr@1")
+    peer = await harness.start_client("shop", MESHQ_SPOOL_DIR=str(tmp_path / "peer"), MESHQ_ACK="spool")
+    harness.faults.hold_publishes(peer)
+    await peer.send("mail")
+
+    await asyncio.sleep(DETECTION_SECONDS)
+
+    assert list((await list_states(harness)).values()) == ["queued", "queued"]
+
+
+async def test_unknown_job_runs_if_its_message_appears(harness: Harness) -> None:
+    ocr = await harness.start("ocr")
+    shop = await harness.start_client("shop")
+    with harness.faults.hold_deliveries(ocr):
+        job_id = await shop.send("ocr")
+        await asyncio.sleep(DETECTION_SECONDS + 10)
+        assert await list_states(harness) == {job_id: "unknown"}
+        shop.store.calls.clear()
+        await asyncio.sleep(10)
+        assert "list_jobs" not in shop.store.calls  # the sweeps have stopped
+
+    (await ocr.app.next_request()).respond(201)
+    await asyncio.sleep(1)
+
+    assert (await shop.result(job_id)).status == 201
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+async def test_job_whose_result_is_lost_gets_404(harness: Harness, has_record: bool) -> None:
+    ocr = await harness.start("ocr")
+    shop = await harness.start_client("shop")
+    with harness.faults.outage("store", method="put_result"):
+        job_id = await shop.send("ocr")
+        (await ocr.app.next_request()).respond(200)
+        await asyncio.sleep(1)
+    with harness.faults.stop_replication():
+        await asyncio.sleep(2)
+    if not has_record:
+        harness.faults.lose_store_data()
+        await harness.store.record_accepted("shop", "ocr", [job_id], ttl_seconds=3600)
+    assert (await shop.result(job_id)).status == 202
+
+    await asyncio.sleep(DETECTION_SECONDS)
+
+    assert (await shop.result(job_id)).status == 404
