@@ -290,16 +290,17 @@ class ControlledMesh:
                 expected_queue_names += get_subscription_queues(snapshot)
             reports = await self.get_reports(REPORT_CACHE_SECONDS)
             overflows = await self.registry_cache.get_overflows()
-            waiting_jobs = await self._try_count_waiting_jobs()
+            waiting_jobs = await self._try_count_waiting_jobs(snapshot)
         except UnavailableError as error:
             logger.warning("cannot read the registry: %s; showing only the queues that the broker lists", error)
         listed_names = {stats.queue for stats in listed_stats}
         queried_stats = await broker.stats([queue for queue in expected_queue_names if queue not in listed_names])
         return queues.QueueReading([*listed_stats, *queried_stats], snapshot, reports, overflows, waiting_jobs)
 
-    async def _try_count_waiting_jobs(self) -> WaitingTotals | None:
+    async def _try_count_waiting_jobs(self, snapshot: Snapshot) -> WaitingTotals | None:
         try:
-            return sum_by_topic(await self.store.count_waiting_jobs(JobQuery(), self.clock.mesh_ms()))
+            counts = await self.store.count_waiting_jobs(JobQuery(), self.clock.mesh_ms())
+            return sum_by_topic(counts, snapshot.is_allowed)
         except (StoreUnavailableError, UnavailableError):
             return None
 

@@ -15,7 +15,7 @@ store, which the commands in `job_updates` change.
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from enum import StrEnum
 from hashlib import blake2s
 from typing import Annotated, Any, NamedTuple
@@ -323,9 +323,15 @@ class WaitingTotals(NamedTuple):
     delayed: Counter[str]
 
 
-def sum_by_topic(counts: Iterable[WaitingJobs]) -> WaitingTotals:
+def sum_by_topic(counts: Iterable[WaitingJobs], is_allowed: Callable[[str, str], bool]) -> WaitingTotals:
+    """Add up the counts for which `is_allowed(service, caller)` holds.
+
+    A caller that the service's `allow` list rejects can still write records, and must not be able to feign a backlog.
+    """
     totals = WaitingTotals(limited=Counter(), delayed=Counter())
     for count in counts:
+        if not is_allowed(count.service, count.caller):
+            continue
         topic = topic_name(count.service, count.major)
         totals.limited[topic] += count.limited
         totals.delayed[topic] += count.delayed

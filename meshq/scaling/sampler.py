@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from meshq.core import names
-from meshq.core.jobs import JobQuery, WaitingTotals, sum_by_topic
+from meshq.core.jobs import JobQuery, WaitingJobs, sum_by_topic
 from meshq.core.registry.instances import Snapshot, select_pauses
 from meshq.core.registry.load_reports import InstanceReport
 from meshq.core.registry.overflows import OVERFLOW_REPORT_SECONDS, Overflow, select_allowed
@@ -214,7 +214,7 @@ class Sampler:
         snapshot: Snapshot | None,
         reports: Sequence[InstanceReport] | None,
         overflows: Sequence[Overflow],
-        waiting_jobs: WaitingTotals | None,
+        waiting_jobs: Sequence[WaitingJobs] | None,
     ) -> None:
         """Update the decision table. An argument is None if its query failed."""
         workloads = list_workloads(self.snapshot)
@@ -225,10 +225,9 @@ class Sampler:
         }
         samples = self._sample_builder.build_samples(workloads, observation, startup_times)
         if waiting_jobs is not None:
+            totals = sum_by_topic(waiting_jobs, self.snapshot.is_allowed)
             samples = {
-                topic: replace(
-                    sample, limited_jobs=waiting_jobs.limited[topic], delayed_jobs=waiting_jobs.delayed[topic]
-                )
+                topic: replace(sample, limited_jobs=totals.limited[topic], delayed_jobs=totals.delayed[topic])
                 for topic, sample in samples.items()
             }
         aggregates = list_aggregate_workloads(self.snapshot, workloads)
@@ -262,11 +261,11 @@ class Sampler:
         self._errors.pop(source, None)
         return result
 
-    async def _count_waiting_jobs(self) -> WaitingTotals | None:
+    async def _count_waiting_jobs(self) -> list[WaitingJobs] | None:
         if self.job_store is not None:
             with suppress(StoreUnavailableError, TimeoutError):
                 async with asyncio.timeout(QUERY_TIMEOUT_SECONDS):
-                    return sum_by_topic(await self.job_store.count_waiting_jobs(JobQuery(), self.clock.mesh_ms()))
+                    return await self.job_store.count_waiting_jobs(JobQuery(), self.clock.mesh_ms())
         return None
 
     async def _poll_peer_decisions(self) -> None:

@@ -379,7 +379,7 @@ def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tupl
     for kind in ("job", "jobs"):
         rules.append(f"{store_key_prefix}:{kind}:{{{service_name}/*}}:*")  # the jobs that it has received
         rules.append(f"{store_key_prefix}:{kind}:{{*/{service_name}}}:*")  # the jobs that it has sent
-    rules.append(f"(+fcall +sadd +pexpire {store_key_prefix}:cancelled:*)")  # to notify the services that it calls
+    rules.append(f"(+fcall +sadd {store_key_prefix}:cancelled:*)")  # to notify the services that it calls
     rules.append(f"{store_key_prefix}:{{quota}}:*")
     rules += [f"{store_key_prefix}:{prefix}:meshq.{service_name}.*" for prefix in _LEASE_AND_OFFSET_PREFIXES]
     return _acl_rules(cluster, *rules)

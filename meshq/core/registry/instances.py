@@ -336,6 +336,9 @@ class Snapshot:
         """Return the service's route policy, or an empty policy if it has none."""
         return self.policies.get(service) or Policy(service)
 
+    def is_allowed(self, service: str, caller: str) -> bool:
+        return self.get_policy(service).is_allowed(caller)
+
     def select_service(self, service: str) -> "Snapshot":
         """Return a snapshot with only this service's record, route policy and pauses."""
         return Snapshot(

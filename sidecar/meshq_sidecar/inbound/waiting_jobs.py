@@ -106,8 +106,7 @@ class WaitingJobMonitor:
         ):
             return
         counts = await self._store.count_waiting_jobs(JobQuery(service=self._service), context.clock.mesh_ms())
-        # A service that `allow` rejects can still write records, and must not be able to feign a backlog.
-        totals = sum_by_topic(count for count in counts if self._is_allowed(count.caller))
+        totals = sum_by_topic(counts, lambda _, caller: self._is_allowed(caller))
         depths = {topology.work_queue(topic): count for topic, count in totals.limited.items()}
         await registry.put_queue_depths(scope, depths, REPORT_TTL_SECONDS)
 

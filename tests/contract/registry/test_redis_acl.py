@@ -182,6 +182,8 @@ async def test_service_counts_its_waiting_jobs_and_learns_of_cancelled_parents(u
         assert [count.delayed for count in await orders.count_waiting_jobs(JobQuery(service="orders"), 0)] == [1]
         with pytest.raises(StoreUnavailableError):
             await shop.pop_cancelled_parents("orders", max_count=9)
+        with redis.Redis.from_url(users.url_for("evil")) as evil, pytest.raises(redis.exceptions.NoPermissionError):
+            evil.pexpire("meshq:test:cancelled:{orders}:parents", 0)
         assert await orders.pop_cancelled_parents("orders", max_count=9) == {("shop", "a")}
 
 

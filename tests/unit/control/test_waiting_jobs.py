@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from meshq.core.job_updates import Cancel, Report
+from meshq.core.job_updates import Cancel, Defer, Report
 from meshq.core.jobs import JobRecord, JobState
 from meshq.core.protocol.message_codec import decode
 from meshq.interfaces import StoreUnavailableError
@@ -86,6 +86,16 @@ async def test_waiting_jobs_block_retirement_until_they_are_purged(harness: Harn
 
     assert (await harness.control("POST /v1/retire/ocr@1", json={"force": True})).status == 200
     assert [stats.queue for stats in await harness.list_queues() if ".ocr." in stats.queue] == []
+
+
+async def test_caller_outside_the_allow_list_cannot_feign_waiting_jobs(harness: Harness) -> None:
+    ocr = await harness.start("ocr")
+    await harness.set_route("ocr", allow=["shop"])
+    await ocr.terminate()
+    await harness.store.update_jobs("ocr", "evil", {"forged": Defer(limit="rate 1/s", major=1)})
+
+    assert await read_counts(harness) == ("0", "0", "0")
+    assert (await harness.control("POST /v1/retire/ocr@1", json={"force": True})).status == 200
 
 
 async def test_held_jobs_start_one_replica_from_zero(harness: Harness) -> None:
