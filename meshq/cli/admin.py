@@ -89,18 +89,22 @@ class ServerAdmin:
         broker = self.broker
         vhost = self._broker_url.vhost
         vhosts = broker.get_json("vhosts?columns=name")
+        overview = as_object(broker.get_json("overview?columns=rabbitmq_version,rates_mode,disable_stats"))
         queues = []
+        stranded_queues = []
         if any(item["name"] == vhost for item in vhosts):
             columns = "name,members,online,arguments,effective_policy_definition"
             queues = broker.get_json(f"queues/{quote(vhost, safe='')}?columns={columns}")
+            stranded_queues = broker.find_stranded_queues(vhost, overview.get("rabbitmq_version", ""))
         operator_policies = [{**item, "operator": True} for item in broker.get_json("operator-policies")]
         return BrokerInfo(
-            overview=as_object(broker.get_json("overview?columns=rabbitmq_version,rates_mode,disable_stats")),
+            overview=overview,
             nodes=broker.get_json("nodes?columns=name,running,mem_alarm,disk_free_alarm,partitions,net_ticktime"),
             vhosts=vhosts,
             policies=[*broker.get_json("policies"), *operator_policies],
             limits=broker.get_json("vhost-limits"),
             queues=queues,
+            stranded_queues=stranded_queues,
         )
 
     def check_redis(self, mesh_size: MeshSize) -> Iterator[Finding]:

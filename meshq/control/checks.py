@@ -97,6 +97,8 @@ class BrokerInfo(NamedTuple):
     """The RabbitMQ policies of both kinds: regular policies and operator policies."""
     limits: list[dict[str, Any]]
     queues: list[dict[str, Any]]
+    stranded_queues: list[str]
+    """The queues in which cancelled consumers keep messages, as they do after the failure of their node."""
 
 
 def check_broker(info: BrokerInfo, vhost: str, mesh_size: MeshSize) -> Iterator[Finding]:
@@ -122,6 +124,13 @@ def check_broker(info: BrokerInfo, vhost: str, mesh_size: MeshSize) -> Iterator[
     if not policy_findings:
         yield ok_finding("no policy limits the mesh's queues")
     yield from _check_consumer_timeouts(info.queues)
+    if info.stranded_queues:
+        yield Finding(
+            CheckStatus.WARNING,
+            f"messages may be stranded in {abbreviate_list(info.stranded_queues)}",
+            "cancelled consumers have not acknowledged them: if a broker node has failed, start it, and then restart "
+            'the nodes that lead these queues (docs/how-to/configure-rabbitmq-and-redis.md, "Stranded messages")',
+        )
     yield from _check_vhost_limits(info.limits, vhost, mesh_size)
     if info.overview.get("disable_stats") and not any("online" in queue for queue in info.queues):
         yield _unchecked("whether every queue has a quorum", _NO_STATISTICS_HINT)

@@ -1,5 +1,6 @@
 """No message is lost when part of the broker fails. Each test injects one failure into a loaded three-node cluster."""
 
+import json
 import re
 from collections import Counter
 from collections.abc import Iterator
@@ -28,6 +29,7 @@ from tests.fault.durable_load import (
     list_delivered_ids,
 )
 from tests.fault.proxy import proxies
+from tests.support.processes.pods import http_request, running_process_mesh
 from tests.support.servers.processes import LOOPBACK, free_port, wait_for
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.wire import random_load_balancer
@@ -52,6 +54,49 @@ def test_no_message_is_lost_when_queue_leader_is_killed(
         fault_cluster.wait_healthy()
         history.wait_for_more(50)
     deployment.assert_guarantees(history, duplicates=True)
+
+
+def test_job_of_draining_instance_is_redelivered_when_it_dies_with_its_broker_node(
+    fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path
+) -> None:
+    """The drain cancels the consumer, and RabbitMQ by itself does not requeue a cancelled consumer's messages."""
+    major, minor, *_ = fault_cluster.management.request("GET", "overview")["rabbitmq_version"].split(".")
+    if (int(major), int(minor)) < (3, 13):
+        pytest.skip("needs RabbitMQ 3.13 or later")
+    node = fault_cluster.nodes[-1]
+    node_url = re.sub(r"@[^/]*/", f"@{LOOPBACK}:{node.amqp_port}/", fault_cluster.url(vhost))
+    with running_process_mesh(fault_cluster.url(vhost), redis_url, tmp_path / "mesh") as mesh:
+        draining = mesh.pod("orders", broker_url=node_url, app_timeout="1h", app_concurrency="4")
+        shop = mesh.sidecar("shop")
+        draining.sidecar.wait_ready()
+        shop.wait_ready().wait_for_instances("orders", 1)
+
+        def send_job(path: str) -> str:
+            return str(json.loads(shop.call("orders", path, "POST", {"Prefer": "respond-async"}).body)["id"])
+
+        def wait_for_result(job_id: str) -> None:
+            wait_for(lambda: http_request(shop.port, f"/v1/requests/{job_id}").status == 200, 120, "the result")
+
+        short_job = send_job("/hold/short")
+        long_job = send_job("/hold/long")
+        draining.app.wait_handled("/hold/short")
+        draining.app.wait_handled("/hold/long")
+        assert http_request(draining.sidecar.port, "/v1/self/drain", "POST", {"Meshq-Api": "1"}).status == 202
+        later_job = send_job("/later")
+        draining.app.release("short")
+        wait_for_result(short_job)
+        successor = mesh.pod("orders")
+        wait_for_result(later_job)
+        assert successor.sidecar.metric("redelivered_total") == 0  # the stopped consumer has fetched nothing
+        successor.app.release("long")
+        wait_queues_persisted(fault_cluster, vhost)
+
+        node.kill()
+        draining.kill()
+
+        wait_for_result(long_job)
+        assert len(successor.app.handled("/hold/short")) == 1
+        fault_cluster.restore()
 
 
 def test_all_senders_make_progress_while_broker_nodes_are_killed_one_at_a_time(

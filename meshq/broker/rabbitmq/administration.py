@@ -8,11 +8,14 @@ passes the desired definitions to `diff`, and the resulting changes to `apply`, 
 
 import json
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 from urllib.parse import quote
 
 from meshq.broker.rabbitmq.http_endpoint import create_management_endpoint
+from meshq.broker.rabbitmq.placeholder import FIRST_VERSION_WITHOUT_STRANDING
+from meshq.broker.rabbitmq.topology import parse_rabbitmq_version
 from meshq.core.acl.definitions import (
     IDENTITY_KEYS,
     DefinitionChange,
@@ -27,6 +30,8 @@ from meshq.runtime.tls import SYSTEM_TLS_FILES, ClientTlsFiles
 SLOW_REQUEST_TIMEOUT_SECONDS = 60.0
 """Timeout for exporting or changing definitions. A cluster needs several seconds to create a mesh's queues."""
 POLL_INTERVAL_SECONDS = 0.2
+STATISTICS_REFRESH_SECONDS = 6.0
+"""Time after which the broker has updated its queue statistics, which it collects every 5 s."""
 
 
 class BrokerAdmin:
@@ -57,6 +62,37 @@ class BrokerAdmin:
             return json.loads(self._endpoint.request(f"/api/{path}", timeout=timeout))
         except (ValueError, RecursionError) as error:
             raise self._endpoint.wrong_server_error() from error
+
+    def find_stranded_queues(self, vhost: str, rabbitmq_version: str) -> list[str]:
+        """Return the queues in which cancelled consumers keep messages (see `placeholder`).
+
+        That is normal for a moment, so a result is confirmed after `STATISTICS_REFRESH_SECONDS`.
+        """
+        version = parse_rabbitmq_version({"product": "RabbitMQ", "version": rabbitmq_version})
+        if version >= FIRST_VERSION_WITHOUT_STRANDING:
+            return []
+        names = self._find_queues_with_cancelled_consumers(vhost)
+        if names:
+            time.sleep(STATISTICS_REFRESH_SECONDS)
+            names &= self._find_queues_with_cancelled_consumers(vhost)
+        return sorted(names)
+
+    def _find_queues_with_cancelled_consumers(self, vhost: str) -> set[str]:
+        """A quorum queue counts a cancelled consumer while it has messages, but the consumer list omits it."""
+        encoded_vhost = quote(vhost, safe="")
+        busy_queues = [
+            queue
+            for queue in self.get_json(f"queues/{encoded_vhost}?columns=name,type,consumers,messages_unacknowledged")
+            if queue.get("type") == "quorum" and queue.get("consumers") and queue.get("messages_unacknowledged")
+        ]
+        if not busy_queues:  # also if statistics are disabled, in which case the broker would reject the next request
+            return set()
+        listed_counts = Counter(
+            consumer["queue"]["name"]
+            for consumer in self.get_json(f"consumers/{encoded_vhost}?columns=queue,activity_status")
+            if consumer.get("activity_status") != "suspected_down"
+        )
+        return {queue["name"] for queue in busy_queues if queue["consumers"] > listed_counts[queue["name"]]}
 
     def diff(self, desired_definitions: Definitions) -> list[DefinitionChange]:
         """Return the changes that would turn the broker's definitions into `desired_definitions`.

@@ -11,12 +11,14 @@ deliveries, so a consumer stops in three stages:
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 
 from meshq.broker.rabbitmq.ack_batcher import ACK_LINGER_SECONDS, AckBatcher
 from meshq.broker.rabbitmq.channel import Channel
 from meshq.broker.rabbitmq.connection import FastConnection
 from meshq.broker.rabbitmq.delivery import AmqpDelivery
 from meshq.broker.rabbitmq.frames import RawDelivery
+from meshq.broker.rabbitmq.placeholder import PlaceholderConsumer
 from meshq.core.protocol.topology import CONSUMER_TAG, is_call_queue
 from meshq.core.subscriptions.model import Offset
 from meshq.interfaces import Delivery
@@ -36,8 +38,10 @@ starts a queued call only with the caller's permission, so a redelivery alone ca
 class ChannelConsumer:
     """A consumer on a dedicated channel.
 
-    It ends when its channel closes, or when the broker cancels it. Two kinds of queue need special handling:
+    It ends when its channel closes, or when the broker cancels it. Three kinds of queue need special handling:
 
+    - Quorum queues (`uses_placeholder`). If this consumer is cancelled while deliveries are unsettled, a
+      `PlaceholderConsumer` takes its place, so that they are requeued if the broker node fails.
     - Single-active-consumer queues (`in_order`). On a cancellation, RabbitMQ 3.10 and 4.0 activate the next consumer
       even if messages are unsettled. So this consumer is never cancelled. Once its deliveries are settled it closes the
       channel, which requeues the remaining messages in order before the next consumer receives any.
@@ -57,12 +61,15 @@ class ChannelConsumer:
         queue: str,
         on_delivery: Callable[[Delivery], None],
         in_order: bool,
+        uses_placeholder: bool = False,
     ) -> None:
         self.channel = channel
         self._queue = queue
         self._is_call_queue = is_call_queue(queue)
         self._on_delivery = on_delivery
         self._in_order = in_order
+        self._uses_placeholder = uses_placeholder
+        self._placeholder: PlaceholderConsumer | None = None
         self._loop = asyncio.get_running_loop()
         self._prefetch = 0
         self._min_unsettled_for_batching = MIN_UNSETTLED_FOR_ACK_BATCHING
@@ -122,15 +129,29 @@ class ChannelConsumer:
         self._is_stop_requested = True
         self._ack_batcher.flush()
         if self.channel.pika_channel.is_open and self._has_sent_consume and not self._stops_by_closing:
-            self.channel.pika_channel.basic_cancel(CONSUMER_TAG, callback=lambda _: self._end_deliveries())
+            self.channel.pika_channel.basic_cancel(CONSUMER_TAG, callback=self._on_cancelled)
         else:
             self._end_deliveries()
 
     async def wait_stopped(self) -> None:
         """Wait, after `stop`, until the queue has received all settlements."""
+        if self._placeholder is not None:
+            await self._placeholder.wait_settlements_sent()
         if self.is_open:
             self._ack_batcher.flush()
             await asyncio.sleep(self._ack_batcher.seconds_until_safe_close)
+
+    def _on_cancelled(self, _: object) -> None:
+        self._end_deliveries()
+        if self._uses_placeholder and self._has_unsettled_messages():
+            self._placeholder = PlaceholderConsumer(
+                self.channel, self._queue, self._ack_batcher, is_needed=self._has_unsettled_messages
+            )
+            self._placeholder.start()
+
+    def _has_unsettled_messages(self) -> bool:
+        """Return whether the queue still expects a settlement from this channel."""
+        return self._unsettled_count > 0 and self.channel.pika_channel.is_open and not self.broker_cancel_future.done()
 
     def _end_deliveries(self) -> None:
         self._is_stop_requested = True
@@ -149,6 +170,9 @@ class ChannelConsumer:
             self.channel.pika_channel.basic_consume(self._queue, on_message_callback=noop, consumer_tag=consumer_tag)
 
     def settle(self, tag: int, requeue: bool) -> None:
+        if self._placeholder is not None and self._placeholder.is_registered:
+            self._placeholder.call_when_cancelled(partial(self.settle, tag, requeue))
+            return
         self._unsettled_count -= 1
         if self._held_tags:
             self._held_tags.discard(tag)
@@ -175,6 +199,9 @@ class ChannelConsumer:
     def _on_raw_delivery(self, message: RawDelivery) -> None:
         if self._is_stop_requested and (self._stops_by_closing or self._is_stream):
             return  # it is requeued when the channel closes
+        if self._placeholder is not None:
+            self._placeholder.requeue_unwanted(message.tag)
+            return
         delivery = AmqpDelivery(message, self._queue, self)
         if not self._is_stream:
             self._unsettled_count += 1

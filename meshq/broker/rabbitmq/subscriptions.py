@@ -13,8 +13,9 @@ from dataclasses import dataclass
 from meshq.broker.rabbitmq.channel import Channel, ChannelClosedError
 from meshq.broker.rabbitmq.connection import FastConnection
 from meshq.broker.rabbitmq.consumer import ChannelConsumer
-from meshq.broker.rabbitmq.topology import TopologyDeclarer, describe_channel_error
-from meshq.core.protocol.declarations import SINGLE_ACTIVE_CONSUMER, DesiredTopology
+from meshq.broker.rabbitmq.placeholder import needs_placeholder
+from meshq.broker.rabbitmq.topology import TopologyDeclarer, describe_channel_error, parse_rabbitmq_version
+from meshq.core.protocol.declarations import QUORUM_QUEUE_TYPE, SINGLE_ACTIVE_CONSUMER, DesiredTopology
 from meshq.core.subscriptions.model import Offset
 from meshq.interfaces import Delivery
 
@@ -64,7 +65,7 @@ class ConsumerManager:
     Args:
         name: The client name, for log messages.
         user: The broker user, for error messages.
-        desired_topology: The desired topology, which shows whether a queue has a single active consumer.
+        desired_topology: The desired topology, which has each queue's type and arguments.
         reconcile_event: An event that this class sets when `start_missing_consumers` needs to run.
     """
 
@@ -128,12 +129,12 @@ class ConsumerManager:
             channel.close()
             return []
         queue = subscription.queue
-        single_active_consumer = any(
-            spec.name == queue and SINGLE_ACTIVE_CONSUMER in spec.arguments
-            for spec in self._desired_topology.combined_topology.queues
-        )
-        in_order = subscription.in_order or single_active_consumer
-        consumer = ChannelConsumer(connection, channel, queue, subscription.on_delivery, in_order)
+        specs = self._desired_topology.combined_topology.queues
+        arguments = [argument for spec in specs if spec.name == queue for argument in spec.arguments]
+        in_order = subscription.in_order or SINGLE_ACTIVE_CONSUMER in arguments
+        version = parse_rabbitmq_version(connection.server_properties)
+        uses_placeholder = QUORUM_QUEUE_TYPE in arguments and needs_placeholder(version)
+        consumer = ChannelConsumer(connection, channel, queue, subscription.on_delivery, in_order, uses_placeholder)
         subscription.consumer = consumer  # set first: deliveries or a cancellation may arrive before `start` returns
         try:
             await consumer.start(subscription.prefetch, subscription.offset)

@@ -67,6 +67,7 @@ OVERFLOW_DROP_HEAD = ("x-overflow", "drop-head")
 It is used for messages that have a deadline or whose reply is not awaited, and for queues that would otherwise block
 other queues when full.
 """
+QUORUM_QUEUE_TYPE = ("x-queue-type", "quorum")
 SINGLE_ACTIVE_CONSUMER = ("x-single-active-consumer", True)
 CONSUMER_TIMEOUT = ("x-consumer-timeout", int(QUEUE_CONSUMER_TIMEOUT_SECONDS * 1000))
 """The consumer timeout of the queues whose messages can be long jobs.
@@ -123,7 +124,7 @@ class Topology:
 
 
 def _quorum_queue(name: str, delivery_limit: int, *arguments: tuple[str, str | int]) -> QueueSpec:
-    return QueueSpec(name, (("x-queue-type", "quorum"), ("x-delivery-limit", delivery_limit), *arguments))
+    return QueueSpec(name, (QUORUM_QUEUE_TYPE, ("x-delivery-limit", delivery_limit), *arguments))
 
 
 def _at_least_once_dead_lettering(exchange: str) -> tuple[tuple[str, str | int], ...]:

@@ -39,6 +39,7 @@ HEALTHY_BROKER = BrokerInfo(
     policies=[],
     limits=[],
     queues=[{"name": "meshq.orders.v1.work", "members": ["a", "b", "c"], "online": ["a", "b"]}, {"name": "classic"}],
+    stranded_queues=[],
 )
 REDIS = {
     "redis_version": "7.2.4",
@@ -139,6 +140,7 @@ def policy(definition: dict[str, Any], **overrides: Any) -> dict[str, Any]:
             CheckStatus.FAILED,
             "1 queue without a quorum",
         ),
+        ({"stranded_queues": ["q"]}, CheckStatus.WARNING, "messages may be stranded in q"),
     ],
 )
 def test_broker_problem_is_reported_with_a_hint(overrides: dict[str, Any], health: CheckStatus, message: str) -> None:
