@@ -223,7 +223,10 @@ class Backlog:
         if not line.key.fast_path or not line.targets:
             return True
         # A backlog that moves this slowly costs little in the queue, where any instance can find it.
-        avoids_queue = line.is_overloaded(now) or line.would_lose_position(line.overflow[0])
+        # That does not hold if it is slow for lack of CPU, because the claims would take even more.
+        oldest = line.overflow[0]
+        was_congested = any(oldest.started_at < target.congested_until for target in line.targets)
+        avoids_queue = was_congested or line.is_overloaded(now) or line.would_lose_position(oldest)
         return now >= line.refill_due_at and (self._is_snapshot_stale or not avoids_queue)
 
     def _try_enqueue_next(self, line: WaitingLine, now: float) -> bool:

@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 from meshq.messaging.calls import backlog
+from meshq.runtime.clock import ManualClock
+from meshq_sidecar.inbound.app_client import AppClient
 from tests.support.harness import Harness, Pod, Response
 
 CALL_SECONDS = 0.25
@@ -254,8 +256,43 @@ async def test_calls_wait_for_an_offer_while_the_instance_is_congested(harness: 
         calls = call_in_order(shop, 3)
         await asyncio.sleep(0.1)
         assert await shop.metric("meshq_outbound_overflow") == 3
+        await asyncio.sleep(1.5)  # without the congestion, they would move to the queue
     await asyncio.gather(*calls)
     assert count_copies(shop) == 0
+
+
+async def test_backlog_waits_at_the_callers_while_the_called_sidecar_is_out_of_cpu(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deliver = AppClient.deliver
+
+    def deliver_slowly(client: AppClient, message: Any) -> Any:
+        assert isinstance(harness.clock, ManualClock)
+        harness.clock.advance(0.01)
+        return deliver(client, message)
+
+    monkeypatch.setattr(AppClient, "deliver", deliver_slowly)
+    monkeypatch.setattr(backlog, "MAX_QUEUED_CALLS", 0)
+    orders = await harness.start("orders")
+    orders.app.respond_with()
+    callers = [await harness.start_client("shop") for _ in range(4)]
+
+    async def release_backlog(calls_per_caller: int) -> "list[asyncio.Task[Response]]":
+        await orders.api("POST /v1/self/pause")
+        await harness.sync()
+        calls = [call for shop in callers for call in call_in_order(shop, calls_per_caller)]
+        await harness.settle()
+        await orders.api("POST /v1/self/resume")
+        return calls
+
+    await asyncio.gather(*await release_backlog(calls_per_caller=10))  # reveals the lack of CPU
+    calls = await release_backlog(calls_per_caller=25)
+
+    while not all(call.done() for call in calls):
+        started_count = len(orders.app.requests)
+        await asyncio.sleep(0.001)
+        assert len(orders.app.requests) - started_count <= 40, "these calls have queued for the CPU together"
+    assert {call.result().status for call in calls} == {200}
 
 
 async def test_released_call_does_not_go_to_the_end_of_the_backlog(harness: Harness) -> None:

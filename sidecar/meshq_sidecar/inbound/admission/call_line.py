@@ -37,7 +37,6 @@ MAX_WAIT_SECONDS = 0.3
 MAX_UNUSED_SECONDS = 0.5
 """How long a call keeps its place while it waits for something other than the app."""
 MAX_CALL_PREFETCH = 16
-MAX_OFFERED_CALLS = 128
 
 
 class Place:
@@ -144,7 +143,7 @@ class CallLine:
 
         A fast app takes half a lookahead even if its line is full, because each offer costs a round trip.
         """
-        return min(MAX_OFFERED_CALLS, 1 + max(self.room, self._lookahead // 2))
+        return 1 + max(self.room, self._lookahead // 2)
 
     def enter(self) -> Place:
         """Return a new place with a slot or in the line, without checking for room."""

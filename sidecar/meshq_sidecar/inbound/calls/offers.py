@@ -6,7 +6,8 @@ The exchange has three steps:
 - Once the app has capacity (*room*), this instance reserves places in its `CallLine`, and sends their number.
 - The caller sends calls, each of which takes a reserved place (`take_place`). It then ends the offer with a new report.
 
-Unused places are freed at that end, or after `MAX_UNUSED_SECONDS`.
+Unused places are freed at that end, or after `MAX_UNUSED_SECONDS`. An offer also needs room in the `OfferWindow`, which
+stands for the CPU time of this sidecar.
 
 Callers of equal priority take turns, and the queues count as one of normal priority. A caller may instead ask only for
 *spare* room, which is room that no other call wants.
@@ -17,9 +18,11 @@ from dataclasses import dataclass, field
 
 from meshq.core.protocol import frames
 from meshq.core.protocol.frames import SPARE_PRIORITY
+from meshq.interfaces import Clock
 from meshq.messaging.calls.holder import Holder
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.inbound.admission.call_line import MAX_UNUSED_SECONDS, CallLine, Place
+from meshq_sidecar.inbound.calls.offer_window import OfferWindow
 
 MAX_WAITING_CALLERS = 10_000
 SPARE_POLL_SECONDS = 0.05
@@ -30,13 +33,19 @@ SPARE_POLL_SECONDS = 0.05
 class _Offer:
     places: list[Place]
     """The places that are being held for the caller."""
+    count: int
+    window_size: float
+    ends_at: float
+    """The monotonic time at which the offer expires, or at which the caller has ended it."""
     end_event: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class RoomOffers:
     """Makes one offer at a time to each waiting caller. Callers are identified by their reply addresses."""
 
-    def __init__(self, line: CallLine, holder: Holder) -> None:
+    def __init__(self, line: CallLine, holder: Holder, clock: Clock) -> None:
+        self._clock = clock
+        self._window = OfferWindow()
         self._line = line
         self._holder = holder
         self._reports: dict[str, frames.Waiting] = {}
@@ -50,6 +59,7 @@ class RoomOffers:
 
     def on_waiting(self, reply_to: str, report: frames.Waiting) -> None:
         if report.ends_offer and reply_to in self._offers:
+            self._offers[reply_to].ends_at = self._clock.monotonic()
             self._offers[reply_to].end_event.set()
         if not report.count or not self._line.is_open:  # the caller repeats its report
             self._reports.pop(reply_to, None)
@@ -84,6 +94,7 @@ class RoomOffers:
             first_place.priority = self._reports[reply_to].priority
             self._reservations[reply_to] = first_place
             await self._line.reserve(first_place, timeout=None)
+            await self._window.wait_for_room(first_place)
             del self._reservations[reply_to]
             if not self._line.is_open:
                 self._reports.pop(reply_to, None)
@@ -99,7 +110,7 @@ class RoomOffers:
 
     async def _offer_spare_room(self) -> None:
         while any(report.priority == SPARE_PRIORITY for report in self._reports.values()):
-            if self._line.has_room or self._line.is_in_demand:
+            if self._line.has_room or self._line.is_in_demand or not self._window.has_room:
                 await asyncio.sleep(SPARE_POLL_SECONDS)
             else:  # no other call is waiting, but jobs may be, and they never leave a slot free
                 place = Place(self._line)
@@ -119,15 +130,18 @@ class RoomOffers:
 
     def _find_spare_caller(self) -> str | None:
         """Return the latest caller that waits for spare room: under overload, its calls have the most time left."""
+        if not self._window.has_room:
+            return None
         return next((each for each in reversed(self._reports) if each not in self._active_callers), None)
 
     def _make_offer(self, reply_to: str, first_place: Place) -> None:
         report = self._reports.pop(reply_to)
         # Full offers to many callers would admit more calls than can start in time.
         share = max(1, self._line.offer_size // len(self._active_callers))
-        count = min(report.count, share)
+        count = self._window.open_offer(min(report.count, share))
         places = [first_place] + [self._line.enter() for _ in range(count - 1)]
-        self._offers[reply_to] = _Offer(places)
+        ends_at = self._clock.monotonic() + MAX_UNUSED_SECONDS
+        self._offers[reply_to] = _Offer(places, count, self._window.size, ends_at)
         self._holder.send_room(reply_to, count, is_spare=report.priority == SPARE_PRIORITY)
 
     async def _finish_offer(self, reply_to: str) -> None:
@@ -135,6 +149,9 @@ class RoomOffers:
         if offer is None:
             return
         await wait_for_event(offer.end_event, MAX_UNUSED_SECONDS)
+        # The offer's calls arrived before its end, so their tasks have run before this one.
+        lag_seconds = self._clock.monotonic() - offer.ends_at
+        self._window.close_offer(offer.count, size_at_offer=offer.window_size, lag_seconds=lag_seconds)
         del self._offers[reply_to]
         while offer.places:
             offer.places.pop().leave()

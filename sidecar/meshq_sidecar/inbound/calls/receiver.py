@@ -84,7 +84,7 @@ class CallReceiver:
         self._line = context.admission.call_line
         self._served_by = str(context.identity)
         self.holder = holder
-        self._offers = RoomOffers(self._line, holder)
+        self._offers = RoomOffers(self._line, holder, context.clock)
         self._overload = InboundOverload(context)
         self._run_layers = serve
         self._messages: dict[InboundCall, Message] = {}
