@@ -8,6 +8,7 @@ import pytest
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
+from meshq.core.traffic.partitions import assign_owners, parse_partition_queue
 from tests.contract.delivery.brokers import all_brokers, all_brokers_in_gate, rabbitmq_only
 from tests.contract.delivery.external_client import ExternalClient
 from tests.contract.delivery.helpers import (
@@ -50,10 +51,14 @@ def group_by_key(requests: Sequence[AppRequest]) -> dict[str, list[int]]:
 
 
 async def start_ordered_pair(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
-    """Return the active consumer of PARTITION and its standby."""
-    active = await harness.start("orders", MESHQ_ORDERED="1", **settings)
+    """Return the active consumer of PARTITION and its standby. The owner starts first, so no handover is pending."""
+    instance_ids = frozenset({"one", "two"})
+    partition_set, partition = parse_partition_queue(PARTITION)
+    owner_id = assign_owners(partition_set, instance_ids)[partition]
+    (standby_id,) = instance_ids - {owner_id}
+    active = await harness.start("orders", MESHQ_ORDERED="1", MESHQ_INSTANCE=owner_id, **settings)
     await wait_for_consumers(harness, PARTITION)
-    return active, await harness.start("orders", MESHQ_ORDERED="1", **settings)
+    return active, await harness.start("orders", MESHQ_ORDERED="1", MESHQ_INSTANCE=standby_id, **settings)
 
 
 async def respond_to_next(pod: Pod, count: int) -> list[AppRequest]:
@@ -305,7 +310,8 @@ async def test_calls_with_the_same_key_stay_in_order_when_the_active_consumer_ch
         await pause(active)
         for request in running:
             request.respond()
-        await harness.until(lambda: standby.app.in_flight or len(get_requests(*pods)) == 12)  # noqa: B023
+        # Once the owner has resumed, the other instance starts no further message.
+        await harness.until(lambda: len(standby.app.in_flight) == len(KEYS) or len(get_requests(*pods)) == 12)  # noqa: B023
         await resume(active)
         active, standby = standby, active
 
@@ -326,7 +332,7 @@ async def test_calls_with_the_same_key_stay_in_order_when_an_instance_is_lost(ha
 
 @all_brokers
 async def test_calls_with_the_same_key_stay_in_order_when_the_consumer_changes_during_a_retry(harness: Harness) -> None:
-    active, standby = await start_ordered_pair(harness, MESHQ_RETRY="5:30s")
+    active, standby = await start_ordered_pair(harness, MESHQ_RETRY="5:10s")
     active.app.handler = lambda request: request.respond(500 if request.headers["Meshq-Key"] == KEYS[0] else 200)
     standby.app.respond_with(200)
     await send_ordered(await harness.start_client("checkout"), 4)
@@ -336,6 +342,7 @@ async def test_calls_with_the_same_key_stay_in_order_when_the_consumer_changes_d
 
     expected = {key: [0, 1, 2, 3] for key in KEYS} | {KEYS[0]: [0, 0, 1, 2, 3]}
     assert group_by_key(await wait_for_requests(harness, 13, active, standby)) == expected
+    assert standby.app.requests[0].attempt == 2
 
 
 @all_brokers
