@@ -66,15 +66,16 @@ class Deployment:
         shop_variables: Mapping[str, str],
     ) -> None:
         self.mesh = found
-        service_settings = {
+        self._variables = variables
+        self._service_settings = {
             "subscribe": SUBSCRIPTIONS,
             "ordered": "1",
             "retry": "20:1s",
             "app_timeout": "5s",
             **settings,
         }
-        self.one = found.pod("orders", variables, instance="one", **service_settings)
-        self.two = found.pod("orders", variables, instance="two", **service_settings)
+        self.one = self.start_pod(instance="one")
+        self.two = self.start_pod(instance="two")
         self.shop = found.sidecar("shop", shop_variables, instance="shop", **shop_settings)
         for part in (self.one.app, self.two.app, self.one.sidecar, self.two.sidecar, self.shop):
             part.wait_ready()
@@ -91,6 +92,10 @@ class Deployment:
     @property
     def apps(self) -> tuple[AppProcess, AppProcess]:
         return self.one.app, self.two.app
+
+    def start_pod(self, **settings: str) -> ProcessPod:
+        """Start an instance of the service without waiting. It is not added to `pods`."""
+        return self.mesh.pod("orders", self._variables, **self._service_settings, **settings)
 
     def wait_ready(self) -> None:
         for sidecar in self.sidecars:

@@ -70,6 +70,22 @@ def find_repeated_runs(runs: Sequence[Run], exemptions: Sequence[Exemption]) -> 
     }
 
 
+def find_excess_runs(runs: Iterable[Run], concurrency: int, exemptions: Sequence[Exemption]) -> list[list[Run]]:
+    """Return the groups of more than `concurrency` simultaneous runs. A run that may have lost its permit is left out."""
+    excess = []
+    running: list[Run] = []
+    for run in sorted(runs, key=lambda run: run.started_at):
+        now = run.started_at
+        running = [
+            other
+            for other in (*running, run)
+            if now < other.ended_at and not any(exemption.covers(other, now) for exemption in exemptions)
+        ]
+        if len(running) > concurrency:
+            excess.append(running)
+    return excess
+
+
 def count_outcomes(history: History, runs: dict[str, list[Run]], dead: Collection[str]) -> dict[str, dict[str, int]]:
     """Count jobs and events separately. A duplicate is a second success: a retry after a failure is not one.
 

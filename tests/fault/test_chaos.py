@@ -1,15 +1,19 @@
 """Chaos test: random overlapping failures of the broker, sidecars, apps and registry, under load.
 
+The durable load includes limited jobs and child jobs. Its service has a traffic split: the stable release has two healthy
+instances and one that always returns 500, and the canary has one instance.
+
 Besides the durable load, two identical services receive request-reply calls and suffer the same failures. One of them
 has `fastPath: false`, and the test prints the failed calls of both.
 
 `make soak SUITE=chaos SECONDS=600 SEED=7` is the long run; CI does a short one. A failure prints the seed that reproduces it.
 """
 
+import json
 import os
 import random
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -18,7 +22,9 @@ from typing import TypeVar
 import pytest
 from redis import OutOfMemoryError, Redis
 
-from meshq.core.registry.route_policy import Policy
+from meshq.core.job_limits import JobLimit
+from meshq.core.names import Version
+from meshq.core.registry.route_policy import Policy, RetryPolicy, Subset
 from tests.fault.call_paths import call_path, wait_for_call_path
 from tests.fault.deployment import (
     ORDERED_SENDERS,
@@ -34,14 +40,16 @@ from tests.fault.lifecycle import (
     Exemption,
     FinalStates,
     count_outcomes,
+    find_excess_runs,
     find_repeated_runs,
     find_store_outages,
     group_runs,
 )
+from tests.support.processes.held_app import CHILD_PREFIX
 from tests.support.processes.load import BackgroundLoad, assert_no_duplicate_posts, background_load
-from tests.support.processes.pods import AppProcess, ProcessPod, SidecarProcess
+from tests.support.processes.pods import AppProcess, ProcessPod, Run, SidecarProcess
 from tests.support.registries import put_policies
-from tests.support.servers.processes import wait_for
+from tests.support.servers.processes import LOOPBACK, wait_for
 from tests.support.servers.rabbitmq import Cluster, Node
 from tests.support.servers.redis import RedisServer
 
@@ -52,10 +60,18 @@ SEED = int(os.environ.get("SOAK_SEED") or random.randrange(10**6))
 APP_TIMEOUT_SECONDS = 5
 REDIS_RECONNECT_SECONDS = 5.0
 REDIS_MEMORY_BYTES, BALLAST_BYTES = 128 * 2**20, 40 * 2**20
-LOAD = [target._replace(interval=0.5 if "Meshq-Key" in target.headers else 0.1) for target in TARGETS]
+LOAD = [target._replace(interval=0.5 if "Meshq-Key" in target.headers else 0.15) for target in TARGETS]
 """Two cores must keep up with the load, or the run measures a backlog. One key carries only one job at a time."""
 SLOW_JOBS = Target("/v1/call/orders/sleep/1", {"Prefer": "respond-async"}, interval=0.5)
 """Jobs that run for long enough to be interrupted, or to overlap with a copy."""
+LIMITED_JOBS = Target("/v1/call/orders/sleep/0.2", {"Prefer": "respond-async"}, interval=2)
+"""Two senders compete for one permit. They leave it idle for long enough to clear the backlog after a failure."""
+LIMITS = {"limited": JobLimit(path="/sleep/0.2", concurrency=1), "parent": JobLimit(path="/parent", concurrency=2)}
+"""By the prefix of their senders' names."""
+STABLE = Subset(Version(1, 0, 0), labels=(), weight=90)
+CANARY = Subset(Version(1, 0, 1), labels=(), weight=10)
+SPLIT_SENDERS = {"jobs": ("0", "1", "durable"), "events": ("2", "batch")}
+"""Name prefixes of senders without an ordering key. Ordered messages stay with the stable release."""
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.timeout(DURATION_SECONDS * 3 + 900)]
 
@@ -67,20 +83,20 @@ FailureInjector = Callable[[], Callable[[], None]]
 class ChaosMonkey:
     """Injects and undoes failures. Broker failures never overlap, because a quorum needs two of three nodes.
 
-    `services` holds the pods of each service. A pod failure hits the pod with the same index in all of them.
+    A pod failure hits all pods in one of the `pod_groups`.
     """
 
     def __init__(
         self,
         shop: SidecarProcess,
-        services: Sequence[Sequence[ProcessPod]],
+        pod_groups: Sequence[Sequence[ProcessPod]],
         cluster: Cluster,
         redis: RedisServer,
         final_states: FinalStates,
         seed: int,
     ) -> None:
         self._shop = shop
-        self._services = services
+        self._pod_groups = pod_groups
         self._cluster = cluster
         self._redis = redis
         self._final_states = final_states
@@ -99,7 +115,7 @@ class ChaosMonkey:
                     wait_seconds(self._random.uniform(1, 5))
             finally:
                 self._cluster.restore()
-                for sidecar in (*(pod.sidecar for pods in self._services for pod in pods), self._shop):
+                for sidecar in (*(pod.sidecar for pods in self._pod_groups for pod in pods), self._shop):
                     sidecar.wait_ready(60)
 
     @contextmanager
@@ -131,7 +147,7 @@ class ChaosMonkey:
         }
 
     def _pod_failures(self) -> dict[str, FailureInjector]:
-        pods = self._random.choice(list(zip(*self._services, strict=True)))
+        pods = self._random.choice(self._pod_groups)
         sidecars, apps = [pod.sidecar for pod in pods], [pod.app for pod in pods]
         mode = self._random.choice(("garbage", "half", "slow", "503"))
         return {
@@ -263,8 +279,69 @@ def print_side_by_side(shared: BackgroundLoad, fast: BackgroundLoad) -> None:
         print("chaos: {:<24}{:>14}{:>14}".format(*row))
 
 
+def parent_target(pods: Sequence[ProcessPod]) -> Target:
+    """Return a target whose jobs each send a child through their own sidecar, and wait for it."""
+    urls = {pod.app.port: f"http://{LOOPBACK}:{pod.sidecar.port}/v1/call/orders/work" for pod in pods}
+    return Target("/v1/call/orders/parent", {"Prefer": "respond-async"}, json.dumps(urls).encode(), interval=2)
+
+
+def check_limits(runs: Sequence[Run], exemptions: Sequence[Exemption]) -> dict[str, object]:
+    violations: dict[str, object] = {}
+    for sender, limit in LIMITS.items():
+        limited = [run for run in runs if run.x_id.startswith(sender)]
+        print(f"chaos: {len(limited)} runs under the limit of {limit.path}")
+        violations[f"over the limit of {limit.path}"] = find_excess_runs(limited, limit.concurrency, exemptions)[:5]
+    return violations
+
+
+def check_children(runs: Sequence[Run], exemptions: Sequence[Exemption]) -> dict[str, object]:
+    """Group the children by parent instead of message ID, because each attempt of a parent sends its child again."""
+    children = defaultdict[str, list[Run]](list)
+    for run in sorted(runs, key=lambda run: run.started_at):
+        if run.x_id.startswith(CHILD_PREFIX):
+            children[run.x_id.removeprefix(CHILD_PREFIX)].append(run)
+    print(f"chaos: {len(children)} children")
+    parents = [run for run in runs if run.x_id.startswith("parent") and run.has_succeeded]
+    premature = [
+        parent
+        for parent in parents
+        if not any(child.has_succeeded and child.ended_at < parent.ended_at for child in children[parent.x_id])
+    ]
+    repeated = [runs for runs in children.values() for _, fault in find_repeated_runs(runs, exemptions) if not fault]
+    return {"succeeded before its child": premature[:5], "child ran again": repeated[:5]}
+
+
+def check_split(canary: AppProcess) -> dict[str, object]:
+    """The bounds are wide, because the stable release takes the canary's share while that is down."""
+    successes = [run for run in canary.runs() if run.has_succeeded]
+    violations: dict[str, object] = {}
+    for kind, senders in SPLIT_SENDERS.items():
+        ports = [run.app_port for run in successes if run.x_id.startswith(senders)]
+        percent = 100 * ports.count(canary.port) / len(ports)
+        print(f"chaos: the canary handled {percent:.1f}% of {len(ports)} {kind}, at weight {CANARY.weight}")
+        if not CANARY.weight / 5 <= percent <= CANARY.weight * 2:
+            violations[f"the canary's percentage of {kind}"] = percent
+    return violations
+
+
+def check_failing_instance(failing: AppProcess) -> dict[str, object]:
+    """This test's many attempts would hide dead letters, so count the messages that used up the default number."""
+    runs = failing.runs()
+    failures = Counter(run.message_id for run in runs if run.app_port == failing.port)
+    exhausted_count = sum(count >= RetryPolicy().attempts for count in failures.values())
+    report = f"{failures.total()} of {len(runs)} runs, and the default attempts of {exhausted_count} messages"
+    print(f"chaos: the failing instance took {report}")
+    # It takes its full share, about 30%, while neither of its peers is known to be healthy.
+    is_contained = 0 < failures.total() < 0.15 * len(runs) and exhausted_count < 0.005 * len(runs)
+    return {} if is_contained else {"the failing instance took": report}
+
+
 def check_lifecycles(
-    deployment: Deployment, history: History, final_states: FinalStates, exemptions: Sequence[Exemption]
+    deployment: Deployment,
+    pods: Sequence[ProcessPod],
+    history: History,
+    final_states: FinalStates,
+    exemptions: Sequence[Exemption],
 ) -> dict[str, object]:
     """Drain the queues, print the report, and return the violations by kind."""
     app, dead_ids, dead = deployment.one.app, list[str](), list[str]()
@@ -280,7 +357,7 @@ def check_lifecycles(
         dead_ids += [str(row["id"]) for row in list_dead_letters(deployment)]
         dead += [history.ids_by_message_id.get(key, "") for key in dead_ids]
     finally:
-        exemptions = [*exemptions, *(each for pod in deployment.pods for each in find_store_outages(pod.sidecar))]
+        exemptions = [*exemptions, *(each for pod in pods for each in find_store_outages(pod.sidecar))]
         runs = group_runs(app.runs(), APP_TIMEOUT_SECONDS)
         jobs = {key: runs[key] for key in history.requests}
         repeats = [(key, *repeat) for key, group in jobs.items() for repeat in find_repeated_runs(group, exemptions)]
@@ -293,12 +370,15 @@ def check_lifecycles(
     def count_kills(key: str) -> int:
         return sum(each.covers(run, run.ended_at) for run in jobs.get(key, ()) for each in exemptions if each.app_port)
 
+    all_runs = [run for group in runs.values() for run in group]
     violations = {
         "lost": count_lost(),
-        "never sent": set(list_delivered_ids(app)) - history.attempted,
+        "never sent": {x_id.removeprefix(CHILD_PREFIX) for x_id in list_delivered_ids(app)} - history.attempted,
         "ran again": [jobs[key] for key, _, fault in repeats if not fault][:5],
         "no final state": [(state, jobs[key]) for key, state in final_states.unfinished.items()][:5],
         "dead-lettered without repeated kills": [key for key in dead_ids if count_kills(key) < 2][:5],
+        **check_limits(all_runs, exemptions),
+        **check_children(all_runs, exemptions),
     }
     return {kind: examples for kind, examples in violations.items() if examples}
 
@@ -315,8 +395,15 @@ def test_no_message_is_lost_under_random_overlapping_failures(
         settings={"retry": "50:1s", "app_timeout": f"{APP_TIMEOUT_SECONDS}s"},
     ) as deployment:
         mesh, extra_senders = deployment.mesh, deployment.start_extra_senders()
+        policy = Policy("orders", split=(STABLE, CANARY), limits=tuple(LIMITS.values()))
+        put_policies(mesh.registry_url, "default", policy)
+        canary = deployment.start_pod(instance="canary", service_version=str(CANARY.version))
+        failing = deployment.start_pod(instance="failing")
+        failing.app.wait_ready().set_mode("500")
+        orders = [*deployment.pods, canary, failing]
         twins = {name: [mesh.pod(name, app_timeout="5s") for _ in deployment.pods] for name in ("shared", "fast")}
         caller = mesh.sidecar("caller").wait_ready()
+        deployment.shop.wait_for_instances("orders", len(orders))
         for name, pods in twins.items():
             caller.wait_for_instances(name, len(pods))
         put_policies(mesh.registry_url, "default", Policy("shared", fast_path=False))
@@ -329,12 +416,13 @@ def test_no_message_is_lost_under_random_overlapping_failures(
             fast_calls = load.enter_context(background_load(caller, "fast", fixed_rate=True))
             extra_senders = {name: (shop, each._replace(interval=1)) for name, (shop, each) in extra_senders.items()}
             extra_senders["slow"] = deployment.shop, SLOW_JOBS
+            extra_senders["limited 0"] = deployment.shop, LIMITED_JOBS
+            extra_senders["limited 1"] = deployment.shop, LIMITED_JOBS
+            extra_senders["parent"] = deployment.shop, parent_target(orders)
             history = load.enter_context(deployment.load(*LOAD, extra_senders=extra_senders))
-            final_states, services = (
-                FinalStates(history, deployment.shop, fault_redis.url),
-                [deployment.pods, *twins.values()],
-            )
-            monkey = ChaosMonkey(deployment.shop, services, fault_cluster, fault_redis, final_states, SEED)
+            final_states = FinalStates(history, deployment.shop, fault_redis.url)
+            pod_groups = [*zip(deployment.pods, *twins.values(), strict=True), (canary,)]
+            monkey = ChaosMonkey(deployment.shop, pod_groups, fault_cluster, fault_redis, final_states, SEED)
             try:
                 history.wait_for_each_sender(1, timeout=90)
                 print(f"chaos: seconds until the first success: {history.reset_gaps()}")
@@ -346,7 +434,8 @@ def test_no_message_is_lost_under_random_overlapping_failures(
                     print(f"chaos fault: {since:.1f} to {until:.1f}: {name}")
                 print(f"chaos: responses: {dict(history.responses)}")
                 print_side_by_side(shared_calls, fast_calls)
-                violations = check_lifecycles(deployment, history, final_states, monkey.exemptions)
+                violations = check_lifecycles(deployment, orders, history, final_states, monkey.exemptions)
+        violations |= check_split(canary.app) | check_failing_instance(failing.app)
         assert not violations, str(violations)
         for sender in ORDERED_SENDERS:
             assert_in_order(history.order[sender], list_delivered_ids(deployment.one.app))

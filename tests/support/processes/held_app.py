@@ -6,6 +6,8 @@ The path selects the behaviour:
 
     /hold/<name>       respond after the test has requested /release/<name>
     /sleep/<seconds>   work for that long, then continue as for any other path
+    /parent            send a child job to the URL that the JSON body gives for this app's port, and respond with 500
+                       unless it succeeds soon
     /status/<number>   respond with that status
     /bytes/<number>    respond with that many bytes
     /garbage           send invalid HTTP
@@ -28,10 +30,16 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterator
-from http.client import parse_headers
+from contextlib import closing
+from http.client import HTTPConnection, HTTPException, parse_headers
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import urlsplit
 
 BLOCK_BYTES = 64 * 1024
+CHILD_PREFIX = "child of "
+"""A child job's X-Id is its parent's, with this prefix."""
+MAX_PARENT_SECONDS = 3.5
+"""Waiting stops a parent's timeout, so a test could not tell whether a longer run has timed out."""
 
 
 def make_block(call_id: str, index: int) -> bytes:
@@ -149,6 +157,9 @@ class Handler(BaseHTTPRequestHandler):
             self.server.released[name].wait()
         elif action not in ("status", "bytes", "garbage", "half"):
             action, name = _apply_mode(self.server.wait_for_mode(), action, name)
+        if action == "parent" and not self.run_child(body, deadline=started_at + MAX_PARENT_SECONDS):
+            action = "status"
+            name = "500"
         has_succeeded = name.startswith("2") if action == "status" else action not in ("garbage", "half")
         self.record_run(started_at, time.monotonic(), has_succeeded)
         match action:
@@ -162,6 +173,25 @@ class Handler(BaseHTTPRequestHandler):
                 self.write_and_close(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhalf")
             case _:
                 self.send_reply(200, body)
+
+    def run_child(self, body: bytes, deadline: float) -> bool:
+        """Send the same child in each attempt, and return whether it succeeds by `deadline` (monotonic seconds)."""
+        timeout = deadline - time.monotonic()
+        if timeout <= 0:
+            return False
+        url = urlsplit(json.loads(body)[str(self.server.server_port)])
+        headers = {
+            "Meshq-Async": "wait=3",
+            "Meshq-Parent": self.headers["Meshq-Message-Id"],
+            "Idempotency-Key": self.headers["Meshq-Message-Id"],
+            "X-Id": CHILD_PREFIX + self.headers["X-Id"],
+        }
+        try:
+            with closing(HTTPConnection(url.netloc, timeout=timeout)) as sidecar:
+                sidecar.request("POST", url.path, headers=headers)
+                return sidecar.getresponse().status == 200
+        except (OSError, HTTPException):
+            return False
 
     do_GET = do_HEAD = do_POST = do_PUT = do_PATCH = do_DELETE = do_OPTIONS = dispatch
 
