@@ -368,7 +368,11 @@ def _fetch_dead_letters(
             remaining_count += int(get_header(response.headers, b"meshq-remaining") or 0)
             obsolete_count += int(get_header(response.headers, b"meshq-obsolete") or 0)
     if obsolete_count:
-        typer.echo(f"removed {pluralize(obsolete_count, 'dead letter')} of jobs that have since succeeded", err=True)
+        typer.echo(
+            f"omitted {pluralize(obsolete_count, 'dead letter')} of jobs that have since succeeded: "
+            "the topic's next `meshq dead replay` or `drop` removes them",
+            err=True,
+        )
     if len(topics) > 1:
         rows.sort(key=lambda row: row["at"] or "")
     shown_rows = rows[:limit]

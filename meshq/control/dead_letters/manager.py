@@ -1,10 +1,10 @@
 """Lists, replays and drops dead letters, and returns them to external queues.
 
-A listing fetches the dead letters from their queue and then requeues them. A control API serves one such request at a
+Listing never loses a dead letter: messages are fetched and then requeued. A control API serves one such request at a
 time. Messages that another process has fetched are invisible until that process requeues them.
 
-The dead letter of a job that has since succeeded is *obsolete*. A dry run omits it. Any other operation that finds it,
-even a listing, removes it, so that the queue's depth and its alert agree with the listing.
+The dead letter of a job that has since succeeded is *obsolete*. Listings and dry runs omit it, and any change to its
+topic's dead letters removes it.
 
 Each topic (one major version of a service or an event) has its own dead-letter queue. One shared queue, `LOST_QUEUE`,
 holds the unroutable messages of all topics.
@@ -73,7 +73,7 @@ class DeadLetterListing(NamedTuple):
     remaining: int
     """The number of dead letters that are not in `rows` but may match: those over the limit, and those not fetched."""
     obsolete: int = 0
-    """The number of matching dead letters that were removed because their jobs have since succeeded."""
+    """The number of matching dead letters that were omitted because their jobs have since succeeded."""
 
 
 class ChangeResult(NamedTuple):
@@ -169,12 +169,12 @@ class DeadLetterManager:
     async def _read_queue(
         self, queue: str, topic: str | None, selection: DeadLetterFilter, to_row: RowBuilder
     ) -> DeadLetterListing:
-        async with self._browse(queue, topic, selection, to_row, dry_run=False) as (listing, _):
+        async with self._browse(queue, topic, selection, to_row, is_read_only=True) as (listing, _):
             return listing
 
     @asynccontextmanager
     async def _browse(
-        self, queue: str, topic: str | None, selection: DeadLetterFilter, to_row: RowBuilder, dry_run: bool
+        self, queue: str, topic: str | None, selection: DeadLetterFilter, to_row: RowBuilder, is_read_only: bool
     ) -> AsyncIterator[tuple[DeadLetterListing, list[Delivery]]]:
         """Fetch the selected dead letters of one queue, oldest first, and yield their rows and deliveries.
 
@@ -210,7 +210,7 @@ class DeadLetterManager:
                 is_selected = is_in_topic and selection.matches(dead_letter)
                 if index in obsolete_indexes:
                     obsolete_count += is_selected
-                    if is_in_topic and not dry_run:
+                    if is_in_topic and not is_read_only:
                         delivery.ack()
                     continue
                 unread_count -= 1
@@ -305,7 +305,7 @@ class DeadLetterManager:
                 queue_selection = selection
                 if selection.limit is not None:
                     queue_selection = selection._replace(limit=selection.limit - len(outcomes))
-                browsing = self._browse(queue, topic, queue_selection, summary_row, dry_run=dry_run)
+                browsing = self._browse(queue, topic, queue_selection, summary_row, is_read_only=dry_run)
                 try:
                     async with browsing as (listing, deliveries):
                         _check_unambiguous_ids(selection, [entry["id"] for entry in (*outcomes, *listing.rows)])

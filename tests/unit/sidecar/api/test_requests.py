@@ -78,8 +78,8 @@ async def test_job_that_has_since_succeeded_is_not_a_dead_letter(harness: Harnes
         assert len((await harness.control("GET /v1/dead")).json()) == 2
     listing = await harness.cli("dead", "list", "--limit", "1", "-o", "json")
     assert [row["id"] for row in listing.json()] == [job_ids["failed"]]
-    assert "removed 1 dead letter" in listing.err
-    for dry_run, depth in ((True, 1), (False, 0)):
+    assert "omitted 1 dead letter" in listing.err
+    for dry_run, depth in ((True, 2), (False, 0)):
         replay = await harness.control("POST /v1/dead/orders.v1/replay", json={"all": True, "dryRun": dry_run})
         assert [row["id"] for row in replay.json()["deadLetters"]] == [job_ids["failed"]]
         assert await harness.depth("meshq.orders.v1.dead") == (depth, 0)
