@@ -138,8 +138,10 @@ class ConsumerStatus(NamedTuple):
 
     is_failing: bool = False
     """Whether its app has recently failed many jobs or events in a row."""
-    partition_sets: tuple[int, ...] = ()
-    """The ordered queues that it can consume while it is ready (see `core.traffic.partitions`)."""
+    is_blocked: bool = False
+    """Whether it can consume nothing even while it is ready, for example without a broker connection."""
+    queue_ids: tuple[int, ...] = ()
+    """Identifies its subscriptions and ordered queues, which other instances of the service may lack."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,6 @@ from meshq.core.protocol.topology import DEAD_LETTER_EXCHANGE, is_partition_queu
 from meshq.core.registry.instances import ConsumerStatus
 from meshq.core.selectors import Selector
 from meshq.core.traffic.eligibility import HEAVIER
-from meshq.core.traffic.partitions import parse_partition_queue
 from meshq.interfaces import BrokerState, ConsumerHandle, Delivery
 from meshq.messaging.interop.deliveries import get_stable_message_id
 from meshq.messaging.ordering import KeyLocks
@@ -38,6 +37,7 @@ from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.decode import decode_or_settle
 from meshq_sidecar.inbound.lease import Lease, SettledMessages, get_fingerprint
 from meshq_sidecar.inbound.message import Message, Serve
+from meshq_sidecar.inbound.peers import get_queue_id
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.results import ResultWriter
 from meshq_sidecar.inbound.unreported import report_dead_letter
@@ -147,6 +147,8 @@ class QueueConsumer:
         if self._memory.is_full:
             self._unsubscribe()
         must_stop = self._memory.is_full or not prefetch.limit
+        if self._is_handing_over and not (must_stop or overdue) and self._should_call_off_handover():
+            self._call_off_handover()
         needs_handover = self._source.ordered and (self._is_handing_over or must_stop or overdue)
         if needs_handover:
             # Only requeueing all messages keeps their order. The subscription stays until the active ones have
@@ -185,6 +187,8 @@ class QueueConsumer:
             for message in self.list_waiting():
                 self._requeue(message)
         elif self._source.ordered and not self._context.peers.get(self._source).may_take(selector=None, side=HEAVIER):
+            for message in self.list_waiting():  # if the handover is called off, they are routed again
+                self._cancel_task(message)
             self._is_handing_over = True
             self.reconcile()
 
@@ -237,20 +241,25 @@ class QueueConsumer:
         return is_due and not self._context.admission.has_slow_message(self._source.queue)
 
     async def _yield_partition(self) -> None:
-        """Wait for the handover, or call it off if a slow message would keep the partition's other keys waiting."""
+        """Wait for the handover, and stay away for a moment. If the yield ends early, `reconcile` calls it off."""
         while self._is_handing_over:
             await asyncio.sleep(YIELD_SECONDS)
-            if self._subscription is not None and self._context.admission.has_slow_message(self._source.queue):
-                self._call_off_handover()
+            if self._should_call_off_handover():
                 break
         else:
             await asyncio.sleep(YIELD_SECONDS)
         self._rebalance_at = self._context.clock.monotonic() + REBALANCE_INTERVAL_SECONDS
         self._set_yielding(is_yielding=False)
 
+    def _should_call_off_handover(self) -> bool:
+        """Return whether a slow message keeps the other keys waiting, although they could continue here."""
+        if self._subscription is None or not self._context.admission.has_slow_message(self._source.queue):
+            return False
+        # After a subscription has changed, its messages must be fetched again.
+        return all(message.source is self._source for message in self.list_waiting())
+
     def _call_off_handover(self) -> None:
-        if self._serve is None:
-            return
+        assert self._serve is not None
         self._is_handing_over = False
         for message, task in list(self._held.values()):
             if task is None:
@@ -471,7 +480,7 @@ class DurableConsumers:
         self._consumers: dict[str, QueueConsumer] = {}
         self._sources: dict[str, QueueSource] = {}
         """The queues that were added, which excludes split queues."""
-        self._partition_sets: tuple[int, ...] = ()
+        self._queue_ids: tuple[int, ...] = ()
         self._split = context.peers.split
         self._checked_split_queues: set[tuple[str, ...]] = set()
         """The split queues that have been declared or looked for since the route policy last changed."""
@@ -501,8 +510,7 @@ class DurableConsumers:
         self.remove(source.queue)
         self._sources[source.queue] = source
         self._start(source)
-        if source.ordered:
-            self._update_partition_sets()
+        self._update_queue_ids()
         if source.split_queues:
             self._split_check_event.set()
 
@@ -517,8 +525,7 @@ class DurableConsumers:
         source = self._sources.pop(queue, None)
         if source is None:
             return
-        if source.ordered:
-            self._update_partition_sets()
+        self._update_queue_ids()
         if source.split_queues not in self._index_by_split_queues():
             for split_queue in source.split_queues:
                 self._stop(split_queue)
@@ -526,9 +533,9 @@ class DurableConsumers:
             self._context.releases.declared_split_queues.discard(source.split_queues)
             self._checked_split_queues.discard(source.split_queues)
 
-    def _update_partition_sets(self) -> None:
-        partitions = [parse_partition_queue(queue) for queue in self._sources if is_partition_queue(queue)]
-        self._partition_sets = tuple(sorted({partition_set for partition_set, _ in partitions}))
+    def _update_queue_ids(self) -> None:
+        queue_ids = {get_queue_id(source) for source in self._sources.values()}
+        self._queue_ids = tuple(sorted(queue_id for queue_id in queue_ids if queue_id is not None))
         self._announce_status()
 
     def _announce_status(self) -> None:
@@ -538,8 +545,9 @@ class DurableConsumers:
             and admission.capacity.current_capacity > 0
             and not admission.consumer_timeouts.error
         )
-        partition_sets = self._partition_sets if can_consume else ()
-        self._context.set_consumer_status(ConsumerStatus(admission.circuit_breaker.is_failing, partition_sets))
+        is_blocked = not can_consume and not admission.stop_reason  # an unready instance needs no further write
+        status = ConsumerStatus(admission.circuit_breaker.is_failing, is_blocked, self._queue_ids)
+        self._context.set_consumer_status(status)
 
     def _stop(self, queue: str) -> None:
         if queue in self._consumers:

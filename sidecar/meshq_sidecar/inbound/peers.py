@@ -8,15 +8,25 @@ from collections.abc import Callable
 from functools import cached_property
 
 from meshq.core.names import parse_topic
-from meshq.core.protocol.topology import is_broadcast_queue
+from meshq.core.protocol.topology import is_broadcast_queue, is_partition_queue
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, InstanceState, Snapshot
 from meshq.core.registry.route_policy import Subset
 from meshq.core.selectors import Selector
-from meshq.core.traffic.eligibility import HEAVIER, Eligibility, get_side
+from meshq.core.traffic.eligibility import HEAVIER, Eligibility, get_side, hash_key
 from meshq.core.traffic.partitions import assign_owners, parse_partition_queue, rank_instance
 from meshq.core.traffic.routing import TERMINATING_STATES
 from meshq.messaging.sender import SnapshotSource
 from meshq_sidecar.inbound.queue_source import QueueSource
+
+
+def get_queue_id(source: QueueSource) -> int | None:
+    """Return a queue's entry in `ConsumerStatus.queue_ids`; None if all instances have the queue, or only one can."""
+    if is_partition_queue(source.queue):
+        partition_set, _ = parse_partition_queue(source.queue)
+        return partition_set
+    if source.subscriber and not is_broadcast_queue(source.queue):
+        return hash_key(source.subscriber.encode())
+    return None
 
 
 class QueuePeers:
@@ -32,7 +42,10 @@ class QueuePeers:
             instances = [instance for instance in instances if instance.version.major == major]
         self.instances = [instance for instance in instances if instance.state not in TERMINATING_STATES]
         ready = [instance for instance in instances if instance.state is InstanceState.READY]
-        self._ready_others = [instance for instance in ready if instance.id != own.id and instance.inbox]
+        others = [each for each in ready if each.id != own.id and each.inbox and not each.consumer_status.is_blocked]
+        if (queue_id := get_queue_id(source)) is not None:
+            others = [each for each in others if queue_id in each.consumer_status.queue_ids]
+        self._other_consumers = others
         self.eligibility = Eligibility(snapshot.get_policy(own.service).split, ready)
         self.own_side = get_side(self.eligibility.split, own)
 
@@ -48,7 +61,7 @@ class QueuePeers:
             return None
         return any(
             not peer.consumer_status.is_failing and self.eligibility.may_take(peer, selector, self.own_side)
-            for peer in self._ready_others
+            for peer in self._other_consumers
         )
 
     # --- partitions ---------------------------------------------------------------------------------------------------
@@ -77,8 +90,7 @@ class QueuePeers:
         """
         partition_set, partition = parse_partition_queue(self._source.queue)
         # This instance may be missing from the snapshot. By subscribing early, it is in place when the others notice.
-        candidates = [self._own]
-        candidates += [peer for peer in self._ready_others if partition_set in peer.consumer_status.partition_sets]
+        candidates = [self._own, *self._other_consumers]
         candidates.sort(
             key=lambda each: (each.consumer_status.is_failing, rank_instance(partition_set, partition, each.id))
         )

@@ -180,7 +180,7 @@ class _Mesh:
                 await self.call("set_state", service, instance, state=rng.choice(STATES))
             case "metadata":
                 await self.call("set_metadata", service, instance, metadata=rng.choice([{}, {"zone": "b"}]))
-                status = ConsumerStatus(is_failing=rng.random() < 0.5, partition_sets=rng.choice([(), (2**64 - 1,)]))
+                status = ConsumerStatus(is_failing=rng.random() < 0.5, queue_ids=rng.choice([(), (2**64 - 1,)]))
                 await self.call("set_consumer_status", service, instance, status=status)
             case "pause":
                 await self.call("pause", service, instance, reason=rng.choice("xy"), duration_ms=self._draw_duration())

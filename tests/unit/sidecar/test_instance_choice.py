@@ -91,6 +91,23 @@ async def test_circuit_that_500s_have_opened_closes_without_a_healthy_peer(harne
     assert (await broken.status())["circuit"] == "closed"
 
 
+@pytest.mark.parametrize("obstacle", ["none", "no subscription", "no broker", "no capacity"])
+async def test_only_an_instance_that_can_consume_the_queue_is_a_healthy_peer(harness: Harness, obstacle: str) -> None:
+    settings = {"MESHQ_SUBSCRIBE": "scans:scanned=/event", "MESHQ_RETRY": "2:1h"}
+    other = await start(harness, seconds=20, **({} if obstacle == "no subscription" else settings))
+    pod = await start(harness, "1.0.1", status=500, **settings)
+    if obstacle == "no broker":
+        harness.faults.outage("broker", other)
+    elif obstacle == "no capacity":
+        await other.api("PATCH /v1/self", json={"capacity": 0})
+
+    for _ in range(20):
+        await pod.publish("scanned")
+    await asyncio.sleep(3)
+
+    assert (await pod.status())["circuit"] == ("open" if obstacle == "none" else "closed")
+
+
 async def test_registry_outage_neither_makes_nor_readmits_an_outlier(harness: Harness) -> None:
     pods = [await start(harness, status=status, MESHQ_RETRY="2:1h") for status in (200, 500)]
     await send(pods[0], count=30)
@@ -238,3 +255,19 @@ async def test_partition_moves_to_the_release_that_its_oldest_job_selects(harnes
 
     assert [request.target for request in list_requests(pods)] == ["/0", "/1", "/2", "/3"]
     assert [request.target for request in pods[2].app.requests] == ["/1", "/3"]
+
+
+async def test_partition_with_a_slow_job_continues_after_the_circuit_has_closed(harness: Harness) -> None:
+    pod = await start(harness, seconds=600, slots=16, MESHQ_APP_TIMEOUT="1h", MESHQ_RETRY="2:1h", **ORDERED)
+    await send_ordered(pod, rounds=1)
+    await harness.settle()
+    pod.app.respond_with(503)
+    await send(pod, count=10)
+    await harness.until(lambda: pod.metric("meshq_circuit_open"))
+
+    pod.app.respond_with(200)
+    for number in range(3):
+        await pod.send("ocr", f"POST /{number}", headers={"Meshq-Key": "other"})
+    await asyncio.sleep(5)
+
+    assert [request.target for request in pod.app.requests[-3:]] == ["/0", "/1", "/2"]
