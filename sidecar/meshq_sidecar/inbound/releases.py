@@ -117,6 +117,9 @@ class ReleaseRouter:
         # Each instance gets a chance before the message is slowed down, by one second per round.
         completed_rounds = request.selector_misses // max(2, len(peers.instances))
         delay_seconds = min(completed_rounds, DEFERRAL_SECONDS)
+        if delay_seconds:
+            # The broker serves its consumers in turn, so messages that return in step could keep missing theirs.
+            delay_seconds -= hash_key(f"{request.id} {request.selector_misses}".encode()) % 2
         if delay_seconds:  # scaling to zero would restart the wait for a match
             self._counters.record_retry(source.topic, due_at=self._clock.monotonic() + delay_seconds)
         return Attempt(

@@ -223,6 +223,19 @@ async def test_selector_reaches_only_its_release(harness: Harness, kind: str, ca
     assert {request.attempt for pod in pods for request in pod.app.requests} == {1}
 
 
+@pytest.mark.parametrize("selectors", [(STABLE, CANARY), (CANARY, STABLE)])
+async def test_jobs_for_two_releases_do_not_keep_missing_them_in_step(
+    harness: Harness, selectors: tuple[str, str]
+) -> None:
+    pods = [await start(harness, version) for version in (STABLE, CANARY)]
+    web = await harness.start_client("web")
+    with harness.faults.hold_deliveries():
+        for selector in selectors:
+            await send(web, "job", count=1, address=f"ocr@{selector}")
+    await asyncio.sleep(20)
+    assert count_requests(pods) == [1, 1]
+
+
 async def test_messages_wait_for_their_release_and_fail_when_it_is_gone(harness: Harness) -> None:
     stable, canary, web = await start(harness), await start(harness, CANARY), await harness.start_client("web")
     await canary.api("POST /v1/self/pause")
