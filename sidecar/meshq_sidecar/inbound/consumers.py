@@ -21,10 +21,11 @@ from msgspec.structs import replace
 
 from meshq.core.protocol.declarations import subscription_topology
 from meshq.core.protocol.message import ErrorReply, Request, Response
-from meshq.core.protocol.topology import DEAD_LETTER_EXCHANGE, is_partition_queue
+from meshq.core.protocol.topology import DEAD_LETTER_EXCHANGE, PARTITION_COUNT, is_partition_queue
 from meshq.core.registry.instances import ConsumerStatus
 from meshq.core.selectors import Selector
 from meshq.core.traffic.eligibility import HEAVIER
+from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES
 from meshq.interfaces import BrokerState, ConsumerHandle, Delivery
 from meshq.messaging.interop.deliveries import get_stable_message_id
 from meshq.messaging.ordering import KeyLocks
@@ -75,6 +76,8 @@ class QueueConsumer:
         self._memory = context.admission.result_memory if source.holds_results else context.admission.memory
         self._subscription: ConsumerHandle | None = None
         self._subscribed_at = 0.0
+        self._subscribed_prefetch = 0
+        self._has_had_large_message = False
         self._prefetch = Prefetch(limit=0)
         self._held: dict[Lease, tuple[Message, asyncio.Task[None] | None]] = {}
         """The unsettled messages, in arrival order, each with its task. During a handover, a waiting one has none."""
@@ -170,7 +173,7 @@ class QueueConsumer:
         for message in to_requeue:
             self._requeue(message)
         if self._subscription is None and prefetch.limit and not self._memory.is_full:
-            self._subscribe(min(prefetch.limit, self._memory.max_prefetch))
+            self._subscribe(self._fit_into_memory(prefetch.limit))
         if self._is_partition:
             self._rebalance()
 
@@ -200,7 +203,15 @@ class QueueConsumer:
         room = max(0, new_prefetch.limit - active_count)
         return waiting[room:]
 
+    def _fit_into_memory(self, prefetch: int) -> int:
+        if prefetch <= self._memory.max_prefetch or (self._source.ordered and not self._has_had_large_message):
+            return prefetch
+        # The partitions must fit together, because each further overflow would requeue them with a reduced prefetch.
+        queue_count = PARTITION_COUNT if self._is_partition else 1
+        return max(1, self._memory.max_prefetch // queue_count)
+
     def _subscribe(self, prefetch: int) -> None:
+        self._subscribed_prefetch = prefetch
         self._subscribed_at = self._context.clock.monotonic()
         self._subscription = self._context.broker.subscribe(
             self._source.queue, prefetch, self._on_delivery, in_order=self._source.ordered
@@ -235,16 +246,26 @@ class QueueConsumer:
         oldest, _ = next(iter(self._held.values()))
         if self._is_handing_over or not peers.should_hand_over(oldest.selector):
             return False
-        if not peers.may_take(oldest.selector, HEAVIER) and not oldest.lease.is_active:
+        if self._is_blocked_by_oldest():
             return True
+        newest, _ = next(reversed(self._held.values()))
+        if newest.lease.delivery.redelivered and self._subscribed_prefetch < MAX_PREFETCH:
+            return False  # further requeued messages may follow, and would overtake these
         is_due = self._context.clock.monotonic() >= self._rebalance_at
         return is_due and not self._context.admission.has_slow_message(self._source.queue)
+
+    def _is_blocked_by_oldest(self) -> bool:
+        """Return whether the partition's oldest message needs another instance."""
+        if not self._held:
+            return False
+        oldest, _ = next(iter(self._held.values()))
+        return not (oldest.lease.is_active or self._context.peers.get(self._source).may_take(oldest.selector, HEAVIER))
 
     async def _yield_partition(self) -> None:
         """Wait for the handover, and stay away for a moment. If the yield ends early, `reconcile` calls it off."""
         while self._is_handing_over:
             await asyncio.sleep(YIELD_SECONDS)
-            if self._should_call_off_handover():
+            if self._should_call_off_handover() and not self._is_blocked_by_oldest():
                 break
         else:
             await asyncio.sleep(YIELD_SECONDS)
@@ -285,7 +306,7 @@ class QueueConsumer:
     def _fetch_past_stalled_messages(self) -> None:
         """Renew a used-up prefetch, whose messages wait for something other than a slot, such as their running copy."""
         fetched_count = sum(message.received_at >= self._subscribed_at for message, _ in self._held.values())
-        if fetched_count >= self._prefetch.limit and len(self._held) < MAX_PREFETCH:
+        if fetched_count >= self._subscribed_prefetch and len(self._held) < MAX_PREFETCH:
             self._unsubscribe()
             self.reconcile()
 
@@ -310,6 +331,8 @@ class QueueConsumer:
         source = self._source
         # Retries and replayed dead letters return to this queue.
         delivery.queue = source.retry_queue or source.forwarded_from_queue or delivery.queue
+        if source.ordered and len(delivery.body) >= SMALL_BODY_BYTES:
+            self._has_had_large_message = True
         copies = RESULT_COPIES_IN_MEMORY if source.holds_results else BODY_COPIES_IN_MEMORY
         # Without a subscription, the message was in transit when the consumer was cancelled.
         can_accept = self._subscription is not None and self._memory.try_reserve(delivery, copies)

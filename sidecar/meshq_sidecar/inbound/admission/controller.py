@@ -36,6 +36,7 @@ from meshq_sidecar.inbound.admission.call_line import CallLine
 from meshq_sidecar.inbound.admission.circuit_breaker import CircuitBreaker, CircuitState, HealthyPeerCheck
 from meshq_sidecar.inbound.admission.consumer_timeout import ConsumerTimeoutCheck
 from meshq_sidecar.inbound.admission.limits import (
+    MAX_PREFETCH,
     SLOW_JOB_SECONDS,
     CapacityThrottle,
     ServiceTime,
@@ -282,8 +283,7 @@ class Admission:
 
     def get_prefetch(self, source: QueueSource) -> Prefetch:
         """Return how a durable queue is to be consumed, as long as its memory budget has room."""
-        # The largest prefetch is used where no other instance could take the waiting messages. It also preserves order:
-        # a quorum queue moves requeued messages behind those that a consumer with a small prefetch has not fetched.
+        # The largest prefetch is used where no other instance could take the waiting messages.
         fixed_limit = compute_prefetch(self._max_concurrency, service_time_seconds=0.0)
         if source.holds_results:  # results do not depend on the app, and a draining app may be waiting for one
             return Prefetch(fixed_limit)
@@ -291,7 +291,11 @@ class Admission:
             return Prefetch(limit=0)
         if source.is_shared:
             return Prefetch(self._get_shared_prefetch(), self._prefetch_generation)
-        if self.circuit_breaker.state is CircuitState.HALF_OPEN and not source.ordered:
+        if source.ordered:
+            # The same for all instances: a consumer that fetches only some of its predecessor's requeued messages would
+            # requeue them behind the others.
+            return Prefetch(MAX_PREFETCH)
+        if self.circuit_breaker.state is CircuitState.HALF_OPEN:
             return Prefetch(limit=1)
         return Prefetch(fixed_limit)
 

@@ -350,6 +350,15 @@ async def test_call_in_progress_is_retried_first_when_another_instance_takes_ove
     assert (await harness.depth(QUEUE), set(received_names(orders))) == ((0, 0), {"a1"})
 
 
+async def test_successor_with_fewer_slots_fetches_all_requeued_messages(harness: Harness) -> None:
+    """Otherwise RabbitMQ would reorder them at the next handover."""
+    orders, checkout = await start(harness)
+    await send(checkout, *[f"a{number}" for number in range(40)])
+    await orders.terminate()
+    await start_orders(harness, MESHQ_APP_CONCURRENCY="1")
+    assert await harness.depth(QUEUE) == (0, 40)
+
+
 async def test_partition_takeover_does_not_wait_for_an_unavailable_store(harness: Harness) -> None:
     orders, checkout = await start(harness)
     other = await start_orders(harness)
