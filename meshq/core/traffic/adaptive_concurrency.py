@@ -31,14 +31,13 @@ class AdaptiveConcurrencyLimit:
     Args:
         max_concurrency: The upper bound of the limit (MESHQ_APP_CONCURRENCY).
         timeout: The time allowed for one message, in seconds.
-        initial_limit: The limit until the first message completes.
     """
 
-    def __init__(self, max_concurrency: int, timeout: float, initial_limit: int = INITIAL_LIMIT) -> None:
+    def __init__(self, max_concurrency: int, timeout: float) -> None:
         self._max_concurrency = max_concurrency
         self._timeout = timeout
         self._target_seconds = timeout / 2
-        self._proven_concurrency = float(min(initial_limit, max_concurrency))
+        self._proven_concurrency = float(min(INITIAL_LIMIT, max_concurrency))
         """The number of messages that the app is known to process in parallel."""
         self._overload_threshold = float(max_concurrency)
         """The concurrency above which messages have timed out. Slow start stops raising the limit at this value."""
@@ -57,6 +56,11 @@ class AdaptiveConcurrencyLimit:
     def learned_limit(self) -> int | None:
         """The current limit, or None if it has not been measured or equals `max_concurrency`."""
         return self.limit if self._seconds_per_message is not None and self.limit < self._max_concurrency else None
+
+    def skip_slow_start(self) -> None:
+        """Assume that the app handles `max_concurrency` messages in parallel, unless timeouts show otherwise."""
+        self._proven_concurrency = max(self._proven_concurrency, self._overload_threshold)
+        self.limit = max(self.limit, int(self._proven_concurrency))
 
     def on_start(self) -> None:
         """Count a message as in flight, until `on_finish` or `on_stop_unmeasured` is called for it."""

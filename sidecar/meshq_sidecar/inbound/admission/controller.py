@@ -27,7 +27,7 @@ from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS, AppTimeout
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import Snapshot
-from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
+from meshq.core.traffic.adaptive_concurrency import AdaptiveConcurrencyLimit
 from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
 from meshq.interfaces import Broker, BrokerState, Clock, Delivery, Metrics
 from meshq.runtime.tasks import resolve_future
@@ -133,12 +133,9 @@ class Admission:
         self.result_memory = IntakeBudget(settings.max_memory // 4, self._update)
         """A separate budget, so that results cannot block other messages during a store outage."""
         self.circuit_breaker = CircuitBreaker(has_healthy_peer, metrics, self._on_circuit_change)
-        # The SDK declares its concurrency, so an app without a port starts at the maximum limit. So does an app with
-        # long jobs whose concurrency is configured, because its first measurement could take hours.
-        has_long_jobs = self.timeouts.longest > DEFAULT_APP_TIMEOUT_SECONDS
-        starts_at_maximum = settings.app_port is None or (has_long_jobs and self._is_concurrency_configured)
-        initial_limit = concurrency if starts_at_maximum else INITIAL_LIMIT
-        self.adaptive_limit = AdaptiveConcurrencyLimit(concurrency, settings.app_timeout_seconds, initial_limit)
+        self.adaptive_limit = AdaptiveConcurrencyLimit(concurrency, settings.app_timeout_seconds)
+        if self._is_concurrency_configured:
+            self.adaptive_limit.skip_slow_start()
         self._service_time = ServiceTime(counters, self.slots, clock, concurrency)
         self.stop_reason = AdmissionReason.NOT_READY
         self.call_line = CallLine(self.slots, clock)

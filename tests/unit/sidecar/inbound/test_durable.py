@@ -191,6 +191,15 @@ async def test_adaptive_concurrency_limit_prevents_timeouts_in_an_app_that_works
     assert (await orders.status())["capacityLearned"] == 3
 
 
+async def test_configured_concurrency_applies_from_the_first_job(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="4")
+    await send_many(checkout, 5)
+
+    await harness.settle()
+
+    assert len(orders.app.in_flight) == 4
+
+
 async def test_adaptive_concurrency_limit_drops_after_app_timeouts(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="7s", MESHQ_RETRY="1")
     await send_many(checkout, 8)
@@ -198,6 +207,7 @@ async def test_adaptive_concurrency_limit_drops_after_app_timeouts(harness: Harn
     await asyncio.sleep(8)
 
     assert (len(orders.app.in_flight), (await orders.status())["capacityLearned"]) == (1, 1)
+    assert (await orders.status())["admission"] == {"limit": 1, "reason": "adaptive-limit"}
 
 
 async def test_durable_and_request_reply_calls_are_dispatched_alternately(harness: Harness) -> None:

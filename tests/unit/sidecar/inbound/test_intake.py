@@ -28,8 +28,10 @@ def without_cycle_collector() -> Iterator[None]:
     gc.enable()
 
 
-async def start(harness: Harness, concurrency: int = 8) -> tuple[Pod, Pod]:
-    settings = {"MESHQ_MAX_MEMORY": "16MiB", "MESHQ_APP_CONCURRENCY": str(concurrency), "MESHQ_ORDERED": "1"}
+async def start(harness: Harness, concurrency: int | None = 8) -> tuple[Pod, Pod]:
+    settings = {"MESHQ_MAX_MEMORY": "16MiB", "MESHQ_ORDERED": "1"}
+    if concurrency is not None:
+        settings["MESHQ_APP_CONCURRENCY"] = str(concurrency)
     orders = await harness.start("orders", **settings)
     # If a bug republished a large call in a loop, the recorded copies would exhaust the machine's memory.
     orders.broker.published = deque(maxlen=0)  # type: ignore[assignment]
@@ -162,7 +164,7 @@ async def test_large_results_that_wait_for_the_store_do_not_block_other_messages
 
 
 async def test_pause_requeues_prefetched_messages_while_the_memory_budget_is_exhausted(harness: Harness) -> None:
-    orders, checkout = await start(harness)
+    orders, checkout = await start(harness, concurrency=None)
     for _ in range(6):
         await checkout.send("orders", body=LARGE_BODY)
     # The adaptive concurrency limit starts at three.
