@@ -73,7 +73,7 @@ PLANTED_BUGS = {
     "outliers are not ejected": PlantedBug(
         invariants.broken_instance_is_ejected,
         Scenario.parse(seed=1, options="calls,failing-instance"),
-        f"{CALLS}.balancer.Balancer.record_outcome",
+        f"{CALLS}.balancer.Balancer.record_response",
         lambda *_, **__: None,
     ),
     "abandoned call keeps running": PlantedBug(

@@ -2,10 +2,14 @@
 
 The two triggers are Envoy's `consecutive_5xx` and `failure_percentage`. Unlike in Envoy, both are relative to the
 peers, so errors that every instance returns eject none.
+
+An instance that returns far more *errors* (4xx or 5xx responses) than its peers is *throttled*, even if it cannot be
+ejected. Errors are usually fast, so it would otherwise look idle and attract the calls of its peers.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable
 from math import inf
+from statistics import median_low
 
 WINDOW_CALLS = 100
 """How many of an instance's latest calls are considered."""
@@ -21,45 +25,68 @@ PROBATION_SECONDS = 70.0
 
 It exceeds the default app timeout, after which the probe of a hung instance fails.
 """
+HUNG_LATENCY_FACTOR = 2
+"""A call whose client disconnects has failed if it has taken more than this multiple of the peers' latency."""
+LATENCY_SMOOTHING_CALLS = 16
+"""The approximate number of responses in an instance's average latency."""
+MAX_PAUSE_SECONDS = 2.0
+"""How long a throttled instance waits for its peers. They may be full of long jobs, and its errors may be correct."""
 
 _WINDOW_MASK = (1 << WINDOW_CALLS) - 1
 _CONSECUTIVE_MASK = (1 << MIN_CONSECUTIVE_FAILURES) - 1
 
 
-class Health:
-    """The outcomes of one caller's calls to one instance.
+class OutcomeWindow:
+    """Records which of an instance's last `WINDOW_CALLS` calls had a bad outcome."""
 
-    The caller's load balancer calls `record` for each outcome, and `eject` if the instance `is_outlier`. It then avoids
-    the instance until `ejected_until`, after which a call serves as a probe. A success leads to `recover`, and a
-    failure to a longer ejection. The balancer itself keeps track of which instances are ejected.
-    """
+    __slots__ = ("_bits", "call_count")
 
     def __init__(self) -> None:
         self.call_count = 0
-        self._failures = 0
-        """One bit for each of the last `WINDOW_CALLS` calls, set if it failed. The lowest bit is the latest call."""
-        self.ejected_until = -inf
-        """The monotonic time from which an ejected instance is probed; -inf if it was never ejected."""
-        self._ejection_seconds = 0.0
+        self._bits = 0
+        """One bit for each call, set if its outcome was bad. The lowest bit is the latest call."""
 
-    def record(self, has_failed: bool) -> None:
+    def record(self, is_bad: bool) -> None:
         self.call_count += 1
-        self._failures = (self._failures << 1) & _WINDOW_MASK
-        if has_failed:
-            self._failures |= 1
+        self._bits = (self._bits << 1 | is_bad) & _WINDOW_MASK
 
     @property
-    def failure_rate(self) -> float:
-        return self._failures.bit_count() / max(1, min(self.call_count, WINDOW_CALLS))
+    def rate(self) -> float:
+        return self._bits.bit_count() / max(1, min(self.call_count, WINDOW_CALLS))
 
-    def is_outlier(self, peers: Sequence["Health"]) -> bool:
-        has_failed_in_a_row = (self._failures & _CONSECUTIVE_MASK) == _CONSECUTIVE_MASK
-        is_failing = has_failed_in_a_row or self._failures.bit_count() >= MIN_FAILURES_IN_WINDOW
-        if not (is_failing and peers):
+    def is_outlier(self, peers: Iterable["OutcomeWindow"]) -> bool:
+        is_consecutive = (self._bits & _CONSECUTIVE_MASK) == _CONSECUTIVE_MASK
+        if not is_consecutive and self._bits.bit_count() < MIN_FAILURES_IN_WINDOW:
             return False
-        peer_rates = sorted(peer.failure_rate for peer in peers)
-        median_rate = peer_rates[(len(peer_rates) - 1) // 2]
-        return self.failure_rate > FAILURE_RATE_FACTOR * median_rate
+        peer_rates = [peer.rate for peer in peers]
+        return bool(peer_rates) and self.rate > FAILURE_RATE_FACTOR * median_low(peer_rates)
+
+
+class Health:
+    """The outcomes of one caller's calls to one instance. Times are monotonic.
+
+    The caller's load balancer records each outcome, and calls `eject` if `failures` is an outlier. It then avoids the
+    instance until `ejected_until`, after which a call serves as a probe. A success leads to `recover`, and a failure to
+    a longer ejection. The balancer itself keeps track of which instances are ejected.
+    """
+
+    def __init__(self) -> None:
+        self.failures = OutcomeWindow()
+        """The calls with a 5xx response, or without any."""
+        self.errors = OutcomeWindow()
+        """The 4xx and 5xx responses among all responses."""
+        self.latency_seconds: float | None = None
+        """The moving average of the time until the headers of a successful response; None before the first one."""
+        self.ejected_until = -inf
+        """The time from which an ejected instance is probed; -inf if it was never ejected."""
+        self._ejection_seconds = 0.0
+
+    def record_response(self, status: int, seconds: float) -> None:
+        self.failures.record(status >= 500)
+        self.errors.record(status >= 400)
+        if status < 400:
+            average = seconds if self.latency_seconds is None else self.latency_seconds
+            self.latency_seconds = average + (seconds - average) / LATENCY_SMOOTHING_CALLS
 
     def eject(self, now: float) -> float:
         """Start or repeat an ejection, and return its duration in seconds."""
@@ -71,5 +98,28 @@ class Health:
 
     def recover(self) -> None:
         """Forget the failures, after a successful probe."""
-        self.call_count = 0
-        self._failures = 0
+        self.failures = OutcomeWindow()
+        self.errors = OutcomeWindow()
+
+
+class Throttle:
+    """Allows an instance one error for each response of its average peer. Times are monotonic."""
+
+    def __init__(self) -> None:
+        self._excess_errors = 0.0
+        self._paused_until = -inf
+
+    def is_paused(self, now: float) -> bool:
+        return self._excess_errors > 0 and now < self._paused_until
+
+    def record_error(self, now: float) -> None:
+        self._excess_errors += 1
+        self._paused_until = now + MAX_PAUSE_SECONDS
+
+    def record_peer_response(self, peer_count: int) -> None:
+        self._excess_errors = max(0.0, self._excess_errors - 1 / peer_count)
+
+
+def get_median_latency(instances: Iterable[Health]) -> float:
+    """Return the seconds that a successful call takes, or infinity if no call has succeeded yet."""
+    return median_low([each.latency_seconds for each in instances if each.latency_seconds is not None] or [inf])

@@ -278,8 +278,8 @@ class Backlog:
         now = self._clock.monotonic()
         self._refresh_lines(now)
         lines = [line for line in self.lines.values() if target in line.targets]
-        # An ejected instance is probed with one call at a time.
-        count = min(1, room.count) if self._balancer.is_ejected(target) else room.count
+        # An outlier gets one call per offer, because each call can end its eligibility.
+        count = min(1, room.count) if self._balancer.is_outlier(target) else room.count
         direct_lines = [line for line in lines if line.may_send_directly]
         late_lines = [line for line in lines if not line.may_send_directly and line.wants_room(now)]
         count -= self._send_directly(direct_lines, target, count, is_spare=room.is_spare)

@@ -4,8 +4,8 @@ The candidates narrow in four steps:
 
 - *Ready*: the ready instances of the call's topic (a service's major version) in the registry snapshot.
 - *Peers*: the ready instances that the call's `Restriction` and the service's traffic split allow.
-- *Eligible*: the peers without the *ejected* ones, which fail far more often than the rest. With session affinity, only
-  the session's instance is eligible.
+- *Eligible*: the peers without the *ejected* ones, which fail far more often than the rest, and the *throttled* ones
+  that have had their share (outliers.py). With session affinity, only the session's instance is eligible.
 - *Available*: the eligible instances that respond, and have room for another call from this caller.
 
 A call that finds no available instance waits in its topic's queue, from which an instance *claims* it, or at the
@@ -15,6 +15,7 @@ caller. See backlog.py.
 import logging
 import math
 import random
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -26,7 +27,7 @@ from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.route_policy import Subset
 from meshq.core.selectors import Selector
 from meshq.core.traffic.eligibility import HEAVIER, Eligibility, hash_key, pick_side
-from meshq.core.traffic.outliers import Health
+from meshq.core.traffic.outliers import HUNG_LATENCY_FACTOR, Health, Throttle, get_median_latency
 from meshq.interfaces import Metrics
 from meshq.messaging.sender import SnapshotSource
 
@@ -55,6 +56,8 @@ class Restriction(NamedTuple):
     """A number that selects one of the two subsets (*sides*) of a traffic split."""
     session: bytes = b""
     """The key for session affinity; empty without affinity."""
+    is_own_session: bool = False
+    """Whether the session is this calling instance, so that no other caller has to agree on its target."""
     port: ServicePort | None = None
     """The Kubernetes Service port to which the call was addressed, if the sidecar has captured it from there."""
     may_pass_through: bool = False
@@ -72,6 +75,16 @@ class _PeersKey(Struct, frozen=True, kw_only=True):
     side: int
     port: ServicePort | None
     may_pass_through: bool
+
+
+class _SessionKey(Struct, frozen=True, kw_only=True):
+    """Identifies the calls of this caller's own session to a service that must reach the same instance."""
+
+    topic: str
+    selector: Selector | None
+    sticky_side: int | None
+    """The side of the traffic split, if a `sticky` header can select another one for each call."""
+    kubernetes_service: str
 
 
 @dataclass(slots=True, eq=False)
@@ -98,6 +111,8 @@ class Target:
     instance: Instance | None = None
     """None if the instance is missing from the snapshot."""
     health: Health = field(default_factory=Health)
+    throttle: Throttle = field(default_factory=Throttle)
+    """Applies only while the balancer lists the instance as throttled."""
     unreachable_until: float = 0.0
     min_round_trip_seconds: float = math.inf
     """The fastest response so far. It includes the network's latency, which is not congestion."""
@@ -181,13 +196,17 @@ class Balancer:
         """The ready instances that may take a call. Cached until `refresh`."""
         self._ejected: dict[Target, list[Target]] = {}
         """The ejected instances, each with the peers among which it is an outlier."""
+        self._throttled: dict[Target, list[Target]] = {}
+        """The throttled instances, in the same form."""
+        self._own_sessions: dict[str, dict[_SessionKey, str]] = {}
+        """By service, the IDs of the instances that have this caller's own session."""
 
     def select(self, topic: str, restriction: Restriction, now: float, preferred: Target | None) -> Target | None:
         """Choose the less loaded of two random instances (Mitzenmacher, "The Power of Two Choices", 2001).
 
         Instances below their capacity come first, and among those `preferred`.
         """
-        is_restricted = restriction is not UNRESTRICTED or self._ejected
+        is_restricted = restriction is not UNRESTRICTED or self._ejected or self._throttled
         targets = self.list_eligible(topic, restriction, now) if is_restricted else self._list_ready(topic)
         available = [target for target in targets if target.is_available(now)]
         if len(available) < 2:
@@ -205,13 +224,47 @@ class Balancer:
         """Return the ready instances that may take a call now. A session stays even with an ejected instance."""
         peers = self._list_peers(topic, restriction, now)
         if restriction.session and peers:
-            # Rendezvous hashing (Thaler and Ravishankar 1998): a new instance takes only its share of the sessions.
-            return [max(peers, key=lambda target: hash_key(restriction.session + target.id.encode()))]
+            if restriction.is_own_session:
+                return [self._assign_own_session(topic, restriction, peers)]
+            return [_hash_session(restriction.session, peers)]
         max_ejected = len(peers) // 2
         ejected = [target for target in peers if target in self._ejected][:max_ejected]
         # Once its time is up, an ejected instance gets one call at a time, as a probe.
         excluded = [target for target in ejected if now < target.health.ejected_until or target.held_call_count]
-        return [target for target in peers if target not in excluded]
+        eligible = [target for target in peers if target not in excluded]
+        return self._apply_throttling(eligible, now) if self._throttled else eligible
+
+    def _apply_throttling(self, targets: list[Target], now: float) -> list[Target]:
+        """Leave out the throttled instances that are paused, or that hold as many calls as the others on average."""
+        others = [target for target in targets if target not in self._throttled and target.is_reachable(now)]
+        if not others:
+            return targets
+        share = max(1, sum([target.held_call_count for target in others]) / len(others))
+        return [
+            target
+            for target in targets
+            if target not in self._throttled or (not target.throttle.is_paused(now) and target.held_call_count < share)
+        ]
+
+    def _assign_own_session(self, topic: str, restriction: Restriction, peers: list[Target]) -> Target:
+        """Keep this caller on its instance for as long as that is among the `peers`, as kube-proxy does."""
+        service = _get_service(topic)
+        key = _SessionKey(
+            topic=topic,
+            selector=restriction.selector,
+            sticky_side=self.get_side(topic, restriction) if self._snapshot.get_policy(service).sticky else None,
+            kubernetes_service="" if restriction.port is None else restriction.port.name,
+        )
+        instance_ids = self._own_sessions.setdefault(service, {})
+        current_id = instance_ids.get(key)
+        for target in peers:
+            if target.id == current_id:
+                return target
+        # The session may have state at an instance that it has reached through another address.
+        in_use = [target for target in peers if target.id in instance_ids.values()]
+        target = _hash_session(restriction.session, in_use or peers)
+        instance_ids[key] = target.id
+        return target
 
     def get_side(self, topic: str, restriction: Restriction) -> int:
         """Return the call's side of the traffic split. A selector overrides the split, so its side is fixed."""
@@ -240,8 +293,10 @@ class Balancer:
 
     def may_claim(self, target: Target, topic: str, restriction: Restriction, now: float) -> bool:
         """Return whether an instance may take a call from the queue. The snapshot may not show yet that it is ready."""
-        if restriction is UNRESTRICTED and not self._ejected:
+        if restriction is UNRESTRICTED and not self._ejected and not self._throttled:
             return True
+        if restriction.session and (owner := self.find_session_target(topic, restriction, now)):
+            return target is owner
         # The instance is not in the snapshot, so a captured call's Service may not select its pod. Such a call takes
         # that risk only if the snapshot is stale and the call cannot pass through.
         if target.instance is None:
@@ -249,8 +304,6 @@ class Balancer:
         if target in self._list_ready(topic):
             return target in self.list_eligible(topic, restriction, now)
         # The snapshot lists the instance, but not as ready.
-        if restriction.session and self._list_peers(topic, restriction, now):
-            return False  # the session belongs to one of the ready instances
         eligibility = self._build_eligibility(topic, restriction, now)
         side = pick_side(eligibility.split, restriction.draw)
         return eligibility.may_take(target.instance, restriction.selector, side)
@@ -294,25 +347,67 @@ class Balancer:
 
     # --- outlier detection --------------------------------------------------------------------------------------------
 
-    def record_outcome(
-        self, target: Target, topic: str, restriction: Restriction, has_failed: bool, now: float
+    def record_response(
+        self, target: Target, topic: str, restriction: Restriction, *, status: int, seconds: float, now: float
     ) -> None:
-        """Record the outcome of a call, and eject or readmit instances."""
+        """Record a response whose headers arrived `seconds` after the call was sent to the instance."""
         health = target.health
-        health.record(has_failed)
-        if not has_failed:
-            if self._ejected and now >= health.ejected_until and target in self._ejected:
-                del self._ejected[target]
-                health.recover()
-            return
-        # An ejected instance is readmitted if its peers now fail too, because it was merely the first.
-        self._ejected = {each: group for each, group in self._ejected.items() if _is_outlier(each, group)}
-        is_enabled = self._snapshot.get_policy(target.service).outlier_detection and not restriction.session
-        if not is_enabled or (target in self._ejected and now < health.ejected_until):
-            return
+        health.record_response(status, seconds)
+        if status >= 500:
+            self._update_ejections(target, topic, restriction, now)
+        elif self._ejected and now >= health.ejected_until and target in self._ejected:
+            del self._ejected[target]
+            health.recover()
+        if status >= 400 or self._throttled:
+            self._update_throttles(target, topic, restriction, now, is_error=status >= 400)
+
+    def record_failure(self, target: Target, topic: str, restriction: Restriction, now: float) -> None:
+        """Record a call to which the instance has not responded."""
+        target.health.failures.record(is_bad=True)
+        self._update_ejections(target, topic, restriction, now)
+
+    def has_hung(self, target: Target, topic: str, restriction: Restriction, seconds: float, now: float) -> bool:
+        """Return whether `seconds` without a response is much longer than the instance's peers take."""
+        peers = [each.health for each in self._list_peers(topic, restriction, now) if each is not target]
+        return seconds > HUNG_LATENCY_FACTOR * get_median_latency(peers)
+
+    def _list_comparable(self, target: Target, topic: str, restriction: Restriction, now: float) -> list[Target]:
+        """Return the instance and its peers, or nothing if outlier detection does not apply to the call."""
+        if restriction.session or not self._snapshot.get_policy(target.service).outlier_detection:
+            return []
         group = self._list_peers(topic, restriction, now)
+        return group if target in group else []
+
+    def _update_throttles(
+        self, target: Target, topic: str, restriction: Restriction, now: float, *, is_error: bool
+    ) -> None:
+        """Start, continue or end the throttling of instances after a response from `target`."""
+        if is_error or target in self._throttled:
+            self._throttled = {
+                each: group for each, group in self._throttled.items() if _should_throttle(each, group, now)
+            }
+        for throttled, group in self._throttled.items():
+            if target is not throttled and target in group:
+                throttled.throttle.record_peer_response(peer_count=len(group) - 1)
+        if not is_error:
+            return
+        group = self._list_comparable(target, topic, restriction, now)
+        if _should_throttle(target, group, now):
+            if target not in self._throttled:
+                target.throttle = Throttle()
+            self._throttled[target] = group
+            target.throttle.record_error(now)
+
+    def _update_ejections(self, target: Target, topic: str, restriction: Restriction, now: float) -> None:
+        """Eject or readmit instances after a failure at `target`."""
+        health = target.health
+        # An ejected instance is readmitted if its peers now fail too, because it was merely the first.
+        self._ejected = {each: group for each, group in self._ejected.items() if _should_eject(each, group, now)}
+        if target in self._ejected and now < health.ejected_until:
+            return
+        group = self._list_comparable(target, topic, restriction, now)
         others_ejected = sum([each in self._ejected for each in group if each is not target])
-        if target in group and others_ejected < len(group) // 2 and _is_outlier(target, group):
+        if others_ejected < len(group) // 2 and _should_eject(target, group, now):
             self._ejected[target] = group
             self._metrics.count("instance_ejected")
             ejection_seconds = health.eject(now)
@@ -321,11 +416,11 @@ class Balancer:
                 target.id,
                 format_service(target.service),
                 ejection_seconds,
-                100 * health.failure_rate,
+                100 * health.failures.rate,
             )
 
-    def is_ejected(self, target: Target) -> bool:
-        return target in self._ejected
+    def is_outlier(self, target: Target) -> bool:
+        return target in self._ejected or target in self._throttled
 
     def list_ejected(self) -> tuple[str, ...]:
         """Return the ejected instances as `<service>/<instance ID>`, for load reports."""
@@ -400,11 +495,16 @@ class Balancer:
             instances = [instance for service in services if service for instance in service.instances]
             listed = {(each.service, each.inbox) for each in instances if each.state is not InstanceState.DOWN}
             self._targets = {key: target for key, target in self._targets.items() if key in listed}
-            self._ejected = {
-                target: group
-                for target, group in self._ejected.items()
-                if (target.service, target.inbox) in listed and snapshot.get_policy(target.service).outlier_detection
-            }
+            self._ejected = self._drop_obsolete(self._ejected)
+            self._throttled = self._drop_obsolete(self._throttled)
+            self._own_sessions = {name: ids for name, ids in self._own_sessions.items() if name in snapshot.services}
+
+    def _drop_obsolete(self, outliers: dict[Target, list[Target]]) -> dict[Target, list[Target]]:
+        return {
+            target: group
+            for target, group in outliers.items()
+            if self.find(target.service, target.inbox) and self._snapshot.get_policy(target.service).outlier_detection
+        }
 
 
 def _get_service(topic: str) -> str:
@@ -412,7 +512,19 @@ def _get_service(topic: str) -> str:
     return topic.partition(".")[0]
 
 
-def _is_outlier(target: Target, group: list[Target]) -> bool:
-    """A peer whose first calls are still running counts as healthy: a failing instance is often the fastest."""
-    peers = [each for each in group if each is not target and (each.health.call_count or each.held_call_count)]
-    return target.health.is_outlier([peer.health for peer in peers])
+def _hash_session(session: bytes, targets: list[Target]) -> Target:
+    """Rendezvous hashing (Thaler and Ravishankar 1998): a new instance takes only its share of the sessions."""
+    return max(targets, key=lambda target: hash_key(session + target.id.encode()))
+
+
+def _should_eject(target: Target, group: list[Target], now: float) -> bool:
+    return target.health.failures.is_outlier(peer.failures for peer in _iterate_peer_health(target, group, now))
+
+
+def _should_throttle(target: Target, group: list[Target], now: float) -> bool:
+    return target.health.errors.is_outlier(peer.errors for peer in _iterate_peer_health(target, group, now))
+
+
+def _iterate_peer_health(target: Target, group: list[Target], now: float) -> Iterator[Health]:
+    """A peer without outcomes counts as healthy: while it is busy, a failing instance takes all calls."""
+    return (each.health for each in group if each is not target and each.is_reachable(now))

@@ -101,6 +101,7 @@ class CallEncoder:
             selector=app_request.address.selector if message.route.selector else None,
             draw=hash_key(sticky_value) if sticky_value else next(self._draws),
             session=session,
+            is_own_session=affinity == CLIENT_AFFINITY and not app_request.client,
             port=port,
             may_pass_through=app_request.capture is not None and app_request.capture.may_pass_through,
         )

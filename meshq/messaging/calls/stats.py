@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from meshq.core.errors import Code
-from meshq.core.grpc import GRPC
+from meshq.core.grpc import GRPC, Status
 from meshq.core.http import HttpResponse
 from meshq.core.registry.load_reports import OutboundStats
 from meshq.core.registry.overflows import Overflow
@@ -55,24 +55,29 @@ class CallStats:
         holder = call.holder
         if holder is None:
             return
+        status = response.effective_status
+        seconds = now - call.started_at - call.waited_seconds
+        holder.on_reply(seconds)
+        if status >= 500 and _is_timeout_response(call, status, now):
+            self.record_timeout(call)
+            return
         if call.line is not None:
-            seconds = now - call.started_at
-            if response.effective_status >= 500 and is_at_deadline(seconds, call.timeout_ms / 1000 - seconds):
-                self.record_timeout(call)
-                holder.on_reply(now - call.started_at - call.waited_seconds)
-                return
             call.line.detector.record_response()
         topic = call.route.topic
         if response.stream is not None and call.app_request.protocol == GRPC:  # its status is in its trailers
-            response.stream.add_done_callback(partial(self._record_grpc_stream, holder, topic, call.restriction))
+            response.stream.add_done_callback(
+                partial(self._record_grpc_stream, holder, topic, call.restriction, seconds)
+            )
         else:
-            has_failed = response.effective_status >= 500
-            self._balancer.record_outcome(holder, topic, call.restriction, has_failed, now)
-        holder.on_reply(now - call.started_at - call.waited_seconds)
+            self._balancer.record_response(holder, topic, call.restriction, status=status, seconds=seconds, now=now)
 
-    def _record_grpc_stream(self, holder: Target, topic: str, restriction: Restriction, body: BodyStream) -> None:
-        has_failed = body.grpc_status.http_status >= 500
-        self._balancer.record_outcome(holder, topic, restriction, has_failed, self._clock.monotonic())
+    def _record_grpc_stream(
+        self, holder: Target, topic: str, restriction: Restriction, seconds: float, body: BodyStream
+    ) -> None:
+        # Cancellation is how a client normally ends a stream.
+        status = Status.OK if body.grpc_status is Status.CANCELLED else body.grpc_status
+        now = self._clock.monotonic()
+        self._balancer.record_response(holder, topic, restriction, status=status.http_status, seconds=seconds, now=now)
 
     def record_timeout(self, call: PendingCall) -> None:
         """Count a timeout toward an overload if the call has started late or never, and else against its holder."""
@@ -83,18 +88,29 @@ class CallStats:
             self.record_holder_failure(call)
 
     def record_disconnect(self, call: PendingCall) -> None:
-        """Count a disconnect toward an overload, because it is how a client without a deadline times out."""
-        if call.line is not None:
-            call.line.record_timeout(call, self._clock.monotonic())
+        """Count a disconnect before the response headers, which is how a client without a deadline times out."""
+        now = self._clock.monotonic()
+        if self._is_response_overdue(call, now):
+            self.record_timeout(call)
+        elif call.line is not None:
+            call.line.record_timeout(call, now)
         # The copy of a queued call stays in the broker, which counts it when an instance discards it.
         if call.holder is None and not call.is_queued and call.route.topic in self._counts_by_topic:
             self._counts_by_topic[call.route.topic].expired_count += 1
 
+    def _is_response_overdue(self, call: PendingCall, now: float) -> bool:
+        if call.holder is None:
+            return False
+        total_seconds = now - call.started_at
+        if not call.is_timeout_extensible and is_at_deadline(total_seconds, call.timeout_ms / 1000 - total_seconds):
+            return True  # a gRPC client cancels a call at its deadline
+        seconds = total_seconds - call.waited_seconds
+        return self._balancer.has_hung(call.holder, call.route.topic, call.restriction, seconds, now)
+
     def record_holder_failure(self, call: PendingCall) -> None:
         """Count a missing response against the call's holder, if it has one."""
         if call.holder is not None:
-            now = self._clock.monotonic()
-            self._balancer.record_outcome(call.holder, call.route.topic, call.restriction, has_failed=True, now=now)
+            self._balancer.record_failure(call.holder, call.route.topic, call.restriction, self._clock.monotonic())
 
     def record_failure(self, call: PendingCall, code: Code) -> None:
         """Count a call that got no reply in the golden metrics, under its holder's version if it has a holder.
@@ -154,3 +170,13 @@ class CallStats:
             )
             for topic, counts in self._counts_by_topic.items()
         }
+
+
+def _is_timeout_response(call: PendingCall, status: int, now: float) -> bool:
+    """Return whether a 5xx response results from the call's deadline, and not from a broken instance."""
+    total_seconds = now - call.started_at
+    remaining_seconds = call.timeout_ms / 1000 - total_seconds
+    if status == 504:
+        return is_at_deadline(total_seconds, remaining_seconds)
+    # An app can report a timeout with any status, but only after using the time that the call had left.
+    return is_at_deadline(total_seconds - call.waited_seconds, remaining_seconds)

@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -301,6 +302,55 @@ async def test_instance_that_fails_fast_does_not_take_the_backlog(harness: Harne
     assert statuses[200] == 60 - statuses[500]
 
 
+@pytest.mark.parametrize(("status", "fast_path"), [(429, True), (404, False)])
+async def test_instance_that_rejects_fast_gets_no_more_than_its_share_until_it_recovers(
+    harness: Harness, status: int, fast_path: bool
+) -> None:
+    pods = [await start(harness, seconds=0.5, MESHQ_APP_CONCURRENCY="2") for _ in range(3)]
+    rejecting = pods[0]
+    rejecting.app.respond_with(status, after=0.005)
+    web = await harness.start_client("web")
+    await harness.set_route("ocr", fastPath=fast_path)
+
+    await asyncio.gather(*[web.call("ocr") for _ in range(60)])
+    rejected_count = len(rejecting.app.requests)
+    assert rejected_count <= 20 + 5, "its share, and the calls that reveal it"
+
+    rejecting.app.respond_with(200, after=0.5)
+    await send(web, "call", 30)
+    assert len(rejecting.app.requests) - rejected_count >= 8
+
+
+async def test_failing_instance_is_ejected_while_a_job_fills_its_peer(harness: Harness) -> None:
+    await start(harness, seconds=3, MESHQ_APP_CONCURRENCY="1")
+    web = await harness.start_client("web")
+    await harness.set_route("ocr", fastPath=False)
+    await send(web, "job", 1)
+    failing = await start(harness)
+    failing.app.respond_with(500)
+
+    await get_instances(web, 6)
+
+    assert await web.metric("meshq_outlier_ejections_total") > 0
+
+
+@pytest.mark.parametrize(("client_timeout", "is_ejected"), [(0.5, True), (0.15, False)])
+async def test_disconnect_is_a_failure_only_after_much_longer_than_peers_take(
+    harness: Harness, client_timeout: float, is_ejected: bool
+) -> None:
+    await start(harness, seconds=0.1)
+    web = await harness.start_client("web")
+    await web.call("ocr")
+    hanging = await start(harness, seconds=1000)
+
+    while len(hanging.app.requests) < 5:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(web.call("ocr"), client_timeout)
+
+    await harness.settle()
+    assert await web.metric("meshq_outlier_ejections_total") == is_ejected
+
+
 async def test_ejected_instance_is_probed_ever_less_often_and_returns_when_it_recovers(harness: Harness) -> None:
     failing, _, web = await start(harness), await start(harness), await harness.start_client("web")
     failing.app.respond_with(500)
@@ -375,6 +425,26 @@ async def test_sessions_move_only_to_a_new_replica_or_from_one_that_is_not_ready
 
     await added.api("POST /v1/self/pause")
     assert await locate_sessions() == before
+
+
+async def test_calling_instance_moves_only_when_its_instance_is_not_ready(harness: Harness) -> None:
+    async def locate_callers() -> list[str]:
+        await harness.sync()
+        return [(await get_instances(caller, 1))[0] for caller in callers]
+
+    first = await start(harness)
+    callers = [await harness.start_client("web") for _ in range(4)]
+    await harness.set_route("ocr", affinity="client")
+    await locate_callers()
+
+    second = await start(harness)
+    assert set(await locate_callers()) == {first.instance}
+
+    await first.api("POST /v1/self/pause")
+    assert set(await locate_callers()) == {second.instance}
+
+    await first.api("POST /v1/self/resume")
+    assert set(await locate_callers()) == {second.instance}
 
 
 @pytest.mark.parametrize("fast_path", [True, False])
