@@ -80,17 +80,20 @@ class CallStats:
         self._balancer.record_response(holder, topic, restriction, status=status.http_status, seconds=seconds, now=now)
 
     def record_timeout(self, call: PendingCall) -> None:
-        """Count a timeout toward an overload if the call has started late or never, and else against its holder."""
+        """Count a timeout toward an overload if the call has started late, and against a holder that had time."""
         now = self._clock.monotonic()
         if call.line is not None:
             call.line.record_timeout(call, now)
-        if not has_started_late(call.waited_seconds, now - call.started_at):
+        if not has_started_late(call.waited_seconds, now - call.started_at) or self._has_holder_hung(call, now):
             self.record_holder_failure(call)
 
     def record_disconnect(self, call: PendingCall) -> None:
         """Count a disconnect before the response headers, which is how a client without a deadline times out."""
         now = self._clock.monotonic()
-        if self._is_response_overdue(call, now):
+        seconds = now - call.started_at
+        # A gRPC client cancels a call at its deadline.
+        has_expired = not call.is_timeout_extensible and is_at_deadline(seconds, call.timeout_ms / 1000 - seconds)
+        if has_expired or self._has_holder_hung(call, now):
             self.record_timeout(call)
         elif call.line is not None:
             call.line.record_timeout(call, now)
@@ -98,13 +101,11 @@ class CallStats:
         if call.holder is None and not call.is_queued and call.route.topic in self._counts_by_topic:
             self._counts_by_topic[call.route.topic].expired_count += 1
 
-    def _is_response_overdue(self, call: PendingCall, now: float) -> bool:
-        if call.holder is None:
+    def _has_holder_hung(self, call: PendingCall, now: float) -> bool:
+        """Return whether the holder has had the call for most of its time, and much longer than its peers need."""
+        seconds = now - call.started_at - call.waited_seconds
+        if call.holder is None or seconds < call.waited_seconds:
             return False
-        total_seconds = now - call.started_at
-        if not call.is_timeout_extensible and is_at_deadline(total_seconds, call.timeout_ms / 1000 - total_seconds):
-            return True  # a gRPC client cancels a call at its deadline
-        seconds = total_seconds - call.waited_seconds
         return self._balancer.has_hung(call.holder, call.route.topic, call.restriction, seconds, now)
 
     def record_holder_failure(self, call: PendingCall) -> None:
