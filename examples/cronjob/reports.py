@@ -11,7 +11,7 @@ reports = Service("reports", version="1.0.0")
 
 
 @reports.post("/daily", status_code=204)
-def build_daily_report(run: Annotated[str, Body(embed=True, pattern=r"-\d{8}$")]) -> None:
+async def build_daily_report(run: Annotated[str, Body(embed=True, pattern=r"-\d{8}$")]) -> None:
     # Kubernetes ends the Job's name with the scheduled time, in minutes since 1970.
     scheduled_at = datetime.fromtimestamp(60 * int(run[-8:]), UTC)
     print(f"building the report for {scheduled_at:%Y-%m-%d %H:%M}", flush=True)
