@@ -78,7 +78,7 @@ PLANTED_BUGS = {
     ),
     "abandoned call keeps running": PlantedBug(
         invariants.abandoned_call_is_dropped,
-        Scenario.parse(seed=0, options="overload,impatient"),
+        Scenario.parse(seed=0, options="calls,impatient,hanging-instance"),
         f"{CALLS}.dispatcher.Dispatcher.cancel",
         lambda *_: None,
     ),
