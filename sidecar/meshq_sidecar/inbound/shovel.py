@@ -264,7 +264,7 @@ class StoppedVersionShovel:
         publication = Publication(
             exchange=destination.exchange,
             routing_key=destination.key,
-            body=encode(request),
+            body=encode(request.with_delivery(hops=request.durable.hops + 1)),
             message_id=request.id,
             kind="call",
             reply_to=delivery.reply_to,

@@ -15,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from meshq.core.delivery.decisions import Requeue, RetryAfterDelay, SendToDeadLetters
+from meshq.core.names import get_topic_service
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import Request
@@ -57,7 +58,8 @@ class OrderedRetries:
         """Wait for the backoff, then continue from the attempts that any instance has made."""
         if message.backoff_seconds:
             await asyncio.sleep(message.backoff_seconds)
-        checkpoint = await self._load(message) if message.lease.may_have_checkpoint else None
+        is_from_other_major = message.request.durable.hops > 0 and not message.lease.was_active
+        checkpoint = await self._load(message) if message.lease.may_have_checkpoint or is_from_other_major else None
         if checkpoint is not None and checkpoint.attempt >= message.request.attempt:
             message = replace(message, request=checkpoint.apply(message.request))
             await asyncio.sleep(max(0, checkpoint.due_ms - self._context.clock.mesh_ms()) / 1000)
@@ -133,5 +135,7 @@ def _is_repeated(message: Message) -> bool:
 
 def _get_name(message: Message) -> str:
     queue = message.lease.delivery.queue
+    if message.source.holds_jobs and message.request.is_job:  # it can move to the queue of another major version
+        queue = f"meshq.{get_topic_service(message.source.topic)}.key"
     attempt_key = ":".join(str(part) for part in message.lease.attempt_key)
     return f"attempts:{queue}:{message.sender.idempotency_scope}:{message.request.durable.submission}:{attempt_key}"

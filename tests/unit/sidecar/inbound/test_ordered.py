@@ -377,18 +377,19 @@ async def test_retry_keeps_its_attempt_due_time_and_state_at_another_instance(ha
     await send(checkout, "a1", "a2")
     request = await expect(holder, "a1")
 
-    for attempt in (2, 3):
+    for attempt, version in ((2, "1.0.0"), (3, "2.0.0")):
         failed_at = request.received_at
         request.respond(500, headers={"Retry-After": "20", "Meshq-Retry-State": f"page-{attempt}"})
+        successor = await harness.start("orders", version, MESHQ_ORDERED="1", MESHQ_RETRY="3:1s")
         await holder.terminate()
-        holder = await start_orders(harness)
+        holder = successor
         request = await expect(holder, "a1", attempt)
         assert round(request.received_at - failed_at) == 20
         assert request.headers["Meshq-Retry-State"] == f"page-{attempt}"
     request.respond(500)
 
     await expect(holder, "a2")
-    assert [(item["reason"], item["attempts"]) for item in await harness.dead_letters("orders.v1")] == [("attempts", 3)]
+    assert [(item["reason"], item["attempts"]) for item in await harness.dead_letters("orders.v2")] == [("attempts", 3)]
 
 
 async def test_call_that_kills_every_instance_is_dead_lettered_after_its_attempts(harness: Harness) -> None:
