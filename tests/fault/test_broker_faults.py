@@ -82,9 +82,9 @@ def test_job_of_draining_instance_is_redelivered_when_it_dies_with_its_broker_no
         draining.app.wait_handled("/hold/short")
         draining.app.wait_handled("/hold/long")
         assert http_request(draining.sidecar.port, "/v1/self/drain", "POST", {"Meshq-Api": "1"}).status == 202
-        later_job = send_job("/later")
         draining.app.release("short")
         wait_for_result(short_job)
+        later_job = send_job("/later")  # any earlier, it could overtake the cancellation
         successor = mesh.pod("orders")
         wait_for_result(later_job)
         assert successor.sidecar.metric("redelivered_total") == 0  # the stopped consumer has fetched nothing
