@@ -67,6 +67,12 @@ MAX_EXPIRED_BYTES_PER_SWEEP = 4 * 1024 * 1024
 """Maximum total size of the expired values that one sweep deletes."""
 
 
+class _Checkpoint(NamedTuple):
+    """Plain bytes would count toward the quota for results."""
+
+    content: bytes
+
+
 class _Entry(NamedTuple):
     value: Any
     until_ms: int | None
@@ -179,7 +185,7 @@ _VALUE_TYPES: dict[str, type[Any]] = {
     "gaps": HistoryGaps,
     "leader": str,
     "offset": int,
-    "checkpoint": bytes,
+    "checkpoint": _Checkpoint,
 }
 """The value type for each key prefix. `retry` holds the state for the next attempt with the same idempotency key."""
 
@@ -441,10 +447,11 @@ class EmbeddedStore:
         return self._get(f"offset:{name}", int)
 
     async def put_checkpoint(self, name: str, content: bytes, ttl_seconds: float) -> None:
-        self._put(f"checkpoint:{name}", content, ttl_seconds, on_disk=True)
+        self._put(f"checkpoint:{name}", _Checkpoint(content), ttl_seconds, on_disk=True)
 
     async def get_checkpoint(self, name: str) -> bytes | None:
-        return self._get(f"checkpoint:{name}", bytes) or None
+        checkpoint = self._get(f"checkpoint:{name}", _Checkpoint)
+        return checkpoint.content if checkpoint is not None and checkpoint.content else None
 
     async def add_usage(self, service: str, usage_seconds: Mapping[str, float]) -> Mapping[str, float]:
         now = self._clock.monotonic()

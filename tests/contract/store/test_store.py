@@ -413,6 +413,7 @@ async def test_checkpoint_is_shared_until_it_is_emptied(stores: StoreBackend) ->
     assert await b.get_checkpoint("attempts") is None
 
 
+@pytest.mark.on_disk
 async def test_get_offset_returns_latest_value_until_it_expires(stores: StoreBackend) -> None:
     a, b = await stores.connect(), await stores.connect()
     assert await a.get_offset("copy") is None

@@ -59,6 +59,7 @@ async def test_restart_keeps_all_entries_except_in_progress_claims_and_leases(st
         await store.update_jobs("orders", "shop", {"cancelled": Cancel(cancelled_by="caller")}, lost_until_ms=7)
         await store.acquire_lease("copy", "a", HOUR)
         await store.put_offset("copy", 2**40)
+        await store.put_checkpoint("attempts", b"\xff", ttl_seconds=3600)
     async with store_harness.open() as store:
         assert await store.claim_key(IdempotencyKey("orders", "done", "d"), "b", HOUR) == IdempotencyClaim(
             ClaimState.DONE, b"\x00answer"
@@ -75,6 +76,7 @@ async def test_restart_keeps_all_entries_except_in_progress_claims_and_leases(st
         assert ([(job.id, job.record.state) for job in jobs], gaps.missed_ms) == ([("cancelled", "cancelled")], 7)
         assert await store.acquire_lease("copy", "b", HOUR) is True
         assert await store.get_offset("copy") == 2**40
+        assert await store.get_checkpoint("attempts") == b"\xff"
 
 
 async def test_entries_expire_while_store_is_stopped(store_harness: StoreHarness) -> None:
