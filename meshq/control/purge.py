@@ -114,6 +114,7 @@ class Purge:
     started_ms: int
     _removed_by_queue: Counter[str] = field(default_factory=Counter)
     _errors: list[str] = field(default_factory=list)
+    _call_queues: list[str] = field(default_factory=list)
     _other_job_count: int = 0
     _gap_notices: list[str] = field(default_factory=list)
 
@@ -124,6 +125,7 @@ class Purge:
         """
         deadline = self.clock.monotonic() + BUDGET_SECONDS
         has_single_consumer_by_queue = list_purgeable_queues(service, majors)
+        self._call_queues = [queue for queue in has_single_consumer_by_queue if topology.is_call_queue(queue)]
         overflows = await self._read_overflows(has_single_consumer_by_queue)
         counts = Counter[str]()
         for stats in await self.broker.stats(list(has_single_consumer_by_queue)):
@@ -261,7 +263,9 @@ class Purge:
                 genuine_requests += (request for request in requests if self._is_genuine(request, delivery))
         await record_purged(self.store, self.service, genuine_requests)
         if topology.is_call_queue(queue):
-            await self._notify_callers(queue, [delivery.reply_to for delivery in old_deliveries])
+            # A caller does not know that its call has been moved here from a stopped major version.
+            for call_queue in self._call_queues:
+                await self._notify_callers(call_queue, [delivery.reply_to for delivery in old_deliveries])
         for delivery in old_deliveries:
             if not delivery.can_settle:
                 raise BrokerUnavailableError("the connection to the broker was lost")

@@ -202,6 +202,20 @@ async def test_operators_and_the_autoscaler_see_everything_that_waits_for_a_cana
     assert (await harness.depth(topology.split_queues(WORK)[1])).ready == 0
 
 
+async def test_purge_ends_the_calls_that_have_moved_to_the_next_major_version(harness: Harness) -> None:
+    old, web = await start(harness), await harness.start_client("web")
+    await old.api("PATCH /v1/self", json={"capacity": 0})
+    call = web.call("ocr")
+    await (await start(harness, "2.0.0")).api("PATCH /v1/self", json={"capacity": 0})
+    await old.terminate()
+    await asyncio.sleep(5)
+    assert (await harness.depth(topology.call_queue("ocr.v2"))).ready == 1
+
+    await harness.cli("queues", "purge", "ocr", "--yes")
+
+    assert (await call).error == "unavailable"
+
+
 # --- selectors --------------------------------------------------------------------------------------------------------
 
 
