@@ -11,7 +11,7 @@ A *workload* is a Deployment or its equivalent. Two major versions in one worklo
 
 from collections.abc import Collection, Mapping
 
-from meshq.core.registry.instances import CurrentVersionRecord, InstanceState, ServiceRecord
+from meshq.core.registry.instances import CurrentVersionRecord, InstanceState, ServiceRecord, Snapshot
 
 UNAVAILABLE_STATES = frozenset({InstanceState.SUSPECT, InstanceState.DOWN, InstanceState.DRAINING})
 """States of instances that are probably not consuming messages."""
@@ -54,6 +54,25 @@ def get_default_weights(service: ServiceRecord, pinned_major: int | None = None)
     if _is_unavailable(service, current):
         return {_find_successor(service, current, _get_workloads(service, current)): 1}
     return {current: 1}
+
+
+def list_stopped_majors(snapshot: Snapshot, name: str) -> list[int]:
+    """Return the major versions whose unversioned messages move on to another version, which has a ready instance.
+
+    A stopped version receives no default traffic, and has no available instance.
+    """
+    service = snapshot.services.get(name)
+    policy = snapshot.get_policy(name)
+    if service is None or not service.majors or snapshot.stale or policy.weights:
+        return []
+    weights = get_default_weights(service, policy.current)
+    if not any(service.first_ready_instance_id(major) for major in weights):
+        return []
+    return [
+        major
+        for major in service.majors
+        if major not in weights and all(each.state in UNAVAILABLE_STATES for each in service.get_instances(major))
+    ]
 
 
 def get_rollout_majors(service: ServiceRecord, major: int) -> set[int]:

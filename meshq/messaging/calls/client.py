@@ -255,7 +255,7 @@ class RequestReplyClient:
         return delay
 
     def _try_reroute(self, call: PendingCall) -> bool:
-        """Move a captured call that no instance may take to another major version. Return whether it has moved."""
+        """Move a call that no instance may take to another major version. Return whether it has moved."""
         route = self._dispatcher.find_other_route(call)
         if route is None:
             return False

@@ -12,9 +12,11 @@ from functools import partial
 
 from meshq.core.delivery.appointments import Appointment, ClaimDecision, decide_claim
 from meshq.core.errors import Problem, ProblemError
+from meshq.core.names import get_topic_major
 from meshq.core.protocol import frames
 from meshq.core.protocol.frames import CallAddress
 from meshq.core.protocol.topology import CALLS_EXCHANGE, FAST_PATH_KIND, fast_path_routing_key
+from meshq.core.registry.current_version import list_stopped_majors
 from meshq.core.selectors import Address, major_selector
 from meshq.core.traffic.limits import MAX_BATCH_CALLS
 from meshq.core.traffic.routing import Route, check_selector, resolve_route
@@ -184,15 +186,19 @@ class Dispatcher:
         return check_selector(call.app_request.address, self._sender.snapshots.snapshot)
 
     def find_other_route(self, call: PendingCall) -> Route | None:
-        """For a captured call that no instance of its topic may take, find a major version that its Service selects.
+        """Find another major version for a call that no instance of its topic may take.
 
-        A *captured* call was addressed to a Kubernetes Service, and diverted into the mesh. Other calls get None.
+        An unversioned call leaves a stopped version. A *captured* call, which was addressed to a Kubernetes Service,
+        can go to any version that the Service selects. Other calls get None.
         """
         restriction = call.restriction
         now = self._clock.monotonic()
-        if restriction.port is None or self._balancer.list_eligible(call.route.topic, restriction, now):
+        if self._balancer.list_eligible(call.route.topic, restriction, now):
             return None
         snapshot = self._sender.snapshots.snapshot
+        is_stopped = get_topic_major(call.route.topic) in list_stopped_majors(snapshot, call.service)
+        if restriction.port is None and not (is_stopped and call.app_request.address.selector is None):
+            return None
         addresses = [call.app_request.address]
         if restriction.may_pass_through and snapshot.get_policy(call.service).current is None:
             majors = {instance.version.major for instance in snapshot.get_instances(call.service)}

@@ -25,7 +25,7 @@ from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import work_destination
 from meshq.core.protocol.wire import DecodeError
-from meshq.core.registry.current_version import UNAVAILABLE_STATES, current_major, get_default_weights
+from meshq.core.registry.current_version import current_major, get_default_weights, list_stopped_majors
 from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import BrokerUnavailableError, Clock, Delivery, Publication
 from meshq.interfaces.broker import SMALL_BROWSE_SIZE
@@ -102,12 +102,13 @@ class StoppedVersionShovel:
             self._stopped_topics_changed.set()
 
     def _plan_sweep(self, snapshot: Snapshot) -> _SweepPlan | None:
-        """Return between which topics this instance moves messages, or None if no single version is known as current."""
+        """Return between which topics this instance moves messages, or None if no version is stopped."""
         service_name = self._identity.service
-        service = snapshot.services.get(service_name)
-        policy = snapshot.get_policy(service_name)
-        if service is None or not service.majors or snapshot.stale or policy.weights:
+        stopped_majors = list_stopped_majors(snapshot, service_name)
+        if not stopped_majors:
             return None
+        service = snapshot.services[service_name]
+        policy = snapshot.get_policy(service_name)
         target_major = current_major(service, policy.current)
         traffic_shares = get_default_weights(service, policy.current)
         if target_major not in traffic_shares:
@@ -116,11 +117,7 @@ class StoppedVersionShovel:
         is_sweeper = service.first_ready_instance_id(target_major) == self._identity.instance
         if not is_sweeper:
             return _SweepPlan(current_topic, stopped_topics=())
-        stopped_topics = []
-        for major in service.majors:
-            is_unavailable = all(instance.state in UNAVAILABLE_STATES for instance in service.get_instances(major))
-            if is_unavailable and major not in traffic_shares:
-                stopped_topics.append(topic_name(service_name, major))
+        stopped_topics = [topic_name(service_name, major) for major in stopped_majors]
         return _SweepPlan(current_topic, tuple(stopped_topics))
 
     async def run(self) -> None:

@@ -302,3 +302,17 @@ async def test_released_call_does_not_go_to_the_end_of_the_backlog(harness: Harn
     await asyncio.gather(*call_in_order(shop, 10))
     assert await shop.metric("meshq_fast_path_fallbacks_total") == 1
     assert list_numbers(orders).index(1) <= 2
+
+
+@pytest.mark.usefixtures("queue_of_four")
+async def test_overflow_of_a_stopped_major_version_moves_to_its_successor_at_once(harness: Harness) -> None:
+    await (await start_orders(harness)).terminate()
+    shop = await harness.start_client("shop")
+    calls = call_in_order(shop, count=40)
+    await asyncio.sleep(1)
+
+    await start_orders(harness, "2.0.0", seconds=0)
+    await harness.set_route("orders", current=2)
+    await asyncio.sleep(3)
+
+    assert [call.done() and call.result().status for call in calls] == [200] * 40
