@@ -55,6 +55,7 @@ class _MessageCommand(_Command, frozen=True, kw_only=True):
 class Accept(_MessageCommand, frozen=True, kw_only=True):
     """The caller has submitted the job, or an operator has replayed its dead letter."""
 
+    is_unversioned: bool = False
     due_ms: int = 0
     labels: str = ""
     root: str = ""
@@ -292,7 +293,12 @@ def _apply_accept(stored: JobRecord | None, accept: Accept, now_ms: int) -> JobR
         record = replace(record, major=accept.major)
     if accept.parent and may_set_parent:
         record = replace(record, root=accept.root, parent=accept.parent)
-    return replace(record, labels=accept.labels or record.labels, path=accept.path or record.path)
+    return replace(
+        record,
+        labels=accept.labels or record.labels,
+        path=accept.path or record.path,
+        is_unversioned=accept.is_unversioned,
+    )
 
 
 def _apply_claim(stored: JobRecord | None, claim: Claim, now_ms: int) -> JobRecord | None:

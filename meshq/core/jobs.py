@@ -124,6 +124,8 @@ class JobRecord(Struct, frozen=True, kw_only=True, array_like=True):
     """The limit that has deferred the job since its latest attempt."""
     major: int = NO_MAJOR
     """The major version that the job was sent to, or whose queue last delivered it."""
+    is_unversioned: bool = False
+    """Whether the caller named no version, so that the job does not stay in the queue of a stopped one."""
     misses: int = 0
     """How many sweeps have not found the job's message since a sidecar last had it."""
     root: str = ""

@@ -94,6 +94,7 @@ class JobWriter:
             submission=request.durable.submission,
             path=get_job_path(request.target),
             major=get_topic_major(topic),
+            is_unversioned=request.unversioned,
             due_ms=created_ms + delay_ms if delay_ms else 0,
         )
         if request.durable.lineage is not None:

@@ -79,6 +79,7 @@ class DeadLetterJobs:
                 created_ms=job.durable.accepted_ms,
                 path=get_job_path(job.target),
                 replays=job.replays,
+                is_unversioned=job.unversioned,
                 major=topology.parse_job_major(replay.queue),
             )
             with suppress(StoreUnavailableError):  # the receiver also reopens the record when it starts the job

@@ -13,6 +13,7 @@ from meshq.core.job_updates import MAX_MISSES, Miss
 from meshq.core.jobs import NO_MAJOR, UNFINISHED_STATES, JobQuery, JobRecord, JobState, format_cursor_time
 from meshq.core.names import get_topic_service, topic_name
 from meshq.core.protocol import topology
+from meshq.core.registry.current_version import list_stopped_majors
 from meshq.interfaces import Registry, RegistryUnavailableError, Store, StoreUnavailableError
 from meshq.messaging.jobs import iter_job_pages, update_jobs
 from meshq.messaging.queue_depths import GetQueueStats
@@ -78,7 +79,9 @@ class LostOutcomeDetector:
     async def _may_wait_without_record(self, callee: str) -> bool:
         no_jobs = JobQuery(service=callee, caller=self.sender.service, before=format_cursor_time(created_ms=0))
         listing = await self.store.list_jobs(no_jobs, self.sender.clock.mesh_ms())
-        return listing.gaps.missed_ms > 0 or await self._may_have_backlog(callee, NO_MAJOR)
+        return listing.gaps.missed_ms > 0 or await self._may_have_backlog(
+            callee, self._find_majors(callee, JobRecord())
+        )
 
     async def run(self) -> None:
         """Sweep while the service has pending jobs, until cancelled. An earlier instance may have left some."""
@@ -101,24 +104,35 @@ class LostOutcomeDetector:
         now_ms = self.sender.clock.mesh_ms()
         states = frozenset((JobState.QUEUED, JobState.RETRYING))  # `queued` includes ended delays and expired leases
         query = JobQuery(caller=self.sender.service, states=states, before=format_cursor_time(cutoff_ms + 1))
-        may_have_backlog: dict[tuple[str, int], bool] = {}
+        may_have_backlog: dict[tuple[str, frozenset[int]], bool] = {}
         async for page in iter_job_pages(self.store, query, now_ms):
-            due_jobs = [job for job in page.jobs if job.record.due_ms <= now_ms]
-            for job in due_jobs:
-                target = job.service, job.record.major
+            missed_jobs = []
+            for job in page.jobs:
+                if job.record.due_ms > now_ms:
+                    continue
+                target = job.service, self._find_majors(job.service, job.record)
                 if target not in may_have_backlog:
                     may_have_backlog[target] = await self._may_have_backlog(*target)
-            missed_jobs = [job for job in due_jobs if not may_have_backlog[job.service, job.record.major]]
+                if not may_have_backlog[target]:
+                    missed_jobs.append(job)
             await update_jobs(self.store, missed_jobs, Miss())
 
-    async def _may_have_backlog(self, callee: str, major: int) -> bool:
-        """Check the spools, and the queues of all major versions, because a job can move between them."""
-        service = self.sender.snapshots.snapshot.services.get(callee)
-        if service is None or major not in (NO_MAJOR, *service.majors):  # the registry may have lost it
+    def _find_majors(self, callee: str, record: JobRecord) -> frozenset[int]:
+        """Return the major versions in whose queues a job can stay. The set is empty if they are unknown."""
+        snapshot = self.sender.snapshots.snapshot
+        service = snapshot.services.get(callee)
+        if service is None:
+            return frozenset()
+        # The record's own version may have been retired, or the registry may have lost it.
+        majors = frozenset((*service.majors, record.major)) - {NO_MAJOR}
+        return majors.difference(list_stopped_majors(snapshot, callee)) if record.is_unversioned else majors
+
+    async def _may_have_backlog(self, callee: str, majors: frozenset[int]) -> bool:
+        if not majors:
             return True
         queues = [topology.held_queue(callee)]
-        for known_major in service.majors:
-            queues += topology.list_job_queues(topic_name(callee, known_major))
+        for major in majors:
+            queues += topology.list_job_queues(topic_name(callee, major))
         return not await self._are_empty(queues) or await self._may_be_spooled(callee)
 
     async def _are_empty(self, queues: list[str]) -> bool:

@@ -52,6 +52,7 @@ def _draw_update(rng: Random, now_ms: int, stored: JobRecord | None) -> JobUpdat
             return Accept(
                 **message,
                 created_ms=0 if rng.random() < 0.1 else created_ms,
+                is_unversioned=not parent,
                 labels=rng.choice(["", ",order=7,", ",order=7,tenant=acme,", ",order=77,tenant=acme,"]),
                 due_ms=rng.choice([0, near(now_ms, now_ms + LEASE_MS)]),
                 root=root,

@@ -91,3 +91,27 @@ async def test_job_whose_result_is_lost_gets_404(harness: Harness, has_record: b
     await asyncio.sleep(DETECTION_SECONDS)
 
     assert (await shop.result(job_id)).status == 404
+
+
+@pytest.mark.parametrize("is_retired", [False, True], ids=["has a backlog", "is retired"])
+async def test_lost_outcome_is_detected_after_its_version_has_stopped(harness: Harness, is_retired: bool) -> None:
+    old = await harness.start("ocr")
+    shop = await harness.start_client("shop")
+    expected = {await shop.send("ocr"): "unknown"}
+    request = await old.app.next_request()
+    await asyncio.sleep(1)
+    with harness.faults.stop_replication():
+        request.respond(200)
+        await asyncio.sleep(1)
+    await harness.start("ocr", "2.0.0")
+    await harness.set_route("ocr", current=2)
+    await old.terminate()
+    if is_retired:
+        await asyncio.sleep(11)
+        assert (await harness.control("POST /v1/retire/ocr@1", json={"idleFor": "1s"})).status == 200
+    else:
+        expected[await shop.send("ocr@1")] = "queued"
+
+    await asyncio.sleep(10 + DETECTION_SECONDS)
+
+    assert await list_states(harness) == expected

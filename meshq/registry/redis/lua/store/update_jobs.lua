@@ -134,6 +134,7 @@ function apply.accept(stored, accept)
     record[ROOT] = accept.root
     record[PARENT] = accept.parent
   end
+  record[IS_UNVERSIONED] = accept.is_unversioned
   record[LABELS] = accept.labels ~= '' and accept.labels or record[LABELS]
   record[PATH] = accept.path ~= '' and accept.path or record[PATH]
   return record
