@@ -377,6 +377,7 @@ def _is_error_justified(history: History, message: Message, submission: Submissi
         or submission.sender.stopping_at <= until,
         "bad-gateway": _was_instance_lost(history, message)
         or history.had(BROKER_DOWN, since, until)
+        or history.had({"broker-freeze"}, until, until)  # at its deadline, a call cannot tell this from a lost holder
         or any(each.fault for each in message.attempts),
     }
     return is_justified.get(submission.error, False)
