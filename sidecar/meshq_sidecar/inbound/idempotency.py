@@ -14,9 +14,10 @@ unchanged, so the new run claims a key that is derived from the first. An earlie
 key in the same way, so derived keys form a chain. Retries follow it to the first key that is free or has a usable
 response.
 
-While the store is unavailable, no message with a key starts. A durable message waits until the store recovers, and a
-request-reply call waits for `MAX_STORE_OUTAGE_SECONDS`. A message that has already started continues, and its response
-is stored after the recovery. If its lease has expired by then, a later message with the same key is processed again.
+While the store is unavailable, no message with a key starts. After `MAX_STORE_OUTAGE_SECONDS`, a request-reply call
+fails, and a durable message is postponed, because another instance may still reach the store. A message that has
+already started continues, and its response is stored after the recovery. If its lease has expired by then, a later
+message with the same key is processed again.
 """
 
 import asyncio
@@ -61,7 +62,7 @@ The waiting instance measures this time itself, because after a store outage the
 too.
 """
 MAX_STORE_OUTAGE_SECONDS = 3.0
-"""How long a request-reply call with an idempotency key waits for an unavailable store before it fails."""
+"""How long a message with an idempotency key waits in this instance for an unavailable store."""
 MIN_BACKOFF_SECONDS = 0.05
 """The first delay of the exponential backoff between store requests."""
 MAX_BACKOFF_SECONDS = 1.0
@@ -258,8 +259,7 @@ class IdempotencyGuard:
             The key's state. It is RUNNING if the message has given up (see `_should_give_up`).
 
         Raises:
-            StoreUnavailableError: A request-reply call has had no response from the store for
-                `MAX_STORE_OUTAGE_SECONDS`. Jobs and events wait until the outage ends.
+            StoreUnavailableError: The store has not responded for `MAX_STORE_OUTAGE_SECONDS`.
         """
         get_time = self._clock.monotonic
         last_response_at = get_time()
@@ -275,7 +275,7 @@ class IdempotencyGuard:
                 claim = await self._store.claim_key(token.key, token.owner, self._lease_seconds, stale_expiry_ms)
             except StoreUnavailableError:
                 self._metrics.count("store_unavailable")
-                if not token.is_durable and get_time() - last_response_at >= MAX_STORE_OUTAGE_SECONDS:
+                if get_time() - last_response_at >= MAX_STORE_OUTAGE_SECONDS:
                     raise
                 watched = _WatchedClaim()  # the owner could not renew its claim during the outage either
             else:

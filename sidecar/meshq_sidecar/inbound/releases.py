@@ -120,8 +120,6 @@ class ReleaseRouter:
         if delay_seconds:
             # The broker serves its consumers in turn, so messages that return in step could keep missing theirs.
             delay_seconds -= hash_key(f"{request.id} {request.selector_misses}".encode()) % 2
-        if delay_seconds:  # scaling to zero would restart the wait for a match
-            self._counters.record_retry(source.topic, due_at=self._clock.monotonic() + delay_seconds)
         return Attempt(
             replace(request, selector_misses=request.selector_misses + 1),
             Forward(self._choose_queue(message, takers), delay_seconds),

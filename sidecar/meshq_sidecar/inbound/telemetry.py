@@ -111,7 +111,7 @@ class Telemetry:
         is_answered = decision is outcome or isinstance(decision, Completion)
         if not is_answered:
             self._record_retry_or_dead_letter(record, now)
-            self._record_app_failure(record, now)
+            self._record_app_failure(record)
 
     def _count_grpc_stream(self, topic: str, seconds: float, body: BodyStream) -> None:
         self._metrics.record_handled(topic, str(body.grpc_status.http_status), seconds)
@@ -120,10 +120,13 @@ class Telemetry:
         request = record.request
         topic = record.source.topic
         decision = record.decision
+        # The delay queues are shared, so only this count shows whose messages they hold. An ordered one stays here.
+        if isinstance(decision, RetryAfterDelay | Forward) and decision.delay_seconds and not record.source.ordered:
+            self._counters.record_retry(topic, due_at=now + decision.delay_seconds)
         if isinstance(decision, RetryAfterDelay | Forward) and decision.is_throttled:
             self._metrics.count("throttled")
             self._counters.record_throttled(topic)
-        elif isinstance(decision, RetryAfterDelay):
+        elif isinstance(decision, RetryAfterDelay) and record.outcome is not None:
             self._metrics.count("deferred" if decision.is_deferral else "retried")
         elif isinstance(decision, SendToDeadLetters):
             description = f"{decision.reason}: {decision.detail}"
@@ -131,7 +134,7 @@ class Telemetry:
             if self._tracer is not None:
                 self._tracer.record_event(request.headers, "dead", topic, request.id, description)
 
-    def _record_app_failure(self, record: AttemptRecord, now: float) -> None:
+    def _record_app_failure(self, record: AttemptRecord) -> None:
         """Update the load report and the log, if the app has caused the failure or the retry."""
         request = record.request
         topic = record.source.topic
@@ -140,8 +143,6 @@ class Telemetry:
         if outcome is None or isinstance(decision, HttpResponse) or _is_excused(record):
             return
         if isinstance(decision, RetryAfterDelay):
-            if not record.source.ordered:  # an ordered message stays in its queue, where the autoscaler counts it
-                self._counters.record_retry(topic, now + decision.delay_seconds)
             if decision.is_deferral:
                 return
             logger.warning(

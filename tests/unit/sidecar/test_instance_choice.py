@@ -149,6 +149,17 @@ async def test_duplicate_that_waits_for_its_original_does_not_block_other_jobs(h
     assert [request.target for request in pod.app.in_flight] == ["/original", "/other"]
 
 
+async def test_keyed_job_leaves_an_instance_that_cannot_reach_the_store(harness: Harness) -> None:
+    isolated = await start(harness)
+    web = await harness.start_client("web")
+    harness.faults.outage("store", isolated)
+    await web.send("ocr", headers={"Idempotency-Key": "a"})
+    healthy = await start(harness)
+
+    [request] = await harness.until(lambda: healthy.app.requests)
+    assert request.attempt == 1
+
+
 async def test_instance_that_calls_have_filled_gives_its_jobs_to_an_idle_one(harness: Harness) -> None:
     full = await start(harness, seconds=20)
     web = await harness.start_client("web")

@@ -24,8 +24,6 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
             may_back_off = request.crash_count and not message.source.ordered
             if may_back_off and await _stays_behind_other_suspect(context, slot.waiter):
                 delay_seconds = 1 + int(DEFERRAL_SECONDS * context.rng())
-                # An event has no record, so only this count shows it while it is delayed.
-                context.counters.record_retry(message.source.topic, context.clock.monotonic() + delay_seconds)
                 backoff = RetryAfterDelay(request, delay_seconds, is_throttled=True)
                 return Attempt(request, backoff, waits_for="the other messages that were running during a crash")
             await slot.waiter

@@ -72,6 +72,34 @@ async def test_circuit_opens_after_ten_connection_resets(harness: Harness) -> No
     assert await circuit_state(orders) == "open"
 
 
+async def test_pause_starts_at_one_second_again_after_a_recovery(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    await fail_calls(orders, checkout, 13)
+    await fail_calls(orders, checkout, 1, status=200)
+    await fail_calls(orders, checkout, 11)
+
+    opening, trial = orders.app.requests[-2:]
+    assert round(trial.received_at - opening.received_at) == 1
+
+
+async def test_oversized_responses_do_not_open_the_circuit(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_MAX_BODY="64KiB")
+    for _ in range(10):
+        await checkout.send("orders")
+        (await orders.app.next_request()).respond(body=bytes(100_000))
+    assert await circuit_state(orders) == "closed"
+
+
+async def test_cancelled_jobs_do_not_open_the_circuit(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    for _ in range(10):
+        job_id = await checkout.send("orders")
+        await orders.app.next_request()
+        await checkout.api(f"DELETE /v1/requests/{job_id}")
+        await harness.until(lambda: not orders.app.in_flight)
+    assert await orders.metric("meshq_circuit_openings_total") == 0
+
+
 async def test_success_of_a_request_started_before_the_circuit_opened_closes_the_circuit(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await checkout.send("orders")
