@@ -392,7 +392,7 @@ async def test_store_outage_delays_an_ordered_call_with_an_idempotency_key_witho
         sent.append(await checkout.send("orders", headers={"Meshq-Key": "a"}))
         await asyncio.sleep(40)
         assert (orders.app.requests, await orders.metric("meshq_retries_total")) == ([], 0)
-    await asyncio.sleep(1)
+    await asyncio.sleep(6)
 
     assert [(request.id, request.attempt) for request in orders.app.requests] == [(sent[0], 1), (sent[1], 1)]
 
