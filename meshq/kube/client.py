@@ -253,21 +253,20 @@ class KubernetesClient:
         return bytes(text)
 
     async def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
-        """Yield (event type, object) for each change since the given resource version, until the watch ends."""
+        """Yield (event type, object) for each change and bookmark after a resource version, until the watch ends."""
         url = httpx2.URL(path).copy_merge_params(
             {"watch": 1, "allowWatchBookmarks": 1, "resourceVersion": version, "timeoutSeconds": WATCH_TIMEOUT_SECONDS}
         )
         with self._translate_errors(path):
             async with self._client.stream("GET", url, headers={"Accept": self._watch_media_type}) as response:
                 await _raise_for_status(response)
-                with suppress(httpx2.ReadTimeout):  # the caller lists everything again when the watch ends
+                with suppress(httpx2.ReadTimeout):  # the caller resumes the watch on a new connection
                     async for line in _iter_lines(response):
                         event = parse_json(line)
                         if event["type"] == "ERROR":  # for instance 410 Gone: the version is too old
                             message = event["object"]["message"]
                             raise KubernetesApiError(f"the Kubernetes API ended the watch: {message}")
-                        if event["type"] != "BOOKMARK":
-                            yield event["type"], _strip_unused_fields(event["object"])
+                        yield event["type"], _strip_unused_fields(event["object"])
 
     async def apply(self, path: str, manifest: Mapping[str, Any]) -> None:
         """Create or update an object by server-side apply, as the gateway's field manager."""

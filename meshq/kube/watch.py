@@ -17,6 +17,8 @@ NamespacedName = tuple[str, str]
 
 RETRY_DELAY_SECONDS = 1.0
 """Delay before a retry after a Kubernetes API error."""
+MIN_WATCH_SECONDS = 1.0
+"""A shorter watch counts as failed, as in client-go. Resuming it could loop without ever receiving an event."""
 MISSING_KIND_POLL_INTERVAL_SECONDS = 10.0
 """Interval between checks whether a missing CRD has been installed."""
 MAX_REJECTIONS_PER_NAMESPACE = 500
@@ -33,7 +35,10 @@ class ObjectSource(Protocol):
         """
 
     def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, KubeObject]]:
-        """Yield (event type, object) pairs: `ADDED`, `MODIFIED` or `DELETED`. The watch ends after a few minutes."""
+        """Yield (event type, object) pairs, until the watch ends after a few minutes.
+
+        The type is `ADDED`, `MODIFIED`, `DELETED` or `BOOKMARK`. A bookmark's object has only a resource version.
+        """
 
 
 def get_namespaced_name(obj: KubeObject) -> NamespacedName:
@@ -114,7 +119,7 @@ class ObjectCache:
         return version
 
     async def run(self) -> None:
-        """Follow changes until cancelled. List again whenever the watch ends, to catch missed changes."""
+        """Follow changes until cancelled. List again after an error, such as 410 Gone for an expired version."""
         last_error = ""
         while True:
             try:
@@ -122,15 +127,28 @@ class ObjectCache:
                 if not version:
                     await asyncio.sleep(MISSING_KIND_POLL_INTERVAL_SECONDS)
                     continue
-                async for event_type, obj in self._source.watch(self._path, version):
-                    self._apply_event(event_type, obj)
-                last_error = ""
+                while version:
+                    version = await self._watch(version)
+                    last_error = ""
             except KubernetesApiError as error:
                 if str(error) != last_error:
                     logger.warning("Kubernetes watch failed: %s; keeping the last known objects and retrying", error)
                 last_error = str(error)
                 self.is_failing = True
                 await asyncio.sleep(RETRY_DELAY_SECONDS)
+
+    async def _watch(self, version: str) -> str:
+        """Apply the events of one watch. Return the version from which to resume, or "" if a listing is needed."""
+        now = asyncio.get_running_loop().time
+        started_at = now()
+        async for event_type, obj in self._source.watch(self._path, version):
+            if event_type != "BOOKMARK":
+                self._apply_event(event_type, obj)
+            version = obj["metadata"]["resourceVersion"]
+        if now() - started_at < MIN_WATCH_SECONDS:
+            raise KubernetesApiError(f"the watch of {self._path} ended immediately")
+        # An object that was rejected since the last listing may fit now, and no event would deliver it again.
+        return "" if self._rejection_counts else version
 
     def _apply_event(self, event_type: str, obj: KubeObject) -> None:
         name = get_namespaced_name(obj)

@@ -32,7 +32,8 @@ class FakeLoadBalancer:
             for each in services:
                 await self._reconcile_service(each)
             async for change, each in self._cluster.watch(Kind.SERVICE.value, version):
-                await self._reconcile_service(each, deleted=change == "DELETED")
+                if change != "BOOKMARK":
+                    await self._reconcile_service(each, deleted=change == "DELETED")
 
     async def _reconcile_service(self, service: Mapping[str, Any], deleted: bool = False) -> None:
         if service["spec"].get("type") != "LoadBalancer":

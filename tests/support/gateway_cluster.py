@@ -83,6 +83,7 @@ class MemoryApi:
     async def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
         while (event := await self._events[path].get())[0] != "END":
             yield event
+        raise KubernetesApiError("410 Gone")
 
     async def set_status(self, path: str, version: str, status: Any) -> None:
         self.reports["/".join(path.split("/")[-2:])] = json.dumps(status)

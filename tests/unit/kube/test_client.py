@@ -99,11 +99,14 @@ async def test_failed_watch_reports_its_cause(tmp_path: Path, status: str, body:
             await anext(client.watch(SERVICES, "7"))
 
 
-async def test_watch_yields_large_unicode_object_intact_and_skips_bookmarks(tmp_path: Path) -> None:
+async def test_watch_yields_bookmarks_and_large_unicode_objects_intact(tmp_path: Path) -> None:
     metadata = {"name": "orders", "annotations": {"note": "a\x85b" * 50_000}}
     events = event("BOOKMARK", metadata={"resourceVersion": "8"}) + event("ADDED", metadata=metadata)
     async with client_receiving(tmp_path, "200 OK", events) as client:
-        assert [change async for change in client.watch(SERVICES, "7")] == [("ADDED", {"metadata": metadata})]
+        assert [change async for change in client.watch(SERVICES, "7")] == [
+            ("BOOKMARK", {"metadata": {"resourceVersion": "8"}}),
+            ("ADDED", {"metadata": metadata}),
+        ]
 
 
 @pytest.mark.long  # waits in real time

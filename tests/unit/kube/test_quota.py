@@ -14,7 +14,7 @@ pytestmark = pytest.mark.virtual_time
 
 
 def make_object(namespace: str, name: str, spec: object = "x" * 3000) -> dict[str, Any]:
-    return {"metadata": {"namespace": namespace, "name": name}, "spec": spec}
+    return {"metadata": {"namespace": namespace, "name": name, "resourceVersion": "1"}, "spec": spec}
 
 
 class Source:
