@@ -128,6 +128,10 @@ class BrokerAdmin:
             "topic_permissions": self.get_json(f"{path}/topic-permissions") if vhosts else [],
         }
 
+    def list_user_tags(self) -> dict[str, list[str]]:
+        """Return each user's tags, by its name."""
+        return {user["name"]: list(get_tags(user)) for user in self.get_json("users?columns=name,tags")}
+
     def update_user(self, user: str, changes: Sequence[DefinitionChange]) -> None:
         """Add or change one user and its permissions.
 

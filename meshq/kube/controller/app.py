@@ -23,6 +23,7 @@ from meshq.kube.controller.cluster import Cluster, ErrorLog
 from meshq.kube.controller.election import LeaderElection
 from meshq.kube.controller.network_policies import NetworkPolicyReconciler
 from meshq.kube.controller.provisioner import ControllerOptions, Provisioner
+from meshq.kube.controller.registry_watch import RegistryWatch
 from meshq.kube.controller.services import ServiceReconciler
 from meshq.kube.controller.splits import RouteSplits
 from meshq.kube.controller.users import ServerUsers
@@ -99,29 +100,39 @@ class Controller:
             services_due.set()
             on_network_change(names)
 
+        def on_registry_change() -> None:
+            services_due.set()
+            network_due.set()
+            capture_due.set()
+
+        registry_watch = RegistryWatch(self._registry)
         cluster = Cluster(api, metadata_api, on_change)
         provisioner = Provisioner(cluster, self._users, self._options, self._clock)
         splits = RouteSplits(cluster, lambda _: services_due.set())
-        services = ServiceReconciler(cluster, splits, self._registry, self._clock, provisioner.get_result)
-        network_policies = NetworkPolicyReconciler(cluster, self._registry, on_network_change)
+        services = ServiceReconciler(cluster, splits, registry_watch, self._clock, provisioner.get_result)
+        network_policies = NetworkPolicyReconciler(cluster, registry_watch, on_network_change)
         capture = CaptureReconciler(
             cluster=cluster,
             metadata_source=metadata_api,
             network_policies=network_policies,
             provisioner=provisioner,
-            registry=self._registry,
+            registry_watch=registry_watch,
             clock=self._clock,
             on_change=lambda _: capture_due.set(),
         )
 
         async def provision() -> float:
+            previous_outcome = provisioner.get_outcome()
             delay = await provisioner.reconcile()
-            services_due.set()  # their status includes the result
+            if provisioner.get_outcome() != previous_outcome:
+                services_due.set()
+                capture_due.set()
             return delay
 
         async with asyncio.TaskGroup() as tasks:
             for cache in (*cluster.caches, *splits.caches, *network_policies.caches, *capture.caches):
                 tasks.create_task(cache.run())
+            tasks.create_task(registry_watch.run(on_registry_change))
             # Separate tasks, so that an unresponsive broker does not delay route policies.
             tasks.create_task(_repeat(cluster, provision, provisioning_due))
             tasks.create_task(_repeat(cluster, services.reconcile, services_due))

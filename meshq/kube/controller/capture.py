@@ -12,17 +12,23 @@ from urllib.parse import quote
 
 from meshq.core.names import get_namespace
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable
-from meshq.interfaces import Clock, Registry, RegistryUnavailableError
-from meshq.kube.capture import Access, Namespace, Pod, build_table, get_woken_workload, to_pod
-from meshq.kube.controller.cluster import Cluster, ErrorLog, get_service_id, group_by_namespace, join_service
+from meshq.interfaces import Clock, RegistryUnavailableError
+from meshq.kube.capture import MAX_STARTUP_MS, Access, Namespace, Pod, build_table, get_woken_workload, to_pod
+from meshq.kube.controller.cluster import (
+    RETRY_INTERVAL_SECONDS,
+    Cluster,
+    ErrorLog,
+    get_service_id,
+    group_by_namespace,
+    join_service,
+)
 from meshq.kube.controller.network_policies import NetworkPolicyReconciler
 from meshq.kube.controller.provisioner import Provisioner
+from meshq.kube.controller.registry_watch import RegistryWatch
 from meshq.kube.network_policy import restricts_callers
 from meshq.kube.sidecar_config import SERVICE_METADATA_KEY
 from meshq.kube.watch import ObjectCache, ObjectSource
 
-RESYNC_INTERVAL_SECONDS = 2.0
-"""Interval between checks for route policies that have changed, and for tables that the registry has lost."""
 AUTOSCALERS_PATH = "/apis/autoscaling/v2/horizontalpodautoscalers"
 # The unfinished pods that have no sidecar.
 OTHER_PODS_PATH = (
@@ -39,7 +45,7 @@ class CaptureReconciler:
         metadata_source: A client that returns only the metadata of objects.
         network_policies: Provides the Services, the NetworkPolicies, and the pods that have a sidecar.
         provisioner: Provides the access rules.
-        registry: The mesh's registry.
+        registry_watch: The mesh's registry.
         clock: Source of mesh time.
         on_change: Called when an object in `caches` has changed.
     """
@@ -50,12 +56,13 @@ class CaptureReconciler:
         metadata_source: ObjectSource,
         network_policies: NetworkPolicyReconciler,
         provisioner: Provisioner,
-        registry: Registry,
+        registry_watch: RegistryWatch,
         clock: Clock,
         on_change: Callable[[object], None],
     ) -> None:
         self._cluster = cluster
-        self._registry = registry
+        self._registry_watch = registry_watch
+        self._registry = registry_watch.registry
         self._errors = ErrorLog()
         self._provisioner = provisioner
         self._clock = clock
@@ -73,16 +80,27 @@ class CaptureReconciler:
     async def reconcile(self) -> float:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
         caches = (self._services, self._autoscalers, self._network_policies, *self._pod_caches)
-        if all(cache.is_listed for cache in caches):
-            try:
-                await self._write_tables()
-            except RegistryUnavailableError as error:
-                self._errors.add(f"waiting for the registry to write the capture tables: {error}")
-            self._errors.flush()
-        return RESYNC_INTERVAL_SECONDS
+        if not all(cache.is_listed for cache in caches):
+            return RETRY_INTERVAL_SECONDS
+        startup_deadlines_ms = self._list_startup_deadlines()
+        try:
+            await self._write_tables()
+        except RegistryUnavailableError as error:
+            self._errors.add(f"waiting for the registry to write the capture tables: {error}")
+        self._errors.flush()
+        now_ms = self._clock.mesh_ms()
+        delays = [max(0, deadline_ms - now_ms) / 1000 for deadline_ms in startup_deadlines_ms]
+        return min([self._errors.get_next_delay(), *delays])
+
+    def _list_startup_deadlines(self) -> list[int]:
+        """Return the future mesh times at which calls stop waiting for a starting pod. No object changes then."""
+        now_ms = self._clock.mesh_ms()
+        pods = (obj["capture"] for cache in self._pod_caches for obj in cache.objects.values())
+        starts_ms = (pod.starting_since_ms for pod in pods if pod is not None and pod.starting_since_ms is not None)
+        return [start_ms + MAX_STARTUP_MS for start_ms in starts_ms if start_ms + MAX_STARTUP_MS > now_ms]
 
     async def _write_tables(self) -> None:
-        snapshot = await self._registry.snapshot()
+        snapshot = await self._registry_watch.read()
         prefix = TABLE_PREFIX + self._cluster.id
         stored_tables = {name: table for name, table in snapshot.capture_tables.items() if name.startswith(prefix)}
         previous_tables = stored_tables | self._latest_tables

@@ -34,6 +34,10 @@ MAX_MESSAGE_CHARS = 1000
 """Maximum length of the message of a condition or Event. Kubernetes accepts 1024 characters in an Event."""
 MAX_SERVICES_PER_NAMESPACE = 200
 """Each service has users on both servers, and a route policy in every sidecar."""
+RETRY_INTERVAL_SECONDS = 2.0
+"""Interval between the runs of a reconciler that could not finish its work."""
+RESYNC_INTERVAL_SECONDS = 60.0
+"""Interval between the runs of a reconciler whose inputs do not change."""
 
 
 class KubernetesApi(ObjectSource, Protocol):
@@ -98,6 +102,10 @@ class ErrorLog:
         """End one run of the operation."""
         self._previous = self._current
         self._current = set()
+
+    def get_next_delay(self) -> float:
+        """Return the seconds from the run that has just ended to the next one."""
+        return RETRY_INTERVAL_SECONDS if self._previous else RESYNC_INTERVAL_SECONDS
 
 
 def check_name(name: str) -> Condition | None:

@@ -12,9 +12,10 @@ from functools import cache
 
 from meshq.core.names import split_namespace
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
-from meshq.interfaces import Registry, RegistryUnavailableError
+from meshq.interfaces import RegistryUnavailableError
 from meshq.kube.capture import Template, find_exposed_ports, select_service, to_pod
-from meshq.kube.controller.cluster import Cluster, ErrorLog, group_by_namespace, join_service
+from meshq.kube.controller.cluster import RETRY_INTERVAL_SECONDS, Cluster, ErrorLog, group_by_namespace, join_service
+from meshq.kube.controller.registry_watch import RegistryWatch
 from meshq.kube.network_policy import (
     MANAGED_BY_LABEL,
     NAME_PREFIX,
@@ -31,8 +32,6 @@ from meshq.kube.watch import KubeObject, NamespacedName, ObjectCache, get_namesp
 
 logger = logging.getLogger(__name__)
 
-RESYNC_INTERVAL_SECONDS = 5.0
-"""Interval between checks for `allow` lists that were set with `meshq route`, or have left the registry."""
 OWNER = {"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "name": "meshq-controller"}
 """Kubernetes deletes the policies with this object, so that they do not block the apps once meshq is uninstalled."""
 OWNER_PATH = f"/apis/{OWNER['apiVersion']}/clusterroles/{OWNER['name']}"
@@ -43,14 +42,14 @@ class NetworkPolicyReconciler:
 
     Args:
         cluster: The watched objects.
-        registry: The mesh's registry.
+        registry_watch: The mesh's registry.
         on_change: Called when an object in `caches` has changed.
     """
 
-    def __init__(self, cluster: Cluster, registry: Registry, on_change: Callable[[object], None]) -> None:
+    def __init__(self, cluster: Cluster, registry_watch: RegistryWatch, on_change: Callable[[object], None]) -> None:
         self._cluster = cluster
         self._api = cluster.api
-        self._registry = registry
+        self._registry_watch = registry_watch
         self.policies = ObjectCache(self._api, NETWORK_POLICIES_PATH, on_change)
         # `CaptureReconciler` shares these caches, so each pod is stored in its form too, under "capture".
         self.pods = ObjectCache(
@@ -66,10 +65,11 @@ class NetworkPolicyReconciler:
     async def reconcile(self) -> float:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
         if not all(objects.is_listed for objects in self.caches):
-            return RESYNC_INTERVAL_SECONDS
+            return RETRY_INTERVAL_SECONDS
         try:
-            snapshot = await self._registry.snapshot()
-        except RegistryUnavailableError:
+            snapshot = await self._registry_watch.read()
+        except RegistryUnavailableError as error:
+            self._errors.add(f"waiting for the registry to update the NetworkPolicies: {error}")
             snapshot = EMPTY_SNAPSHOT
         policies_by_namespace = group_by_namespace(self.policies)
         own_policies = {
@@ -103,7 +103,7 @@ class NetworkPolicyReconciler:
                 elif pods[service]:  # without pods, the policy stays, and protects the next pod from its start
                     await self._write(pods[service], own_policies.get(service))
         self._errors.flush()
-        return RESYNC_INTERVAL_SECONDS
+        return self._errors.get_next_delay()
 
     def _list_pods(self, restricted: set[NamespacedName]) -> defaultdict[NamespacedName, list[AppPod]]:
         """Return the pods of these services, each with all ports to which the mesh delivers calls."""

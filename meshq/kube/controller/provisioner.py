@@ -3,7 +3,7 @@
 A service is requested by a pod with a sidecar or by a MeshService, and is identified as `<name>_<namespace>`. Each run
 of `Provisioner.reconcile`:
 
-1. reads the existing users from both servers;
+1. reads the existing users from both servers, if they may have changed;
 2. decides which services get users (`_select_services`);
 3. removes obsolete users, and writes each selected service's users and Secret;
 4. removes queue bindings to events that another namespace has stopped sharing;
@@ -49,7 +49,7 @@ from meshq.kube.watch import KubeObject
 
 logger = logging.getLogger(__name__)
 
-RESYNC_INTERVAL_SECONDS = 5.0
+RESYNC_INTERVAL_SECONDS = 4.0
 """Interval between checks for users that a server has lost."""
 RETRY_DELAY_SECONDS = 1.0
 """Delay before a retry while a server is unavailable."""
@@ -121,6 +121,10 @@ class Provisioner:
     def list_policy_file_services(self) -> list[str] | None:
         """Return the services whose users `meshq policy` manages, or None until the broker has listed its users."""
         return self._users.list_policy_file_services() if self._users.has_read_broker_users else None
+
+    def get_outcome(self) -> object:
+        """Return a value that changes with the results of `get_result` and `list_policy_file_services`."""
+        return self._results_by_revision, self.list_policy_file_services()
 
     async def reconcile(self) -> float:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""

@@ -14,9 +14,10 @@ from meshq.core.names import format_service
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.registry.route_policy import Owner, Policy, format_owners
 from meshq.core.registry.route_policy_codec import encode_policy
-from meshq.interfaces import Clock, Registry, RegistryUnavailableError
+from meshq.interfaces import Clock, RegistryUnavailableError
 from meshq.kube.controller.access import format_accepted_access
 from meshq.kube.controller.cluster import (
+    RETRY_INTERVAL_SECONDS,
     Cluster,
     Condition,
     ErrorLog,
@@ -24,6 +25,7 @@ from meshq.kube.controller.cluster import (
     get_service_id,
 )
 from meshq.kube.controller.provisioner import EXTERNAL_CREDENTIALS_REASONS
+from meshq.kube.controller.registry_watch import RegistryWatch
 from meshq.kube.controller.splits import RouteSplits
 from meshq.kube.watch import KubeObject, get_namespaced_name
 from meshq.policies.mesh_service import MeshServiceSpec
@@ -31,8 +33,6 @@ from meshq.policies.route_policy import RoutePolicy
 
 logger = logging.getLogger(__name__)
 
-RESYNC_INTERVAL_SECONDS = 2.0
-"""Interval between checks for route policies that the registry has lost."""
 ACCEPTED = Condition(is_true=True, reason="Accepted", message="the spec is valid")
 APPLIED = Condition(is_true=True, reason="Applied", message="the spec is in effect")
 
@@ -43,7 +43,7 @@ class ServiceReconciler:
     Args:
         cluster: The watched objects.
         splits: The HTTPRoutes of Services.
-        registry: The mesh's registry.
+        registry_watch: The mesh's registry.
         clock: Provides the start time of a new deprecation.
         get_provisioning: Returns the state of a MeshService's users and Secret.
     """
@@ -52,12 +52,13 @@ class ServiceReconciler:
         self,
         cluster: Cluster,
         splits: RouteSplits,
-        registry: Registry,
+        registry_watch: RegistryWatch,
         clock: Clock,
         get_provisioning: Callable[[KubeObject], Condition],
     ) -> None:
         self._cluster = cluster
-        self._registry = registry
+        self._registry_watch = registry_watch
+        self._registry = registry_watch.registry
         self._clock = clock
         self._get_provisioning = get_provisioning
         self._splits = splits
@@ -68,10 +69,10 @@ class ServiceReconciler:
     async def reconcile(self) -> float:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
         if not all(cache.has_synced for cache in self._splits.caches):
-            return RESYNC_INTERVAL_SECONDS
+            return RETRY_INTERVAL_SECONDS
         self._registry_failure = None
         try:
-            snapshot = await self._registry.snapshot()
+            snapshot = await self._registry_watch.read()
         except RegistryUnavailableError as error:
             snapshot = EMPTY_SNAPSHOT
             self._report_unavailable(error)
@@ -100,7 +101,7 @@ class ServiceReconciler:
                 with self._errors.isolate(update.path):
                     await self._cluster.api.set_status(update.path, update.resource_version, update.status)
         self._errors.flush()
-        return RESYNC_INTERVAL_SECONDS
+        return self._errors.get_next_delay()
 
     async def _write_changed_policies(self, desired: Mapping[str, Policy | None], stored: Mapping[str, Policy]) -> None:
         for service_id, policy in desired.items():

@@ -9,7 +9,9 @@ RabbitMQ, and a Pub/Sub channel in Redis, which grants nothing because services 
 controller changes and removes only users with its own marker, so it needs no other record of what it has created.
 """
 
+import asyncio
 import logging
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -38,6 +40,9 @@ from meshq.runtime.tls import read_ca_certificates
 from meshq.settings.servers import ServerSettings
 
 logger = logging.getLogger(__name__)
+
+LISTING_TTL_SECONDS = 60.0
+"""Time after which the users are listed again, to repair passwords and permissions that someone else has changed."""
 
 
 class ServerUsers:
@@ -78,12 +83,40 @@ class ServerUsers:
         """Users whose permissions changed. A busy channel caches the checks that it passed, so it must be closed."""
         self._has_topology = False
         """Whether the mesh's virtual host and its shared exchanges and queues are known to exist."""
+        self._listing_expires_at = -math.inf
+        """In event loop time."""
 
     async def refresh(self, cluster_id: str) -> None:
-        """Read all users from both servers."""
+        """List all users with their permissions, unless the last listing is recent and has the same users.
+
+        A listing takes about 4 KB per service. The names alone show that a server has lost its users, that a Redis
+        replica has joined, or that someone else has created or adopted a user. Neither server announces these.
+        """
         if self._root_passwords is None:
             raise PermissionError("passwords are derived from MESHQ_CONTROL_SECRET, which is not set")
         self._marker_prefix = f"{CONTROLLER_MARKER_PREFIX}{self._mesh_settings.mesh}:{cluster_id}:"
+        now = asyncio.get_running_loop().time()
+        if now < self._listing_expires_at and await self._has_same_users():
+            return
+        self._expire_listing()
+        await self._list_users()
+        self._listing_expires_at = now + LISTING_TTL_SECONDS
+
+    def _expire_listing(self) -> None:
+        self._listing_expires_at = -math.inf
+
+    async def _has_same_users(self) -> bool:
+        broker_tags = {name: self._get_broker_tags(name) for name in self._broker_users}
+        redis_presence = {user: list(map(bool, rules)) for user, rules in self._redis_rules_by_user.items()}
+        try:
+            return (
+                await run_in_daemon_thread(self._broker.list_user_tags) == broker_tags
+                and await self._redis.locate_users() == redis_presence
+            )
+        except OSError:  # the listing reports the cause
+            return False
+
+    async def _list_users(self) -> None:
         actual = await run_in_daemon_thread(lambda: self._broker.list_users(self._vhost))
         users: dict[str, Definitions] = defaultdict(lambda: defaultdict(list))
         for kind in ("users", "permissions", "topic_permissions"):
@@ -178,6 +211,7 @@ class ServerUsers:
         if has_changed_permissions and _get_write_permissions(actual) != _get_write_permissions(desired):
             self._users_to_disconnect.add(service)
         if changes:
+            self._expire_listing()
             if not self._has_topology:
                 await self._declare_topology()
             await run_in_daemon_thread(lambda: self._broker.update_user(service, changes))

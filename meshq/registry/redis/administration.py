@@ -79,6 +79,16 @@ class RedisUserAdmin:
         names = {name for users in users_by_server for name in users}
         return {name: [users.get(name, "") for users in users_by_server] for name in names}
 
+    async def locate_users(self) -> dict[str, list[bool]]:
+        """Return whether each user exists on each server, in the order of `list_users`."""
+        names_by_server = []
+        async with self._limit_time_and_translate_errors():
+            for address in await self._discover_servers():
+                async with self._create_client(address) as client:
+                    names_by_server.append({name.decode() for name in await _execute(client, "ACL", "USERS")})
+        all_names = {name for names in names_by_server for name in names}
+        return {name: [name in names for names in names_by_server] for name in all_names}
+
     async def get_info(self) -> tuple[dict[str, Any], bool]:
         """Return the master's INFO fields, and whether it accepts clients without a password."""
         async with self._limit_time_and_translate_errors():

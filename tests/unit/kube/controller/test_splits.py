@@ -1,5 +1,6 @@
 """The controller turns the HTTPRoutes of Services into splits, beside the other writers of a route policy."""
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ from meshq.core.registry.route_policy import Owner, Policy, Subset
 from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.kube.controller.cluster import Cluster
 from meshq.kube.controller.provisioner import PROVISIONED
+from meshq.kube.controller.registry_watch import RegistryWatch
 from meshq.kube.controller.services import ServiceReconciler
 from meshq.kube.controller.splits import RouteSplits
 from meshq.registry.embedded.registry import EmbeddedRegistry
@@ -56,7 +58,10 @@ class World(KubeObjects):
         splits = RouteSplits(cluster, lambda _: None)
         for cache in (*cluster.caches, *(splits.caches if lists_routes else ())):
             run_sync(cache.refresh())
-        run_sync(ServiceReconciler(cluster, splits, self.registry, SystemClock(), lambda _: PROVISIONED).reconcile())
+        services = ServiceReconciler(
+            cluster, splits, RegistryWatch(self.registry), SystemClock(), lambda _: PROVISIONED
+        )
+        asyncio.run(services.reconcile())
         policy = run_sync(self.registry.snapshot()).policies.get("orders_shop")
         return policy_as_json(policy) if policy else {}
 
