@@ -18,12 +18,13 @@ from meshq.broker.rabbitmq.prometheus import PrometheusQueueStats
 from meshq.cli.exit_codes import EXIT_INVALID_SETTINGS, exit_on_invalid_settings, exit_with_error
 from meshq.control.checks import BrokerInfo, MeshSize, ServerCertificate, check_broker, check_certificates, check_redis
 from meshq.core.acl.definitions import CONTROLLER_MARKER_PREFIX, as_object, get_tags
-from meshq.core.diagnostics.findings import CheckStatus, Finding
+from meshq.core.diagnostics.findings import SHARED_LOGIN_WARNING, CheckStatus, Finding, ok_finding
 from meshq.core.names import format_service
 from meshq.kube.access_policy import PasswordDeriver, build_broker_definitions, build_redis_acls, redis_user
 from meshq.policies.access_policy import AccessPolicy
 from meshq.registry.redis import url as redis_url
-from meshq.registry.redis.administration import RedisUserAdmin
+from meshq.registry.redis.administration import RedisUserAdmin, UserDifference
+from meshq.registry.redis.errors import URL_ENV_VAR
 from meshq.registry.redis.probe import probe_redis
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.tls import ReloadingTlsContext, create_client_context, fetch_certificate_expiry
@@ -33,6 +34,14 @@ CONNECT_TIMEOUT_SECONDS = 2.0
 """Timeout for a test connection, such as the one that fetches a server's certificate."""
 
 
+def load_shared_login() -> str:
+    """Return MESHQ_SERVICE_REGISTRY_URL, or "" if it is not set. Exit with code 64 if it is invalid."""
+    try:
+        return redis_url.read_shared_login(os.environ)
+    except ValueError as error:
+        exit_with_error(EXIT_INVALID_SETTINGS, f"{redis_url.SHARED_LOGIN_VARIABLE}: {error}")
+
+
 class ServerAdmin:
     """Administrator connections to the RabbitMQ and Redis servers configured in the environment.
 
@@ -40,6 +49,7 @@ class ServerAdmin:
     """
 
     def __init__(self) -> None:
+        self.shared_login = load_shared_login()
         try:
             with exit_on_invalid_settings():
                 settings = load_server_settings(os.environ, extra_errors=[])
@@ -107,8 +117,11 @@ class ServerAdmin:
             stranded_queues=stranded_queues,
         )
 
-    def check_redis(self, mesh_size: MeshSize) -> Iterator[Finding]:
-        """Check Redis's certificates and configuration, then test each Redis command that meshq needs."""
+    def check_redis(self, mesh_size: MeshSize, *, pre: bool) -> Iterator[Finding]:
+        """Check Redis's certificates and configuration, then test each Redis command that meshq needs.
+
+        With `pre`, also test whether the services can get their own users.
+        """
         yield from _check_certificates(self._redis_url.hosts if self._redis_url.tls else ())
         operation_findings = _run_operation_checks(probe_redis(self._redis_url, self._redis_tls, self._mesh_name))
         try:
@@ -117,6 +130,29 @@ class ServerAdmin:
         except OSError as error:
             yield Finding(CheckStatus.FAILED, "cannot read the Redis server's configuration", str(error))
         yield from operation_findings
+        if self.shared_login:
+            yield self._check_shared_login()
+            yield SHARED_LOGIN_WARNING
+        elif pre:
+            yield self._check_service_users()
+
+    def _check_service_users(self) -> Finding:
+        try:
+            asyncio.run(self.redis.probe_users())
+        except OSError as error:
+            return Finding(CheckStatus.WARNING, "cannot give each service its own ACL user", str(error))
+        return ok_finding("can give each service its own ACL user")
+
+    def _check_shared_login(self) -> Finding:
+        url = redis_url.parse_redis_url(self.shared_login)
+        tls = ReloadingTlsContext(tls_files(os.environ)) if url.tls else None
+        try:
+            # Only the commands matter, because the control plane loads the functions.
+            finding, *_ = _run_operation_checks(probe_redis(url, tls, self._mesh_name))
+        except OSError as error:
+            hint = str(error).replace(URL_ENV_VAR, redis_url.SHARED_LOGIN_VARIABLE)
+            finding = Finding(CheckStatus.FAILED, "cannot connect", hint)
+        return finding._replace(message=f"the shared login {finding.message}")
 
 
 def _is_closed_local_port(hosts: Sequence[tuple[str, int]]) -> bool:
@@ -180,14 +216,18 @@ class AccessChanges:
         self._redis_acls = build_redis_acls(access_policy, password_deriver, cluster=self._redis.is_cluster)
         self._broker_changes = self._broker.diff(build_broker_definitions(access_policy, password_deriver))
         self._redis_prefix = redis_user(access_policy, name="")
-        self._redis_changes = asyncio.run(self._redis.diff_users(self._redis_acls, self._redis_prefix))
+        self._has_redis_users = not servers.shared_login
+        self._redis_changes: list[UserDifference] = []
+        if self._has_redis_users:
+            self._redis_changes = asyncio.run(self._redis.diff_users(self._redis_acls, self._redis_prefix))
         self._services = access_policy.access_by_service
 
     def list_controller_services(self) -> list[str]:
         """Return the policy's services whose users `meshq controller` manages. Raises OSError."""
         # The controller marks its users with a RabbitMQ tag and with a Redis ACL rule.
         names = {user["name"] for user in self._broker.get_json("users") if _has_controller_marker(get_tags(user))}
-        for user, rules in asyncio.run(self._redis.list_users()).items():
+        redis_users = asyncio.run(self._redis.list_users()) if self._has_redis_users else {}
+        for user, rules in redis_users.items():
             if user.startswith(self._redis_prefix) and _has_controller_marker(rules):
                 names.add(user.removeprefix(self._redis_prefix))
         return sorted(format_service(name) for name in names if name in self._services)

@@ -3,6 +3,8 @@
 The access policy is the file, read by `meshq policy`, that lists what each service may call, publish and subscribe to.
 Each service gets one user on RabbitMQ (the broker) and one on Redis (the registry). `OPERATOR_NAME` is the additional
 user of `meshq control`, which has access to the whole mesh.
+
+A *shared login* is a Redis URL that replaces all of those Redis users (MESHQ_SERVICE_REGISTRY_URL).
 """
 
 import hmac
@@ -99,9 +101,11 @@ def build_redis_user_rules(user: str, password_deriver: PasswordDeriver, rules: 
     return ("reset", "on", *password_hashes, *rules)
 
 
-def build_sidecar_settings(access_policy: AccessPolicy, name: str, password_deriver: PasswordDeriver) -> str:
+def build_sidecar_settings(
+    access_policy: AccessPolicy, name: str, password_deriver: PasswordDeriver, shared_login: str = ""
+) -> str:
     """Return the settings file in a service's Secret."""
-    broker_url, registry_url = _build_server_urls(access_policy, name, password_deriver)
+    broker_url, registry_url = _build_server_urls(access_policy, name, password_deriver, shared_login)
     settings = f"mesh: {access_policy.mesh}\nbrokerUrl: {broker_url}\nregistryUrl: {registry_url}\n"
     if namespace := names.get_namespace(name):
         settings += f"namespace: {json.dumps(namespace)}\n"
@@ -119,7 +123,11 @@ def build_sidecar_files(access_policy: AccessPolicy, settings: str, ca: str) -> 
 
 
 def build_cluster_resources(
-    access_policy: AccessPolicy, password_deriver: PasswordDeriver, control_namespace: str, ca: str = ""
+    access_policy: AccessPolicy,
+    password_deriver: PasswordDeriver,
+    control_namespace: str,
+    ca: str = "",
+    shared_login: str = "",
 ) -> list[dict[str, Any]]:
     """Build a Secret for each service, a Secret for `meshq control`, and the NetworkPolicies.
 
@@ -128,11 +136,11 @@ def build_cluster_resources(
     resources = []
     for service in access_policy.access_by_service:
         name, namespace = names.split_namespace(service)
-        settings = build_sidecar_settings(access_policy, service, password_deriver)
+        settings = build_sidecar_settings(access_policy, service, password_deriver, shared_login)
         files = build_sidecar_files(access_policy, settings, ca)
         resources.append(build_secret(f"meshq-{name}", namespace or "default", files))
 
-    broker_url, registry_url = _build_server_urls(access_policy, OPERATOR_NAME, password_deriver)
+    broker_url, registry_url = _build_server_urls(access_policy, OPERATOR_NAME, password_deriver, shared_login)
     control_settings = {
         "MESHQ_MESH": access_policy.mesh,
         "MESHQ_BROKER_URL": broker_url,
@@ -151,12 +159,16 @@ def build_cluster_resources(
     return resources
 
 
-def _build_server_urls(access_policy: AccessPolicy, name: str, password_deriver: PasswordDeriver) -> tuple[str, str]:
+def _build_server_urls(
+    access_policy: AccessPolicy, name: str, password_deriver: PasswordDeriver, shared_login: str
+) -> tuple[str, str]:
     """Return the broker URL and the registry URL, with the credentials of the user `name`."""
     scheme, _, rest = access_policy.broker.partition("://")
     hosts, _, _ = rest.partition("/")
     vhost = quote(access_policy.vhost, safe="")
     broker_url = f"{scheme}://{name}:{password_deriver.derive(name)}@{hosts}/{vhost}"
+    if shared_login:
+        return broker_url, shared_login
 
     scheme, _, rest = access_policy.registry.partition("://")
     user = redis_user(access_policy, name)

@@ -9,6 +9,7 @@ from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from meshq.core.diagnostics.findings import (
+    SHARED_LOGIN_WARNING,
     CheckStatus,
     Finding,
     abbreviate_list,
@@ -223,6 +224,8 @@ def check_cluster(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
     yield from check_api_service(facts.api_service, now)
     yield from _check_injected_pods(injected_pods, now)
     yield from _check_credentials(facts.sidecar_checks)
+    if any(_distributes_shared_login(pod) for pod in component_pods):
+        yield SHARED_LOGIN_WARNING
     yield from _report_webhook_warnings(injected_pods + uninjected_pods)
     yield from _check_mesh_services(facts.mesh_services, now)
     yield from _check_missing_sidecars(uninjected_pods, facts.injection_namespaces)
@@ -375,6 +378,11 @@ def _check_credentials(queries: list[PodQuery]) -> Iterator[Finding]:
         yield Finding(CheckStatus.FAILED, message, hint)
     elif any(query.result for query in queries):
         yield ok_finding("the services' credentials work")
+
+
+def _distributes_shared_login(pod: KubeResource) -> bool:
+    variables = (variable for container in pod["spec"].get("containers", ()) for variable in container.get("env", ()))
+    return any(variable["name"] == "MESHQ_SERVICE_REGISTRY_URL" for variable in variables)
 
 
 def _find_login_error(query: PodQuery) -> str | None:

@@ -31,6 +31,12 @@ NON_SIDECAR_VARIABLES = {
         "`meshq policy` and `meshq controller`. The first secret signs, and all are accepted. Without a secret, no "
         "container can register.",
     ),
+    "MESHQ_SERVICE_REGISTRY_URL": Variable(
+        "URL",
+        "",
+        "[One Redis login for all sidecars](../how-to/configure-rabbitmq-and-redis.md#share-one-redis-login), for a "
+        "server on which meshq cannot create users. If unset, each service gets its own user.",
+    ),
     "MESHQ_API_READ_TOKEN": Variable(
         "text",
         "",

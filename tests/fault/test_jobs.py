@@ -1,4 +1,4 @@
-"""The state and the cancellation of a job whose worker is killed."""
+"""Jobs whose worker or Redis master is killed."""
 
 import json
 from pathlib import Path
@@ -6,7 +6,9 @@ from typing import Any
 
 import pytest
 
+from tests.fault.deployment import TARGETS, deploy
 from tests.support.processes.pods import http_request, running_process_mesh
+from tests.support.servers.redis_sets import SentinelDeployment
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long]
 
@@ -33,3 +35,31 @@ def test_job_of_a_killed_worker_moves_to_another_and_can_be_cancelled_there(
 
         assert http_request(shop.port, url, "DELETE", {"Meshq-Api": "1"}).status == 202
         shop.wait(lambda: http_request(shop.port, url).status == 410, "the cancellation")
+
+
+@pytest.mark.parametrize("is_replica_behind", [False, True], ids=["replica in sync", "replica behind"])
+def test_sentinel_failover_under_load_loses_no_job(
+    broker_url: str, fault_sentinel: SentinelDeployment, tmp_path: Path, is_replica_behind: bool
+) -> None:
+    """All sidecars share one login, which includes the Sentinels' password."""
+    with deploy(broker_url, fault_sentinel.url, tmp_path / "mesh") as deployment:
+        with deployment.load() as history:
+            deployment.wait_delivered(100)
+            master = fault_sentinel.master
+            if is_replica_behind:
+                with fault_sentinel.replica.client() as client:
+                    client.config_set("masterauth", "wrong")
+                    client.client_kill_filter(_type="master")
+                deployment.wait_delivered(20)
+            master.kill()
+            earlier_count = len(history.requests)
+            fault_sentinel.wait_failed_over(master)
+            deployment.wait_delivered(200)
+
+        # A job can run again, and a result can be lost, if the replica had not received its record.
+        deployment.assert_guarantees(history, duplicates=True)
+        assert history.acknowledged == history.attempted, history.responses
+        shop = deployment.shop
+        for job_id in history.requests[earlier_count + len(TARGETS) :]:  # each sender had one submission in flight
+            url = f"/v1/requests/{job_id}"
+            shop.wait(lambda url=url: http_request(shop.port, url).status == 200, f"the result at {url}")

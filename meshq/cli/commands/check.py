@@ -97,7 +97,7 @@ def _run_checks(control: str | None, mesh_size: "MeshSize", *, pre: bool) -> dic
 
         servers = ServerAdmin()
         findings_by_group["RabbitMQ"] = _collect_findings(lambda: servers.check_broker(mesh_size))
-        findings_by_group["Redis"] = _collect_findings(lambda: servers.check_redis(mesh_size))
+        findings_by_group["Redis"] = _collect_findings(lambda: servers.check_redis(mesh_size, pre=pre))
     elif pre:
         hint = f"the bundled servers need none; to check your own, set {' and '.join(SERVER_URL_VARIABLES)}"
         findings_by_group["RabbitMQ and Redis"] = [Finding(CheckStatus.WARNING, "checks were skipped", hint)]

@@ -67,13 +67,18 @@ def render(
 
     The output includes passwords. Nothing is changed. By default it consists of Secrets for each service and the
     control API, and NetworkPolicies that isolate pods from each other. If the servers use TLS, the services' Secrets
-    include the CA certificates in MESHQ_TLS_CA.
+    include the CA certificates in MESHQ_TLS_CA. If MESHQ_SERVICE_REGISTRY_URL is set, every Secret gets that Redis
+    login.
     """
+    from meshq.cli.admin import load_shared_login
     from meshq.kube import access_policy, topology_operator
 
     policy, password_deriver = _load_policy(file)
+    shared_login = load_shared_login()
     if target is RenderTarget.RABBITMQ:
         typer.echo(json.dumps(access_policy.build_broker_definitions(policy, password_deriver), indent=2))
+    elif target is RenderTarget.REDIS and shared_login:
+        typer.echo("meshq: no Redis users are needed, because MESHQ_SERVICE_REGISTRY_URL is set", err=True)
     elif target is RenderTarget.REDIS:
         acls = access_policy.build_redis_acls(policy, password_deriver, cluster="+cluster:" in policy.registry)
         for user, rules in acls.items():
@@ -82,11 +87,11 @@ def render(
         with exit_on_invalid_settings(file):
             _print_manifests(topology_operator.build_topology_operator_resources(policy, password_deriver))
     else:
-        _print_cluster_resources(policy, password_deriver, control_namespace)
+        _print_cluster_resources(policy, password_deriver, control_namespace, shared_login)
 
 
 def _print_cluster_resources(
-    policy: "AccessPolicy", password_deriver: "PasswordDeriver", control_namespace: str
+    policy: "AccessPolicy", password_deriver: "PasswordDeriver", control_namespace: str, shared_login: str
 ) -> None:
     from meshq.kube.access_policy import build_cluster_resources
     from meshq.runtime.tls import read_ca_certificates
@@ -103,7 +108,7 @@ def _print_cluster_resources(
         ca = read_ca_certificates(ca_path)
     except OSError as error:
         exit_with_error(EXIT_INVALID_SETTINGS, f"MESHQ_TLS_CA: {error}")
-    _print_manifests(build_cluster_resources(policy, password_deriver, control_namespace, ca))
+    _print_manifests(build_cluster_resources(policy, password_deriver, control_namespace, ca, shared_login))
     if not policy.network:
         typer.echo("meshq: no NetworkPolicy was generated, because the file has no `network` key", err=True)
 
@@ -144,7 +149,7 @@ def apply(
     users of `meshq controller` are never pruned.
 
     MESHQ_BROKER_URL, MESHQ_MANAGEMENT_URL and MESHQ_REGISTRY_URL must contain administrator credentials. Service
-    passwords are derived from MESHQ_CONTROL_SECRET.
+    passwords are derived from MESHQ_CONTROL_SECRET. If MESHQ_SERVICE_REGISTRY_URL is set, Redis users are skipped.
     """
     with _plan_changes(file) as changes:
         rows = changes.to_rows()

@@ -42,6 +42,14 @@ class Finding(NamedTuple):
     """A shell command that applies the fix. It is never wrapped, so that it can be copied."""
 
 
+SHARED_LOGIN_WARNING = Finding(
+    CheckStatus.WARNING,
+    "all services share one Redis login (MESHQ_SERVICE_REGISTRY_URL)",
+    "any service can change any route policy, including its `allow` list, read other services' results, and forge "
+    'their callbacks (docs/concepts/security.md, "A shared Redis login")',
+)
+
+
 def ok_finding(message: str) -> Finding:
     return Finding(CheckStatus.OK, message)
 

@@ -28,6 +28,7 @@ from meshq.kube.controller.services import ServiceReconciler
 from meshq.kube.controller.splits import RouteSplits
 from meshq.kube.controller.users import ServerUsers
 from meshq.registry.redis.administration import RedisUserAdmin
+from meshq.registry.redis.url import SHARED_LOGIN_VARIABLE, read_shared_login
 from meshq.runtime import logs
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.tasks import BackgroundTasks, create_shutdown_event, wait_for_event
@@ -68,10 +69,12 @@ class Controller:
             tls = ReloadingTlsContext(tls_files) if settings.registry_url.startswith("rediss") else None
             redis = RedisUserAdmin(settings.registry_url, tls)
             self._registry = backends.create_registry(settings.registry_url, settings.mesh, self._clock, tls_files)
+        with collect_errors(errors, SHARED_LOGIN_VARIABLE):
+            shared_login = read_shared_login(environment)
         if errors:
             raise InvalidSettingsError(errors)
         passwords = PasswordDeriver(control_settings.secrets) if control_settings.secrets else None
-        self._users = ServerUsers(settings, broker, redis, passwords, ca=tls_files[0])
+        self._users = ServerUsers(settings, broker, redis, passwords, ca=tls_files[0], shared_login=shared_login)
 
     async def run(self) -> None:
         """Take part in the leader election, and reconcile while this replica is the leader, until cancelled."""

@@ -280,7 +280,7 @@ class Provisioner:
 
     def _report_unavailable(self, error: OSError) -> Condition:
         if isinstance(error, PermissionError):
-            message = f"the controller cannot provision credentials, so manage them with `meshq policy`: {error}"
+            message = f"the controller cannot provision credentials: {error}; an administrator can use `meshq policy`"
             condition = Condition(is_true=False, reason=_ADMINISTRATION_DENIED, message=message)
         else:
             condition = Condition(

@@ -49,6 +49,7 @@ class ServerUsers:
     """Reads and writes the users of services. Call `refresh` first.
 
     Methods raise `OSError` if a server is unavailable, and `PermissionError` if meshq may not administer it.
+    If all services use the Redis URL `shared_login`, Redis users are neither read nor written.
     """
 
     def __init__(
@@ -58,17 +59,19 @@ class ServerUsers:
         redis: RedisUserAdmin,
         passwords: PasswordDeriver | None,
         ca: Path | None,
+        shared_login: str = "",
     ) -> None:
         self._broker = broker
         self._redis = redis
         self._root_passwords = passwords
         self._ca = ca
+        self._shared_login = shared_login
         self._vhost = parse_amqp_url(settings.broker_url).vhost
         # A policy without services, which carries the mesh name and the server URLs for meshq.kube.access_policy.
         self._mesh_settings = AccessPolicy.model_construct(
             mesh=settings.mesh,
             broker=f"{_strip_credentials(settings.broker_url, keep_path=False)}/{quote(self._vhost, safe='')}",
-            registry=_strip_credentials(settings.registry_url, keep_path=True),
+            registry=_strip_credentials(shared_login or settings.registry_url, keep_path=True),
             blobs=settings.blob_url,
             services={},
         )
@@ -109,10 +112,9 @@ class ServerUsers:
         broker_tags = {name: self._get_broker_tags(name) for name in self._broker_users}
         redis_presence = {user: list(map(bool, rules)) for user, rules in self._redis_rules_by_user.items()}
         try:
-            return (
-                await run_in_daemon_thread(self._broker.list_user_tags) == broker_tags
-                and await self._redis.locate_users() == redis_presence
-            )
+            if await run_in_daemon_thread(self._broker.list_user_tags) != broker_tags:
+                return False
+            return bool(self._shared_login) or await self._redis.locate_users() == redis_presence
         except OSError:  # the listing reports the cause
             return False
 
@@ -125,7 +127,8 @@ class ServerUsers:
         if self._broker_users.keys() - users.keys() or not actual["vhosts"]:
             self._has_topology = False  # the broker may have lost its data
         self._broker_users = dict(users)
-        self._redis_rules_by_user = await self._redis.list_users()
+        if not self._shared_login:
+            self._redis_rules_by_user = await self._redis.list_users()
         if not actual["vhosts"]:
             await self._declare_topology()
 
@@ -177,6 +180,8 @@ class ServerUsers:
 
     async def put_redis_users(self, namespace_uids: Mapping[str, str]) -> None:
         """Create or repair the Redis users of these services, which must have no foreign user."""
+        if self._shared_login:
+            return
         desired = {}
         for service, uid in namespace_uids.items():
             user = redis_user(self._mesh_settings, service)
@@ -237,7 +242,9 @@ class ServerUsers:
 
     def build_secret_files(self, name: str, namespace_uid: str) -> dict[str, str]:
         """Return the files with which the service's sidecars log in: their settings, and the servers' private CA."""
-        settings = build_sidecar_settings(self._mesh_settings, name, self._get_password_deriver(namespace_uid))
+        settings = build_sidecar_settings(
+            self._mesh_settings, name, self._get_password_deriver(namespace_uid), self._shared_login
+        )
         return build_sidecar_files(self._mesh_settings, settings, read_ca_certificates(self._ca))
 
     async def _declare_topology(self) -> None:

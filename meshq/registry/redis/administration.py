@@ -1,7 +1,8 @@
 """Manages Redis users and their ACL rules. Redis does not replicate users, so every change goes to every server."""
 
+import re
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Any, Literal, NamedTuple
 
@@ -12,13 +13,17 @@ from meshq.core.acl.definitions import CONTROLLER_MARKER_PREFIX
 from meshq.core.names import format_host_port
 from meshq.registry.redis.connection import SentinelClient, ServerConnection, TlsContextFactory, create_pool
 from meshq.registry.redis.errors import REDIS_ERRORS, describe_error
-from meshq.registry.redis.url import Address, RedisKind, parse_redis_url
+from meshq.registry.redis.url import SHARED_LOGIN_VARIABLE, Address, RedisKind, parse_redis_url
 from meshq.runtime.tasks import TimeLimit
 
 OPERATION_TIMEOUT_SECONDS = 10.0
 """Timeout for a whole operation, across all servers."""
 
 TEMPORARY_USER_PREFIX = "meshq-draft:"
+_SHARED_LOGIN_HINT = (
+    f"if Redis cannot have a user per service, set {SHARED_LOGIN_VARIABLE} (the Helm value serviceRegistryUrl) to one "
+    "login for all sidecars"
+)
 
 
 class UserDifference(NamedTuple):
@@ -104,6 +109,23 @@ class RedisUserAdmin:
                     return server_info, False
             return server_info, True
 
+    async def probe_users(self) -> None:
+        """Raise `OSError` unless users can be created on every server, and such a user can find the master."""
+        user = f"{TEMPORARY_USER_PREFIX}check"
+        async with self._limit_time_and_translate_errors():
+            for address in await self._discover_servers():
+                async with self._create_client(address) as client:
+                    await _execute(client, "ACL", "SETUSER", user, "off")
+                    await _execute(client, "ACL", "DELUSER", user)
+            if self._url.kind is not RedisKind.SENTINEL:
+                return
+            anonymous_url = replace(self._url, user="", password="", sentinel_user="", sentinel_password="")
+            sentinels = SentinelClient(anonymous_url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context)
+            with suppress(AuthenticationError, NoPermissionError):
+                await sentinels.discover_master(self._url.master)
+                return
+        raise PermissionError(f"the Sentinels require a password, which sidecars do not receive; {_SHARED_LOGIN_HINT}")
+
     async def put_users(self, desired_users: Mapping[str, tuple[str, ...]]) -> bool:
         """Create or update users on every server.
 
@@ -132,10 +154,12 @@ class RedisUserAdmin:
             async with TimeLimit(OPERATION_TIMEOUT_SECONDS):
                 yield
         except REDIS_ERRORS as error:
-            # Managed servers hide the ACL command altogether.
-            is_denied = isinstance(error, NoPermissionError) or "unknown command" in str(error).lower()
-            error_type = PermissionError if is_denied else OSError
-            raise error_type(describe_error(error, self._url, OPERATION_TIMEOUT_SECONDS)) from error
+            # Managed servers hide the ACL command, or its subcommands that change users.
+            if isinstance(error, NoPermissionError) or re.search("unknown (sub)?command", str(error).lower()):
+                cause, _, _ = str(error).partition(", with args")  # the arguments can include password hashes
+                hint = f"; {_SHARED_LOGIN_HINT}" if "acl" in cause.lower() else ""
+                raise PermissionError(f"Redis at {self._url.location} denied a command: {cause}{hint}") from error
+            raise OSError(describe_error(error, self._url, OPERATION_TIMEOUT_SECONDS)) from error
 
     def _create_client(self, address: Address) -> Redis:
         return Redis.from_pool(create_pool(address, self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context))

@@ -1,6 +1,6 @@
 """Parses Redis URLs: standalone, Sentinel or cluster."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from urllib.parse import parse_qsl, unquote
@@ -10,6 +10,7 @@ from meshq.core.names import format_host_port, parse_host_port
 
 DEFAULT_PORT = 6379
 DEFAULT_SENTINEL_PORT = 26379
+SHARED_LOGIN_VARIABLE = "MESHQ_SERVICE_REGISTRY_URL"
 
 Address = tuple[str, int]
 Password = str | Callable[[], str]
@@ -115,6 +116,20 @@ def parse_redis_url(url: str, password: Password | None = None) -> RedisUrl:
         sentinel_user=query.get("sentinel_user", ""),
         sentinel_password=query.get("sentinel_password", ""),
     )
+
+
+def read_shared_login(environment: Mapping[str, str]) -> str:
+    """Return the Redis URL that all sidecars share, or "" if each service gets its own user.
+
+    Raises:
+        ValueError: The URL is invalid.
+    """
+    url = environment.get(SHARED_LOGIN_VARIABLE, "").strip()
+    if any(character.isspace() for character in url):  # it is copied into YAML files without quotes
+        raise ValueError("the URL contains whitespace: encode a space as %20")
+    if url:
+        parse_redis_url(url)
+    return url
 
 
 def _parse_host(text: str, default_port: int) -> Address:

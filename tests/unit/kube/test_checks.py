@@ -165,3 +165,16 @@ def test_killed_kubectl_raises_error_with_exit_code(tmp_path: Path, monkeypatch:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(KubectlError, match="kubectl exited with code -9"):
         Kubectl("test").get("/version")
+
+
+def test_installation_with_a_shared_redis_login_gets_a_warning() -> None:
+    manifests = render_manifests("infra", {"registryUrl": "redis://redis", "serviceRegistryUrl": "redis://redis"})
+    pods = [
+        pod("any", **each["spec"]["template"]["spec"])
+        for each in parse_manifests(manifests)
+        if each["kind"] == "Deployment"
+    ]
+
+    findings = check_cluster(HEALTHY_CLUSTER._replace(component_pods=pods), NOW)
+
+    assert sum("share one Redis login" in finding.message for finding in findings) == 1

@@ -57,6 +57,7 @@ def test_install_merges_values_from_files_and_set_options(tmp_path: Path) -> Non
             "brokerUrl=hunter2@h,registryUrl=hunter2@h,managementUrl=hunter2@h,blobUrl=s3://a:hunter2@b",
             "brokerUrl: registryUrl: managementUrl: blobUrl:",
         ),
+        ("serviceRegistryUrl=redis://:hunter2@h", "serviceRegistryUrl:"),
         (
             "password=hunter2,redis.create=false,defaultAccess=deny,controller.enabled=false",
             "password: registryUrl: defaultAccess:",

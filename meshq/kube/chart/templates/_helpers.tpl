@@ -47,7 +47,7 @@ spec:
         app.kubernetes.io/part-of: meshq
         app.kubernetes.io/version: {{ toJson .root.Chart.AppVersion }}
       annotations: # restarts the pods when a value in the Secret meshq-servers changes
-        checksum/servers: {{ printf "%s %s %s %s %s" $values.brokerUrl $values.registryUrl $values.managementUrl $values.apiToken $values.controlSecret | sha256sum | toJson }}
+        checksum/servers: {{ printf "%s %s %s %s %s %s" $values.brokerUrl $values.registryUrl $values.serviceRegistryUrl $values.managementUrl $values.apiToken $values.controlSecret | sha256sum | toJson }}
     spec:
       serviceAccountName: {{ .name }}
       securityContext: {{ toJson $values.podSecurityContext }}

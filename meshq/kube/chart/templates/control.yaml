@@ -88,6 +88,7 @@ kind: Secret
 stringData:
   MESHQ_BROKER_URL: {{ toJson .Values.brokerUrl }}
   MESHQ_REGISTRY_URL: {{ toJson .Values.registryUrl }}
+  MESHQ_SERVICE_REGISTRY_URL: {{ toJson .Values.serviceRegistryUrl }}
   MESHQ_MANAGEMENT_URL: {{ toJson .Values.managementUrl }}
   MESHQ_API_TOKEN: {{ toJson .Values.apiToken }}
   MESHQ_CONTROL_SECRET: {{ toJson .Values.controlSecret }}

@@ -17,6 +17,9 @@ kind: ServiceAccount
           env:
             {{- include "meshq.serverEnv" . | nindent 12 }}
             {{- include "meshq.tokenEnv" (dict "root" . "name" "MESHQ_CONTROL_SECRET" "value" .Values.controlSecret) | nindent 12 }}
+            {{- if .Values.serviceRegistryUrl }}{{/* `meshq check` warns if the pod has this variable */}}
+            {{- include "meshq.secretEnv" (dict "name" "MESHQ_SERVICE_REGISTRY_URL" "secret" "meshq-servers") | nindent 12 }}
+            {{- end }}
             {{- range .Values.controller.env }}
             - {{ toJson . }}
             {{- end }}

@@ -8,6 +8,7 @@ quote the value, which may contain a password, and cannot explain why two values
 {{- range $name, $rule := dict
   "brokerUrl" (list "^amqps?://.+$" "a URL such as amqp://user:password@rabbitmq.infra/default")
   "registryUrl" (list "^rediss?([+](sentinel|cluster))?://.+$" "a URL such as redis://user:password@redis.infra")
+  "serviceRegistryUrl" (list "^rediss?([+](sentinel|cluster))?://.+$" "a URL such as redis://user:password@redis.infra")
   "managementUrl" (list "^https?://.+$" "a URL such as https://rabbitmq.infra:15671")
   "blobUrl" (list "^s3://[^@]+$" "a URL without credentials, such as s3://bucket/prefix")
   "password" (list "^[A-Za-z0-9]{16,}$" "at least 16 letters or digits, such as the output of `openssl rand -hex 16`")
@@ -36,6 +37,9 @@ quote the value, which may contain a password, and cannot explain why two values
   {{- else if and (eq $create "false") (not $isExternal) }}
     {{- $errors = printf "%s: set it or `secret`, because `%s.create` is false" $url $server | append $errors }}
   {{- end }}
+{{- end }}
+{{- if and $values.serviceRegistryUrl (not (and $values.registryUrl $values.controller.enabled)) }}
+  {{- $errors = append $errors "serviceRegistryUrl: requires `registryUrl` and `controller.enabled`; with `secret`, add MESHQ_SERVICE_REGISTRY_URL to `controller.env` instead" }}
 {{- end }}
 {{- if and $values.rabbitmq.operator (not (include "meshq.bundlesRabbitmq" .)) }}
   {{- $errors = append $errors "rabbitmq.operator: remove it, because it applies only to the bundled RabbitMQ" }}
