@@ -177,8 +177,8 @@ class ControlServer:
         """
         port = await self._server.listen(host, port, self._api)
         self._mesh.set_tracer(backends.create_tracer(os.environ, {"service.name": SERVICE}, self._mesh.clock))
-        await self._mesh.open()
-        self._mesh.start_polling_registry()
+        await self._mesh.open(replies_to_lookups=True)
+        self._mesh.registry_cache.start_polling()
         self._mesh.start_reporting_queue_depths()
         # The sweeper deletes the expired message bodies that this API has put in the object store. Its state can stay
         # in each replica's memory (`embedded:`), because a replica is long-lived and such bodies are few.

@@ -58,6 +58,7 @@ from meshq.messaging.activator import Activator
 from meshq.messaging.blob_sweeper import BlobSweeper
 from meshq.messaging.caller import Caller
 from meshq.messaging.calls.client import RequestReplyClient
+from meshq.messaging.directory import ServiceDirectory
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.durable.events import EventPublisher
 from meshq.messaging.durable.send import DurableSender
@@ -65,6 +66,7 @@ from meshq.messaging.jobs import JobWriter
 from meshq.messaging.message import Acceptance
 from meshq.messaging.overflow_reporter import OverflowReporter
 from meshq.messaging.queue_depths import report_all_queues
+from meshq.messaging.route_lookup import reply_to_lookup
 from meshq.messaging.sender import Sender
 from meshq.messaging.stacks import build_call_stack, build_event_stack
 from meshq.runtime.tasks import BackgroundTasks, noop
@@ -156,7 +158,7 @@ class ControlledMesh:
             service=SERVICE,
             instance=names.make_instance_id(socket.gethostname(), secrets.token_hex(3)),
             broker=broker,
-            snapshots=self.registry_cache,
+            snapshots=ServiceDirectory(self.registry_cache),
             clock=self.clock,
             metrics=metrics,
             journal=journal,
@@ -166,7 +168,6 @@ class ControlledMesh:
         self._sender = sender
         durable_sender = DurableSender(sender.publisher)
         client = RequestReplyClient(sender)
-        client.open()
         if self._registry is not None:
             client.backlogs.on_overflow = OverflowReporter(sender, client, self._registry, self._tasks).on_overflow
         # The control API has no result store, so a job returns its receipt but never its result.
@@ -203,12 +204,17 @@ class ControlledMesh:
         if self._sender is not None:
             self._sender.tracer = tracer
 
-    async def open(self) -> None:
-        if self._broker is not None:
-            await self._broker.open()
-
-    def start_polling_registry(self) -> None:
-        self.registry_cache.start_polling(self._sender)
+    async def open(self, *, replies_to_lookups: bool = False) -> None:
+        """Connect to the broker. To reply to route lookups, `registry_cache` must be polling."""
+        if self._caller is None:
+            return
+        sender = self._caller.sender
+        client = self._caller.request_reply_client
+        if replies_to_lookups:
+            cache = self.registry_cache
+            client.inbox.on_lookup = lambda lookup: reply_to_lookup(sender, cache.recovered_snapshot, lookup)
+        client.open()
+        await sender.broker.open()
 
     def start_reporting_queue_depths(self) -> None:
         if self._list_queues is not None and self._registry is not None:
@@ -225,9 +231,13 @@ class ControlledMesh:
                 store=sweep_state,
                 job_store=self._store,
                 clock=self.clock,
-                get_snapshot=lambda: self.registry_cache.snapshot,
+                read_snapshot=self._get_recovered_snapshot,
             )
             self._tasks.start(sweeper.run(), "delete expired objects")
+
+    async def _get_recovered_snapshot(self) -> Snapshot:
+        cache = self.registry_cache
+        return cache.snapshot if cache.snapshot.stale else cache.recovered_snapshot
 
     async def close(self) -> None:
         await self._tasks.close()

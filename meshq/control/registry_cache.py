@@ -20,13 +20,11 @@ from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.registry.overflows import Overflow, select_allowed
 from meshq.core.registry.recovery import SnapshotRecovery
 from meshq.interfaces import Registry, RegistryUnavailableError
-from meshq.messaging.route_lookup import reply_to_lookups
-from meshq.messaging.sender import Sender
 from meshq.registry.restorer import RegistryRestorer
 from meshq.runtime.tasks import BackgroundTasks
 
 POLL_INTERVAL_SECONDS = 5.0
-"""The timeout of one long poll for a registry change, and the interval between background polls of the registry."""
+"""The timeout of one long poll for a registry change."""
 MIN_POLL_INTERVAL_SECONDS = 1.0
 """The interval between background polls while the registry changes."""
 RETRY_INTERVAL_SECONDS = 1.0
@@ -113,42 +111,36 @@ class RegistryCache:
         self._recovery = SnapshotRecovery()
         """Tracks the polled snapshots to detect data that the registry has lost."""
         self._tasks = BackgroundTasks()
-        self._last_poll_succeeded = asyncio.Event()
-        self._last_poll_failed = asyncio.Event()
-        """There are two events, so that a task can wait for either result. Neither is set before the first poll."""
 
-    def start_polling(self, sender: Sender | None = None) -> None:
+    @property
+    def recovered_snapshot(self) -> Snapshot:
+        """The last polled snapshot, including the data that the registry has lost."""
+        return self._recovery.snapshot
+
+    def start_polling(self) -> None:
         """Start polling the registry in the background, even while there are no API requests.
 
         As a side effect, each read evicts expired instances, because it uses the operator's permissions. The poller
-        also restores data that the registry has lost. During an outage, `sender` replies to route lookups.
+        also restores data that the registry has lost.
         """
         if self._registry is not None:
             self._tasks.start(self._poll(self._registry), "poll the registry")
-        if sender is not None:
-            responder = reply_to_lookups(
-                sender, lambda: self._recovery.snapshot, self._last_poll_succeeded, self._last_poll_failed
-            )
-            self._tasks.start(responder, "reply to route lookups")
 
     async def _poll(self, registry: Registry) -> None:
         clock = asyncio.get_running_loop().time
         recovery = self._recovery
         restorer = RegistryRestorer(registry)
+        revision = None
         while True:
             try:
-                await self._refresh(revision=None)
-                self._last_poll_failed.clear()
-                self._last_poll_succeeded.set()
+                await self._refresh(revision)
                 recovery.on_snapshot(self.snapshot, clock())
                 await restorer.restore(recovery.lost_data)
                 await asyncio.sleep(MIN_POLL_INTERVAL_SECONDS)
-                await registry.wait_for_change(
+                revision = await registry.wait_for_change(
                     recovery.snapshot.revision, POLL_INTERVAL_SECONDS - MIN_POLL_INTERVAL_SECONDS
                 )
             except RegistryUnavailableError:
-                self._last_poll_succeeded.clear()
-                self._last_poll_failed.set()
                 if self.snapshot is not EMPTY_SNAPSHOT:
                     self.snapshot = replace(self.snapshot, stale=True)
                 await asyncio.sleep(RETRY_INTERVAL_SECONDS)

@@ -4,7 +4,7 @@
     <instance>.orders.mesh             A, AAAA: the instance's address; TXT: its record
     _http._tcp.<service>               SRV: the service name and this sidecar's port; PTR: the instances (RFC 6763)
     <instance>._http._tcp.<service>    SRV: the instance's name and port; TXT: its record
-    <address>.in-addr.arpa, .ip6.arpa  PTR: the instances with that address
+    <address>.in-addr.arpa, .ip6.arpa  PTR: the instances with that address, among the services in the snapshot
 
 A registered service's name resolves regardless of the state of its instances, because its queue still accepts calls. An
 instance's address is the one that it registered. It is provided for diagnostics; the mesh never routes calls to it.
@@ -71,11 +71,13 @@ class MeshResolver:
         self.zone = zone
 
     def resolve(self, name: Name, rdtype: RdataType) -> Message | None:
-        """Return a message with the records and the rcode, or None if the query must be forwarded upstream."""
+        """Return a message with the records and the rcode, or None if the query must be forwarded upstream.
+
+        Raises:
+            UnreadServiceError: The snapshot does not cover the name's service.
+        """
         labels = _split_labels(name)
         if labels[-1] == self.zone.domain:
-            if self.snapshot.revision < 0:  # the registry has not been read yet
-                return empty_response(Rcode.SERVFAIL)
             return self._build_response(name, rdtype, self._resolve_mesh_name(labels, rdtype), self.zone.domain)
         if labels[-1] == "localhost":  # RFC 6761 section 6.3
             return self._build_response(name, rdtype, self._loopback_records(rdtype), "localhost")

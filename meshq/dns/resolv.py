@@ -25,10 +25,24 @@ class Zone(NamedTuple):
     """The namespace of the services that host names refer to (MESHQ_NAMESPACE)."""
 
     def find_service(self, name: str, snapshot: Snapshot) -> ServiceRecord | None:
-        """Return the registered service that one label of a host name refers to."""
+        """Return the registered service that one label of a host name refers to.
+
+        Raises:
+            UnreadServiceError: The snapshot does not cover the service.
+        """
         if "_" in name:  # `orders_shop` is an internal identifier, not a host name
             return None
-        return snapshot.services.get(qualify(name, self.namespace))
+        service = qualify(name, self.namespace)
+        if not snapshot.scope.covers(service):
+            raise UnreadServiceError(service)
+        return snapshot.services.get(service)
+
+
+class UnreadServiceError(Exception):
+    """A query cannot be answered until `service` has been read from the registry."""
+
+    def __init__(self, service: str) -> None:
+        self.service = service
 
 
 def parse_nameservers(text: str) -> tuple[str, ...]:

@@ -1,7 +1,6 @@
 """Builds and caches the responses to DNS queries, for both UDP and TCP.
 
-Mesh names are resolved from the registry snapshot, and other names are forwarded. Handling a query never blocks or
-raises.
+Mesh names are resolved from the registry snapshot, and other names are forwarded. Handling a query never blocks.
 
 The response for a mesh name depends only on the query's bytes and the snapshot, so it is cached under those bytes until
 the snapshot changes. Forwarded responses are cached here for one second, because TTLs count down in whole seconds. EDNS
@@ -24,7 +23,7 @@ from dns.rdatatype import ANY, OPT, is_metatype
 from meshq.core.registry.instances import Snapshot
 from meshq.dns.forwarder import Forwarder, Question
 from meshq.dns.names import MeshResolver, empty_response
-from meshq.dns.resolv import Zone
+from meshq.dns.resolv import UnreadServiceError, Zone
 from meshq.interfaces import Clock
 
 ReplyCallback = Callable[[bytes], None]
@@ -87,13 +86,14 @@ class Responder:
         self._cache_bytes = 0
         self._query_counts = counts
 
-    def handle_query(self, packet: bytes, reply: ReplyCallback, *, tcp: bool = False) -> bool:
+    def handle_query(self, packet: bytes, reply: ReplyCallback, *, tcp: bool = False, can_load: bool = False) -> bool:
         """Respond to one query.
 
         Args:
             packet: The query in wire format.
             reply: Called once with the response, either before this method returns or later.
             tcp: Whether the query arrived over TCP, which allows larger responses.
+            can_load: Whether to raise `UnreadServiceError` for a service outside the snapshot, instead of SERVFAIL.
 
         Returns:
             False if the packet was dropped, in which case `reply` is never called.
@@ -121,9 +121,16 @@ class Responder:
         # Start again without the EDNS options, so that the cache key does not depend on them.
         if query.options:
             query.use_edns(query.edns, query.ednsflags, query.payload, options=[])
-            return self.handle_query(query.to_wire(max_size=MAX_TCP_BYTES), reply, tcp=tcp)
+            return self.handle_query(query.to_wire(max_size=MAX_TCP_BYTES), reply, tcp=tcp, can_load=can_load)
 
-        response, result_label = self._resolve_locally(query)
+        try:
+            response, result_label = self._resolve_locally(query)
+        except UnreadServiceError:
+            if can_load:
+                raise
+            self._query_counts["not-ready"] += 1
+            reply(_to_wire(empty_response(Rcode.SERVFAIL), query, tcp))
+            return True
         if response is None:
             self._forward(packet, query, reply, tcp)
         else:
@@ -148,8 +155,6 @@ class Responder:
             return None, "forwarded"
         if response.rcode() == Rcode.NXDOMAIN:
             return response, "nxdomain"
-        if response.rcode() != Rcode.NOERROR:
-            return response, "not-ready"
         return response, "mesh" if response.answer else "nodata"
 
     def _forward(self, packet: bytes, query: Message, reply: ReplyCallback, tcp: bool) -> None:

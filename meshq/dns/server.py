@@ -9,14 +9,14 @@ import asyncio
 import logging
 import socket
 from asyncio import StreamReader, StreamWriter
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from meshq.core.registry.instances import Snapshot
-from meshq.dns.resolv import Zone, parse_nameservers
+from meshq.dns.resolv import UnreadServiceError, Zone, parse_nameservers
 from meshq.interfaces import Clock
 from meshq.runtime.tasks import BackgroundTasks
 
@@ -47,11 +47,13 @@ RESULT_LABELS = (
 )
 """Values of the `result` label of `meshq_dns_queries_total`.
 
-`not-ready`: there is no registry snapshot yet. `cached` and `forwarded`: the response came from an upstream resolver.
+`not-ready`: the service could not be read. `cached` and `forwarded`: the response came from an upstream resolver.
 `failed`: no upstream resolver provided one.
 """
 MAX_TCP_CONNECTIONS = 64
 """Maximum number of concurrent TCP connections. Further ones are closed immediately."""
+MAX_WAITING_QUERIES = 256
+"""Maximum number of queries that wait for the registry. Further ones get SERVFAIL."""
 MAX_BIND_RETRIES = 5
 """How often to retry listening on port 0 if the port that the kernel picked for TCP is in use for UDP."""
 RESOLV_CONF_PATH = Path("/etc/resolv.conf")
@@ -73,11 +75,19 @@ class DnsServer:
         get_snapshot: Returns the latest registry snapshot. It must return the same object until the snapshot changes.
         resolvers: The (address, port) pairs of the upstream resolvers for all other names.
         clock: The time source for caches and timeouts.
+        load_service: Tries to make the snapshot cover a service.
     """
 
     def __init__(
-        self, zone: Zone, get_snapshot: Callable[[], Snapshot], resolvers: Sequence[tuple[str, int]], clock: Clock
+        self,
+        zone: Zone,
+        get_snapshot: Callable[[], Snapshot],
+        resolvers: Sequence[tuple[str, int]],
+        clock: Clock,
+        load_service: Callable[[str], Awaitable[object]] | None = None,
     ) -> None:
+        self._load_service = load_service
+        self._waiting_query_count = 0
         self._zone = zone
         self._get_snapshot = get_snapshot
         self._resolvers = resolvers
@@ -98,6 +108,25 @@ class DnsServer:
             forwarder = Forwarder(self._resolvers, self._clock)
             self._responder = Responder(self._zone, self._get_snapshot, forwarder, self._clock, self.counts)
         return self._responder
+
+    def handle_query(self, packet: bytes, reply: Callable[[bytes], None], *, tcp: bool = False) -> bool:
+        """Like `Responder.handle_query`, but first load a service that the snapshot does not cover."""
+        can_load = self._load_service is not None and self._waiting_query_count < MAX_WAITING_QUERIES
+        try:
+            return self.responder.handle_query(packet, reply, tcp=tcp, can_load=can_load)
+        except UnreadServiceError as error:
+            self._waiting_query_count += 1
+            respond = partial(self.responder.handle_query, packet, reply, tcp=tcp)
+            self._tasks.start(self._load_and_respond(error.service, respond), "resolve a mesh name")
+            return True
+
+    async def _load_and_respond(self, service: str, respond: Callable[[], object]) -> None:
+        assert self._load_service is not None
+        try:
+            await self._load_service(service)
+        finally:
+            self._waiting_query_count -= 1
+        respond()
 
     async def listen(self, host: str, port: int) -> int:
         """Listen on the same TCP and UDP port, and return its number. Port 0 selects a free one. Raises OSError."""
@@ -156,7 +185,7 @@ class DnsServer:
                     if not 0 < size <= MAX_QUERY_BYTES:
                         return
                     query = await reader.readexactly(size)
-                if not self.responder.handle_query(query, reply, tcp=True):
+                if not self.handle_query(query, reply, tcp=True):
                     query_slots.release()
         except EOFError:  # a client that has half-closed still gets its responses
             with suppress(TimeoutError):
@@ -181,7 +210,7 @@ class _UdpProtocol(asyncio.DatagramProtocol):
         self._transport = cast(asyncio.DatagramTransport, transport)
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
-        self._server.responder.handle_query(data[:MAX_QUERY_BYTES], partial(self._reply, addr))
+        self._server.handle_query(data[:MAX_QUERY_BYTES], partial(self._reply, addr))
 
     def _reply(self, addr: Any, response: bytes) -> None:
         if not self._transport.is_closing():

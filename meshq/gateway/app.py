@@ -181,7 +181,9 @@ class Gateway:
             settings.max_memory,
             handler_factory=lambda port, peer: self._proxy.get_handlers(port, peer),  # the proxy is created below
         )
-        self.sidecar = Sidecar(settings, broker, registry, store, clock, listeners=self._listeners, tracer=tracer)
+        self.sidecar = Sidecar(
+            settings, broker, registry, store, clock, listeners=self._listeners, tracer=tracer, reads_whole_mesh=True
+        )
         self.sidecar.caller.sender.claim_check.min_upload_rate = MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
         self._async_results = AsyncResults(self.sidecar.requests_api.get_status, broker.secret)
         create_client = partial(

@@ -16,7 +16,6 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, get_error_code, get_header
 from meshq.core.names import get_namespace
 from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call
-from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.selectors import Address
 from meshq.core.url_rewriting import PathMount, add_mount_prefix
 from meshq.gateway.config.fields import ServicePort
@@ -57,8 +56,9 @@ class BackendClient:
         snapshot = self.sender.snapshots.snapshot
         # Until the registry has been read, assume that the Service is in the mesh: a direct request could bypass its
         # `allow` list.
-        if backend.mesh_service and (snapshot is EMPTY_SNAPSHOT or backend.mesh_service in snapshot.services):
-            return Address(backend.mesh_service)
+        service = backend.mesh_service
+        if service and (service in snapshot.services or not snapshot.scope.covers(service)):
+            return Address(service)
         return backend if backend in self.endpoints else None
 
     def should_stream(self, destination: Address | ServicePort, call: Call) -> bool:

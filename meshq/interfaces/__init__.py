@@ -50,6 +50,7 @@ from meshq.interfaces.registry import (
     Registry,
     RegistryPermissionError,
     RegistryUnavailableError,
+    RegistryWatch,
 )
 from meshq.interfaces.spool import Spool, SpoolOutcome, SpoolRecord
 from meshq.interfaces.store import (
@@ -95,6 +96,7 @@ __all__ = [
     "Registry",
     "RegistryPermissionError",
     "RegistryUnavailableError",
+    "RegistryWatch",
     "RejectionFilter",
     "ReplyHandler",
     "RequestRecord",

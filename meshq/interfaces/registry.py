@@ -19,6 +19,7 @@ from meshq.core.registry.load_reports import InstanceReport, LoadReport
 from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.scope import Scope
 from meshq.core.subscriptions.records import SubscriptionRecord
 
 
@@ -37,7 +38,7 @@ class FencedError(Exception):
 class BroadcastChannel(Enum):
     """A channel on which the registry relays messages to any number of readers."""
 
-    ACTIVATIONS = "activations"  # topics and subscription queues that receive messages but have no instance
+    ACTIVATIONS = "activations"  # called topics that have no instance, and published events
     SCALING_DECISIONS = "decisions"  # the decisions of one replica of `meshq signals`, for the other replicas
     TAP_PERMITS = "permits"  # operators' authorisations to tap traffic, for all sidecars (core/diagnostics/tap.py)
 
@@ -50,6 +51,19 @@ MAX_RETAINED_BROADCASTS = {
 """The number of recent broadcasts that the registry retains on each channel."""
 BROADCAST_START = "0"
 """The read position before the first broadcast. Pass it to `read_broadcasts` to read all retained broadcasts."""
+
+
+class RegistryWatch(Protocol):
+    """Follows a part of the registry. Both methods may raise `RegistryUnavailableError`, and lose no change if so."""
+
+    async def snapshot(self, scope: Scope, *, refresh_load: bool = False) -> Snapshot:
+        """Return a current snapshot of `scope`. Calls must not overlap, but one may overlap `wait_for_change`.
+
+        A heartbeat is not a change, so load values and heartbeat times can be old unless `refresh_load` is set.
+        """
+
+    async def wait_for_change(self, timeout: float) -> bool:
+        """Return True once the last snapshot may be out of date, or False after about `timeout` seconds."""
 
 
 class Registry(Protocol):
@@ -154,6 +168,9 @@ class Registry(Protocol):
         """
 
     # Snapshots.
+
+    def open_watch(self) -> RegistryWatch:
+        """Return a new watch. Sidecars use it instead of `snapshot`, whose cost grows with the mesh."""
 
     async def snapshot(self) -> Snapshot:
         """Return a snapshot of the registry, with every service that has a major version or an instance."""

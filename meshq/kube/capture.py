@@ -30,6 +30,7 @@ from meshq.core.names import SERVICE_PATTERN, sanitize_instance_id, split_namesp
 from meshq.core.registry.capture import CaptureCaller, CaptureTable, Labels, ServicePort
 from meshq.core.registry.instance_updates import MAX_METADATA_BYTES, MAX_METADATA_ENTRIES
 from meshq.core.registry.instances import Snapshot
+from meshq.core.traffic.capture import find_policy_reason
 from meshq.kube.admission import REVISION_LABELS
 from meshq.kube.detect import PER_POD_LABELS
 from meshq.kube.label_selector import matches_selector
@@ -434,6 +435,7 @@ class _TableBuilder:
             service=target.service,
             selector=() if is_http_route_parent else tuple(sorted(service["selector"].items())),
             mesh_only=self._find_mesh_only_reason(target.service, meshed),
+            policy_mesh_only=find_policy_reason(self._snapshot, target.service),
             ready=ready,
             unready=frozenset(pod.instance for pod in pods) - ready,
             is_pod_coming=not ready and self._is_pod_coming(target, pods),

@@ -35,7 +35,7 @@ class Activator:
     def activate(self, topic: str) -> None:
         """Schedule a scale-from-zero signal for `topic`, unless one was sent recently.
 
-        `topic` may also be the name of a subscription queue.
+        `topic` may also be a result of `format_event_activation`.
         """
         now = self._clock.monotonic()
         last_activated_at = self._activated_at_by_topic.get(topic)

@@ -9,7 +9,7 @@ deletes the objects that are older than the retention, provided that all queues 
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -18,9 +18,9 @@ from meshq.core.blobs import DEFAULT_RETENTION_SECONDS
 from meshq.core.delivery.claim_check import BlobKey, BlobKind
 from meshq.core.jobs import JobQuery
 from meshq.core.protocol import topology
-from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
+from meshq.core.registry.instances import Snapshot
 from meshq.core.subscriptions.routing import matches_binding_pattern
-from meshq.interfaces import BlobError, BlobStore, Clock, Store, StoreUnavailableError
+from meshq.interfaces import BlobError, BlobStore, Clock, RegistryUnavailableError, Store, StoreUnavailableError
 from meshq.messaging.queue_depths import GetQueueStats
 
 logger = logging.getLogger(__name__)
@@ -50,6 +50,7 @@ class BlobSweeper:
 
     Attributes:
         store: Holds the lease that selects one instance, and the results of earlier sweeps.
+        read_snapshot: Returns a snapshot of the whole mesh, because any service can subscribe to an event.
         job_store: Holds the job history, if there is one.
         retention: The age below which an object is always kept, in seconds (MESHQ_BLOB_RETENTION).
         has_spooled_messages: Returns whether this instance holds messages that are not in any queue yet.
@@ -60,7 +61,7 @@ class BlobSweeper:
     get_queue_stats: GetQueueStats
     store: Store
     clock: Clock
-    get_snapshot: Callable[[], Snapshot]
+    read_snapshot: Callable[[], Awaitable[Snapshot]]
     job_store: Store | None = None
     retention: float = DEFAULT_RETENTION_SECONDS
     has_spooled_messages: Callable[[], bool] = lambda: False
@@ -72,12 +73,13 @@ class BlobSweeper:
             try:
                 if await self.store.acquire_lease(f"sweep:meshq.{self.service}.blobs", owner, SWEEP_INTERVAL_SECONDS):
                     await self._sweep()
-            except (BlobError, StoreUnavailableError) as error:
+            except (BlobError, RegistryUnavailableError, StoreUnavailableError) as error:
                 logger.warning("cannot delete expired objects: %s; retrying in an hour", error)
             await asyncio.sleep(SWEEP_INTERVAL_SECONDS)
 
     async def _sweep(self) -> None:
         is_quiet_by_group: dict[_BlobGroup, bool] = {}
+        snapshot = None
         deleted_count = 0
         kept_count = 0
         async for info in self.blob_store.list(self.service):
@@ -87,7 +89,8 @@ class BlobSweeper:
                 continue
             group = _BlobGroup(key.kind, key.recipient, may_be_delayed=age < DEFAULT_RETENTION_SECONDS)
             if group not in is_quiet_by_group:
-                is_quiet_by_group[group] = await self._record_and_check_quiet(group)
+                snapshot = snapshot or await self.read_snapshot()
+                is_quiet_by_group[group] = await self._record_and_check_quiet(group, snapshot)
             if is_quiet_by_group[group]:
                 await self.blob_store.delete(info.key)
                 deleted_count += 1
@@ -96,11 +99,11 @@ class BlobSweeper:
         if deleted_count or kept_count:
             logger.info("deleted %d expired objects, and kept %d that a message may need", deleted_count, kept_count)
 
-    async def _record_and_check_quiet(self, group: _BlobGroup) -> bool:
+    async def _record_and_check_quiet(self, group: _BlobGroup, snapshot: Snapshot) -> bool:
         """Record since when the group's queues have been empty, and return whether that is `QUIET_SECONDS` or more."""
         name = f"sweep:meshq.{self.service}.{group.kind}.{group.recipient}.{group.may_be_delayed:d}"
         now = self.clock.mesh_ms() // 1000
-        if not await self._are_queues_empty(group):
+        if not await self._are_queues_empty(group, snapshot):
             await self.store.put_offset(name, _NOT_EMPTY, QUIET_RECORD_TTL_SECONDS)
             return False
         empty_since = await self.store.get_offset(name)
@@ -109,10 +112,9 @@ class BlobSweeper:
         await self.store.put_offset(name, empty_since, QUIET_RECORD_TTL_SECONDS)
         return now - empty_since >= QUIET_SECONDS
 
-    async def _are_queues_empty(self, group: _BlobGroup) -> bool:
+    async def _are_queues_empty(self, group: _BlobGroup, snapshot: Snapshot) -> bool:
         kind, recipient, may_be_delayed = group
-        snapshot = self.get_snapshot()
-        if snapshot is EMPTY_SNAPSHOT or snapshot.stale or self.has_spooled_messages():
+        if not snapshot.scope.is_whole_mesh or snapshot.stale or self.has_spooled_messages():
             return False
         if kind == BlobKind.CALL and (recipient not in snapshot.services or await self._has_waiting_jobs(recipient)):
             return False

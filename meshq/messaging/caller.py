@@ -2,7 +2,7 @@
 
 A *job* is a call that is stored durably and run later; its `Call.durable` is set. `Caller._start` finds the route,
 assigns the ID and hands the call to the middleware stack (stacks.py). `Caller._finish` awaits the outcome and responds
-to the client. Until the first registry snapshot arrives, a route lookup over the broker may come first.
+to the client. The first calls to a service wait until its registry data has been loaded.
 """
 
 import asyncio
@@ -20,15 +20,15 @@ from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import HttpResponse, get_error_code
 from meshq.core.protocol.call import Call, JobOptions, without_headers_and_body
 from meshq.core.protocol.job_ids import make_nonce
-from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.registry.request_stats import NoReplyKey
 from meshq.core.selectors import Address
 from meshq.core.traffic.routing import NoInstanceProblem, Route, RouteTable, add_deprecation_headers, resolve_route
 from meshq.core.traffic.sinks import ExternalWorker
 from meshq.messaging.calls.client import CallWithdrawnError, RequestReplyClient
+from meshq.messaging.calls.table import MAX_PENDING_CALLS
 from meshq.messaging.message import OutboundCall, SendCall, build_job_request
 from meshq.messaging.mirror import send_mirrored_call
-from meshq.messaging.route_lookup import RouteLookup
+from meshq.messaging.route_lookup import ServiceLoader
 from meshq.messaging.sender import Sender
 from meshq.runtime.tasks import BackgroundTasks
 
@@ -53,6 +53,11 @@ class _HttpClient:
         # The cancellation is deferred, because a task that is cancelled before its first step cannot clean up.
         if self.task is not None:
             self.task.get_loop().call_soon(self.task.cancel)
+
+
+class _UnroutedCall(Struct, frozen=True):
+    call: Call
+    arrived_at: float
 
 
 class _CallIdentity(Struct, frozen=True):
@@ -85,7 +90,9 @@ class Caller:
         self._send = send
         self._tasks = tasks
         self._routes = RouteTable(sender.service, workers, sender.instance)
-        self._route_lookup = RouteLookup(sender, request_reply_client, tasks, self._routes)
+        self.load_service = ServiceLoader(sender, request_reply_client, tasks).load
+        self._unrouted: dict[str, dict[_HttpClient, _UnroutedCall]] = {}
+        """The calls that wait for their service's registry data, by service, in order of arrival."""
         self._shed_counts: Counter[Address] = Counter()
         """The calls that were shed in this event-loop iteration. Each address is routed once, for the statistics."""
 
@@ -97,13 +104,50 @@ class Caller:
             and a request-reply call is cancelled.
         """
         client = _HttpClient(on_response)
-        if self.sender.snapshots.snapshot is EMPTY_SNAPSHOT and self._routes.needs_lookup(call.address):
-            task = self._tasks.start(self._start_after_lookup(call, client), "send a call")
-        else:
-            task = self._tasks.start(self._start(call, client), "send a call")
+        address = call.address
+        is_known = self.sender.snapshots.snapshot.scope.covers(address.service) or self._routes.is_worker(address)
+        if not is_known or address.service in self._unrouted:
+            return self._start_when_loaded(call, client)
+        self._start_task(call, client)
+        return client.disconnect
+
+    def _start_task(
+        self, call: Call, client: _HttpClient, problem: Problem | None = None, arrived_at: float | None = None
+    ) -> None:
+        task = self._tasks.start(self._start(call, client, problem, arrived_at), "send a call")
         if call.durable is None or call.durable.wait_seconds:
             client.task = task
-        return client.disconnect
+
+    def _start_when_loaded(self, call: Call, client: _HttpClient) -> Callable[[], None]:
+        service = call.address.service
+        if service not in self._unrouted:
+            self._unrouted[service] = {}
+            self._tasks.start(self._load_and_start(service), "send the first calls to a service")
+        waiting = self._unrouted[service]
+        if len(waiting) < MAX_PENDING_CALLS:
+            waiting[client] = _UnroutedCall(call, self.sender.clock.monotonic())
+        else:
+            detail = f"{len(waiting)} calls are already waiting for the routes of {call.address}"
+            self._start_task(call, client, Problem(Code.OVERLOADED, detail))
+        is_job = call.durable is not None
+
+        def disconnect() -> None:
+            client.disconnect()
+            if not is_job:
+                waiting.pop(client, None)
+
+        return disconnect
+
+    async def _load_and_start(self, service: str) -> None:
+        try:
+            problem = await self.load_service(service)
+        finally:
+            waiting = self._unrouted.pop(service)
+        for client in list(waiting):
+            unrouted = waiting.pop(client)
+            selector = unrouted.call.address.selector
+            names_queue = selector is not None and selector.major is not None  # and the receiver enforces `allow`
+            self._start_task(unrouted.call, client, None if names_queue else problem, unrouted.arrived_at)
 
     async def call_captured(self, call: Call) -> HttpResponse:
         """Send a call that was captured on its way to a Kubernetes Service, and await its response in this task.
@@ -165,21 +209,14 @@ class Caller:
             self.sender, OutboundCall(id="", call=call, route=route, started_at=0.0, mirror_topic=route.topic)
         )
 
-    async def _start_after_lookup(self, call: Call, client: _HttpClient) -> None:
-        problem = await self._route_lookup.look_up(call.address.service)
-        if self.sender.snapshots.snapshot is not EMPTY_SNAPSHOT:  # the registry has responded in the meantime
-            problem = None
-        if client.is_connected:
-            await self._start(call, client, problem)
-
     def _start(
-        self, call: Call, client: _HttpClient, lookup_problem: Problem | None = None
+        self, call: Call, client: _HttpClient, problem: Problem | None = None, arrived_at: float | None = None
     ) -> Coroutine[Any, Any, None]:
         """Route and send a call now, and return the coroutine that passes its outcome to the client."""
         sender = self.sender
         random_bytes = sender.random_bytes(16)  # for the ID, and for the random choices of routing and mirroring
-        now = sender.clock.monotonic()
-        route = lookup_problem or self._routes.find(call, sender.snapshots.snapshot, random_bytes)
+        now = sender.clock.monotonic() if arrived_at is None else arrived_at
+        route = problem or self._routes.find(call, sender.snapshots.snapshot, random_bytes)
         if call.durable is not None and isinstance(route, Route) and route.worker is None:
             identity = self._identify_job(call, route, call.durable)
         else:

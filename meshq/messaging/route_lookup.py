@@ -1,74 +1,74 @@
-"""Route lookups: a sidecar without a registry snapshot requests a service's record, route policy and pauses.
+"""Loads a service's record and route policy when it is first used: from the registry, or else with a route lookup.
 
-During a registry outage, that service's instances and the control plane reply from their last snapshots. A sidecar
-looks up the services that it calls, and its own. A lookup needs only the permission to call the service.
-Instances also reply while they hold a route policy that the registry has lost.
+A *route lookup* goes through the broker to that service's instances and to the control plane, which reply from their
+last snapshots. It needs only the permission to call the service. A sidecar also looks up its own service's route
+policy, if the registry is unavailable or has lost it.
 """
 
 import asyncio
 import logging
-import secrets
-from collections.abc import Callable
+import random
 from contextlib import closing, suppress
+from dataclasses import replace
 
 from meshq.core.errors import Code, Problem, ProblemError
-from meshq.core.protocol.declarations import route_lookup_topology
+from meshq.core.names import get_namespace
 from meshq.core.protocol.message import Response
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE, parse_reply_service, route_lookup_routing_key
-from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
+from meshq.core.registry.capture import CaptureTable
+from meshq.core.registry.instances import InstanceState, Snapshot
 from meshq.core.registry.snapshot_codec import decode_snapshot, encode_snapshot
-from meshq.core.traffic.routing import RouteTable
 from meshq.interfaces import Delivery, Publication, PublishOutcome
 from meshq.messaging.calls.client import RequestReplyClient
 from meshq.messaging.sender import Sender
-from meshq.runtime.tasks import BackgroundTasks, wait_for_event
+from meshq.runtime.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 
 LOOKUP_TIMEOUT_SECONDS = 2.0
-MAX_WAITING_CALLS = 1000
-MIN_OUTAGE_SECONDS = 10.0
-"""How long the registry must be unavailable before the lookup queue is declared.
-
-If the registry failed together with a broker node, a declaration would stall until the queues have new leaders. The
-delay is below the 20 s for which a new pod's app waits for the registry.
-"""
-PREFETCH = 16
+EXPECTED_REPLIES = 8
+"""How many instances of a large service reply, on average. Each reply lists all instances."""
 
 
-class RouteLookup:
-    """Fetches a service's routing data, and adds it to `routes`."""
+class ServiceLoader:
+    """Makes `Sender.snapshots` cover a service."""
 
-    def __init__(self, sender: Sender, client: RequestReplyClient, tasks: BackgroundTasks, routes: RouteTable) -> None:
+    def __init__(self, sender: Sender, client: RequestReplyClient, tasks: BackgroundTasks) -> None:
         self._sender = sender
         self._client = client
         self._tasks = tasks
-        self._routes = routes
-        self._lookups: dict[str, asyncio.Task[Problem | None]] = {}
-        self._waiting_call_limit = asyncio.Semaphore(MAX_WAITING_CALLS)
+        self._loads: dict[str, asyncio.Task[Problem | None]] = {}
 
-    async def look_up(self, service: str) -> Problem | None:
-        """Return the error for the call, or None if the routing data is now known. Concurrent calls share a lookup."""
-        if self._waiting_call_limit.locked():
-            return Problem(Code.OVERLOADED, f"{MAX_WAITING_CALLS} calls are already waiting for a route lookup")
-        if service not in self._lookups:
-            self._lookups[service] = self._tasks.start(self._fetch_routes(service), f"look up the routes of {service}")
-            self._lookups[service].add_done_callback(lambda _: self._lookups.pop(service))
-        async with self._waiting_call_limit:
-            return await asyncio.shield(self._lookups[service])
+    async def load(self, service: str) -> Problem | None:
+        """Return None once the snapshot covers `service`, or why it cannot. Concurrent calls share the work."""
+        if self._is_covered(service):
+            return None
+        if service not in self._loads:
+            self._loads[service] = self._tasks.start(self._load(service), f"load the routes of {service}")
+            self._loads[service].add_done_callback(lambda _: self._loads.pop(service))
+        return await asyncio.shield(self._loads[service])
 
-    async def _fetch_routes(self, service: str) -> Problem | None:
+    def _is_covered(self, service: str) -> bool:
+        return self._sender.snapshots.snapshot.scope.covers(service)
+
+    async def _load(self, service: str) -> Problem | None:
+        if self._sender.follow is not None:
+            await self._sender.follow(service)
+        problem = None if self._is_covered(service) else await self._look_up(service)
+        return None if self._is_covered(service) else problem
+
+    async def _look_up(self, service: str) -> Problem | None:
         snapshot = await fetch_snapshot(self._sender, self._client, service)
         if snapshot is None or service not in snapshot.services:
             if denial := self._sender.denials.find(CALLS_EXCHANGE, route_lookup_routing_key(service)):
                 return denial
             return Problem(
                 Code.UNAVAILABLE,
-                f"the version for {service} is unknown: the registry has not responded yet, and neither its instances "
+                f"the version for {service} is unknown: the registry is unavailable, and neither its instances "
                 f"nor the control plane sent its routes; an address with a major version ({service}@1) needs no registry",
             )
-        self._routes.add_lookup_result(service, snapshot)
+        self._sender.snapshots.add_lookup_result(service, snapshot)
         return None
 
 
@@ -99,27 +99,7 @@ async def fetch_snapshot(sender: Sender, client: RequestReplyClient, service: st
     return None
 
 
-async def reply_to_lookups(
-    sender: Sender, get_snapshot: Callable[[], Snapshot], available: asyncio.Event, unavailable: asyncio.Event
-) -> None:
-    """Reply to route lookups while the registry is unavailable. The queue for them exists only during that time."""
-    broker = sender.broker
-    while True:
-        await unavailable.wait()
-        if await wait_for_event(available, MIN_OUTAGE_SECONDS):
-            continue  # the outage was short
-        topology = route_lookup_topology(sender.service, sender.instance, secrets.token_hex(4))
-        await broker.declare(topology)
-        consumer = broker.subscribe(
-            topology.queues[0].name, PREFETCH, lambda lookup: _reply(sender, get_snapshot(), lookup)
-        )
-        await available.wait()
-        consumer.cancel()
-        await broker.undeclare(topology)
-
-
-def _reply(sender: Sender, snapshot: Snapshot, lookup: Delivery) -> None:
-    lookup.ack()
+def reply_to_lookup(sender: Sender, snapshot: Snapshot, lookup: Delivery) -> None:
     _, routing_key = lookup.published_to
     service, _, _ = routing_key.partition(".")
     reply_to = lookup.reply_to
@@ -129,9 +109,17 @@ def _reply(sender: Sender, snapshot: Snapshot, lookup: Delivery) -> None:
     can_authenticate = sender.broker.user == sender.service
     is_own_address = caller == lookup.user_id or not can_authenticate
     may_reply = caller and is_own_address and sender.denials.find(REPLIES_EXCHANGE, reply_to) is None
-    if snapshot is EMPTY_SNAPSHOT or not may_reply:
+    if not may_reply or not snapshot.scope.covers(service) or snapshot.is_policy_unknown(service):
         return
-    body = encode_snapshot(snapshot.select_service(service), sender.clock.mesh_ms())
+    live_count = sum(instance.state is not InstanceState.DOWN for instance in snapshot.get_instances(service))
+    if service == sender.service and random.random() * live_count > EXPECTED_REPLIES:
+        return
+    tables = {
+        name: CaptureTable(ports=tuple(port for port in table.ports if port.service == service), callers=())
+        for name, table in snapshot.capture_tables.items()
+        if get_namespace(name) == get_namespace(service)
+    }
+    body = encode_snapshot(replace(snapshot.select_service(service), capture_tables=tables), sender.clock.mesh_ms())
     reply = encode(
         Response(
             id=lookup.message_id, status=200, headers=[], body=body, served_by=f"{sender.service}/{sender.instance}"

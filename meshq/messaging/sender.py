@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from io import BytesIO
-from typing import Protocol
 
 from meshq.core.diagnostics.journal import Journal
 from meshq.core.errors import Problem
@@ -16,27 +15,18 @@ from meshq.core.grpc import GRPC
 from meshq.core.http import HttpResponse
 from meshq.core.protocol.call import Call
 from meshq.core.protocol.topology import Destination
-from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.request_stats import StatsRecorder
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.routing import is_starting
 from meshq.interfaces import Broker, Clock, Metrics, Tracer
 from meshq.messaging.denial_cache import DenialCache
+from meshq.messaging.directory import ServiceDirectory
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.load_shedder import LoadShedder
 from meshq.messaging.message import OutboundCall, SendCall
 from meshq.messaging.publisher import Publisher
 from meshq.messaging.topic_usage import TopicUsage
 from meshq.runtime.tasks import noop
-
-
-class SnapshotSource(Protocol):
-    """Provides the current registry snapshot."""
-
-    @property
-    def snapshot(self) -> Snapshot:
-        """The latest registry snapshot. The same object is returned until the registry changes."""
-
 
 BacklogCheck = Callable[[str, str], Problem | None]
 """Function that takes a service and a queue name, and returns an error if the queue is at its backlog limit."""
@@ -57,7 +47,7 @@ class Sender:
     service: str
     instance: str
     broker: Broker
-    snapshots: SnapshotSource
+    snapshots: ServiceDirectory
     clock: Clock
     metrics: Metrics
     check_backlog: BacklogCheck = lambda service, queue: None
@@ -71,7 +61,9 @@ class Sender:
     claim_check: ClaimCheck = field(default_factory=ClaimCheck)
     """Stores the bodies of large durable messages. The default has no object store."""
     activate: Callable[[str], None] = noop
-    """Triggers scale from zero for a topic or a subscription's queue."""
+    """Triggers scale from zero for a topic, or for the subscribers of an event (`format_event_activation`)."""
+    follow: Callable[[str], Awaitable[None]] | None = None
+    """Adds a service to the snapshot's scope, if the registry is available. None if the scope is the whole mesh."""
     has_app: Callable[[], bool] = lambda: False
     """Returns whether an app is connected that can receive callbacks."""
     has_durable_queues: Callable[[], bool] = lambda: True

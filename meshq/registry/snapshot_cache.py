@@ -36,21 +36,22 @@ def get_cache_dir(environment: Mapping[str, str]) -> Path | None:
 
 
 class SnapshotCache:
-    """The snapshot cache file for one mesh and registry.
+    """The snapshot cache file of one service.
 
-    Several sidecars may share the file; the last write wins. `load` and `save` never raise, and must be called from one
+    Its instances may share the file; the last write wins. `load` and `save` never raise, and must be called from one
     thread at a time.
 
     Args:
         folder: The cache directory.
         registry_url: The registry's URL, from which the file name is derived.
         mesh: The mesh name, from which the file name is also derived.
+        service: Likewise. Each service reads a different part of the registry.
         private: Require that only this user can write to the directory. A pod's volume may not satisfy that.
     """
 
-    def __init__(self, folder: Path, registry_url: str, mesh: str, *, private: bool) -> None:
+    def __init__(self, folder: Path, registry_url: str, mesh: str, service: str, *, private: bool) -> None:
         # Hashed, because the URL may hold a password.
-        name = hashlib.sha256(f"{registry_url}\n{mesh}".encode()).hexdigest()[:32]
+        name = hashlib.sha256(f"{registry_url}\n{mesh}\n{service}".encode()).hexdigest()[:32]
         self._path = folder / f"snapshot-{name}"
         self._require_private_directory = private
         self._last_error = ""

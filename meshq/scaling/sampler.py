@@ -20,11 +20,12 @@ from typing import TypeVar
 
 from meshq.core import names
 from meshq.core.jobs import JobQuery, WaitingJobs, sum_by_topic
-from meshq.core.registry.instances import Snapshot, select_pauses
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot, select_pauses
 from meshq.core.registry.load_reports import InstanceReport
 from meshq.core.registry.overflows import OVERFLOW_REPORT_SECONDS, Overflow, select_allowed
 from meshq.core.registry.recovery import SnapshotRecovery
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
+from meshq.core.subscriptions.routing import parse_event_activation, queues_to_activate, select_absent_subscribers
 from meshq.interfaces import (
     BroadcastChannel,
     Clock,
@@ -90,6 +91,9 @@ class Sampler:
         self._decision_table = DecisionTable(self._get_policy, self.initially_zero)
         self._recovery = SnapshotRecovery()
         """Fills in data that the registry has lost from earlier snapshots. `_restorer` writes that data back."""
+        self._absent_subscribers = EMPTY_SNAPSHOT
+        """The part of `_absent_subscribers_source` that an event can activate. Every publisher announces its events."""
+        self._absent_subscribers_source = EMPTY_SNAPSHOT
         self._restorer = RegistryRestorer(self.registry)
         self._replicator = DecisionReplicator(
             self.registry, self.clock, secrets.token_hex(4), publishes=self.publishes_decisions
@@ -294,10 +298,20 @@ class Sampler:
             except RegistryUnavailableError:
                 await asyncio.sleep(RETRY_INTERVAL_SECONDS)
                 continue
-            for name in requested_names:  # an event names a subscription queue, and a call names a topic
-                subscriber_topics = self._sample_builder.subscriptions.topics_to_activate(name, self.snapshot)
-                for topic in subscriber_topics or [name]:
+            for name in requested_names:
+                for topic in self._find_topics_to_activate(name):
                     await self._scale_from_zero(topic)
+
+    def _find_topics_to_activate(self, name: str) -> list[str]:
+        event = parse_event_activation(name)
+        if event is None:
+            return [name]
+        if self._absent_subscribers_source is not self.snapshot:
+            self._absent_subscribers_source = self.snapshot
+            self._absent_subscribers = select_absent_subscribers(self.snapshot)
+        subscriptions = self._sample_builder.subscriptions
+        queues = queues_to_activate(self._absent_subscribers, *event)
+        return [topic for queue in queues for topic in subscriptions.topics_to_activate(queue, self.snapshot)]
 
     async def _scale_from_zero(self, topic: str) -> None:
         if await self._is_paused(topic):

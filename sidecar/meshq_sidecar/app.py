@@ -6,6 +6,7 @@ app.
 """
 
 import asyncio
+import dataclasses
 import logging
 import os
 import random
@@ -18,6 +19,7 @@ from meshq import backends
 from meshq.core import names
 from meshq.core.protocol.declarations import log_topology
 from meshq.core.registry.instances import InstanceState, Snapshot
+from meshq.core.registry.scope import WHOLE_MESH
 from meshq.core.traffic.memory_budget import ResponseBufferBudget
 from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
 from meshq.dns.server import DnsServer, read_nameservers
@@ -32,13 +34,14 @@ from meshq.messaging.blob_sweeper import BlobSweeper
 from meshq.messaging.caller import Caller
 from meshq.messaging.calls.client import RequestReplyClient
 from meshq.messaging.calls.holder import Holder
+from meshq.messaging.directory import ServiceDirectory
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.durable.events import EventPublisher
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.interop.workers import DivertToSinks, DivertToWorkers
 from meshq.messaging.overflow_reporter import OverflowReporter
 from meshq.messaging.queue_depths import QueueDepths
-from meshq.messaging.route_lookup import fetch_snapshot, reply_to_lookups
+from meshq.messaging.route_lookup import fetch_snapshot, reply_to_lookup
 from meshq.messaging.sender import Sender
 from meshq.messaging.stacks import build_call_stack, build_event_stack
 from meshq.registry.snapshot_cache import SnapshotCache, get_cache_dir
@@ -116,6 +119,7 @@ class Sidecar:
         rng: Returns a random number between 0 and 1, for retry jitter and event splitting.
         tracer: Records spans; None disables tracing.
         was_pod_ready: Whether the pod was already ready while the sidecar waited for its settings.
+        reads_whole_mesh: Whether to read all services from the registry, instead of only those in use.
 
     Raises:
         StorageUnavailableError: The spool directory cannot be used.
@@ -133,6 +137,7 @@ class Sidecar:
         rng: Callable[[], float] = random.random,
         tracer: Tracer | None = None,
         was_pod_ready: bool = False,
+        reads_whole_mesh: bool = False,
     ) -> None:
         self.settings = settings
         self._broker = broker
@@ -165,6 +170,7 @@ class Sidecar:
             registry,
             clock,
             self._snapshot_cache,
+            reads_whole_mesh=reads_whole_mesh,
             set_stop_reason=self._admission.set_stop_reason,
             begin_drain=self.begin_drain,
             get_load=lambda: self._status.get_load(),
@@ -176,9 +182,9 @@ class Sidecar:
         self._peers: Peers = Peers(self._membership, lambda: self.registration.instance)
         self._response_budget = ResponseBufferBudget(settings.max_memory // 4)
         self.app = LocalApp(settings, self._membership, self._admission, self._response_budget)
-        self._init_dns()
         self._init_sender(tracer)
         self._init_outbound()
+        self._init_dns()
         self._init_backlog_tracking()
         self._init_inbound(rng)
         self._init_subscriptions(rng)
@@ -194,7 +200,13 @@ class Sidecar:
     def _init_dns(self) -> None:
         self._upstream_resolvers = filter_upstream_servers(read_nameservers(), self.settings.dns_port)
         resolvers = [(server, DNS_PORT) for server in self._upstream_resolvers]
-        self._dns_server = DnsServer(build_zone(self.settings), lambda: self.watcher.snapshot, resolvers, self._clock)
+        self._dns_server = DnsServer(
+            build_zone(self.settings),
+            lambda: self._sender.snapshots.snapshot,
+            resolvers,
+            self._clock,
+            self.caller.load_service,
+        )
 
     def _init_sender(self, tracer: Tracer | None) -> None:
         settings = self.settings
@@ -210,7 +222,8 @@ class Sidecar:
             service=settings.service,
             instance=settings.instance,
             broker=broker,
-            snapshots=self.watcher,
+            snapshots=ServiceDirectory(self.watcher),
+            follow=self.watcher.follow,
             clock=clock,
             metrics=self.metrics,
             usage=self._membership.topic_usage,
@@ -236,6 +249,7 @@ class Sidecar:
             store=self._store,
             registry=self._registry,
             get_queue_stats=self._queue_depths.get,
+            load_service=lambda service: self.caller.load_service(service),
             has_spool=self.spool is not None,
         )
         self.requests_api = self._close_on_stop(
@@ -263,6 +277,7 @@ class Sidecar:
         durable = DurableSender(sender.publisher, self._spool_forwarder, always_spool=settings.ack == "spool")
         self._durable_sender = durable
         client = RequestReplyClient(sender)
+        client.inbox.on_lookup = lambda lookup: reply_to_lookup(sender, self._membership.snapshot, lookup)
         self._exit_stack.callback(client.inbox.endpoint.reset_all, "the calling sidecar is stopping")
         workers = DivertToWorkers(sender, client, durable, settings.max_body) if settings.call else None
         sinks = DivertToSinks(durable, settings.publish) if settings.publish else None
@@ -413,8 +428,7 @@ class Sidecar:
         self.watcher.on_change(self._shovel.on_snapshot)
 
     def _init_status(self) -> None:
-        self._services_api = ServicesApi(self.settings.namespace)
-        self._exit_stack.callback(self._services_api.close)
+        self._services_api = ServicesApi(self.settings.namespace, self.watcher, self.caller, self._tasks)
         self.watcher.on_change(self._services_api.on_snapshot)
         self._status = SidecarStatus(
             settings=self.settings,
@@ -564,7 +578,7 @@ class Sidecar:
     async def _start_serving(self) -> None:
         """Create the subscriptions, start the tasks that need the broker, and begin to probe the app."""
         settings = self.settings
-        self._tasks.start(self._share_policy(), "look up the route policy and reply to route lookups")
+        self._tasks.start(self._learn_policy(), "look up the route policy")
         self._tasks.start(
             self._service_queues.report_depths(self._registry, self._store, settings.instance, self.app.serving),
             "report queue depths",
@@ -588,7 +602,7 @@ class Sidecar:
                 get_queue_stats=self._queue_depths.get,
                 store=self._store,
                 clock=self._clock,
-                get_snapshot=lambda: self.watcher.snapshot,
+                read_snapshot=self._read_whole_mesh,
                 job_store=self._store,
                 retention=settings.blob_retention,
                 has_spooled_messages=lambda: self.spool is not None and self.spool.message_count > 0,
@@ -599,18 +613,19 @@ class Sidecar:
         else:
             self._tasks.start(self.app.health.run(), "probe the app")
 
-    async def _share_policy(self) -> None:
-        """Learn this service's route policy whenever it is unknown, and reply to other sidecars' route lookups."""
+    async def _read_whole_mesh(self) -> Snapshot:
+        """Read all services without keeping them. Only the watcher knows whether the registry has just lost some."""
+        snapshot = await self._registry.open_watch().snapshot(WHOLE_MESH)
+        watched = self.watcher.snapshot
+        return dataclasses.replace(snapshot, stale=watched.stale or watched.epoch != snapshot.epoch)
+
+    async def _learn_policy(self) -> None:
+        """Learn this service's route policy whenever it is unknown."""
         sender = self._sender
         membership = self._membership
-        watcher = self.watcher
         await self.app.serving.wait()
         look_up = partial(fetch_snapshot, sender, self.caller.request_reply_client, sender.service)
         await membership.learn_policy(look_up)
-        responder = reply_to_lookups(
-            sender, lambda: membership.snapshot, watcher.policy_available_event, watcher.policy_unavailable_event
-        )
-        self._tasks.start(responder, "reply to route lookups")
         while True:
             self._subscription_manager.on_snapshot(membership.snapshot)
             self._receiver.on_snapshot(membership.snapshot)
@@ -727,4 +742,6 @@ def _create_snapshot_cache(settings: Settings) -> SnapshotCache | None:
     cache_dir = settings.spool_dir or get_cache_dir(os.environ)
     if settings.registry_url == "embedded:" or cache_dir is None:
         return None
-    return SnapshotCache(cache_dir, settings.registry_url, settings.mesh, private=settings.spool_dir is None)
+    return SnapshotCache(
+        cache_dir, settings.registry_url, settings.mesh, settings.service, private=settings.spool_dir is None
+    )

@@ -7,7 +7,6 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
-from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, cast
 
@@ -19,7 +18,7 @@ import dns.rdatatype
 import dns.rrset
 
 from meshq.core.names import parse_version
-from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, InstanceState, ServiceRecord, Snapshot
+from meshq.core.registry.instances import Instance, InstanceState, ServiceRecord, Snapshot
 from meshq.dns.forwarder import Forwarder
 from meshq.dns.resolv import Zone
 from meshq.dns.server import DnsServer
@@ -61,7 +60,7 @@ def make_snapshot(*instances: Instance, revision: int = 7, **majors: tuple[int, 
         versions = {major: parse_version(f"{major}.0.0") for major in majors.get(name, ())}
         versions |= {major: i.version for i in service_instances for major in i.majors}
         services[name] = ServiceRecord(name, MappingProxyType(versions), service_instances)
-    return replace(EMPTY_SNAPSHOT, revision=revision, services=MappingProxyType(services))
+    return Snapshot(revision=revision, services=MappingProxyType(services))
 
 
 # --- the server -------------------------------------------------------------------------------------------------------------

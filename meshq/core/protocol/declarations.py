@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from meshq.core.delivery.timeouts import QUEUE_CONSUMER_TIMEOUT_SECONDS
-from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.topology import (
     CALLS_EXCHANGE,
     DEAD_LETTER_EXCHANGE,
@@ -42,7 +41,6 @@ from meshq.core.protocol.topology import (
     reply_routing_key,
     results_queue,
     results_routing_key,
-    route_lookup_routing_key,
     unreported_dead_letter_key,
     work_queue,
     work_routing_key,
@@ -333,22 +331,6 @@ def reply_queue_topology(service: str, instance: str, epoch: str, call_keys: Seq
     bindings = [Binding(REPLIES_EXCHANGE, queue.name, reply_routing_key(service, instance, epoch))]
     bindings += [Binding(CALLS_EXCHANGE, queue.name, key) for key in call_keys]
     return Topology(queues=(queue,), bindings=tuple(bindings))
-
-
-def route_lookup_topology(service: str, instance: str, epoch: str) -> Topology:
-    """Return the topology for an instance's route lookup queue, which is exclusive and named like a reply queue.
-
-    A route lookup asks a service's instances for its registry data while the registry is unavailable.
-
-    The control plane receives the lookups for all services.
-    """
-    name = reply_queue(service, instance, f"lookup-{epoch}")
-    return Topology(
-        queues=(QueueSpec(name, (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True),),
-        bindings=(
-            Binding(CALLS_EXCHANGE, name, route_lookup_routing_key("*" if service == OPERATOR_NAME else service)),
-        ),
-    )
 
 
 T = TypeVar("T")

@@ -9,9 +9,10 @@ write it, and it is distributed, cached and recovered like a policy. Every sidec
 encoded as arrays, and a new field goes at the end of its class.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 CAPTURE_PORT = 3603
 """The port to which sidecar/capture.nft redirects connections."""
@@ -112,6 +113,8 @@ class ServicePort(Struct, frozen=True, kw_only=True, array_like=True):
     pod_labels: Labels = ()
     """The labels of one of its pods. With `workload`, they stand in for the pods while there are none."""
     workload: str = ""
+    policy_mesh_only: str = ""
+    """A key of `MESH_ONLY_REASONS` that follows from its route policy, for the sidecars that have not read that."""
 
     @property
     def may_use_mesh(self) -> bool:
@@ -124,6 +127,37 @@ class ServicePort(Struct, frozen=True, kw_only=True, array_like=True):
     def selects(self, instance: str, labels: Mapping[str, str]) -> bool:
         """Return whether the instance with this ID and these pod labels is one of the Service's pods."""
         return instance in self.ready or all(labels.get(name) == value for name, value in self.selector)
+
+
+class PortEndpoints(Struct, frozen=True, kw_only=True, array_like=True):
+    """The fields of a `ServicePort` that change with its pods. Only the sidecars that use its service read them."""
+
+    name: str
+    port: int
+    ready: tuple[str, ...] = ()
+    unready: tuple[str, ...] = ()
+    is_pod_coming: bool = False
+    last_ready_ms: int = 0
+
+    @classmethod
+    def from_port(cls, port: ServicePort) -> "PortEndpoints":
+        return cls(
+            name=port.name,
+            port=port.port,
+            ready=tuple(sorted(port.ready)),
+            unready=tuple(sorted(port.unready)),
+            is_pod_coming=port.is_pod_coming,
+            last_ready_ms=port.last_ready_ms,
+        )
+
+    def apply_to(self, port: ServicePort) -> ServicePort:
+        return replace(
+            port,
+            ready=frozenset(self.ready),
+            unready=frozenset(self.unready),
+            is_pod_coming=self.is_pod_coming,
+            last_ready_ms=self.last_ready_ms,
+        )
 
 
 class CaptureCaller(Struct, frozen=True, kw_only=True, array_like=True):
@@ -145,6 +179,31 @@ class CaptureTable(Struct, frozen=True, kw_only=True, array_like=True):
     callers: tuple[CaptureCaller, ...]
     policy_services: tuple[str, ...] = ()
     """The services whose permissions `meshq policy` manages, so that only the broker knows them."""
+
+    def get_endpoints(self) -> dict[str, list[PortEndpoints]]:
+        """Return the endpoints of the ports, by mesh service."""
+        endpoints: dict[str, list[PortEndpoints]] = {}
+        for port in self.ports:
+            if port.service:
+                endpoints.setdefault(port.service, []).append(PortEndpoints.from_port(port))
+        return endpoints
+
+    def with_endpoints(self, endpoints: Mapping[str, Sequence[PortEndpoints]]) -> "CaptureTable":
+        """Return the table with these services' endpoints replaced."""
+        by_port = {(service, each.name, each.port): each for service in endpoints for each in endpoints[service]}
+        ports = []
+        for port in self.ports:
+            update = by_port.get((port.service, port.name, port.port))
+            ports.append(port if update is None else update.apply_to(port))
+        return replace(self, ports=tuple(ports))
+
+    def without_endpoints(self, keep: Callable[[str], bool] = lambda service: False) -> "CaptureTable":
+        endpoints: dict[str, list[PortEndpoints]] = {}
+        for port in self.ports:
+            has_endpoints = port.ready or port.unready or port.is_pod_coming or port.last_ready_ms
+            if has_endpoints and port.service and not keep(port.service):
+                endpoints.setdefault(port.service, []).append(PortEndpoints(name=port.name, port=port.port))
+        return self.with_endpoints(endpoints) if endpoints else self
 
 
 def get_cluster_prefix(table_name: str) -> str:

@@ -19,13 +19,14 @@ from enum import Enum
 from functools import cached_property
 from math import inf
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from msgspec import structs
 
 from meshq.core.names import Version, get_namespace
 from meshq.core.registry.capture import CaptureCaller, CaptureTable, Endpoint, ServicePort, get_cluster_prefix
 from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.scope import WHOLE_MESH, Scope
 from meshq.core.selectors import parse_selector
 from meshq.core.subscriptions.model import SubscriptionDeclaration
 
@@ -247,6 +248,9 @@ class HeartbeatAck(NamedTuple):
     """The current snapshot revision. A watcher with a different revision is out of date."""
 
 
+T = TypeVar("T")
+
+
 @dataclass(frozen=True)
 class Snapshot:
     """The registry's contents at one moment.
@@ -277,6 +281,8 @@ class Snapshot:
     """Whether evictions are suspended because many leases expired together. Those instances stay `suspect`."""
     pauses: Mapping[str, tuple[ServicePause, ...]] = field(default_factory=lambda: MappingProxyType({}))
     """The pauses of each service and its versions, including those that have ended (see `select_pauses`)."""
+    scope: Scope = WHOLE_MESH
+    """The names that have been read. Check it before concluding that a service is absent, or has no route policy."""
 
     @cached_property
     def instance_count(self) -> int:
@@ -341,18 +347,31 @@ class Snapshot:
     def is_allowed(self, service: str, caller: str) -> bool:
         return self.get_policy(service).is_allowed(caller)
 
-    def select_service(self, service: str) -> "Snapshot":
-        """Return a snapshot with only this service's record, route policy and pauses."""
-        return Snapshot(
-            revision=0,
-            services={name: record for name, record in self.services.items() if name == service},
-            policies={name: policy for name, policy in self.policies.items() if name == service},
-            policy_updated_ms={name: at_ms for name, at_ms in self.policy_updated_ms.items() if name == service},
-            pauses={name: pauses for name, pauses in self.pauses.items() if name == service},
+    def select(self, scope: Scope) -> "Snapshot":
+        """Return the part of this snapshot that is in `scope`."""
+        if scope.is_whole_mesh:
+            return self
+
+        def keep(records: Mapping[str, T]) -> dict[str, T]:
+            return {name: record for name, record in records.items() if scope.covers(name)}
+
+        tables = {name: table.without_endpoints(scope.covers) for name, table in keep(self.capture_tables).items()}
+        return replace(
+            self,
+            services=keep(self.services),
+            policies=keep(self.policies),
+            capture_tables=tables,
+            policy_updated_ms=keep(self.policy_updated_ms),
+            pauses=keep(self.pauses),
+            scope=scope,
         )
 
+    def select_service(self, service: str) -> "Snapshot":
+        """Return a snapshot with only this service's record, route policy and pauses."""
+        return replace(self.select(Scope(frozenset({service}))), revision=0, epoch="")
 
-EMPTY_SNAPSHOT = Snapshot(-1, MappingProxyType({}))
+
+EMPTY_SNAPSHOT = Snapshot(-1, MappingProxyType({}), scope=Scope())
 """The placeholder used until the registry first responds. A real but empty mesh has revision 0."""
 
 

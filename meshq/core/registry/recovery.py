@@ -23,6 +23,7 @@ from meshq.core.registry.instances import (
     Snapshot,
 )
 from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.scope import Scope
 from meshq.core.subscriptions.model import SubscriptionDeclaration
 
 REREGISTRATION_WINDOW_SECONDS = LEASE_TTL_MS / 1000
@@ -114,9 +115,20 @@ class SnapshotRecovery:
         elif self._pre_loss_snapshot is not None and now >= self.recovery_deadline:
             self._pre_loss_snapshot = None
             self.recovery_deadline = math.inf
+        if snapshot.scope != self._registry_snapshot.scope or data_lost:
+            self._forget_outside(snapshot.scope)
         self._registry_snapshot = snapshot
         self.snapshot = self._repair(snapshot)
         return data_lost
+
+    def _forget_outside(self, scope: Scope) -> None:
+        """Forget the services that are no longer read, whose data would otherwise seem lost."""
+        self._policy_snapshot = self._policy_snapshot.select(scope)
+        self._lost_majors = {name: majors for name, majors in self._lost_majors.items() if scope.covers(name)}
+        if self._pre_loss_snapshot is not None:
+            self._pre_loss_snapshot = replace(
+                self._pre_loss_snapshot.select(scope), scope=self._pre_loss_snapshot.scope
+            )
 
     def _repair(self, snapshot: Snapshot) -> Snapshot:
         """Return `snapshot` with each kind of lost data added back, and forget the data that is no longer missing."""
@@ -282,7 +294,10 @@ def _carry_over_instances(before: Snapshot, after: Snapshot) -> Snapshot:
     for name, service in after.services.items():
         old_service = services.get(name)
         services[name] = service if old_service is None else _merge_instances(old_service, service)
-    return replace(after, services=MappingProxyType(services), stale=True)
+    # A service that is read for the first time may not have registered again yet, so its absence proves nothing.
+    unknown = {name for name in after.scope.services if name not in services and not before.scope.covers(name)}
+    scope = after.scope._replace(services=after.scope.services - unknown)
+    return replace(after, services=MappingProxyType(services), stale=True, scope=scope)
 
 
 def _merge_instances(before: ServiceRecord, after: ServiceRecord) -> ServiceRecord:

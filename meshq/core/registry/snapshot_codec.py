@@ -4,8 +4,8 @@ r"""The encoding of a registry snapshot, for a sidecar's cache file and for the 
     32 bytes             SHA-256 of the rest
     MessagePack          a `_StoredSnapshot`
 
-A snapshot is read as a whole or not at all. Both uses bridge a registry outage: in a route lookup, a sidecar that has
-no snapshot asks the called service for one through the broker.
+A snapshot is read as a whole or not at all. Both uses bridge a registry outage: in a route lookup, a sidecar that
+cannot read a service asks that service for its records through the broker.
 """
 
 import hashlib
@@ -19,6 +19,7 @@ from meshq.core.registry.capture import CaptureTable
 from meshq.core.registry.codec import decode_record, encode_record
 from meshq.core.registry.instances import ServicePause, ServiceRecord, Snapshot
 from meshq.core.registry.route_policy_codec import decode_policy, encode_policy
+from meshq.core.registry.scope import Scope
 from meshq.core.subscriptions.model import SubscriptionDeclaration
 
 MAX_SNAPSHOT_BYTES = 48 * 2**20
@@ -45,6 +46,7 @@ class _StoredSnapshot(Struct, frozen=True, kw_only=True):
     capture_tables: Mapping[str, CaptureTable]
     policy_updated_ms: Mapping[str, int]
     pauses: Mapping[str, tuple[ServicePause, ...]]
+    scope: Scope
 
 
 def encode_snapshot(snapshot: Snapshot, saved_ms: int) -> bytes:
@@ -57,6 +59,7 @@ def encode_snapshot(snapshot: Snapshot, saved_ms: int) -> bytes:
         capture_tables=snapshot.capture_tables,
         policy_updated_ms=snapshot.policy_updated_ms,
         pauses=snapshot.pauses,
+        scope=snapshot.scope,
     )
     packed_snapshot = encode_record(stored)
     return _MAGIC + hashlib.sha256(packed_snapshot).digest() + packed_snapshot
@@ -82,6 +85,7 @@ def decode_snapshot(data: bytes) -> CachedSnapshot:
         policy_updated_ms=stored.policy_updated_ms,
         epoch=stored.epoch,
         pauses=stored.pauses,
+        scope=stored.scope,
     )
     return CachedSnapshot(snapshot, stored.saved_ms)
 

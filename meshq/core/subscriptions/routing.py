@@ -14,6 +14,7 @@ A version is *selected* if `EventRoutes` gives it a weight. The subscription's m
 - `exclusive`: the primary version consumes the queue.
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
@@ -263,6 +264,26 @@ def get_queue_consumers(queue: str, snapshot: Snapshot) -> Weights:
     service = snapshot.services[parsed_name.service]
     declarations = tuple(declaration for declaration in service.subscriptions if declaration.name == parsed_name.name)
     return EventRoutes(replace(service, subscriptions=declarations), snapshot.get_policy(service.name)).consumers(queue)
+
+
+def format_event_activation(event_topic: str, partition: int) -> str:
+    return f"{event_topic}/{partition}"
+
+
+def parse_event_activation(name: str) -> tuple[str, int] | None:
+    """Return the event topic and the partition, or None if this activation is not for an event."""
+    match = re.fullmatch(r"([^/]{1,255})/([0-9]{1,3})", name)
+    return None if match is None else (match[1], int(match[2]))
+
+
+def select_absent_subscribers(snapshot: Snapshot) -> Snapshot:
+    """Keep only the services in which a major version has subscriptions, but no instance."""
+    services = {
+        name: service
+        for name, service in snapshot.services.items()
+        if not {item.major for item in service.subscriptions} <= majors_with_instances(service)
+    }
+    return replace(snapshot, services=services)
 
 
 def queues_to_activate(snapshot: Snapshot, event_topic: str, partition: int) -> Iterator[str]:

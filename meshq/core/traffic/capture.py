@@ -80,8 +80,9 @@ def find_mesh_only_reason(snapshot: Snapshot, port: ServicePort, caller: Capture
         return ""
     if port.is_strict or caller.is_strict:
         return "strict"
-    policy = snapshot.get_policy(port.service)
-    has_allow_list = policy.allow is not None or port.mesh_only == "allow"
+    is_read = snapshot.scope.covers(port.service)
+    policy_reason = find_policy_reason(snapshot, port.service) if is_read else port.policy_mesh_only
+    has_allow_list = "allow" in (policy_reason, port.mesh_only)
     # A port behind a NetworkPolicy is captured only if its service has an allow list. If the registry has lost that
     # list, the port is marked `ingress-policy`, but must still fail closed.
     is_captured = port.may_use_mesh or (port.reason == "ingress-policy" and has_allow_list)
@@ -91,13 +92,21 @@ def find_mesh_only_reason(snapshot: Snapshot, port: ServicePort, caller: Capture
         return "allow"
     if caller.callees is not None and port.service not in (caller.service, *caller.callees):
         return "access"
-    if policy.split or policy.weights:
+    if policy_reason == "split":
         return "split"
     if snapshot.requires_mesh(port.service):
         return "app-settings"
-    if port.mesh_only:
-        return port.mesh_only
-    return "policy-unknown" if snapshot.is_policy_unknown(port.service) else ""
+    return port.mesh_only or policy_reason
+
+
+def find_policy_reason(snapshot: Snapshot, service: str) -> str:
+    """Return why a service's route policy makes requests fail closed, as a key of `MESH_ONLY_REASONS`, or ""."""
+    policy = snapshot.get_policy(service)
+    if policy.allow is not None:
+        return "allow"
+    if policy.split or policy.weights:
+        return "split"
+    return "policy-unknown" if snapshot.is_policy_unknown(service) else ""
 
 
 def find_reach(snapshot: Snapshot, port: ServicePort, is_silent: Callable[[Instance], bool]) -> Reach:

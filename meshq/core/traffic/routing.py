@@ -32,12 +32,11 @@ from typing import NamedTuple
 
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Headers, get_header
-from meshq.core.names import format_service, get_namespace, parse_topic, topic_name
+from meshq.core.names import format_service, parse_topic, topic_name
 from meshq.core.protocol.call import Call
 from meshq.core.registry.capture import ServicePort
 from meshq.core.registry.current_version import current_major, get_default_weights, highest_major
 from meshq.core.registry.instances import (
-    EMPTY_SNAPSHOT,
     LIVE_STATES,
     Instance,
     InstanceState,
@@ -174,20 +173,9 @@ class RouteTable:
         }
         self._snapshot: Snapshot | None = None
         self._cache: dict[Address, Route | Problem | WeightedRoutes] = {}
-        self._looked_up_snapshots: dict[str, Snapshot] = {}
-        """The result of each service's route lookup, which is used until the first registry snapshot arrives."""
 
-    def needs_lookup(self, address: Address) -> bool:
-        """Return whether routing `address` without a registry snapshot requires a route lookup first.
-
-        A route lookup asks the service's instances for their registry data, through the broker.
-        """
-        names_major = address.selector is not None and address.selector.major is not None
-        return not (names_major or address in self._worker_routes or address.service in self._looked_up_snapshots)
-
-    def add_lookup_result(self, service: str, snapshot: Snapshot) -> None:
-        self._looked_up_snapshots[service] = snapshot
-        self._snapshot = None  # invalidates the cache
+    def is_worker(self, address: Address) -> bool:
+        return address in self._worker_routes
 
     def find(self, call: Call, snapshot: Snapshot, random_bytes: bytes) -> Route | Problem:
         """Return the route of `call`, or the error to respond with. `random_bytes` is the message id's 16 random bytes."""
@@ -196,8 +184,6 @@ class RouteTable:
             self._cache = {**self._worker_routes}
         resolved_route = self._cache.get(call.address)
         if resolved_route is None:
-            if snapshot is EMPTY_SNAPSHOT:
-                snapshot = self._looked_up_snapshots.get(call.address.service, snapshot)
             resolved_route = _check_access(call.address, snapshot, self._caller) or _resolve(call.address, snapshot)
             if len(self._cache) < MAX_CACHED_ROUTES:
                 self._cache[call.address] = resolved_route
@@ -219,7 +205,7 @@ def explain_unroutable(address: Address, snapshot: Snapshot, key: str = "", *, d
     """Return the error for a call that the broker returned as unroutable. `key` is a job's ordering key."""
     service = snapshot.services.get(address.service)
     is_registered = service is not None and _has_selected_major(service, address.selector)
-    if key and (is_registered or snapshot is EMPTY_SNAPSHOT):
+    if key and (is_registered or not snapshot.scope.covers(address.service)):
         return Problem(
             Code.BAD_HEADER,
             f"Meshq-Key: {format_service(address.service)} accepts no messages with an ordering key: "
@@ -247,14 +233,14 @@ def check_destination_known(address: Address, snapshot: Snapshot) -> Problem | N
     """
     service = snapshot.services.get(address.service)
     is_registered = service is not None and service.majors and _has_selected_major(service, address.selector)
-    if is_registered or snapshot is EMPTY_SNAPSHOT:
+    if is_registered or not snapshot.scope.covers(address.service):
         return None
     return explain_unroutable(address, snapshot)
 
 
 def check_selector(address: Address, snapshot: Snapshot) -> Problem | None:
     """Return an error if no version satisfies an address's exact or range selector any longer."""
-    if snapshot.stale or snapshot is EMPTY_SNAPSHOT:
+    if snapshot.stale or not snapshot.scope.covers(address.service):
         return None
     route = _resolve(address, snapshot)
     return route if isinstance(route, Problem) and route.code is Code.NO_SUCH_VERSION else None
@@ -447,8 +433,7 @@ def _has_selected_major(service: ServiceRecord, selector: Selector | None) -> bo
 
 def _explain_unknown_service(address: Address, snapshot: Snapshot) -> Problem:
     name = format_service(address.service)
-    namespace = get_namespace(address.service)
-    if snapshot is EMPTY_SNAPSHOT:
+    if not snapshot.scope.covers(address.service):
         return Problem(
             Code.UNAVAILABLE,
             f"the registry has not responded yet, so the version for {address} is unknown; "
@@ -456,11 +441,9 @@ def _explain_unknown_service(address: Address, snapshot: Snapshot) -> Problem:
         )
     if address.service in snapshot.services:
         return Problem(Code.UNKNOWN_SERVICE, f"{name!r} is registered, but serves no version: it is a client-only app")
-    neighbours = [format_service(service) for service in snapshot.services if get_namespace(service) == namespace]
-    known_services = ", ".join(sorted(neighbours)[:10]) or "none yet"
     return Problem(
         Code.UNKNOWN_SERVICE,
-        f"service {name!r} was never registered and has no queue; services known: {known_services}",
+        f"service {name!r} was never registered and has no queue; `meshq services` lists the known ones",
     )
 
 

@@ -29,7 +29,7 @@ from meshq.core.selectors import Selector
 from meshq.core.traffic.eligibility import HEAVIER, Eligibility, hash_key, pick_side
 from meshq.core.traffic.outliers import HUNG_LATENCY_FACTOR, Health, Throttle, get_median_latency
 from meshq.interfaces import Metrics
-from meshq.messaging.sender import SnapshotSource
+from meshq.messaging.directory import SnapshotSource
 
 logger = logging.getLogger(__name__)
 

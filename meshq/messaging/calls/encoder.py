@@ -49,10 +49,11 @@ class CallEncoder:
         destination = call_destination(route.topic)
         if problem := sender.check_destination(app_request.address.service, destination):
             raise ProblemError(problem)
-        now_ms = sender.clock.mesh_ms()
-        timeout_ms = get_timeout_ms(message, now_ms)
+        waited_ms = int(1000 * (sender.clock.monotonic() - message.started_at))  # for its service's registry data
+        arrival_ms = sender.clock.mesh_ms() - waited_ms
+        timeout_ms = get_timeout_ms(message, arrival_ms)
         number = next(self.numbers)
-        request = build_call_request(message, sender.service, now_ms, timeout_ms, number)
+        request = build_call_request(message, sender.service, arrival_ms, timeout_ms, number)
         if app_request.stream is not None:
             request = _with_streamed_body(request, app_request.stream)
 
@@ -74,7 +75,7 @@ class CallEncoder:
             route=route,
             destination=destination,
             encoded_message=encode(request),
-            deadline_ms=now_ms + timeout_ms,
+            deadline_ms=arrival_ms + timeout_ms,
             timeout_ms=timeout_ms,
             started_at=message.started_at,
             sequence=number,

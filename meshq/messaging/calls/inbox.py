@@ -28,7 +28,13 @@ from meshq.core.protocol.call import as_response
 from meshq.core.protocol.frames import CallAddress
 from meshq.core.protocol.message import DeadLetter, ErrorReply, Record, Request, Response
 from meshq.core.protocol.message_codec import CONTENT_TYPE, decode, encode
-from meshq.core.protocol.topology import CALLS_EXCHANGE, call_routing_key, fast_path_routing_key, inbox_routing_key
+from meshq.core.protocol.topology import (
+    CALLS_EXCHANGE,
+    call_routing_key,
+    fast_path_routing_key,
+    inbox_routing_key,
+    route_lookup_routing_key,
+)
 from meshq.core.protocol.wire import DecodeError
 from meshq.core.streams import BodyStream
 from meshq.interfaces import Delivery
@@ -80,6 +86,8 @@ class Inbox:
     def __init__(self, sender: Sender, calls: CallTable[PendingCall], balancer: Balancer) -> None:
         self.on_room: Callable[[Target, frames.Room], None] = noop
         """Receives an instance's offer of *room*: free capacity for a number of calls."""
+        self.on_lookup: Callable[[Delivery], None] | None = None
+        """Replies to route lookups: for this service, or for all in the control plane. It must be set before `open`."""
         self.external_calls: CallTable[AwaitedCall] = CallTable(sender.clock)
         """The calls to external AMQP workers."""
         self._sender = sender
@@ -110,6 +118,8 @@ class Inbox:
         call_keys = [fast_path_routing_key(topic, sender.inbox) for topic in sender.served_topics]
         if sender.inbox:
             call_keys.append(inbox_routing_key(sender.service, sender.inbox))
+        if self.on_lookup is not None:
+            call_keys.append(route_lookup_routing_key("*" if sender.service == OPERATOR_NAME else sender.service))
         sender.broker.open_reply_queue(sender.service, sender.instance, self, call_keys)
 
     def expect_replies(self, message_id: str, service: str) -> ExpectedReplies:
@@ -162,6 +172,9 @@ class Inbox:
             self.calls_awaiting_broker.clear()
         if delivery.content_type != CONTENT_TYPE:
             self._on_external_reply(correlation_id, delivery)
+            return
+        if not delivery.body and self.on_lookup is not None:  # only a route lookup has no records
+            self.on_lookup(delivery)
             return
         try:
             records = decode(delivery.body)

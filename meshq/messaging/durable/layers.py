@@ -11,8 +11,7 @@ from meshq.core.errors import Code, problem_error
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import get_partition, results_routing_key
-from meshq.core.subscriptions.routing import queues_to_activate
-from meshq.core.traffic.routing import MAX_CACHED_ROUTES
+from meshq.core.subscriptions.routing import format_event_activation
 from meshq.interfaces import Publication
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.message import Acceptance, DurableMessage, SendDurable
@@ -43,29 +42,11 @@ async def resend_unroutable(sender: Sender, inner: SendDurable, message: Durable
     return acceptance
 
 
-class ActivateSubscribers:
-    """A layer that triggers scale from zero for each subscriber of an event that has no instance."""
-
-    def __init__(self, sender: Sender) -> None:
-        self._sender = sender
-        self._snapshot = sender.snapshots.snapshot
-        self._queues_by_routing_key: dict[str, list[str]] = {}
-        """The subscription queues to activate, cached for `_snapshot`."""
-
-    def __call__(self, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
-        if message.request.durable.delay_seconds:  # the subscribers are not needed yet
-            return inner(message)
-        snapshot = self._sender.snapshots.snapshot
-        routing_key = message.destination.key
-        if snapshot is not self._snapshot or len(self._queues_by_routing_key) >= MAX_CACHED_ROUTES:
-            self._snapshot = snapshot
-            self._queues_by_routing_key = {}
-        if routing_key not in self._queues_by_routing_key:
-            queues = queues_to_activate(snapshot, message.topic, get_partition(message.request.key))
-            self._queues_by_routing_key[routing_key] = list(queues)
-        for queue in self._queues_by_routing_key[routing_key]:
-            self._sender.activate(queue)
-        return inner(message)
+def activate_subscribers(sender: Sender, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
+    """Announce the event to `meshq signals`, which knows its subscribers, and scales them from zero if necessary."""
+    if not message.request.durable.delay_seconds:  # otherwise the subscribers are not needed yet
+        sender.activate(format_event_activation(message.topic, get_partition(message.request.key)))
+    return inner(message)
 
 
 def publish(durable_sender: DurableSender, message: DurableMessage) -> Awaitable[Acceptance]:

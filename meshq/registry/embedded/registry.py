@@ -42,6 +42,7 @@ from meshq.core.registry.overflows import OVERFLOW_TTL_MS, Overflow
 from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.route_policy_codec import decode_policy, encode_policy
+from meshq.core.registry.scope import Scope
 from meshq.core.subscriptions.records import SubscriptionRecord, parse_record, record_as_json
 from meshq.interfaces import MAX_RETAINED_BROADCASTS, BroadcastChannel, Clock, FencedError
 from meshq.registry.embedded.leases import NEVER_MS, InstanceLease, LeaseTable
@@ -77,6 +78,22 @@ class _SavedState(msgspec.Struct, frozen=True, kw_only=True):
     subscriptions: dict[str, list[Any]]
     """The results of `record_as_json`."""
     pauses: dict[str, tuple[ServicePause, ...]]
+
+
+class EmbeddedWatch:
+    """A `RegistryWatch` that reports every change, because reading costs little here."""
+
+    def __init__(self, registry: "EmbeddedRegistry") -> None:
+        self._registry = registry
+        self._revision = -1
+
+    async def snapshot(self, scope: Scope, *, refresh_load: bool = False) -> Snapshot:
+        snapshot = await self._registry.snapshot()
+        self._revision = snapshot.revision
+        return snapshot.select(scope)
+
+    async def wait_for_change(self, timeout: float) -> bool:
+        return await self._registry.wait_for_change(self._revision, timeout) != self._revision
 
 
 class EmbeddedRegistry:
@@ -211,6 +228,9 @@ class EmbeddedRegistry:
         if lease is not None:
             self._update_record(lease, replace(lease.record, commands=lease.record.commands._replace(drain=True)))
         return lease is not None
+
+    def open_watch(self) -> EmbeddedWatch:
+        return EmbeddedWatch(self)
 
     async def snapshot(self) -> Snapshot:
         self._advance_to_now()

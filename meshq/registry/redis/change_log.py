@@ -19,6 +19,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
+from meshq.core.registry.scope import WHOLE_MESH, Scope
 from meshq.registry.redis.connection import RedisCommand
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.scripts import ScriptRunner
@@ -27,6 +28,10 @@ SWEEP_TIMEOUT_MS = 1000
 """Time that a process has to finish its sweep for expired leases before another process can take over."""
 MAX_INSTANCES_PER_ENTRY = 20
 """Maximum number of instances listed in one change-log entry. Above it, readers reread the whole service."""
+MAX_CHANGES = 1000
+"""From this many unread entries, reading all services costs Redis less than reading the log."""
+MAX_SCOPED_CHANGES = 100
+"""The same for a sidecar, which reads only a few services."""
 NOTHING_DUE = -1
 """The time by which the Lua scripts mean that nothing is due."""
 _CHANGE_ID_PATTERN = re.compile(rb"[0-9]{1,16}-[0-9]{1,20}")
@@ -99,8 +104,14 @@ class LogCursor(NamedTuple):
     change_id: str = ""
     """ID of the latest change in the snapshot, or "" if there is no snapshot yet."""
     epoch: str = ""
-    full_read: bool = True
-    """Whether to list all services, regardless of what has changed."""
+
+
+class LogEntry(NamedTuple):
+    """One entry of the change log (lua/mesh/common.lua). Any service may have written it."""
+
+    id: str
+    previous_id: str
+    subjects: list[str]
 
 
 # Special values of read_changes.lua.
@@ -109,21 +120,33 @@ _LISTS_CHANGES = 0
 _LISTS_TRUNCATED_SERVICES = 2
 
 
+def _list_name_fragments(scope: Scope) -> list[str]:
+    """Return strings such that every name which `scope` covers, but does not list, contains one of them."""
+    if scope.is_whole_mesh:
+        return [""]
+    return [fragment for fragment in (scope.namespace, scope.table_prefix) if fragment is not None]
+
+
 class ChangeLog:
     """Reads and appends to the mesh-wide change log, using the scripts in lua/mesh/."""
 
-    def __init__(self, scripts: ScriptRunner, keys: RegistryKeys) -> None:
+    def __init__(self, scripts: ScriptRunner, blocking_scripts: ScriptRunner, keys: RegistryKeys) -> None:
+        self._blocking_runner = blocking_scripts
         self._script_runner = scripts
         self._keys = keys
         self._pending_appends: dict[str, int] = {}
         """The changed subjects that are not in the log yet, each with the time of its next lease or pause expiry."""
 
-    async def read_changes(self, service: str = "", since: LogCursor | None = None) -> MeshState:
+    async def read_changes(
+        self, service: str = "", since: LogCursor | None = None, scope: Scope = WHOLE_MESH, *, list_all: bool = False
+    ) -> MeshState:
         """Return the mesh-wide state and, if `since` is given, the services and instances changed since then.
 
         Args:
             service: The service that has just sent a heartbeat, or "". It is added to the service list if missing.
             since: Position after which changes are listed. If None, no subjects are returned.
+            scope: Subjects outside it may be omitted. A list of all services may also omit those that it names.
+            list_all: Whether to list all services, regardless of what has changed.
         """
         await self._retry_failed_appends()
         cursor = _CURSOR_FOR_NO_SUBJECTS if since is None else since
@@ -133,7 +156,9 @@ class ChangeLog:
             cursor.change_id,
             self._keys.acl_test_lease_key,
             cursor.epoch,
-            int(cursor.full_read),
+            int(list_all),
+            MAX_CHANGES if scope.is_whole_mesh else MAX_SCOPED_CHANGES,
+            *_list_name_fragments(scope),
         )
         reply = await self._run_script("read_changes", *args)
         now, change_id, epoch, self_preservation, next_sweep_in_ms, listing_mode, subjects, can_sweep = reply
@@ -149,15 +174,30 @@ class ChangeLog:
             is_service_list_truncated=listing_mode == _LISTS_TRUNCATED_SERVICES,
         )
 
-    async def poll_revision(self, previous_state: MeshState) -> MeshState:
-        """Return `previous_state` with the current change ID and registry epoch: the cheapest check for a change."""
+    async def read_entries(self, after: str, max_entries: int, timeout: float) -> list[LogEntry]:
+        """Return the entries after a change ID. If there are none, block for at most `timeout` seconds.
+
+        Raises:
+            UnreadableReplyError: The entries are too large.
+        """
+        entries = await self._blocking_runner.read_stream(self._keys.change_log_key, after, max_entries, timeout)
+        return [
+            LogEntry(
+                id=entry_id.decode(),
+                previous_id=fields.get(b"after", b"").decode(errors="replace"),
+                subjects=fields.get(b"subjects", b"").decode(errors="replace").split(),
+            )
+            for entry_id, fields in entries
+        ]
+
+    async def get_latest_cursor(self) -> LogCursor:
         await self._retry_failed_appends()
         state_key = self._keys.state_key
         change_id, epoch = await self._script_runner.execute(
             RedisCommand(state_key, ("HMGET", state_key, "rev", "epoch"))
         )
         is_valid = change_id is not None and _CHANGE_ID_PATTERN.fullmatch(change_id) is not None
-        return previous_state._replace(
+        return LogCursor(
             change_id=change_id.decode() if is_valid else "0-0", epoch=(epoch or b"").decode(errors="replace")
         )
 

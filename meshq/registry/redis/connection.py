@@ -75,9 +75,6 @@ class RedisConnection(Protocol):
     async def check_health(self) -> None:
         """Check that all required servers respond. Raise the same errors as `execute` if one does not."""
 
-    async def close_idle(self) -> None:
-        """Close idle connections."""
-
     async def close(self) -> None: ...
 
 
@@ -367,10 +364,6 @@ class ClusterConnection:
     async def check_health(self) -> None:
         self._slot_owners = []
         await _gather_then_raise(master.check_health() for master in await self._get_masters())
-
-    async def close_idle(self) -> None:
-        for server in self._servers.values():
-            await server.close_idle()
 
     async def close(self) -> None:
         for server in self._servers.values():

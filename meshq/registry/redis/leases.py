@@ -33,6 +33,7 @@ from meshq.core.registry.instances import (
     eviction_time_ms,
     should_self_preserve,
 )
+from meshq.core.registry.scope import WHOLE_MESH, Scope
 from meshq.interfaces import RegistryUnavailableError
 from meshq.registry.redis.change_log import ChangeLog, LogCursor, MeshState, format_subjects, get_earliest_ms
 from meshq.registry.redis.keys import RegistryKeys
@@ -87,15 +88,17 @@ class LeaseSweeper:
         self.eviction_grace_ms = EVICTION_GRACE_MS * ttl_ms // LEASE_TTL_MS
         """How long evictions are suspended after a Redis restart or failover, or after an expired lease is renewed."""
 
-    async def read_changes(self, service: str = "", since: LogCursor | None = None) -> MeshState:
+    async def read_changes(
+        self, service: str = "", since: LogCursor | None = None, scope: Scope = WHOLE_MESH, *, list_all: bool = False
+    ) -> MeshState:
         """Read the change log like `ChangeLog.read_changes`, first running any lease sweep that is due."""
-        state = await self.change_log.read_changes(service, since)
+        state = await self.change_log.read_changes(service, since, scope, list_all=list_all)
         for _ in range(MAX_CONSECUTIVE_SWEEPS):
             must_sweep_now = state.next_sweep_in_ms == 0
             if not must_sweep_now:
                 break
             await self.sweep(state.now_ms)
-            state = await self.change_log.read_changes(since=since)
+            state = await self.change_log.read_changes(since=since, scope=scope, list_all=list_all)
         return state
 
     async def sweep(self, now_ms: int) -> None:
@@ -138,7 +141,7 @@ class LeaseSweeper:
         await self._mark_logged(changed_ids, until_ms=scan_ms_by_service | eviction_ms_by_service)
 
     async def _scan_services(self) -> dict[str, _SweepReply]:
-        state = await self.change_log.read_changes(since=LogCursor(full_read=True))
+        state = await self.change_log.read_changes(since=LogCursor(), list_all=True)
         services = state.subjects  # a full read lists the service names instead of the changed records
         args = (self.eviction_grace_ms, DOWN_RETENTION_MS, PAUSE_RETENTION_MS)
         calls = {

@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from meshq.core.names import MAX_MAJOR_VERSION, OPERATOR_NAME, Version, parse_major, parse_version
-from meshq.core.registry.capture import CaptureTable
+from meshq.core.registry.capture import CaptureTable, PortEndpoints
 from meshq.core.registry.codec import decode_record, encode_record
 from meshq.core.registry.instance_updates import MAX_METADATA_ENTRIES, MAX_REASON_LENGTH
 from meshq.core.registry.instances import (
@@ -360,6 +360,11 @@ def decode_service_pause(field: bytes, packed: bytes, now_ms: int) -> ServicePau
 def decode_capture_table(packed: bytes) -> CaptureTable:
     """Decode the result of `encode_capture_table`. Raise `ValueError` if it is malformed."""
     return decode_record(packed, CaptureTable, max_bytes=MAX_TABLE_BYTES)
+
+
+def decode_endpoints(packed: bytes) -> list[PortEndpoints]:
+    """Decode one service's entry in a capture table's endpoints. Raise `ValueError` if it is malformed."""
+    return decode_record(packed, list[PortEndpoints], max_bytes=MAX_TABLE_BYTES)
 
 
 def operators_only_policy(service: str) -> Policy:

@@ -18,6 +18,7 @@ import msgpack
 
 from meshq.core.names import parse_major, parse_topic, validate_service_id
 from meshq.core.registry.capture import CaptureTable
+from meshq.core.registry.codec import encode_record
 from meshq.core.registry.instances import (
     LEASE_TTL_MS,
     PAUSE_RETENTION_MS,
@@ -44,7 +45,13 @@ from meshq.interfaces import (
     RegistryUnavailableError,
 )
 from meshq.registry.redis import records
-from meshq.registry.redis.change_log import NOTHING_DUE, ChangeLog, format_service_data_subject, format_subject
+from meshq.registry.redis.change_log import (
+    NOTHING_DUE,
+    ChangeLog,
+    format_service_data_subject,
+    format_subject,
+    format_subjects,
+)
 from meshq.registry.redis.connection import RedisCommand, TlsContextFactory, connect
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.leases import LeaseSweeper
@@ -60,6 +67,7 @@ from meshq.registry.redis.scripts import (
 )
 from meshq.registry.redis.snapshot import SnapshotReader
 from meshq.registry.redis.url import Password, parse_redis_url
+from meshq.registry.redis.watch import MeshWatch, RedisWatch
 
 log = logging.getLogger(__name__)
 CALLERS_TTL_MS = 24 * 3_600_000
@@ -137,9 +145,10 @@ class RedisRegistry:
         )
         self._blocking_runner = ScriptRunner(redis_url, connect(redis_url, CALL_TIMEOUT_SECONDS, tls))
         """Runs blocking reads on separate connections, so that they do not delay other calls."""
-        self._change_log = ChangeLog(self._script_runner, self._keys)
+        self._change_log = ChangeLog(self._script_runner, self._blocking_runner, self._keys)
         self._sweeper = LeaseSweeper(self._script_runner, self._keys, self._change_log, ttl_ms)
-        self._snapshot_reader = SnapshotReader(self._script_runner, self._blocking_runner, self._keys, self._sweeper)
+        self._snapshot_reader = SnapshotReader(self._script_runner, self._keys, self._sweeper)
+        self._mesh_watch = MeshWatch(self._snapshot_reader, self._sweeper)
         self._report_error_deduplicator = LogDeduplicator()
         self._write_counts: dict[_RegistrationKey, int] = {}
         """Write counts of this process's instances.
@@ -289,18 +298,32 @@ class RedisRegistry:
             if key.service == service and key.instance == instance:
                 del self._write_counts[key]
 
+    def open_watch(self) -> RedisWatch:
+        return RedisWatch(SnapshotReader(self._script_runner, self._keys, self._sweeper), self._sweeper)
+
     async def snapshot(self) -> Snapshot:
-        return await self._snapshot_reader.read_snapshot()
+        return await self._mesh_watch.snapshot()
 
     async def wait_for_change(self, revision: int, timeout: float) -> int:
-        return await self._snapshot_reader.wait_for_change(revision, timeout)
+        return await self._mesh_watch.wait_for_change(revision, timeout)
 
     async def put_policy(self, service: str, policy: Policy | None, unchanged_since_ms: int | None = None) -> bool:
         content = records.encode_route_policy(policy)
         return await self._write_policy_key(service, content, unchanged_since_ms=unchanged_since_ms)
 
     async def put_capture_table(self, name: str, table: CaptureTable | None) -> None:
-        await self._write_policy_key(name, records.encode_capture_table(table))
+        """Store the endpoints separately, so that a new pod concerns only the readers of its service."""
+        content = records.encode_capture_table(None if table is None else table.without_endpoints())
+        endpoints = {} if table is None else table.get_endpoints()
+        args = [arg for service, ports in endpoints.items() for arg in (service, encode_record(ports))]
+        now, unlogged, has_table_changed = await self._script_runner.run(
+            "service/put_endpoints", self._keys.service_and_policy_keys(name), (content, *args)
+        )
+        if has_table_changed:
+            await self._write_policy_key(name, content)
+        if services := [service.decode() for service in unlogged]:
+            await self._change_log.append_change("put_endpoints", " ".join(format_subjects(name, services)))
+            await self._script_runner.run_all([build_mark_logged_call(self._keys, name, now, services)])
 
     async def restore(self, service: str, lost_data: LostServiceData) -> None:
         for record in lost_data.pauses:

@@ -39,6 +39,7 @@ READ_ONLY_FUNCTIONS = frozenset(
         "service/read_instances",
         "service/read_expiring",
         "service/read_policy",
+        "service/read_table",
         "service/reports",
         "service/read_subscriptions",
         "store/get_request",

@@ -1,28 +1,20 @@
-"""Reads the registry snapshot from Redis and watches it for changes.
+"""Reads registry snapshots from Redis.
 
-A watcher (a reader that waits for changes between snapshots) reads incrementally: only the services and instances that
-the change log lists since its last snapshot. It falls back to a full read if the log no longer reaches back that far,
-after trimming or data loss. Heartbeats are not logged as changes, so load values and heartbeat times can be as old as
-the last full read (see `MAX_FULL_READ_INTERVAL_SECONDS`). All other readers always do a full read.
-
-In a mesh of up to a few thousand instances, each watcher blocks on the change log over a dedicated connection. In a
-larger mesh, watchers poll the registry revision about once a second, because Redis accepts 10,000 connections by
-default and could not notify all watchers within a second.
+A reader keeps its last snapshot, and reads only the services and instances that the change log has listed since. It
+reads its whole scope again if the log no longer reaches back that far, after trimming or data loss, or if that is
+cheaper. Heartbeats are not logged as changes, so load values and heartbeat times are refreshed only on request.
 """
 
-import asyncio
 import hashlib
 import logging
-import random
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from types import MappingProxyType
 from typing import Literal, NamedTuple, TypeVar
 
 import msgpack
 
-from meshq.core.names import Version, parse_major, parse_version
+from meshq.core.names import Version, get_namespace, parse_major, parse_version
 from meshq.core.registry.capture import CaptureTable, is_table_name
 from meshq.core.registry.instances import (
     EMPTY_SNAPSHOT,
@@ -33,13 +25,14 @@ from meshq.core.registry.instances import (
     should_self_preserve,
 )
 from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.scope import Scope
 from meshq.core.subscriptions.model import SubscriptionDeclaration
 from meshq.registry.redis import records
-from meshq.registry.redis.change_log import LogCursor, MeshState, parse_revision
+from meshq.registry.redis.change_log import LogCursor, MeshState
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.leases import LeaseSweeper
 from meshq.registry.redis.quota import read_within_quota
-from meshq.registry.redis.scripts import FunctionCall, LogDeduplicator, ScriptRunner, UnreadableReplyError
+from meshq.registry.redis.scripts import FunctionCall, LogDeduplicator, ScriptRunner
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -112,7 +105,7 @@ class ServiceDecoder:
         previous_snapshot: ServiceSnapshot | None,
         instance_ids: Sequence[str] | None,
     ) -> ServiceSnapshot:
-        """Decode the reply of snapshot.lua or read_instances.lua.
+        """Decode the reply of snapshot.lua, read_instances.lua or read_table.lua.
 
         Args:
             name: The service name.
@@ -125,8 +118,11 @@ class ServiceDecoder:
         cache = records.RecordCache(None if previous_snapshot is None else previous_snapshot.cache, instance_ids)
         entries = list(self._decode_instances(name, reply, cache))
         service_data = records.pairs_to_dict(reply.info)
-        decode_entry = self._decode_capture_table if is_table_name(name) else self._decode_policy
-        policy_entry = decode_entry(name, reply.policy or b"", cache)
+        if is_table_name(name):
+            previous_entry = PolicyEntry() if previous_snapshot is None else previous_snapshot.policy_entry
+            policy_entry = self._decode_capture_table(name, reply, previous_entry, cache)
+        else:
+            policy_entry = self._decode_policy(name, reply.policy or b"", cache)
         majors, current_version = self._decode_majors(name, service_data)
         pauses = tuple(self._decode_pauses(name, records.pairs_to_dict(reply.pauses), reply.now_ms))
         instances = [entry.instance for entry in entries]
@@ -181,11 +177,22 @@ class ServiceDecoder:
             except Exception as error:  # noqa: BLE001 - an invalid record must not hide the others
                 self._warn_unreadable(name, instance_id.decode(errors="replace"), fields.get(instance_id, b""), error)
 
-    def _decode_capture_table(self, name: str, raw_table: bytes, cache: records.RecordCache) -> PolicyEntry:
+    def _decode_capture_table(
+        self, name: str, reply: _ServiceReply, previous_entry: PolicyEntry, cache: records.RecordCache
+    ) -> PolicyEntry:
+        raw_table = reply.policy or b""
         raw_time, _, packed = raw_table.partition(b" ")
         try:
-            table = cache.get_or_parse(b":policy", packed, records.decode_capture_table) if packed else None
-            return PolicyEntry(int(raw_time or b"0"), capture_table=table)
+            updated_ms = int(raw_time or b"0")
+            if updated_ms == previous_entry.updated_ms:
+                table = previous_entry.capture_table
+            else:
+                table = records.decode_capture_table(packed) if packed else None
+            endpoints = {
+                service.decode(): cache.get_or_parse(service, content, records.decode_endpoints)
+                for service, content in records.pairs_to_dict(reply.instances).items()
+            }
+            return PolicyEntry(updated_ms, capture_table=None if table is None else table.with_endpoints(endpoints))
         except ValueError as error:
             self._warn_unreadable(name, "capture table", raw_table, error)
             return PolicyEntry()
@@ -266,144 +273,47 @@ def _parse_lease_recovery_time(text: bytes, now_ms: int) -> int:
     return recovered_at_ms if 0 <= recovered_at_ms <= now_ms else 0
 
 
-MAX_INSTANCE_READS_PER_SECOND = 40_000
-"""Target load on Redis from full snapshot reads, in instance records per second across all watchers.
-
-Each record costs Redis about 7 us. With 100 services, a watcher may do a full read every 3 s in a mesh of 100 instances,
-and every 50 s with 1,000 instances.
-"""
-RECORDS_PER_SERVICE = 10
-"""The number of instance records that cost Redis as much as the function call that reads a service."""
-MAX_FULL_READ_INTERVAL_SECONDS = 600.0
-"""Maximum interval between a watcher's full snapshot reads, which refresh load values and heartbeat times.
-
-With 5,000 instances of 100 services, full reads take a third of Redis's time, and more in a larger mesh. The limit is
-doubled for a read that follows a change, because all watchers are notified together and would do their full reads
-simultaneously.
-"""
-POLLING_THRESHOLD_INSTANCES = 3000
-"""Above this number of instances, watchers poll the registry revision instead of blocking on the change log."""
-POLL_INTERVAL_RANGE_SECONDS = (0.5, 1.1)
-"""The range from which each polling interval is drawn at random."""
-MAX_INSTANCES_FOR_SWEEP_TIMER = 500
-"""In a mesh of up to this many instances, every watcher sets a timer for the next sweep for expired leases.
-
-In a larger mesh, heartbeats are frequent enough to trigger the sweep on time.
-"""
-MIN_NOTIFY_INTERVAL_SECONDS = 0.1
-"""Minimum interval between two change notifications to a watcher."""
-NOTIFY_DELAY_FACTOR = 10
-"""Change notifications are spaced by this multiple of the last snapshot's read time, to spare a busy Redis."""
-MAX_NOTIFY_DELAY_SECONDS = 0.5
-"""Upper bound of the delay between change notifications when snapshot reads are slow."""
-
-
 class SnapshotReader:
-    """Reads registry snapshots, incrementally where possible, and waits for changes.
+    """Reads successive snapshots, incrementally where possible. `sweeper` reads the change log, and runs due sweeps."""
 
-    Args:
-        scripts: Runs the calls that do not block.
-        blocking_scripts: Runs blocking reads of the change log, on separate connections.
-        keys: The mesh's key names.
-        sweeper: Reads the change log and runs sweeps that are due.
-    """
-
-    def __init__(
-        self, scripts: ScriptRunner, blocking_scripts: ScriptRunner, keys: RegistryKeys, sweeper: LeaseSweeper
-    ) -> None:
+    def __init__(self, scripts: ScriptRunner, keys: RegistryKeys, sweeper: LeaseSweeper) -> None:
+        self.cursor = LogCursor()
+        """The position in the change log up to which the last snapshot is current."""
         self._script_runner = scripts
-        self._blocking_runner = blocking_scripts
         self._keys = keys
         self._sweeper = sweeper
         self._decoder = ServiceDecoder()
         self._services: Mapping[str, ServiceSnapshot] = {}
         self._snapshot = EMPTY_SNAPSHOT
-        self._last_state: MeshState | None = None
-        """The mesh-wide state at the last snapshot."""
-        self._last_state_fresh_until = 0.0
-        """Until this time, `wait_for_change` starts from `_last_state`, which saves a call per watcher and change."""
-        self._last_full_read_at = 0.0
-        self._is_watching = False
-        """Whether `wait_for_change` has been called since the last snapshot."""
-        self._has_seen_change = False
-        """Whether `wait_for_change` has reported a change since the last snapshot."""
-        self._next_notify_at = 0.0
-        self._read_duration = 0.0
-        """How long the last snapshot took to read, in seconds."""
 
-    async def wait_for_change(self, revision: int, timeout: float) -> int:
-        """Wait until the revision differs or the epoch changes (data loss), or for `timeout`. Return the revision."""
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + timeout
-        state = self._last_state
-        is_state_fresh = timeout > 0 and clock() < self._last_state_fresh_until
-        self._is_watching = True
-        self._last_state_fresh_until = 0.0
-        if state is None or not is_state_fresh or state.revision != revision:
-            state = await self._sweeper.read_changes()
-        while state.revision == revision and (self._last_state is None or self._last_state.epoch == state.epoch):
-            remaining_seconds = deadline - clock()
-            if remaining_seconds <= 0:
-                return revision
-            state = await self._wait_for_next_state(state, remaining_seconds)
-        await asyncio.sleep(max(0.0, min(self._next_notify_at, deadline) - clock()))
-        self._has_seen_change = True
-        delay = min(NOTIFY_DELAY_FACTOR * self._read_duration, MAX_NOTIFY_DELAY_SECONDS)
-        self._next_notify_at = clock() + max(delay, MIN_NOTIFY_INTERVAL_SECONDS)
-        return state.revision
-
-    async def _wait_for_next_state(self, state: MeshState, remaining_seconds: float) -> MeshState:
-        """Wait for the next change, for at most `remaining_seconds`, and return a state with its change ID."""
-        if self._snapshot.instance_count > POLLING_THRESHOLD_INSTANCES:
-            await self._blocking_runner.connection.close_idle()
-            await asyncio.sleep(min(remaining_seconds, random.uniform(*POLL_INTERVAL_RANGE_SECONDS)))
-            return await self._sweeper.change_log.poll_revision(state)
-        if state.next_sweep_in_ms is not None and self._snapshot.instance_count <= MAX_INSTANCES_FOR_SWEEP_TIMER:
-            remaining_seconds = min(remaining_seconds, state.next_sweep_in_ms / 1000)
-        with suppress(UnreadableReplyError):  # an oversized log entry also signals a change
-            key = self._keys.change_log_key
-            entries = await self._blocking_runner.read_stream(
-                key, state.change_id, max_entries=2, timeout=remaining_seconds
-            )
-            # Usually there is exactly one new change. Its ID then saves every watcher a call.
-            change_ids = [entry_id.decode() for entry_id, _ in entries]
-            if len(change_ids) == 1 and parse_revision(change_ids[0]) == state.revision + 1:
-                return state._replace(change_id=change_ids[0])
-        return await self._sweeper.read_changes()
-
-    async def read_snapshot(self) -> Snapshot:
+    async def read(self, scope: Scope, *, refresh_load: bool) -> Snapshot:
         """Read a snapshot. If the data shows an overdue lease sweep or data loss, handle that and read again."""
-        clock = asyncio.get_running_loop().time
-        started_at = clock()
-        full_read_interval = (
-            2 * MAX_FULL_READ_INTERVAL_SECONDS if self._has_seen_change else get_full_read_interval(self._snapshot)
-        )
-        can_read_incrementally = self._is_watching and started_at - self._last_full_read_at < full_read_interval
         # A concurrent read may replace these two.
         previous_services = self._services
         previous_snapshot = self._snapshot
-        state, services = await self._read_services(full_read=not can_read_incrementally)
-        if state.can_evict_instances and _is_sweep_needed(state, services, self._sweeper.eviction_grace_ms):
+        has_same_ranges = previous_snapshot.scope._replace(services=scope.services) == scope
+        list_all = not has_same_ranges or (refresh_load and scope.is_whole_mesh)
+        state, services = await self._read_services(scope, list_all=list_all, refresh_load=refresh_load)
+        has_read_mesh = scope.is_whole_mesh and state.lists_all_services
+        can_sweep = has_read_mesh and state.can_evict_instances
+        if can_sweep and _is_sweep_needed(state, services, self._sweeper.eviction_grace_ms):
             await self._sweeper.sweep(state.now_ms)
-            state, services = await self._read_services(full_read=True)
-        is_same_epoch = self._last_state is not None and self._last_state.epoch == state.epoch
-        if is_same_epoch and _has_lost_data(self._services, services, is_full_read=state.lists_all_services):
+            state, services = await self._read_services(scope, list_all=True)
+        if self.cursor.epoch == state.epoch and _has_lost_data(self._services, services, are_listed=has_read_mesh):
             await self._sweeper.change_log.new_epoch(state.epoch)
-            state, services = await self._read_services(full_read=True)
-        self._is_watching = False
-        self._has_seen_change = False
+            state, services = await self._read_services(scope, list_all=True)
         if state.lists_all_services:
-            self._last_full_read_at = started_at
             previous_services = {}
             previous_snapshot = EMPTY_SNAPSHOT
-        self._last_state = state
-        self._snapshot = _update_snapshot(previous_snapshot, state, services)
+        snapshot = _update_snapshot(previous_snapshot, state, services, scope).select(scope)
+        if previous_snapshot.scope != scope:
+            previous_services = {name: entry for name, entry in previous_services.items() if scope.covers(name)}
+        self.cursor = LogCursor(state.change_id, state.epoch)
+        self._snapshot = snapshot
         self._services = _merge(
             previous_services, {name: entry if entry.has_data else None for name, entry in services.items()}
         )
-        self._read_duration = clock() - started_at
-        self._last_state_fresh_until = started_at + MIN_NOTIFY_INTERVAL_SECONDS
-        return self._snapshot
+        return snapshot
 
     async def read_pauses(self, service: str) -> Sequence[ServicePause]:
         (reply,) = await self._script_runner.run_skipping_corrupt_data([self._build_policy_call(service)])
@@ -411,19 +321,27 @@ class SnapshotReader:
             return ()
         return self._decoder.decode(service, reply, previous_snapshot=None, instance_ids=[]).pauses
 
-    async def _read_services(self, *, full_read: bool) -> tuple[MeshState, Mapping[str, ServiceSnapshot]]:
-        """Return the mesh-wide state and the services that have changed, or all services if the state lists all."""
+    async def _read_services(
+        self, scope: Scope, *, list_all: bool, refresh_load: bool = False
+    ) -> tuple[MeshState, Mapping[str, ServiceSnapshot]]:
+        """Return the mesh-wide state and the services that have changed, or all of `scope` if the state lists all."""
         # Read the registry revision first. A change during the read is then seen twice, but never missed.
         previous_services = self._services
-        last_state = self._last_state
-        log_cursor = LogCursor() if last_state is None else LogCursor(last_state.change_id, last_state.epoch, full_read)
-        state = await self._sweeper.read_changes(since=log_cursor)
-        ids_by_service = _group_by_service(state.subjects, {} if state.lists_all_services else previous_services)
+        state = await self._sweeper.read_changes(since=self.cursor, scope=scope, list_all=list_all)
+        subjects = [subject for subject in state.subjects if is_in_scope(subject, scope)]
+        subjects += scope.services if state.lists_all_services else self._list_unlogged_subjects(scope, refresh_load)
+        ids_by_service = _group_by_service(subjects, {} if state.lists_all_services else previous_services)
         if state.is_service_list_truncated:  # previously known services may be missing from the list but still exist
             ids_by_service |= dict.fromkeys(previous_services)
+        calls = {
+            name: self._build_table_call(name, scope, previous_services.get(name))
+            if is_table_name(name)
+            else self._build_read_call(name, instance_ids)
+            for name, instance_ids in ids_by_service.items()
+        }
         replies = await read_within_quota(
             self._script_runner,
-            {name: self._build_read_call(name, instance_ids) for name, instance_ids in ids_by_service.items()},
+            calls,
             held_bytes={name: entry.size_bytes for name, entry in previous_services.items()},
             incremental={name for name, instance_ids in ids_by_service.items() if instance_ids is not None},
         )
@@ -434,6 +352,14 @@ class SnapshotReader:
         unreadable_services = [name for name in ids_by_service if name not in replies]
         services |= await self._read_policies_only(unreadable_services, previous_services)
         return state, services
+
+    def _list_unlogged_subjects(self, scope: Scope, refresh_load: bool) -> list[str]:
+        """Return the names that must be read although they have not changed."""
+        added = scope.services - self._snapshot.scope.services
+        namespaces = set(map(get_namespace, added))
+        tables = [name for name in self._snapshot.capture_tables if get_namespace(name) in namespaces]
+        refreshed = filter(scope.covers, self._snapshot.services) if refresh_load else ()
+        return [*added, *tables, *refreshed]
 
     async def _read_policies_only(
         self, unreadable_services: Sequence[str], previous_services: Mapping[str, ServiceSnapshot]
@@ -462,22 +388,29 @@ class SnapshotReader:
         function = "service/snapshot" if instance_ids is None else "service/read_instances"
         return FunctionCall(function, self._keys.service_and_policy_keys(name), instance_ids or ())
 
+    def _build_table_call(self, name: str, scope: Scope, previous: ServiceSnapshot | None) -> FunctionCall:
+        namespace = get_namespace(name)
+        services = [service for service in scope.services if get_namespace(service) == namespace]
+        if scope.is_whole_mesh or scope.namespace == namespace:
+            services = ["*"]
+        known_ms = 0 if previous is None else previous.policy_entry.updated_ms
+        return FunctionCall("service/read_table", self._keys.service_and_policy_keys(name), (known_ms, *services))
 
-def get_full_read_interval(snapshot: Snapshot) -> float:
-    """Return the seconds between a watcher's full reads while nothing changes. Every instance is a watcher."""
-    records_per_read = snapshot.instance_count + RECORDS_PER_SERVICE * len(snapshot.services)
-    seconds = snapshot.instance_count * records_per_read / MAX_INSTANCE_READS_PER_SECOND
-    return min(seconds, MAX_FULL_READ_INTERVAL_SECONDS)
+
+def is_in_scope(subject: str, scope: Scope) -> bool:
+    """Return whether a change concerns `scope`. The subject `<table>/<service>` stands for that service's endpoints."""
+    name, _, part = subject.partition("/")
+    return scope.covers(name) and (not part or not is_table_name(name) or scope.covers(part))
 
 
 def _group_by_service(
-    subjects: tuple[str, ...], known_services: Mapping[str, ServiceSnapshot]
+    subjects: Sequence[str], known_services: Mapping[str, ServiceSnapshot]
 ) -> dict[str, list[str] | None]:
     """Map each service to its changed instance IDs (possibly none), or to None if it must be read in full."""
     ids_by_service: dict[str, list[str] | None] = {}
     for subject in subjects:
         name, separator, instance_id = subject.partition("/")
-        if not separator or name not in known_services or not known_services[name].was_readable:
+        if not separator or is_table_name(name) or name not in known_services or not known_services[name].was_readable:
             ids_by_service[name] = None
             continue
         instance_ids = ids_by_service.setdefault(name, [])
@@ -491,10 +424,8 @@ def _is_sweep_needed(state: MeshState, services: Mapping[str, ServiceSnapshot], 
 
     The signs are expiries missing from the change log, overdue evictions, and a stale self-preservation flag. They
     occur while another process is sweeping, after a process crashed during its sweep, or when many instances recover at
-    the same time. The result is False after an incremental read.
+    the same time. `services` must be the whole mesh.
     """
-    if not state.lists_all_services:
-        return False
     are_too_many_expired = should_self_preserve(
         sum(entry.lease_count for entry in services.values()),
         sum(entry.expired_lease_count for entry in services.values()),
@@ -517,23 +448,25 @@ def _has_lost_data(
     previous_services: Mapping[str, ServiceSnapshot],
     current_services: Mapping[str, ServiceSnapshot],
     *,
-    is_full_read: bool,
+    are_listed: bool,
 ) -> bool:
     """Return whether any service's creation time has changed, which indicates data loss.
 
-    In an incremental read, a missing creation time is attributed to retirement instead.
+    A missing creation time is attributed to retirement instead, unless the names come from the mesh's list of services.
     """
     for name, current in current_services.items():
         previous = previous_services.get(name)
         if previous is None or not previous.created_at:
             continue
-        is_retired = not current.created_at and not is_full_read
+        is_retired = not current.created_at and not are_listed
         if current.created_at != previous.created_at and not is_retired:
             return True
     return False
 
 
-def _update_snapshot(previous: Snapshot, state: MeshState, services: Mapping[str, ServiceSnapshot]) -> Snapshot:
+def _update_snapshot(
+    previous: Snapshot, state: MeshState, services: Mapping[str, ServiceSnapshot], scope: Scope
+) -> Snapshot:
     """Return `previous` with the given services replaced. The others are not examined, because a mesh has many."""
     entries = services.items()
     service_records = {
@@ -550,6 +483,7 @@ def _update_snapshot(previous: Snapshot, state: MeshState, services: Mapping[str
         capture_tables=_merge(previous.capture_tables, capture_tables),
         policy_updated_ms=_merge(previous.policy_updated_ms, update_times),
         epoch=state.epoch,
+        scope=scope,
         self_preservation=state.self_preservation,
         pauses=_merge(previous.pauses, {name: entry.pauses or None for name, entry in entries}),
     )

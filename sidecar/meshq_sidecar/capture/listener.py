@@ -129,6 +129,8 @@ class Capture:
         with client.abort_on_error():
             # The rules outlast a crash of the sidecar, so a connection can arrive before the first capture table.
             await self._watcher.first_read_attempted.wait()
+            if not self._redirects.expects_probe(endpoint):  # all sidecars probe the same Service
+                await self._requests.load_destination(endpoint)
             self._redirects.on_connection(endpoint)
             if not self._may_pass_through(endpoint):
                 self._serve_http(client, endpoint)

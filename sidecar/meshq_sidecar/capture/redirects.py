@@ -73,6 +73,10 @@ class Redirects:
         address, port = endpoint
         return Destination(ServicePort(name=address, port=port), obstacle="released", mesh_only=mesh_only_reason)
 
+    def expects_probe(self, endpoint: Endpoint) -> bool:
+        """Return whether the sidecar's own test connection to this destination is about to arrive."""
+        return self._probe is not None and endpoint == self._probe.endpoint and not self._probe.arrival_event.is_set()
+
     def on_connection(self, endpoint: Endpoint) -> None:
         """Note the arrival of a redirected connection, and stop redirecting its destination if that is obsolete."""
         if self._probe is not None and endpoint == self._probe.endpoint:

@@ -78,9 +78,23 @@ class CapturedRequests:
     def get_destination(self, endpoint: Endpoint) -> Destination:
         """Return the destination. A service that has denied a call is mesh-only, so that no retry evades the denial."""
         destination = self._redirects.get_destination(endpoint)
+        snapshot = self._sender.snapshots.snapshot
+        if snapshot.stale and destination.port.addresses:  # its endpoints may have come from a route lookup
+            destination = destination._replace(port=snapshot.get_latest(destination.port))
         if destination.port.service in self._denied_services and not (destination.mesh_only or destination.obstacle):
             return destination._replace(mesh_only="access")
         return destination
+
+    async def load_destination(self, endpoint: Endpoint) -> Destination:
+        """Return the destination, after trying to read its service if that is not in the snapshot yet."""
+        destination = self.get_destination(endpoint)
+        if self._is_read(destination.port):
+            return destination
+        await self._caller.load_service(destination.port.service)
+        return self.get_destination(endpoint)
+
+    def _is_read(self, port: ServicePort) -> bool:
+        return not port.service or self._sender.snapshots.snapshot.scope.covers(port.service)
 
     def should_stream(self, endpoint: Endpoint, request: HttpRequest) -> bool:
         destination = self.get_destination(endpoint)
@@ -123,7 +137,7 @@ class CapturedRequests:
     async def _send(self, upstream: Upstream, request: HttpRequest, started_at: float) -> HttpResponse:
         """Try the paths until one takes the request. It changes paths only while that cannot repeat an effect."""
         endpoint = upstream.endpoint
-        destination = self.get_destination(endpoint)
+        destination = await self.load_destination(endpoint)
         call = _parse_call(request, destination.port)
         # With this header, the caller asks to wait even if no pod is known to be starting.
         has_timeout_header = get_header(request.headers, b"meshq-timeout") is not None
@@ -132,7 +146,8 @@ class CapturedRequests:
         deadline = started_at + (DEFAULT_TIMEOUT_MS / 1000 if explicit_timeout is None else explicit_timeout)
         is_first_try = True
         while (remaining_seconds := deadline - self._clock.monotonic()) > 0:
-            destination = self.get_destination(endpoint)
+            if not is_first_try:
+                destination = await self.load_destination(endpoint)
             path, reason = self._choose_path(
                 destination, has_timeout_header=has_timeout_header, is_first_try=is_first_try
             )
@@ -226,7 +241,7 @@ class CapturedRequests:
     ) -> tuple[asyncio.Transport, Any]:
         """Connect to the original destination. Raises `OSError`."""
         destination = self.get_destination(endpoint)
-        may_have_pods = destination.obstacle or destination.port.ready
+        may_have_pods = destination.obstacle or destination.port.ready or not self._is_read(destination.port)
         timeout = CONNECT_TIMEOUT_SECONDS if may_have_pods else ABSENT_CONNECT_TIMEOUT_SECONDS
         return await rules.connect_directly(endpoint, timeout, protocol_factory)
 

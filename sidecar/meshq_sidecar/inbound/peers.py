@@ -15,7 +15,7 @@ from meshq.core.selectors import Selector
 from meshq.core.traffic.eligibility import HEAVIER, Eligibility, get_side, hash_key
 from meshq.core.traffic.partitions import assign_owners, parse_partition_queue, rank_instance
 from meshq.core.traffic.routing import TERMINATING_STATES
-from meshq.messaging.sender import SnapshotSource
+from meshq.messaging.directory import SnapshotSource
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 

@@ -6,7 +6,7 @@ from meshq.core.names import OPERATOR_NAME, format_service, get_namespace, parse
 from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import InstanceState
 from meshq.core.registry.route_policy import RetryPolicy
-from meshq.messaging.sender import SnapshotSource
+from meshq.messaging.directory import SnapshotSource
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.queue_source import QueueSource
 

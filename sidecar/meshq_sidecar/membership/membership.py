@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from meshq.core.names import format_host_port, service_as_fields
+from meshq.core.registry.capture import TABLE_PREFIX
 from meshq.core.registry.instances import (
     ADMIN_ENDPOINT,
     EMPTY_SNAPSHOT,
@@ -33,6 +34,7 @@ from meshq.core.registry.instances import (
     select_pauses,
 )
 from meshq.core.registry.load_reports import LoadReport
+from meshq.core.registry.scope import Scope
 from meshq.core.traffic.admission import AdmissionReason, describe_reasons
 from meshq.core.traffic.routing import find_unready_addresses, get_awaited_topics
 from meshq.interfaces import Clock, Registry
@@ -64,6 +66,7 @@ class Membership:
         registry: The service registry.
         clock: Source of monotonic time and mesh time.
         snapshot_cache: On-disk cache of the snapshot, if any.
+        reads_whole_mesh: Whether the snapshot covers all services, instead of those in use.
         set_stop_reason: Receives why the instance must not consume messages, or NONE, whenever that changes.
         begin_drain: Called when an operator requests a drain.
         get_load: Returns the current load, which is sent with each heartbeat.
@@ -77,6 +80,7 @@ class Membership:
         clock: Clock,
         snapshot_cache: SnapshotStorage | None,
         *,
+        reads_whole_mesh: bool,
         set_stop_reason: Callable[[AdmissionReason], None],
         begin_drain: Callable[[], None],
         get_load: Callable[[], InstanceLoad],
@@ -130,7 +134,12 @@ class Membership:
         self.policy_unknown_event.set()
         self.in_panic_mode = False
         self.operator_commands = OperatorCommands()
-        self.watcher = RegistryWatcher(registry, clock, snapshot_cache, settings.service)
+        scope = Scope(
+            services=frozenset({settings.service, *(address.service for address in settings.wait_for)}),
+            table_prefix=TABLE_PREFIX if settings.namespace else None,
+            is_whole_mesh=reads_whole_mesh,
+        )
+        self.watcher = RegistryWatcher(registry, clock, snapshot_cache, settings.service, scope)
         self.watcher.on_change(self.on_snapshot)
         self.watcher.on_change(self.current_version_writer.on_snapshot)
 

@@ -1,5 +1,7 @@
 """Watches the registry and keeps the latest snapshot.
 
+The snapshot covers only the services that this sidecar has used (docs/internals/registry-scope.md).
+
 While the registry is unavailable, the last snapshot is used and marked stale. If the registry is unavailable at
 startup, the snapshot cached on disk is used.
 
@@ -9,17 +11,22 @@ this service's own data back.
 
 import asyncio
 import logging
+import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Protocol
 
+from meshq.core.names import get_namespace
+from meshq.core.registry.capture import is_table_name
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.registry.recovery import REREGISTRATION_WINDOW_SECONDS, SnapshotRecovery
+from meshq.core.registry.scope import Scope
 from meshq.core.registry.snapshot_codec import CachedSnapshot
 from meshq.interfaces import Clock, Registry
 from meshq.registry.restorer import RegistryRestorer
-from meshq.runtime.tasks import call_logging_errors, wait_for_event
+from meshq.runtime.tasks import call_logging_errors
 from meshq_sidecar.membership.registry_errors import describe_registry_error
 from meshq_sidecar.membership.throttle import TokenBucket
 
@@ -30,18 +37,15 @@ MIN_BACKOFF_SECONDS = 0.5
 MAX_BACKOFF_SECONDS = 4.0
 LONG_POLL_TIMEOUT_SECONDS = 5.0
 RESYNC_INTERVAL_SECONDS = 60.0
-"""Interval at which the full snapshot is read again, even without a change notification."""
+"""Interval at which the instances' load values and heartbeat times are read again. They do not count as changes."""
+MAX_ABSENT_SERVICES = 100
+"""How many names without a service stay in the scope. An app can call arbitrary names."""
 SNAPSHOTS_PER_SECOND = 4.0
 """Rate limit on reading registry snapshots."""
 SNAPSHOT_BURST = 2
 """Lets two changes in quick succession be read immediately."""
 SAVE_INTERVAL_SECONDS = 5.0
 """Minimum interval between writes of the snapshot to disk."""
-SAVE_DELAY_SECONDS_PER_INSTANCE = 0.02
-"""Additional delay between writes, because each one encodes every instance: a minute for 3,000 instances.
-
-It does not apply once a route policy or a service's pause has changed.
-"""
 _OLDEST_TIMESTAMP_MS = 1
 
 
@@ -62,21 +66,25 @@ class RegistryWatcher:
         clock: Source of monotonic time and mesh time.
         cache: On-disk cache of the snapshot. If None, `run_save_loop` returns immediately.
         own_service: The service whose route policy is restored if the registry loses it.
+        initial_scope: What is read from the start.
     """
 
-    def __init__(self, registry: Registry, clock: Clock, cache: SnapshotStorage | None, own_service: str) -> None:
+    def __init__(
+        self, registry: Registry, clock: Clock, cache: SnapshotStorage | None, own_service: str, initial_scope: Scope
+    ) -> None:
         self.snapshot: Snapshot = EMPTY_SNAPSHOT
         self.error = "no connection to the registry yet"
         """The registry error because of which the snapshot may be out of date; "" if the snapshot is current."""
-        self.policy_available_event = asyncio.Event()
-        """Set while the registry can provide this service's route policy."""
-        self.policy_unavailable_event = asyncio.Event()
-        """Set while `policy_available_event` is not."""
-        self.policy_unavailable_event.set()
         self.is_snapshot_from_disk = False
         self.first_read_attempted = asyncio.Event()
         """Set once the first snapshot has arrived, or the first read has failed and any cached snapshot is in use."""
-        self._registry = registry
+        self._watch = registry.open_watch()
+        self._read_lock = asyncio.Lock()
+        self._initial_scope = initial_scope
+        self._followed_services: dict[str, None] = {}
+        """An ordered set of the services that have been added to the scope."""
+        self._namespace_followed_until = -math.inf
+        self._resync_at = 0.0
         self._clock = clock
         self._cache = cache
         self._own_service = own_service
@@ -90,7 +98,6 @@ class RegistryWatcher:
         self._callbacks: list[Callable[[Snapshot], None]] = []
         self._unsaved_snapshot: Snapshot | None = None
         self._save_requested = asyncio.Event()
-        self._urgent_save_requested = asyncio.Event()
 
     @property
     def has_snapshot(self) -> bool:
@@ -125,7 +132,34 @@ class RegistryWatcher:
         self._recovery.seed(replace(own, policy_updated_ms=policy_updated_ms, pauses=pauses))
         if self.has_snapshot:
             self._set_snapshot(replace(self._recovery.snapshot, stale=self.snapshot.stale))
-            self._update_policy_availability()
+
+    async def follow(self, service: str) -> None:
+        """Add a service to the scope, and read it. The snapshot does not cover it yet if the registry is unavailable."""
+        if is_table_name(service):
+            return
+        self._followed_services[service] = None
+        await self._read_unless(lambda scope: scope.covers(service))
+        absent = [name for name in self._followed_services if self._is_absent(name)]
+        for name in absent[:-MAX_ABSENT_SERVICES]:
+            del self._followed_services[name]
+
+    def _is_absent(self, name: str) -> bool:
+        is_being_read = not self.snapshot.scope.covers(name) and not (self.error or self.snapshot.stale)
+        return name not in self.snapshot.services and not is_being_read
+
+    async def follow_namespace(self, seconds: float) -> None:
+        """Like `follow`, for all services of this sidecar's namespace, and only for a time."""
+        self._namespace_followed_until = max(self._namespace_followed_until, self._clock.monotonic() + seconds)
+        await self._read_unless(lambda scope: scope.is_whole_mesh or scope.namespace is not None)
+
+    async def _read_unless(self, is_sufficient: Callable[[Scope], bool]) -> None:
+        await self.first_read_attempted.wait()
+        if self.error or is_sufficient(self.snapshot.scope):
+            return
+        async with self._read_lock:
+            if not (self.error or is_sufficient(self.snapshot.scope)):
+                with self._handling_errors():
+                    await self._read()
 
     async def watch(self) -> None:
         if self._cache is not None:
@@ -133,21 +167,41 @@ class RegistryWatcher:
         if self._disk_entry is not None:
             # Cached policies and pauses apply even if the registry responds, because it may have lost them.
             self._recovery.seed(self._disk_entry.snapshot)
+            cached = self._disk_entry.snapshot
+            self._followed_services |= dict.fromkeys(cached.scope.services.intersection(cached.services))
         backoff_seconds = MIN_BACKOFF_SECONDS
         while True:
-            try:
+            with self._handling_errors():
                 await asyncio.sleep(self._read_rate_limiter.reserve(self._clock.monotonic()))
-                self._on_snapshot(await self._registry.snapshot())
-                self.first_read_attempted.set()
+                async with self._read_lock:
+                    await self._read()
                 backoff_seconds = MIN_BACKOFF_SECONDS
                 await self._restore_own_service()
                 await self._wait_for_change()
-            except Exception as error:  # noqa: BLE001 - no error may stop the watch loop
-                self._set_error(describe_registry_error(error, self.error))
-                self._fall_back_to_stale_snapshot()
-                self.first_read_attempted.set()
+            if self.error:
                 await asyncio.sleep(backoff_seconds * random.uniform(0.5, 1.5))
                 backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
+
+    async def _read(self) -> None:
+        now = self._clock.monotonic()
+        scope = self._initial_scope._replace(
+            services=self._initial_scope.services.union(self._followed_services),
+            namespace=get_namespace(self._own_service) if now < self._namespace_followed_until else None,
+        )
+        is_resync = now >= self._resync_at
+        self._on_snapshot(await self._watch.snapshot(scope, refresh_load=is_resync))
+        self.first_read_attempted.set()
+        if is_resync:
+            self._resync_at = now + RESYNC_INTERVAL_SECONDS * random.uniform(0.8, 1.2)
+
+    @contextmanager
+    def _handling_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - no error may stop the watch loop
+            self._set_error(describe_registry_error(error, self.error))
+            self._fall_back_to_stale_snapshot()
+            self.first_read_attempted.set()
 
     async def _restore_own_service(self) -> None:
         lost_data = self._recovery.lost_data.get(self._own_service)
@@ -160,21 +214,17 @@ class RegistryWatcher:
             await self._save_requested.wait()
             await self.save()
             await asyncio.sleep(SAVE_INTERVAL_SECONDS)
-            delay_seconds = SAVE_DELAY_SECONDS_PER_INSTANCE * self.snapshot.instance_count
-            await wait_for_event(self._urgent_save_requested, delay_seconds)
 
     async def save(self) -> None:
         """Write the latest snapshot to disk, unless it is already saved."""
         snapshot = self._unsaved_snapshot
         self._unsaved_snapshot = None
         self._save_requested.clear()
-        self._urgent_save_requested.clear()
         if self._cache is not None and snapshot is not None:
             await asyncio.to_thread(self._cache.save, snapshot, self._clock.mesh_ms())
 
     def _on_snapshot(self, snapshot: Snapshot) -> None:
         now = self._clock.monotonic()
-        previous = self.snapshot
         has_lost_data = self._recovery.on_snapshot(snapshot, now)
         if has_lost_data:
             logger.warning(
@@ -185,22 +235,17 @@ class RegistryWatcher:
         self.is_snapshot_from_disk = False
         self._set_snapshot(self._recovery.snapshot)
         self._set_error("")
-        if (self.snapshot.policy_updated_ms, self.snapshot.pauses) != (previous.policy_updated_ms, previous.pauses):
-            self._urgent_save_requested.set()
         if not self._recovery.is_recovering:
             self._unsaved_snapshot = self.snapshot
             self._save_requested.set()
 
     async def _wait_for_change(self) -> None:
         get_time = self._clock.monotonic
-        deadline = min(
-            get_time() + RESYNC_INTERVAL_SECONDS * random.uniform(0.8, 1.2), self._recovery.recovery_deadline
-        )
-        while (remaining_seconds := deadline - get_time()) > 0:
-            revision = await self._registry.wait_for_change(
-                self.snapshot.revision, min(LONG_POLL_TIMEOUT_SECONDS, remaining_seconds)
-            )
-            if revision != self.snapshot.revision:
+        while not self.error:
+            remaining_seconds = min(self._resync_at, self._recovery.recovery_deadline) - get_time()
+            if remaining_seconds <= 0:
+                return
+            if await self._watch.wait_for_change(min(LONG_POLL_TIMEOUT_SECONDS, remaining_seconds)):
                 return
             self._snapshot_confirmed_at = get_time()
 
@@ -227,14 +272,5 @@ class RegistryWatcher:
         if error and error != self.error:
             logger.warning("%s; using the last registry snapshot", error)
         elif self.error and not error:
-            logger.info("the registry is available (%d services)", len(self.snapshot.services))
+            logger.info("the registry is available")
         self.error = error
-        self._update_policy_availability()
-
-    def _update_policy_availability(self) -> None:
-        if self.error or self.holds_lost_policy:
-            self.policy_unavailable_event.set()
-            self.policy_available_event.clear()
-        else:
-            self.policy_available_event.set()
-            self.policy_unavailable_event.clear()

@@ -6,6 +6,7 @@ result is somewhere: in a queue, a spool or a sidecar. Otherwise it is *unknown*
 
 import asyncio
 from collections import OrderedDict
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -43,6 +44,7 @@ class LostOutcomeDetector:
     store: Store
     registry: Registry
     get_queue_stats: GetQueueStats
+    load_service: Callable[[str], Awaitable[object]]
     has_spool: bool
     _may_have_pending_jobs: asyncio.Event = field(default_factory=asyncio.Event)
     _missing_results: OrderedDict[str, _MissingResult] = field(default_factory=OrderedDict)
@@ -80,7 +82,7 @@ class LostOutcomeDetector:
         no_jobs = JobQuery(service=callee, caller=self.sender.service, before=format_cursor_time(created_ms=0))
         listing = await self.store.list_jobs(no_jobs, self.sender.clock.mesh_ms())
         return listing.gaps.missed_ms > 0 or await self._may_have_backlog(
-            callee, self._find_majors(callee, JobRecord())
+            callee, await self._find_majors(callee, JobRecord())
         )
 
     async def run(self) -> None:
@@ -110,15 +112,16 @@ class LostOutcomeDetector:
             for job in page.jobs:
                 if job.record.due_ms > now_ms:
                     continue
-                target = job.service, self._find_majors(job.service, job.record)
+                target = job.service, await self._find_majors(job.service, job.record)
                 if target not in may_have_backlog:
                     may_have_backlog[target] = await self._may_have_backlog(*target)
                 if not may_have_backlog[target]:
                     missed_jobs.append(job)
             await update_jobs(self.store, missed_jobs, Miss())
 
-    def _find_majors(self, callee: str, record: JobRecord) -> frozenset[int]:
+    async def _find_majors(self, callee: str, record: JobRecord) -> frozenset[int]:
         """Return the major versions in whose queues a job can stay. The set is empty if they are unknown."""
+        await self.load_service(callee)
         snapshot = self.sender.snapshots.snapshot
         service = snapshot.services.get(callee)
         if service is None:

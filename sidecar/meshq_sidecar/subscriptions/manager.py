@@ -23,8 +23,8 @@ from meshq.core.subscriptions import declarations
 from meshq.core.subscriptions.model import Subscription, build_subscription_topology
 from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.interfaces import Broker, BrokerState, Clock, Registry, RegistryUnavailableError, Store
+from meshq.messaging.directory import SnapshotSource
 from meshq.messaging.publisher import Publisher
-from meshq.messaging.sender import SnapshotSource
 from meshq.runtime.tasks import run_with_timeout, wait_for_event
 from meshq_sidecar.inbound.consumers import DurableConsumers
 from meshq_sidecar.inbound.identity import InstanceIdentity

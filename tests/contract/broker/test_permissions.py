@@ -213,7 +213,9 @@ OWN_TOPOLOGIES = {
     "calls and work": service_topology("orders.v1", ordered=True),
     "another major": service_topology("orders.v2"),
     "results": results_topology("orders"),
-    "route lookups": declarations.route_lookup_topology("orders", "a", "1"),
+    "route lookups": declarations.reply_queue_topology(
+        "orders", "a", "1", [topology.route_lookup_routing_key("orders")]
+    ),
     "replies": reply_queue_topology("orders", "a", "1", [f"orders.v{major}.key.{2**52}" for major in (0, 1)]),
     "shared": subscription_topology("orders", "paid", PAID),
     "exclusive": subscription_topology("orders", "one", PAID, SubscriptionMode.EXCLUSIVE),
@@ -555,7 +557,9 @@ async def test_durable_traffic_works_with_service_permissions_only(
     orders = await clients.connect()
     exclusive = {
         "replies": reply_queue_topology("orders", "b", "2"),
-        "route lookups": declarations.route_lookup_topology("orders", "b", "2"),
+        "route lookups": declarations.reply_queue_topology(
+            "orders", "b", "2", [topology.route_lookup_routing_key("orders")]
+        ),
         "broadcast": broadcast_topology("orders.v1", "cast", PAID, "b"),
     }
     desired = OWN_TOPOLOGIES | exclusive

@@ -5,7 +5,8 @@ from dataclasses import replace
 from random import Random
 from typing import Any
 
-from meshq.core.names import parse_version
+from meshq.core.names import get_namespace, parse_version
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, ServicePort
 from meshq.core.registry.instances import (
     DOWN_RETENTION_MS,
     EMPTY_SNAPSHOT,
@@ -29,6 +30,7 @@ from meshq.core.registry.load_reports import LoadReport
 from meshq.core.registry.overflows import OVERFLOW_TTL_MS, Overflow
 from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.scope import Scope
 from meshq.core.subscriptions.parser import parse_short_form
 from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.interfaces import Registry
@@ -45,6 +47,7 @@ class RegistryClients:
     def __init__(self, operator: Registry, watcher: Registry, processes: Sequence[Registry]) -> None:
         self._operator = operator
         self._watcher = watcher
+        self._scoped_watch = self._watcher.open_watch()
         self._watched = EMPTY_SNAPSHOT
         self._epochs: set[str] = set()
         self._processes = processes
@@ -67,12 +70,17 @@ class RegistryClients:
         self._epochs.add(snapshot.epoch)
         return _flatten(snapshot) | {"data losses": len(self._epochs) - 1}
 
+    async def read_scope(self, scope: Scope) -> dict[str, Any]:
+        """Return the view of a sidecar. Only Redis keeps a table's time when just its endpoints change."""
+        snapshot = await self._scoped_watch.snapshot(scope)
+        return _flatten(snapshot) | {"policy times": sorted(snapshot.policy_updated_ms), **snapshot.capture_tables}
+
     async def is_quiet(self) -> bool:
         """Return whether a read leaves the revision as the watcher last saw it."""
         return (await self._operator.snapshot()).revision == self._watched.revision
 
     async def watch(self) -> dict[str, Any]:
-        """Return the view of a sidecar, which reads only after a notification, and only the logged changes."""
+        """Return the view of the control plane, which reads only after a notification, and only the logged changes."""
         if await self._watcher.wait_for_change(self._watched.revision, timeout=0) != self._watched.revision:
             self._watched = await self._watcher.snapshot()
         return _flatten(self._watched, load=None, last_seen_ms=None)  # a heartbeat is not a logged change
@@ -357,6 +365,33 @@ async def record_callers(registry: Pair, timeline: Timeline, rng: Random) -> Non
             timeline.mark(CALLER_TTL_MS / 3, CALLER_TTL_MS)
         timeline.jump()
         await registry.get_callers("ocr")
+
+
+async def follow_changing_scopes(registry: Pair, timeline: Timeline, rng: Random) -> None:
+    services = ["ocr_shop", "web_shop", "ocr_test"]
+    scope = Scope()
+    for step in range(60):
+        service = rng.choice(services)
+        namespace = get_namespace(service)
+        ports = tuple(
+            ServicePort(name=name, port=80, service=name, ready=frozenset(rng.sample("abc", rng.randrange(3))))
+            for name in services
+            if get_namespace(name) == namespace and rng.random() < 0.9
+        )
+        table = CaptureTable(ports=ports, callers=()) if rng.random() < 0.9 else None
+        if rng.random() < 0.6:
+            await registry.put_capture_table(f"{TABLE_PREFIX}{rng.choice('aab')}_{namespace}", table)
+        if rng.random() < 0.3:
+            await registry.put_policy(service, Policy(service, timeout_ms=1000 + step))
+        if rng.random() < 0.4:
+            scope = Scope(
+                services=frozenset(rng.sample(services, rng.randrange(3))),
+                namespace=rng.choice([None, None, None, "shop"]),
+                table_prefix=f"{TABLE_PREFIX}a_",
+                is_whole_mesh=rng.random() < 0.1,
+            )
+        await registry.read_scope(scope)
+        timeline.advance(10)
 
 
 async def report_overflows(registry: Pair, timeline: Timeline, rng: Random) -> None:

@@ -2,13 +2,14 @@
 
 import asyncio
 import logging
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 import msgpack
 import pytest
 
-from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, ServicePort
 from meshq.core.registry.instances import (
     DOWN_RETENTION_MS,
     EVICTION_GRACE_MS,
@@ -22,7 +23,9 @@ from meshq.core.registry.instances import (
 )
 from meshq.core.registry.instances import LEASE_TTL_MS as USUAL_TTL_MS
 from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.scope import Scope
 from meshq.interfaces import FencedError, Registry, RegistryUnavailableError
+from meshq.registry.redis.change_log import MAX_SCOPED_CHANGES
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.scripts import function_name
@@ -376,12 +379,6 @@ async def test_wait_for_change_works_when_change_log_is_newer_than_stored_revisi
         assert await client.xlen(LOG_KEY) == 1
 
 
-@pytest.fixture
-def incremental_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make watchers read incrementally, however small the mesh is."""
-    monkeypatch.setattr("meshq.registry.redis.snapshot.MAX_INSTANCE_READS_PER_SECOND", 1e-6)
-
-
 async def count_full_reads(client: Any) -> int:
     """Return the number of full service reads since the previous call."""
     stats = await client.info("commandstats")
@@ -390,7 +387,6 @@ async def count_full_reads(client: Any) -> int:
     return int(stats.get("cmdstat_zrange", {}).get("calls", 0)) // 2
 
 
-@pytest.mark.usefixtures("incremental_reads")
 async def test_watcher_reads_only_changed_services(backend: RedisServersRegistryBackend) -> None:
     owner, reader = await backend.connect(), await backend.connect()
     await owner.register(make_instance("a", service="billing", ttl_ms=60_000))
@@ -423,7 +419,6 @@ async def test_watcher_reads_only_changed_services(backend: RedisServersRegistry
         assert await count_full_reads(client) == 3, "a client that does not watch reads everything"
 
 
-@pytest.mark.usefixtures("incremental_reads")
 async def test_gap_in_change_log_triggers_full_read(backend: RedisServersRegistryBackend) -> None:
     owner, reader = await backend.connect(), await backend.connect()
     generation = await owner.register(make_instance("a", ttl_ms=60_000))
@@ -479,19 +474,79 @@ async def test_watcher_notifications_are_rate_limited_under_rapid_changes(backen
     assert get_only_instance(await reader.snapshot()).state is states[0]
 
 
-async def test_large_mesh_is_watched_by_polling_instead_of_blocking_read(
-    backend: RedisServersRegistryBackend, monkeypatch: pytest.MonkeyPatch
+ORDERS_SCOPE = Scope(frozenset({"orders"}))
+
+
+@pytest.fixture
+def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("SKIP_PAUSE_SECONDS", "BEHIND_PAUSE_SECONDS"):
+        monkeypatch.setattr(f"meshq.registry.redis.watch.{name}", (0, 0))
+    monkeypatch.setattr("meshq.registry.redis.watch.READ_PAUSE_FACTOR", 0)
+
+
+@pytest.mark.usefixtures("no_pauses")
+async def test_watch_skips_other_services_and_continues_after_a_reconnection(
+    backend: RedisServersRegistryBackend,
 ) -> None:
-    monkeypatch.setattr("meshq.registry.redis.snapshot.POLLING_THRESHOLD_INSTANCES", 0)
-    owner, reader = await backend.connect(), await backend.connect()
+    owner = await backend.connect()
+    watch = (await backend.connect()).open_watch()
     await owner.register(make_instance("a", ttl_ms=60_000))
-    before = await reader.snapshot()
-    watch = await start_watch(reader.wait_for_change(before.revision, 90))
-    async with backend.redis() as client:
-        assert not [c for c in await client.client_list() if c["cmd"] == "xread"]
+    await watch.snapshot(ORDERS_SCOPE)
+    await owner.register(make_instance("x", service="billing", ttl_ms=60_000))
+    assert not await watch.wait_for_change(timeout=0)
+
     await owner.register(make_instance("b", ttl_ms=60_000))
-    assert await asyncio.wait_for(watch, WATCH_TIMEOUT_SECONDS) > before.revision
-    assert get_instance_ids(await reader.snapshot()) == ["a", "b"]
+    assert await watch.wait_for_change(timeout=60)
+    async with backend.redis() as client:
+        await client.client_kill_filter(_type="normal")
+        await count_full_reads(client)
+        with suppress(RegistryUnavailableError):
+            await watch.snapshot(ORDERS_SCOPE)
+        snapshot = await watch.snapshot(ORDERS_SCOPE)
+        assert await count_full_reads(client) == 0
+    assert (list(snapshot.services), get_instance_ids(snapshot)) == (["orders"], ["a", "b"])
+
+
+@pytest.mark.usefixtures("no_pauses")
+@pytest.mark.parametrize("cause", ["trimmed", "behind", "flushed", "flushed and silent"])
+async def test_watch_does_not_skip_over_a_gap_in_the_log(backend: RedisServersRegistryBackend, cause: str) -> None:
+    owner = await backend.connect()
+    watch = (await backend.connect()).open_watch()
+    generation = await owner.register(make_instance("a", ttl_ms=60_000))
+    await watch.snapshot(ORDERS_SCOPE)
+    for _ in range(MAX_SCOPED_CHANGES if cause == "behind" else 0):
+        await owner.put_policy("billing", None)
+    await owner.deregister("orders", "a", generation)
+    async with backend.redis() as client:
+        if cause.startswith("flushed"):
+            await client.flushdb()
+        if cause != "flushed and silent":
+            await owner.put_policy("billing", None)
+        if cause == "trimmed":
+            await client.xtrim(LOG_KEY, maxlen=1, approximate=False)
+
+    assert await watch.wait_for_change(timeout=0)
+    assert (await watch.snapshot(ORDERS_SCOPE)).get_instances("orders") == ()
+
+
+@pytest.mark.usefixtures("no_pauses")
+async def test_new_pod_in_a_capture_table_wakes_only_the_users_of_its_service(
+    backend: RedisServersRegistryBackend,
+) -> None:
+    registry = await backend.connect()
+
+    async def put_table(*ready: str) -> None:
+        port = ServicePort(name="orders", port=80, service="orders_shop", ready=frozenset(ready))
+        await registry.put_capture_table(f"{TABLE_PREFIX}a_shop", CaptureTable(ports=(port,), callers=()))
+
+    await put_table("a")
+    watches = {service: registry.open_watch() for service in ("orders_shop", "billing_shop")}
+    for service, watch in watches.items():
+        await watch.snapshot(Scope(frozenset({service}), table_prefix=TABLE_PREFIX))
+
+    await put_table("a", "b")
+
+    assert [await watch.wait_for_change(timeout=0) for watch in watches.values()] == [True, False]
 
 
 # --- data loss in a failover ------------------------------------------------------------------------------------------

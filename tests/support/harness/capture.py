@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshq.core.registry.capture import CAPTURE_PORT, TABLE_PREFIX, CaptureCaller, CaptureTable, Endpoint, ServicePort
+from meshq.core.traffic.capture import find_policy_reason
 from meshq_sidecar.capture import rules
 from tests.support.harness import App, Harness, Pod
 from tests.support.harness.http import Response, fetch
@@ -130,7 +131,11 @@ class Shop(CaptureRules):
     async def _write_table(self, cluster: str = "a") -> None:
         if self._table is not None and self.is_controller_running:
             name = f"{TABLE_PREFIX}{cluster}_shop"
-            table = replace(self._table, ports=tuple(map(self._add_pods, self._table.ports)))
+            snapshot = await self.harness.registry.snapshot()
+            ports = [
+                replace(port, policy_mesh_only=find_policy_reason(snapshot, port.service)) for port in self._table.ports
+            ]
+            table = replace(self._table, ports=tuple(map(self._add_pods, ports)))
             await self.harness.registry.put_capture_table(name, table)
         await self.harness.sync()
 

@@ -302,6 +302,11 @@ class ServerProxy:
     async def close(self) -> None:
         """Other processes share the server, so the harness closes it."""
 
+    def open_watch(self) -> "ServerProxy":
+        watch = ServerProxy(self._name, self._server.open_watch(), self._faults, self._pod)
+        watch.calls = self.calls
+        return watch
+
     def __getattr__(self, method: str) -> Any:
         operation = getattr(self._server, method)
         if method == "open" or not inspect.iscoroutinefunction(operation):

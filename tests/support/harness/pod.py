@@ -81,6 +81,10 @@ class Pod:
         await self.harness.settle()
         return await self.request(f"GET /v1/requests/{call_id}")
 
+    async def look_up(self, service: str) -> None:
+        """Bring a service into the sidecar's snapshot, as an earlier call would have."""
+        await self.request(f"GET /v1/services/{service}")
+
     async def status(self) -> dict[str, Any]:
         """Return the JSON of `GET /v1/self`."""
         token = {"Meshq-Token": self._settings.api_token} if self._settings.api_token else {}

@@ -9,7 +9,7 @@ from dns.rdatatype import RdataType as Kind
 
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState
 from meshq.dns.names import MAX_RECORDS_PER_ANSWER, NEGATIVE_TTL_SECONDS, MeshResolver
-from meshq.dns.resolv import Zone
+from meshq.dns.resolv import UnreadServiceError, Zone
 from tests.support.dns_servers import make_instance, make_snapshot, rcode, record_texts
 
 ZONE = Zone("mesh", 3600, has_ipv6=True)
@@ -159,11 +159,10 @@ def test_localhost_is_resolved_locally() -> None:
     assert_negative_response(resolve("localhost", Kind.TXT), "NOERROR", "localhost")
 
 
-def test_mesh_names_return_servfail_before_first_snapshot() -> None:
+def test_mesh_names_are_not_answered_before_first_snapshot() -> None:
     names = MeshResolver(ZONE, EMPTY_SNAPSHOT)
-    early = names.resolve(dns.name.from_text("orders.mesh"), Kind.A)
-    assert early is not None
-    assert (rcode(early), early.authority) == ("SERVFAIL", [])
+    with pytest.raises(UnreadServiceError):
+        names.resolve(dns.name.from_text("orders.mesh"), Kind.A)
     # The registry itself is resolved by such a name.
     assert names.resolve(dns.name.from_text("orders.shop.svc.cluster.local"), Kind.A) is None
     stale = MeshResolver(ZONE, replace(SNAPSHOT, stale=True))

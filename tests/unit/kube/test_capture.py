@@ -122,6 +122,12 @@ def test_http_port_is_redirected_before_its_first_pod_has_a_sidecar() -> None:
     assert (port.reason, port.addresses) == ("unmeshed-pods", ("10.96.0.7",))
 
 
+def test_port_tells_sidecars_that_have_not_read_its_route_policy_to_fail_closed() -> None:
+    unrestricted = build(service(), [pod()])
+    restricted = build(service(), [pod()], [], unrestricted, ALLOW)
+    assert [table.ports[0].policy_mesh_only for table in (unrestricted, restricted)] == ["", "allow"]
+
+
 def test_allow_protects_every_captured_port() -> None:
     ports = [{"name": name, "port": number} for number, name in enumerate(["http", "grpc", "metrics", "tls"], start=1)]
     parsed = to_pod(pod())

@@ -47,6 +47,7 @@ async def test_call_batch_uses_at_most_half_of_the_capacity_of_an_instance(
 
 async def test_under_load_calls_made_in_consecutive_event_loop_iterations_share_a_batch(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
+    await checkout.look_up("orders")
 
     for target in ("/first", "/a", "/b", "/c"):
         checkout.call("orders", f"GET {target}")

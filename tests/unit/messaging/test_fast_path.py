@@ -19,7 +19,9 @@ async def start_mesh(
     harness: Harness, instance_count: int = 1, version: str = "1.0.0", **settings: str
 ) -> tuple[Pod, list[Pod]]:
     instances = [await harness.start("orders", version, **settings) for _ in range(instance_count)]
-    return await harness.start_client("shop"), instances
+    shop = await harness.start_client("shop")
+    await shop.look_up("orders")
+    return shop, instances
 
 
 def count_shared_calls(caller: Pod) -> int:

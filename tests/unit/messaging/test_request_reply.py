@@ -154,9 +154,10 @@ async def test_unroutable_call_is_rejected_immediately(harness: Harness, mode: d
 
 
 @pytest.mark.parametrize(("mode", "status"), [({}, 200), (ASYNC, 202)])
-async def test_before_the_first_registry_snapshot_only_calls_that_name_a_major_version_succeed(
-    harness: Harness, mode: dict[str, str], status: int
+async def test_without_the_registry_and_route_lookups_only_calls_that_name_a_major_version_succeed(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, mode: dict[str, str], status: int
 ) -> None:
+    monkeypatch.setattr("meshq.messaging.route_lookup.EXPECTED_REPLIES", 0)
     (await harness.start("orders")).app.respond_with(200)
     checkout = harness.create("checkout", app=False)
     harness.faults.outage("registry", checkout)

@@ -60,7 +60,7 @@ STALE_SNAPSHOT = Snapshot(9, SNAPSHOT.services, stale=True, policies=SNAPSHOT.po
 
 @pytest.fixture
 def file(tmp_path: Path) -> SnapshotCache:
-    return SnapshotCache(tmp_path / "cache", URL, "default", private=True)
+    return SnapshotCache(tmp_path / "cache", URL, "default", "orders", private=True)
 
 
 def get_cache_path(file: SnapshotCache) -> Path:
@@ -87,7 +87,11 @@ def test_cache_file_is_private_and_its_name_hides_password(file: SnapshotCache) 
 
 
 def test_cache_file_differs_per_mesh_and_registry(tmp_path: Path) -> None:
-    files = [SnapshotCache(tmp_path, url, mesh, private=True) for url in ("redis://a", "redis://b") for mesh in "xy"]
+    files = [
+        SnapshotCache(tmp_path, url, mesh, "orders", private=True)
+        for url in ("redis://a", "redis://b")
+        for mesh in "xy"
+    ]
     assert len({get_cache_path(file) for file in files}) == 4
 
 
@@ -128,17 +132,19 @@ def test_private_cache_is_not_written_to_world_writable_directory(
     folder = tmp_path / "shared"
     folder.mkdir()
     folder.chmod(0o777)
-    SnapshotCache(folder, URL, "default", private=True).save(SNAPSHOT, 1)
+    SnapshotCache(folder, URL, "default", "orders", private=True).save(SNAPSHOT, 1)
     assert list(folder.iterdir()) == []
     assert "MESHQ_SPOOL_DIR" in caplog.text
-    volume = SnapshotCache(folder, URL, "default", private=False)  # a pod's volume is writable by all of its users
+    volume = SnapshotCache(
+        folder, URL, "default", "orders", private=False
+    )  # a pod's volume is writable by all of its users
     volume.save(SNAPSHOT, 1)
     assert volume.load() == CachedSnapshot(STALE_SNAPSHOT, 1)
 
 
 def test_write_failure_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "file").write_text("in the way")
-    file = SnapshotCache(tmp_path / "file" / "cache", URL, "default", private=True)
+    file = SnapshotCache(tmp_path / "file" / "cache", URL, "default", "orders", private=True)
     for _ in range(3):
         file.save(SNAPSHOT, 1)
     assert len(caplog.records) == 1
@@ -155,7 +161,7 @@ def test_oversized_snapshot_is_neither_saved_nor_loaded(
 
 
 def test_sidecars_in_one_process_can_save_concurrently(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    files = [SnapshotCache(tmp_path, URL, "default", private=True) for _ in range(100)]
+    files = [SnapshotCache(tmp_path, URL, "default", "orders", private=True) for _ in range(100)]
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda file: file.save(SNAPSHOT, 1), files))
     assert files[0].load() == CachedSnapshot(STALE_SNAPSHOT, 1)

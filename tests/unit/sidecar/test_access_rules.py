@@ -132,6 +132,7 @@ async def test_instance_applies_its_allow_list_after_an_incident(
     orders = Workload(harness, tmp_path, "orders", MESHQ_APP_PORT=str(app.port), MESHQ_ORDERED="1")
     await orders.start()
     caller = await harness.start_client("shop", MESHQ_MAX_BODY="1KiB")
+    await caller.look_up("orders")
     harness.faults.outage("registry", caller)  # otherwise its own sidecar would reject the calls
     await harness.registry.put_policy("orders", parse_policy("orders", route))
     await harness.sync()
@@ -165,6 +166,7 @@ async def test_captured_call_passes_through_after_an_incident_only_without_an_ac
     shop.has_rules = True
     web = Workload(harness, tmp_path, "web", MESHQ_NAMESPACE="shop")
     await web.start()
+    await web.pod.look_up("orders")
     await harness.registry.put_policy("orders_shop", parse_policy("orders_shop", route))
     await shop.set_table(ORDERS, caller=caller)
 

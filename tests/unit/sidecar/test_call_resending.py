@@ -125,6 +125,7 @@ async def test_post_that_an_instance_could_not_start_moves_to_another(harness: H
 @both_paths
 async def test_post_is_not_entrusted_to_an_instance_in_a_stale_snapshot(harness: Harness, fast_path: bool) -> None:
     shop, orders = await start_shop_and_orders(harness, fast_path)
+    await shop.look_up("orders")
     harness.faults.outage("registry", shop)
     await harness.until(lambda: shop.metric("meshq_registry_stale"))
     await orders.terminate()

@@ -450,3 +450,30 @@ async def test_ambiguous_request_is_rejected(harness: Harness, monkeypatch: Patc
             writer.write(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n%b\r\n\r\nx" % header)
             assert (await reader.read()).startswith(b"HTTP/1.1 400")
             assert await (await accepted.get())[0].read() == b""
+
+
+# --- the first call to a service --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("outages", "policy", "status"),
+    [
+        (["registry"], {"allow": ["web"]}, 200),
+        (["registry"], {"timeout": "5s"}, 200),
+        (["registry", "broker"], {"timeout": "5s"}, PASSED_THROUGH),
+        (["registry", "broker"], {"allow": ["web"]}, 504),
+    ],
+)
+async def test_first_call_obeys_the_route_policy_during_an_outage(
+    harness: Harness, monkeypatch: Patch, outages: list[Any], policy: dict[str, Any], status: int
+) -> None:
+    shop = Shop(harness, monkeypatch)
+    await shop.start()
+    await harness.set_route("orders.shop", **policy)
+    web = await shop.start_web(ORDERS)
+    await shop.start_destination()
+    assert await web.metric("meshq_registry_instances") == 1
+    for dependency in outages:
+        harness.faults.outage(dependency)
+
+    assert await get_status(shop, headers={"Meshq-Timeout": "5s"}) == status

@@ -13,7 +13,7 @@ async def test_malformed_address_in_the_path_gets_400(harness: Harness, address:
     assert (response.status, response.error) == (400, "bad-address")
 
 
-async def test_unknown_service_or_version_gets_404_that_lists_the_known_services_or_versions(harness: Harness) -> None:
+async def test_unknown_service_or_version_gets_404_with_a_hint(harness: Harness) -> None:
     await harness.start("orders", "1.4.0")
     shop = await harness.start_client("shop", MESHQ_INTERCEPT="8081=ghost@1")
 
@@ -24,7 +24,7 @@ async def test_unknown_service_or_version_gets_404_that_lists_the_known_services
     ):
         response = await call
         assert (response.status, response.error) == (404, "unknown-service")
-        assert "orders" in response.json()["detail"]
+        assert "`meshq services`" in response.json()["detail"]
     for address in ("orders@9", "orders@^1.4.1"):
         response = await shop.call(address)
         assert (response.status, response.error) == (404, "no-such-version")
@@ -57,13 +57,15 @@ async def test_call_waits_for_an_app_that_is_not_ready_yet(harness: Harness) -> 
 async def test_dns_uses_the_stale_snapshot_during_a_registry_outage(harness: Harness) -> None:
     await harness.start("orders")
     early, late = await harness.start_client("shop"), harness.create("kiosk", app=False)
+    await early.look_up("orders")
+    await early.look_up("unknown")
     harness.faults.outage("registry")
     await late.start()
     await asyncio.sleep(60)
 
     assert [(await early.resolve(name))[0] for name in ("orders.mesh", "unknown.mesh")] == ["NOERROR", "NXDOMAIN"]
     # Without a snapshot, the sidecar cannot tell that a service does not exist.
-    assert await late.resolve("orders.mesh") == ("SERVFAIL", [])
+    assert await late.resolve("unknown.mesh") == ("SERVFAIL", [])
 
 
 async def test_evicted_pod_can_still_make_outbound_calls_after_its_drain_completes(

@@ -62,7 +62,7 @@ async def test_discovery_shows_the_own_namespace_and_others_by_qualified_name(ha
     assert (await web.sdk().service("vault.other")).ready
     assert [(await web.resolve(name))[0] for name in ("web.mesh", "vault.mesh")] == ["NOERROR", "NXDOMAIN"]
     assert (await web.call("vault")).json()["detail"] == (
-        "service 'vault.shop' was never registered and has no queue; services known: web.shop"
+        "service 'vault.shop' was never registered and has no queue; `meshq services` lists the known ones"
     )
 
 

@@ -5,19 +5,16 @@ from typing import Literal
 
 import pytest
 
-from meshq.core.protocol.declarations import route_lookup_topology
+from meshq.core.protocol.declarations import reply_queue_topology
 from meshq.core.protocol.message import Response
 from meshq.core.protocol.message_codec import encode
-from meshq.core.protocol.topology import REPLIES_EXCHANGE
+from meshq.core.protocol.topology import REPLIES_EXCHANGE, route_lookup_routing_key
 from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.snapshot_codec import encode_snapshot
 from meshq.interfaces import BrokerState, Publication, RegistryPermissionError
 from tests.support.harness import Harness, Pod
 from tests.support.harness.faults import BrokerProxy
-
-LOOKUP_QUEUE_SECONDS = 20
-"""Enough time for running instances to detect a registry outage and start replying to route lookups."""
 
 
 async def start_in_outage(harness: Harness, service: str, version: str = "1.0.0", **settings: str) -> Pod:
@@ -80,7 +77,7 @@ async def test_caller_without_a_snapshot_follows_the_route_policy_of_the_called_
 
     with harness.faults.outage("registry"):
         await start_in_outage(harness, "orders", "3.0.0")
-        await asyncio.sleep(LOOKUP_QUEUE_SECONDS)
+        await asyncio.sleep(5)
         batch, stranger = await start_in_outage(harness, "batch"), await start_in_outage(harness, "stranger")
 
         responses = await asyncio.gather(*(batch.call("orders") for _ in range(5)))
@@ -102,7 +99,7 @@ async def test_instance_with_an_unknown_policy_makes_calls_but_does_not_consume(
     with harness.faults.outage("registry"):
         pods = [await start_in_outage(harness, "orders") for _ in range(2)]
         await pods[0].send("orders@1")
-        await asyncio.sleep(LOOKUP_QUEUE_SECONDS)
+        await asyncio.sleep(5)
 
         status = await pods[0].status()
         assert status["admission"] == {"reason": "policy-unknown", "limit": 0}
@@ -126,7 +123,7 @@ async def test_instance_without_a_snapshot_looks_up_its_policy_and_pause(harness
     with harness.faults.outage("registry"):
         vault = await start_in_outage(harness, "vault", MESHQ_SUBSCRIBE="paid:paid@1=/paid")
         shop, intruder = [await start_in_outage(harness, name) for name in ("shop", "intruder")]
-        await asyncio.sleep(LOOKUP_QUEUE_SECONDS)
+        await asyncio.sleep(5)
         assert (await vault.status())["state"] == "paused"
         if peer.running:
             await peer.terminate()
@@ -149,11 +146,12 @@ async def test_new_instances_get_a_lost_policy_from_their_peers(harness: Harness
     with harness.faults.outage("registry", peer):
         harness.faults.lose_registry_data()
         early = await start_in_outage(harness, "vault") if is_peer_late else None
-    await asyncio.sleep(7)
-    new = early or await start_in_outage(harness, "vault")
-    assert (await new.status())["admission"]["reason"] == "policy-unknown"
+    with harness.faults.lose_messages(peer):
+        await asyncio.sleep(7)
+        new = early or await start_in_outage(harness, "vault")
+        assert (await new.status())["admission"]["reason"] == "policy-unknown"
 
-    await asyncio.sleep(2 * LOOKUP_QUEUE_SECONDS)
+    await asyncio.sleep(5)
     await peer.terminate()
     await start_in_outage(harness, "vault")
     await asyncio.sleep(3)
@@ -167,7 +165,9 @@ async def test_forged_lookup_reply_does_not_outlast_the_outage(harness: Harness)
     shop = await harness.start("shop")
     shop.app.respond_with(200)
     await harness.registry.put_policy("vault", Policy("vault", allow=frozenset({"shop"})))
-    await (await harness.broker_client()).declare(route_lookup_topology("vault", "peer", "1"))
+    await (await harness.broker_client()).declare(
+        reply_queue_topology("vault", "peer", "1", [route_lookup_routing_key("vault")])
+    )
     forged = Snapshot(
         0,
         {},

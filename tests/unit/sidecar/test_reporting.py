@@ -56,7 +56,7 @@ async def test_load_report_and_gauges_show_the_load_of_both_caller_and_callee(ha
     (instance,) = (await harness.registry.snapshot()).services["orders"].instances
     assert tuple(instance.load) == (2, 7)
     names = "inbound_in_flight", "outbound_in_flight", "registry_instances", "app_ready", "links"
-    assert await gauges(orders, *names) == [2, 0, 2, 1, 0]
+    assert await gauges(orders, *names) == [2, 0, 1, 1, 0]
     assert await gauges(checkout, *names) == [0, 2, 2, 1, 0]
 
 

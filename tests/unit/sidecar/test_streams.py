@@ -249,8 +249,8 @@ async def test_events_arrive_without_delay_and_outlast_the_timeouts(harness: Har
 @pytest.mark.parametrize("victim", ["app", "receiver", "broker"])
 async def test_broken_stream_aborts_the_callers_connection_and_is_not_retried(harness: Harness, victim: str) -> None:
     llm, web = await start(harness, MESHQ_APP_MAX_OPEN="1")  # the call stays unacknowledged, and can be redelivered
-    other_instance = await harness.start("llm")
     client, request = await open_stream(llm, web)
+    other_instance = await harness.start("llm")
     broken_at = harness.now
 
     if victim == "app":

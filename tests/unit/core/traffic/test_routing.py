@@ -105,7 +105,7 @@ def test_call_to_unregistered_service_fails_with_unknown_service_error(address: 
     problem = resolve_route(parse_address(address), TWO_MAJORS)
     assert isinstance(problem, Problem)
     assert problem.code is Code.UNKNOWN_SERVICE
-    assert "services known: billing, orders" in problem.detail
+    assert "`meshq services`" in problem.detail
 
 
 def test_call_to_client_only_service_fails_with_unknown_service_error() -> None:

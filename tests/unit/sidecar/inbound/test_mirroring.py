@@ -127,6 +127,7 @@ async def test_mirrored_call_is_requeued_after_a_refused_connection(harness: Har
 
 async def test_mirrored_call_from_a_denied_caller_is_discarded_and_counted_as_failed(harness: Harness) -> None:
     mirror, checkout = await start(harness)
+    await checkout.look_up("orders")
     harness.faults.outage("registry", checkout)  # otherwise the caller's own sidecar rejects the call
     await harness.set_route("orders", allow=["shop"])
 

@@ -35,6 +35,7 @@ MODES = {
 async def start_caller(harness: Harness, service: str, user: str = "") -> Pod:
     """Start a caller that never sees a later policy. Otherwise its own sidecar would reject the denied calls."""
     caller = await harness.start_client(service, user=user)
+    await caller.look_up("orders")
     harness.faults.outage("registry", caller)
     return caller
 

@@ -126,6 +126,7 @@ async def test_stale_snapshot_is_used_during_a_registry_outage(harness: Harness)
     (await harness.start("orders")).app.respond_with(200)
     batch = await harness.start_client("batch")
     checkout = await harness.start_client("checkout")
+    assert await services(checkout) == ({"orders", "batch", "checkout"}, False)
     assert await checkout.metric("meshq_registry_stale") == 0
 
     with harness.faults.outage("registry", checkout):
@@ -147,6 +148,7 @@ async def test_stale_snapshot_is_used_during_a_registry_outage(harness: Harness)
 
 async def test_unexpected_snapshot_error_is_logged_once_and_retried(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
+    await services(checkout)
     error = ValueError("malformed response")
 
     with (
@@ -182,6 +184,7 @@ async def test_instances_stay_in_the_snapshot_for_15_seconds_after_registry_data
 ) -> None:
     lost = [await harness.start("orders"), await harness.start_client("batch")]
     checkout = await harness.start_client("checkout")
+    await services(checkout)
     for pod in lost:
         await pod.kill()
     await asyncio.sleep(1)
@@ -203,6 +206,7 @@ async def test_service_stays_in_the_snapshot_after_registry_data_loss_until_it_i
 ) -> None:
     await (await harness.start("orders")).terminate()
     checkout = await harness.start_client("checkout")
+    await checkout.request("GET /v1/services/orders")
     harness.faults.lose_registry_data()
     await asyncio.sleep(100)
     assert await services(checkout) == ({"orders", "checkout"}, False)
@@ -281,29 +285,13 @@ async def test_snapshot_is_saved_at_most_every_five_seconds_and_at_shutdown(harn
     assert saved_revision(tmp_path) == last
 
 
-async def test_large_snapshot_is_saved_less_often_unless_a_route_policy_changes(
-    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("meshq_sidecar.membership.watcher.SAVE_DELAY_SECONDS_PER_INSTANCE", 20)
-    checkout = await harness.start_client("checkout", **disk_cache_settings(tmp_path))
-    await asyncio.sleep(30)
-    await deny_all_callers(harness, "a")
-    await asyncio.sleep(5.1)
-    saved = saved_revision(tmp_path)
-    assert saved == checkout.revision
-
-    await harness.start_client("batch")
-    await asyncio.sleep(10)
-    assert saved_revision(tmp_path) == saved < checkout.revision
-    await asyncio.sleep(40)
-    assert saved_revision(tmp_path) == checkout.revision
-
-
 async def test_sidecar_starts_from_the_saved_snapshot_during_a_registry_outage(
     harness: Harness, tmp_path: Path
 ) -> None:
     batch = await harness.start_client("batch")
-    await (await harness.start("orders", **disk_cache_settings(tmp_path))).terminate()
+    orders = await harness.start("orders", **disk_cache_settings(tmp_path))
+    await services(orders)
+    await orders.terminate()
     await batch.terminate()
     saved = read_saved(tmp_path)
     await asyncio.sleep(40)

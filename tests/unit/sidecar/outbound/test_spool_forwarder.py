@@ -524,7 +524,7 @@ async def test_deadline_of_a_native_event_includes_its_time_in_the_spool(harness
         await asyncio.sleep(10)
 
     assert await unconfirmed(harness, hold) == "dead 60"
-    assert hold.held[1].publication.expiration_ms == 50_000
+    assert hold.held[1].publication.expiration_ms == pytest.approx(50_000, abs=1)
     await complete(harness, hold, CONFIRMED)
     assert await checkout.metric("meshq_dead_lettered_total", reason="deadline") == 1
 

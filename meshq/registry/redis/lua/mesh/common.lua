@@ -11,7 +11,7 @@
 --                       the log, the entries after it are all the changes since. The ID is missing after trimming, or
 --                       after a failover that lost the entry. The field `subjects` lists what has changed, separated by
 --                       spaces: <service>/<id> for one instance, <service>/ for service-level data only, and <service>
---                       if any of the service's data may have changed.
+--                       if any of the service's data may have changed. The field `after` is the ID of the entry before it.
 --   3 services  set     Names of all known services.
 --
 -- A revision is a timestamp in milliseconds, so that none is reused after data loss. Every service can write to these
@@ -56,11 +56,12 @@ end
 
 -- Appends an entry to the change log and returns its ID. `subjects` has the format of the log's field of that name.
 local function append_change(op, subjects, random)
-  local revision = math.max((tonumber(string.match(get_last_change_id(), '^%d+')) or 0) + 1, NOW)
+  local previous_id = get_last_change_id()
+  local revision = math.max((tonumber(string.match(previous_id, '^%d+')) or 0) + 1, NOW)
   local id = format_int(revision) .. '-' .. random
   redis.call('HSET', STATE, 'rev', id)
   local function add()
-    return redis.pcall('XADD', LOG, 'MAXLEN', '~', MAX_LOG_ENTRIES, id, 'op', op, 'subjects', subjects)
+    return redis.pcall('XADD', LOG, 'MAXLEN', '~', MAX_LOG_ENTRIES, id, 'op', op, 'subjects', subjects, 'after', previous_id)
   end
   if type(add()) == 'table' then -- XADD failed: the log is ahead of the revision, so it predates a data loss
     redis.pcall('DEL', LOG) -- if denied, a later caller deletes it; until then readers do full reads

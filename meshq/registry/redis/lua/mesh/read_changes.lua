@@ -11,6 +11,8 @@
 --   6  lease key that belongs to no service. A user who can write to it can write all leases, and so can sweep.
 --   7  epoch of the reader's snapshot
 --   8  '1' to force a full read, else '0'
+--   9  the number of changes from which the reader does a full read instead
+--   10 and 11, both optional: a full read lists only the names that contain one of these strings.
 -- Returns: {now, latest change ID, epoch, self-preservation (1 or 0), ms until the next sweep, listing mode, subjects,
 --   whether the caller can sweep}.
 --   ms until the next sweep: 0 if the caller must sweep now; -1 if none is scheduled, or one is due but the caller
@@ -18,7 +20,8 @@
 --   listing mode: 0 for changed subjects only, 1 for all services, 2 for a truncated list of services.
 local candidate_epoch, suffix, sweep_timeout_ms, service, cursor, test_lease_key, reader_epoch = unpack(ARGV)
 local is_full_read = ARGV[8] ~= '0'
-local MAX_CHANGES = 1000 -- with this many changes or more, the reader does a full read
+local max_changes = math.min(tonumber(ARGV[9]), 1000)
+local FIRST_PATTERN = 10
 local MAX_SUBJECTS = 10000 -- per reply; also limits the services in a full read
 local MAX_SUBJECT_BYTES = 200 -- length of <service>/<id>
 local LISTS_CHANGES = 0
@@ -51,7 +54,7 @@ local function read_log()
   if cursor == '' or redis.call('HGET', STATE, 'epoch') ~= reader_epoch then
     return nil
   end
-  local entries = redis.call('XRANGE', LOG, cursor, '+', 'COUNT', is_full_read and 1 or MAX_CHANGES)
+  local entries = redis.call('XRANGE', LOG, cursor, '+', 'COUNT', is_full_read and 1 or max_changes)
   if entries[1] and entries[1][1] == cursor then
     return entries
   end
@@ -65,7 +68,7 @@ end
 -- Returns the subjects that have changed since the cursor, or nil if the reader must read all services.
 local function list_changed_subjects()
   local entries = read_log()
-  if not entries or is_full_read or #entries >= MAX_CHANGES then
+  if not entries or is_full_read or #entries >= max_changes then
     return nil
   end
   local subjects = {}
@@ -85,6 +88,15 @@ local function list_changed_subjects()
   return subjects
 end
 
+local function is_requested(name)
+  for i = FIRST_PATTERN, math.min(#ARGV, FIRST_PATTERN + 1) do
+    if string.find(name, ARGV[i], 1, true) then
+      return true
+    end
+  end
+  return false
+end
+
 -- Returns the listing mode and the subjects.
 local function list_subjects()
   if cursor == '-' then
@@ -94,10 +106,10 @@ local function list_subjects()
   if changed then
     return LISTS_CHANGES, changed
   end
-  local names = redis.call('SRANDMEMBER', SERVICES, MAX_SUBJECTS)
+  local names = ARGV[FIRST_PATTERN] and redis.call('SRANDMEMBER', SERVICES, MAX_SUBJECTS) or {}
   local services = {}
   for _, name in ipairs(names) do
-    if #name <= MAX_SUBJECT_BYTES then
+    if #name <= MAX_SUBJECT_BYTES and is_requested(name) then
       services[#services + 1] = name
     end
   end

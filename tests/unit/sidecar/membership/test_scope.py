@@ -1,0 +1,82 @@
+"""A sidecar reads only the services that it uses, and never mistakes an unread service for an absent one."""
+
+import asyncio
+
+import pytest
+
+from meshq.core.registry.route_policy import Policy
+from meshq_sidecar.membership import watcher
+from tests.support.harness import Harness, Pod
+
+
+async def count_known_instances(pod: Pod) -> float:
+    return await pod.metric("meshq_registry_instances")
+
+
+async def test_first_calls_share_one_read_and_keep_their_order(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    orders.app.respond_with(200)
+    await harness.start("stranger")
+    web = await harness.start_client("web")
+    assert await count_known_instances(web) == 1
+    web.registry.calls.clear()
+
+    with harness.faults.latency("registry", 0.1, web):
+        await asyncio.gather(*[web.call("orders@1", f"POST /{number}") for number in range(3)])
+
+    assert [request.target for request in orders.app.requests] == ["/0", "/1", "/2"]
+    assert (web.registry.calls.count("snapshot"), await count_known_instances(web)) == (1, 2)
+
+
+async def test_first_call_does_not_start_if_the_read_has_used_up_its_timeout(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    web = await harness.start_client("web")
+    harness.faults.latency("registry", 1, web)
+
+    assert (await web.call("orders", headers={"Meshq-Timeout": "500ms"})).error == "deadline"
+    await harness.settle()
+    assert orders.app.requests == []
+
+
+@pytest.mark.parametrize("fault", ["outage", "outage at the caller", "data loss"])
+async def test_first_use_follows_the_route_policy_without_the_registry(harness: Harness, fault: str) -> None:
+    (await harness.start("orders", "1.0.0")).app.respond_with(201)
+    (await harness.start("orders", "2.0.0")).app.respond_with(202)
+    await harness.start("billing")
+    await harness.registry.put_policy("orders", Policy("orders", weights={1: 1}))
+    web = await harness.start_client("web")
+    if fault == "data loss":
+        harness.faults.lose_registry_data()
+    else:
+        harness.faults.outage("registry", None if fault == "outage" else web)
+
+    assert (await web.call("orders")).status == 201
+    assert await web.resolve("billing.mesh") == ("NOERROR", ["127.0.0.1"])
+    assert (await web.call("nobody")).error == "unavailable"
+    assert await web.resolve("nobody.mesh") == ("SERVFAIL", [])
+
+
+async def test_listing_covers_the_namespace_only_for_a_while(harness: Harness) -> None:
+    await harness.start("orders")
+    web = await harness.start_client("web")
+
+    assert [service["name"] for service in (await web.request("GET /v1/services")).json()] == ["orders", "web"]
+    await asyncio.sleep(140)
+
+    assert await count_known_instances(web) == 1
+
+
+async def test_made_up_names_displace_only_each_other(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watcher, "MAX_ABSENT_SERVICES", 2)
+    (await harness.start("orders")).app.respond_with(200)
+    web = await harness.start_client("web")
+    for name in ("orders@1", "a", "b", "c", "d"):
+        await web.call(name)
+
+    read_counts = []
+    for name in ("orders@1", "d", "a"):
+        web.registry.calls.clear()
+        await web.call(name)
+        read_counts.append(web.registry.calls.count("snapshot"))
+
+    assert read_counts == [0, 0, 1]
