@@ -125,6 +125,11 @@ class KubernetesClient:
             trust_env=False,  # the API server is not reachable through the proxies that the environment names
         )
 
+    def read_own_namespace(self) -> str:
+        """Return the namespace of this process's pod, which Kubernetes mounts beside the token."""
+        with self._translate_errors("the service account"):
+            return self._account.token_path.with_name("namespace").read_text().strip()
+
     async def close(self) -> None:
         await self._client.aclose()
 

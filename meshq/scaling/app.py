@@ -4,8 +4,6 @@ import asyncio
 import logging
 import os
 import re
-import secrets
-import socket
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass
@@ -18,7 +16,7 @@ from starlette.types import ASGIApp
 from meshq import __version__, backends
 from meshq.broker.rabbitmq.management import ManagementQueueStats
 from meshq.broker.rabbitmq.prometheus import PrometheusQueueStats
-from meshq.core.names import make_instance_id, parse_topic
+from meshq.core.names import parse_topic
 from meshq.core.registry.instances import Instance, Snapshot
 from meshq.core.scaling.deployment import ScaleTarget
 from meshq.http.asgi import READ_ONLY_LIMITS, AsgiServer
@@ -34,7 +32,6 @@ from meshq.scaling.drain_tracker import DrainTracker
 from meshq.scaling.http import create_app
 from meshq.scaling.keda import KedaScaler
 from meshq.scaling.keda_grpc import KedaServer
-from meshq.scaling.leader_election import LeaderElection
 from meshq.scaling.sampler import ListQueues, Sampler
 from meshq.scaling.signals import GAUGES, LABELS, iter_gauge_rows
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
@@ -43,10 +40,12 @@ from meshq.settings.servers import ServerSettings, tls_files
 
 if TYPE_CHECKING:
     from meshq.kube.client import KubernetesClient
+    from meshq.kube.election import LeaderElection
 
 
 logger = logging.getLogger(__name__)
 
+LEASE_NAME = "meshq-signals"
 SHUTDOWN_TIMEOUT_SECONDS = 1.0
 """Time allowed for in-flight requests to complete at shutdown."""
 
@@ -179,12 +178,12 @@ class SignalsServer:
         self._clock = clock
         self._environment = environment
         self._connect_cluster = connect_cluster
-        self._election = LeaderElection(self._store, make_instance_id(socket.gethostname(), secrets.token_hex(3)))
+        self._election: LeaderElection | None = None
+        """Set if this server scales workloads itself. Nothing else needs a leader."""
         self._sampler = Sampler(
             list_queues,
             self._registry,
             clock,
-            election=self._election,
             get_stats_error=get_stats_error,
             job_store=self._store,
         )
@@ -208,7 +207,6 @@ class SignalsServer:
         self._exit_stack.push_async_callback(self._registry.close)
         await self._store.open()
         bound_ports = await self._serve(host, ports)
-        self._start_task(self._election.run(), "leader election")
         self._start_task(self._sampler.run(), "sample the mesh")
         if self._settings.targets or self._settings.scales_mesh_services:
             self._start_direct_scaling()
@@ -223,9 +221,7 @@ class SignalsServer:
 
     async def _serve(self, host: str, ports: SignalsPorts) -> SignalsPorts:
         sampler = self._sampler
-        metrics = SignalMetrics(
-            GAUGES, LABELS, lambda: iter_gauge_rows(sampler), lambda: sampler.is_leader, __version__
-        )
+        metrics = SignalMetrics(GAUGES, LABELS, lambda: iter_gauge_rows(sampler), self._is_leader, __version__)
         sampler.on_evaluation(metrics.record_evaluation)
         app: ASGIApp = create_app(sampler, metrics.render, CONTENT_TYPE, self._clock)
         keda_server = KedaServer(KedaScaler(sampler))
@@ -252,21 +248,32 @@ class SignalsServer:
             https_port = await http_server.listen(host, ports.https, app, context)
         return SignalsPorts(grpc_port, http_port, https_port)
 
+    def _is_leader(self) -> bool | None:
+        return None if self._election is None else self._election.is_leader
+
     def _start_direct_scaling(self) -> None:
+        """Elect the leader in Kubernetes, which scaling needs anyway, so that it continues while Redis is down."""
+        from meshq.kube.election import LeaderElection
+
+        variable = "MESHQ_SIGNALS_DIRECT" if self._settings.targets else "MESHQ_SIGNALS_MESH_SERVICES"
+        cluster = self._connect_kubernetes(variable)
+        self._election = LeaderElection(cluster, cluster.read_own_namespace(), LEASE_NAME)
+        self._start_task(self._election.run(lambda: self._scale_workloads(cluster)), "leader election")
+
+    async def _scale_workloads(self, cluster: "KubernetesClient") -> None:
+        """Scale for one term as the leader. It starts afresh, because another leader may have changed the workloads."""
         settings = self._settings
         sampler = self._sampler
-        cluster = self._connect_kubernetes(
-            "MESHQ_SIGNALS_DIRECT" if settings.targets else "MESHQ_SIGNALS_MESH_SERVICES"
-        )
         drain_tracker = DrainTracker(
             lambda name: get_topic_instances(sampler.snapshot, name), self._registry.request_drain, self._clock
         )
         scaler = DirectScaler(sampler, cluster, settings.targets, drain_tracker)
-        self._start_task(scaler.run(), "scale workloads")
-        if settings.scales_mesh_services:
-            from meshq.scaling.mesh_services import MeshServiceScaling
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(scaler.run())
+            if settings.scales_mesh_services:
+                from meshq.scaling.mesh_services import MeshServiceScaling
 
-            self._start_task(MeshServiceScaling(cluster, sampler, scaler).run(), "find the workloads of MeshServices")
+                tasks.create_task(MeshServiceScaling(cluster, sampler, scaler).run())
 
     def _connect_kubernetes(self, variable: str) -> "KubernetesClient":
         """Create a Kubernetes client, or raise InvalidSettingsError for the `variable` that requires it."""

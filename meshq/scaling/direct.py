@@ -168,10 +168,6 @@ class DirectScaler:
         self._changed_topics = set()
         self._change_event.clear()
         for key, listed_target in self._targets.items():
-            if not self._signals.is_leader:  # another leader may change the replica counts
-                self._last_replicas.clear()
-                self._outcomes.clear()
-                return
             if key not in self._targets:  # it was removed during this pass
                 continue
             topic = resolve_topic(self._signals, listed_target.topic, listed_target.namespace)

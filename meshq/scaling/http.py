@@ -6,7 +6,7 @@ from typing import Any
 
 from fastapi import APIRouter, Depends, FastAPI, Response
 from fastapi.responses import PlainTextResponse
-from pydantic import BaseModel, Field
+from pydantic import BaseModel
 
 from meshq.core.errors import Code, problem_error
 from meshq.core.names import MAX_SERVICE_ID_LENGTH, InvalidNameError, parse_service
@@ -21,12 +21,10 @@ MAX_UNREADY_SECONDS = 30.0
 
 
 class Readiness(BaseModel):
-    """The readiness of this autoscaler replica, and the state of the leader election."""
+    """The readiness of this autoscaler replica."""
 
     ready: bool
     checks: dict[str, str]
-    leading: bool | None = Field(description="Whether this replica holds the leader's lease.")
-    leader: str | None
 
 
 def create_app(
@@ -82,7 +80,7 @@ def create_app(
             is_ready = has_statistics or clock.monotonic() >= statistics_deadline
         response.status_code = 200 if is_ready else 503
         checks = {"statistics": signals.error or "ok"}
-        return Readiness(ready=is_ready, checks=checks, leading=signals.is_leader, leader=signals.leader or None)
+        return Readiness(ready=is_ready, checks=checks)
 
     app.include_router(router)
     external_metrics.add_routes(app, signals)

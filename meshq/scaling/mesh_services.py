@@ -47,7 +47,7 @@ class ClusterApi(ObjectSource, Protocol):
 class MeshServiceScaling:
     """Gives a `DirectScaler` the workloads of accepted MeshServices, and writes their `status.scaling`.
 
-    Only the leader does either. A MeshService selects workloads in its own namespace only.
+    Only the leader runs it. A MeshService selects workloads in its own namespace only.
     """
 
     def __init__(self, cluster: ClusterApi, sampler: Sampler, scaler: DirectScaler) -> None:
@@ -72,11 +72,8 @@ class MeshServiceScaling:
             group.create_task(self._mesh_services.run())
             while True:
                 self._changed.clear()
-                if self._sampler.is_leader:
-                    await self._reconcile()
-                    await wait_for_event(self._changed, POLL_INTERVAL_SECONDS - MIN_INTERVAL_SECONDS)
-                else:
-                    self._scaler.set_discovered_targets(())  # they would be outdated when this replica takes over
+                await self._reconcile()
+                await wait_for_event(self._changed, POLL_INTERVAL_SECONDS - MIN_INTERVAL_SECONDS)
                 await asyncio.sleep(MIN_INTERVAL_SECONDS)
 
     async def _reconcile(self) -> None:

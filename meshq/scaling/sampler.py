@@ -38,7 +38,6 @@ from meshq.interfaces import (
 from meshq.registry.restorer import RegistryRestorer
 from meshq.runtime.tasks import run_with_timeout
 from meshq.scaling.decision_table import DecisionTable
-from meshq.scaling.leader_election import LeaderElection
 from meshq.scaling.replication import DecisionReplicator
 from meshq.scaling.sample_builder import Observation, SampleBuilder
 from meshq.scaling.scale_to_zero import ScaleToZeroTracker
@@ -70,8 +69,6 @@ class Sampler:
     """Time between evaluations, in seconds."""
     fallback_policy: Callable[[Workload], ScalingPolicy | None] = lambda workload: None
     """Returns the scaling policy for a workload whose route policy has no `scale` section, or None for the default."""
-    election: LeaderElection | None = None
-    """The leader election; None if there are no peers."""
     get_stats_error: Callable[[], str] = lambda: ""
     """Returns why the broker's statistics are incomplete, or an empty string if they appear complete."""
     publishes_decisions: bool = True
@@ -124,14 +121,6 @@ class Sampler:
     def registry_available_seconds(self) -> float | None:
         since = self._registry_available_since
         return None if since is None else self.clock.monotonic() - since
-
-    @property
-    def is_leader(self) -> bool | None:
-        return None if self.election is None else self.election.is_leader
-
-    @property
-    def leader(self) -> str:
-        return self.election.owner if self.election is not None and self.election.is_leader else ""
 
     @property
     def snapshot(self) -> Snapshot:

@@ -68,14 +68,6 @@ class SignalSource(Protocol):
     def registry_available_seconds(self) -> float | None:
         """How long the registry has been continuously available, in seconds; None if its last query failed."""
 
-    @property
-    def is_leader(self) -> bool | None:
-        """Whether this autoscaler replica is the elected leader; None if it takes no part in leader election."""
-
-    @property
-    def leader(self) -> str:
-        """The name of the leader, or empty if it is unknown."""
-
     def on_change(self, callback: Callable[[str], None]) -> Callable[[], None]:
         """Register a callback, and return a function that unregisters it.
 

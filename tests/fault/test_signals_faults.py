@@ -1,4 +1,4 @@
-"""`meshq signals` when its data sources fail, and failover when its active replica stops.
+"""`meshq signals` when its data sources fail.
 
 Without data, it must never report fewer replicas than are running, and never 0 (kedacore/keda#7180).
 """
@@ -26,8 +26,6 @@ pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 REPLICAS = 2
 STALE_TIMEOUT_SECONDS = 15.0
 """The time within which a failed data source must be reported as stale."""
-TAKEOVER_TIMEOUT_SECONDS = 20.0
-"""The time within which another replica must take over."""
 
 
 @pytest.fixture(scope="module")
@@ -160,22 +158,3 @@ def test_desired_replicas_never_drop_during_redis_and_management_api_outages(
             sent_at = time.monotonic()
             assert caller.call("asleep", "/", "POST", {"Prefer": "respond-async"}).status == 202
             stream.wait_for_value(True, sent_at)
-
-
-@pytest.mark.long
-def test_standby_signals_server_takes_over_when_the_leader_is_killed(
-    rabbitmq: Cluster, broker_url: str, redis_url: str, tmp_path: Path
-) -> None:
-    urls = {"broker_url": broker_url, "registry_url": redis_url, "management_url": rabbitmq.management_url}
-    with ExitStack() as stack:
-        stack.enter_context(workers(broker_url, redis_url, tmp_path))
-        servers = [stack.enter_context(running_signals(tmp_path / f"{number}.log", **urls)) for number in range(2)]
-        for server in servers:
-            server.wait_ready()
-            server.wait(lambda server=server: has_fresh_signal(server), "figures")  # type: ignore[misc]
-        wait_for(lambda: any(server.is_leader for server in servers), WAIT_TIMEOUT_SECONDS, "a leader")
-        assert sorted(server.is_leader for server in servers) == [False, True]
-        follower, leader = sorted(servers, key=lambda server: server.is_leader)
-        leader.kill()
-        follower.wait(lambda: follower.is_leader, "the other leads", TAKEOVER_TIMEOUT_SECONDS)
-        assert has_fresh_signal(follower)

@@ -7,10 +7,8 @@ NetworkPolicies and capture tables. Each has a `*_due` event, which is set when 
 import asyncio
 import logging
 import os
-import socket
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
-from secrets import token_hex
 from typing import Any
 
 from meshq import backends
@@ -20,13 +18,13 @@ from meshq.kube.access_policy import PasswordDeriver
 from meshq.kube.client import KubernetesClient, ServiceAccount
 from meshq.kube.controller.capture import CaptureReconciler
 from meshq.kube.controller.cluster import Cluster, ErrorLog
-from meshq.kube.controller.election import LeaderElection
 from meshq.kube.controller.network_policies import NetworkPolicyReconciler
 from meshq.kube.controller.provisioner import ControllerOptions, Provisioner
 from meshq.kube.controller.registry_watch import RegistryWatch
 from meshq.kube.controller.services import ServiceReconciler
 from meshq.kube.controller.splits import RouteSplits
 from meshq.kube.controller.users import ServerUsers
+from meshq.kube.election import LeaderElection
 from meshq.registry.redis.administration import RedisUserAdmin
 from meshq.registry.redis.url import SHARED_LOGIN_VARIABLE, read_shared_login
 from meshq.runtime import logs
@@ -38,6 +36,7 @@ from meshq.settings.control import load_control_settings
 
 logger = logging.getLogger(__name__)
 
+LEASE_NAME = "meshq-controller"
 DEBOUNCE_SECONDS = 0.1
 """Time to wait for further changes before reconciling."""
 LIST_POLL_INTERVAL_SECONDS = 0.5
@@ -84,7 +83,7 @@ class Controller:
             metadata_api = KubernetesClient(self._account, metadata_only=True)
             stack.push_async_callback(api.close)
             stack.push_async_callback(metadata_api.close)
-            election = LeaderElection(api, self._options.namespace, f"{socket.gethostname()}-{token_hex(4)}")
+            election = LeaderElection(api, self._options.namespace, LEASE_NAME)
             await election.run(lambda: self._lead(api, metadata_api))
 
     async def _lead(self, api: KubernetesClient, metadata_api: KubernetesClient) -> None:

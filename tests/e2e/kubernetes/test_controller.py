@@ -18,8 +18,9 @@ from pika.exceptions import AMQPError, ChannelClosedByBroker, ConnectionClosedBy
 from typer.testing import CliRunner, Result
 
 from meshq.cli.main import app
+from meshq.kube import election
 from meshq.kube.client import KubernetesClient, ServiceAccount
-from meshq.kube.controller import election, provisioner
+from meshq.kube.controller import provisioner
 from meshq.kube.controller.app import Controller
 from meshq.kube.controller.provisioner import ControllerOptions
 from meshq.kube.inject import inject
@@ -634,7 +635,7 @@ def test_replica_takes_over_only_after_the_leader_has_stopped_renewing(
         async def run() -> None:
             api = KubernetesClient(ServiceAccount(world.kube.url, world.kube.token, world.kube.ca))
             try:
-                await election.LeaderElection(api, PLAIN, name).run(lead)
+                await election.LeaderElection(api, PLAIN, "leader").run(lead)
             finally:
                 await api.close()
 
@@ -645,8 +646,8 @@ def test_replica_takes_over_only_after_the_leader_has_stopped_renewing(
         first.enter_context(in_thread(replica("first")))
         eventually(lambda: leaders)
         with in_thread(replica("second")):
-            lease = world.find("lease", election.LEASE_NAME, PLAIN)
-            eventually(lambda: world.find("lease", election.LEASE_NAME, PLAIN) != lease)
+            lease = world.find("lease", "leader", PLAIN)
+            eventually(lambda: world.find("lease", "leader", PLAIN) != lease)
             assert leaders == ["first"]
             first.close()
             eventually(lambda: leaders == ["first", "second"])

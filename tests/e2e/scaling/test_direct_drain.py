@@ -41,7 +41,6 @@ class ScalerDriver:
     def __init__(self, process_mesh: ProcessMesh, kubernetes: KubernetesClient) -> None:
         clock = SystemClock()
         self.signals = FakeSignals()
-        self.signals.is_leader = True
         self.registry = backends.create_registry(process_mesh.registry_url, "default", clock)
         self._snapshot: Snapshot = EMPTY_SNAPSHOT
         drains = DrainTracker(

@@ -195,15 +195,10 @@ def test_service_scales_from_zero_handles_message_and_returns_to_zero(
         pod.kill()
 
 
-def test_three_signals_servers_elect_one_leader_and_report_the_same_desired_replicas(replicas: SignalsReplicas) -> None:
+def test_three_signals_servers_report_the_same_desired_replicas(replicas: SignalsReplicas) -> None:
     rows = [
         server.scale_rows()["parked.v1"]
         for server in (replicas.leader, replicas.via_management_api, replicas.via_prometheus)
-    ]
-    assert [server.is_leader for server in (replicas.leader, replicas.via_management_api, replicas.via_prometheus)] == [
-        True,
-        False,
-        False,
     ]
     assert {(row["desired"], row["replicas"], row["ready"], row["inFlight"]) for row in rows} == {
         (1, 0, PARKED_MESSAGES, 0)

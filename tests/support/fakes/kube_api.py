@@ -61,6 +61,8 @@ class FakeKubeApi:
     """The (verb, resource) pairs that the token is not authorised for, such as ("patch", "deployments/scale")."""
     requests: list[tuple[str, str]] = field(default_factory=list)
     """Method and path of every request."""
+    lease: dict[str, Any] | None = None
+    """The only Lease, for an election with one candidate."""
     modify_after_read: bool = False
     """Simulate a concurrent writer that changes each Deployment after it is read."""
 
@@ -124,6 +126,11 @@ class FakeKubeApi:
                 return self._list_autoscalers()
             case "GET", ["apis", "keda.sh", "v1alpha1", "namespaces", "shop", "scaledobjects"]:
                 return self._list_scaled_objects()
+            case "GET", ["apis", "coordination.k8s.io", *_] if self.lease is not None:
+                return self.lease
+            case "POST" | "PUT", ["apis", "coordination.k8s.io", *_]:
+                self.lease = dict(json.loads(body))
+                return self.lease
         raise ApiStatusError(404, "the server could not find the requested resource")
 
     def _get_scale(self, name: str) -> dict[str, Any]:
@@ -289,6 +296,12 @@ def _make_handler_class(api: FakeKubeApi) -> type[BaseHTTPRequestHandler]:
             self._respond()
 
         def do_PATCH(self) -> None:
+            self._respond()
+
+        def do_POST(self) -> None:
+            self._respond()
+
+        def do_PUT(self) -> None:
             self._respond()
 
         def _respond(self) -> None:

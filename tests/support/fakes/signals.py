@@ -56,8 +56,6 @@ class FakeSignals:
         self.registry_available_seconds: float | None = None
         self.current = 2
         """The current major version, which a service name without a version refers to."""
-        self.is_leader: bool | None = None
-        self.leader = ""
         self.queried = asyncio.Event()
         """Set when a topic or service is queried."""
         self.watchers: list[Callable[[str], None]] = []

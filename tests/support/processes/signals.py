@@ -268,6 +268,7 @@ def running_signals(
 @contextmanager
 def signals_in_thread(environment: Mapping[str, str], account: ServiceAccount) -> Iterator[SignalsPorts]:
     """Run the server in a thread, with a Kubernetes service account that a subprocess outside a pod cannot get."""
+    account.token_path.with_name("namespace").write_text("meshq")
     server = SignalsServer(read_settings(environment), SystemClock(), environment, lambda _: KubernetesClient(account))
     started = Future[tuple[SignalsPorts, asyncio.AbstractEventLoop, asyncio.Event]]()
 

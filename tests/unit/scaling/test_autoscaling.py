@@ -14,7 +14,6 @@ from meshq.scaling.app import get_topic_instances
 from meshq.scaling.direct import DirectScaler
 from meshq.scaling.drain_tracker import DrainTracker
 from meshq.scaling.keda import KedaScaler
-from meshq.scaling.leader_election import LeaderElection
 from tests.support.fakes.deployment import FakeDeployment
 from tests.support.harness import AppRequest, Harness, Pod
 
@@ -300,13 +299,13 @@ async def test_direct_scaling_drains_the_least_busy_pod_and_removes_it_when_its_
         requests[name] = await pods[name].app.next_requests(count)
     await asyncio.sleep(6)
     await harness.set_route("orders", scale={"max": 2})
-    cluster, leader = FakeDeployment(list(pods)), LeaderElection(harness.store, "signals-1")
-    sampler = harness.sampler(election=leader)
+    cluster = FakeDeployment(list(pods))
+    sampler = harness.sampler()
     drains = DrainTracker(
         lambda topic: get_topic_instances(sampler.snapshot, topic), harness.registry.request_drain, harness.clock
     )
     scaler = DirectScaler(sampler, cluster, [ScaleTarget("shop", "orders", "orders.v1")], drains)  # type: ignore[arg-type]
-    for component in (leader, sampler, scaler):
+    for component in (sampler, scaler):
         harness.spawn(component.run())
 
     await asyncio.sleep(40)
@@ -317,3 +316,23 @@ async def test_direct_scaling_drains_the_least_busy_pod_and_removes_it_when_its_
     await asyncio.sleep(15)
     assert cluster.replicas == 2
     assert [name for name, cost in cluster.costs.items() if cost] == ["b"]
+
+
+async def test_direct_scaling_starts_a_service_from_zero_while_redis_is_down(harness: Harness) -> None:
+    await (await start_orders(harness)).terminate()
+    checkout = await harness.start_client("checkout")
+    cluster = FakeDeployment([])
+    sampler = harness.sampler()
+    drains = DrainTracker(lambda _: [], harness.registry.request_drain, harness.clock)
+    harness.spawn(sampler.run())
+    harness.spawn(DirectScaler(sampler, cluster, [ScaleTarget("shop", "orders", "orders.v1")], drains).run())  # type: ignore[arg-type]
+    await asyncio.sleep(10)
+    harness.faults.outage("registry")
+    harness.faults.outage("store")
+    await asyncio.sleep(30)
+    assert (cluster.replicas, sampler.registry_available_seconds) == (0, None)
+
+    await checkout.send("orders")
+    await asyncio.sleep(6)
+
+    assert cluster.replicas == 1

@@ -45,8 +45,6 @@ class FakeSignals:
 
     def __init__(self) -> None:
         self.decisions: dict[str, Decision] = {}
-        self.is_leader: bool | None = True
-        self.leader = "this"
         self.error = ""
         self.registry_available_seconds: float | None = None
         self._callbacks: list[Callable[[str], None]] = []
@@ -362,28 +360,6 @@ async def test_stale_scaling_decision_can_scale_up_but_not_down(tmp_path: Path) 
         assert shop.api.patched_paths() == []
         await shop.reconcile(5, stale=True)
         assert shop.api.patched_paths() == ["deployments/orders/scale"]
-
-
-@pytest.mark.parametrize("leading", [False, None])
-async def test_non_leader_makes_no_api_requests(tmp_path: Path, leading: bool | None) -> None:
-    async with open_scaler(tmp_path) as shop:
-        shop.signals.is_leader = leading
-        await shop.reconcile(1)
-        assert shop.api.requests == []
-
-
-async def test_replica_change_made_by_another_leader_is_not_logged_as_external(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with open_scaler(tmp_path) as shop:
-        await shop.reconcile(3)
-        shop.signals.is_leader = False
-        await shop.direct.reconcile()
-        shop.api.resize("orders", 5)
-        shop.signals.is_leader = True
-        await shop.reconcile(4)
-        assert shop.replicas == 4
-    assert warnings(caplog) == []
 
 
 # --- errors ---

@@ -11,7 +11,6 @@ from meshq.scaling.app import get_topic_instances
 from meshq.scaling.direct import DirectScaler
 from meshq.scaling.drain_tracker import DrainTracker
 from meshq.scaling.keda import KedaScaler
-from meshq.scaling.leader_election import LeaderElection
 from meshq.scaling.sampler import Sampler
 from tests.support.fakes.deployment import FakeDeployment
 from tests.support.harness import Harness
@@ -20,9 +19,7 @@ TRIGGER = {"service": "mailer", "version": "2"}
 
 
 def run_sampler(harness: Harness) -> Sampler:
-    leader = LeaderElection(harness.store, "signals-1")
-    sampler = harness.sampler(election=leader)
-    harness.spawn(leader.run())
+    sampler = harness.sampler()
     harness.spawn(sampler.run())
     return sampler
 

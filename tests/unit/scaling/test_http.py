@@ -25,7 +25,6 @@ STATUS_KEYS = [
     "service", "version", "topic", "replicas", "desired", "reason", "ready", "inFlight", "arrivalRate", "serviceSeconds",
     "oldestAgeSeconds", "stale",
 ]  # fmt: skip
-NO_LEADER = {"leading": None, "leader": None}
 
 
 @pytest.fixture
@@ -35,8 +34,8 @@ def signals() -> FakeSignals:
     )
 
 
-def make_metrics(signals: FakeSignals) -> SignalMetrics:
-    return SignalMetrics(GAUGES, LABELS, lambda: iter_gauge_rows(signals), lambda: signals.is_leader, "1.2.3")
+def make_metrics(signals: FakeSignals, is_leader: bool | None = None) -> SignalMetrics:
+    return SignalMetrics(GAUGES, LABELS, lambda: iter_gauge_rows(signals), lambda: is_leader, "1.2.3")
 
 
 def make_client(signals: FakeSignals) -> TestClient:
@@ -190,8 +189,7 @@ def test_gauge_with_an_unknown_value_is_omitted(signals: FakeSignals) -> None:
 def test_leader_gauge_is_exported_only_with_leader_election(
     signals: FakeSignals, leading: bool | None, expected: float | None
 ) -> None:
-    signals.is_leader = leading
-    assert parse_metrics(make_metrics(signals).render()).get(("meshq_signals_leader", ())) == expected
+    assert parse_metrics(make_metrics(signals, leading).render()).get(("meshq_signals_leader", ())) == expected
 
 
 def test_metrics_include_evaluation_duration_and_build_info(signals: FakeSignals) -> None:
@@ -215,9 +213,9 @@ def test_server_stays_ready_during_an_outage_once_it_has_collected_statistics() 
         responses.append(client.get("/readyz"))
 
     assert [(response.status_code, response.json()) for response in responses] == [
-        (503, {"ready": False, "checks": {"statistics": "no statistics have been collected yet"}, **NO_LEADER}),
-        (200, {"ready": True, "checks": {"statistics": "ok"}, **NO_LEADER}),
-        (200, {"ready": True, "checks": {"statistics": "the broker is unavailable"}, **NO_LEADER}),
+        (503, {"ready": False, "checks": {"statistics": "no statistics have been collected yet"}}),
+        (200, {"ready": True, "checks": {"statistics": "ok"}}),
+        (200, {"ready": True, "checks": {"statistics": "the broker is unavailable"}}),
     ]
 
 
@@ -228,18 +226,6 @@ def test_server_that_starts_during_an_outage_becomes_ready_after_30_seconds() ->
     assert client.get("/readyz").status_code == 503
     clock.advance(30)
     assert client.get("/readyz").status_code == 200
-
-
-@pytest.mark.parametrize(
-    ("leading", "leader", "named"),
-    [(True, "signals-0", "signals-0"), (False, "signals-1", "signals-1"), (False, "", None), (None, "", None)],
-)
-def test_readiness_reports_leader_and_does_not_depend_on_leadership(
-    signals: FakeSignals, leading: bool | None, leader: str, named: str | None
-) -> None:
-    signals.is_leader, signals.leader = leading, leader
-    status, body = get_json(signals, "/readyz")
-    assert (status, body["ready"], body["leading"], body["leader"]) == (200, True, leading, named)
 
 
 def test_unknown_path_gets_404_and_unsupported_method_gets_405(signals: FakeSignals) -> None:

@@ -45,7 +45,7 @@ async def find_targets(cluster: FakeCluster, snapshot: Snapshot = EMPTY_SNAPSHOT
         set_discovered_targets=lambda targets: found.set_result(targets) if targets else None,
         get_outcome=lambda _: None,
     )
-    sampler = SimpleNamespace(is_leader=True, snapshot=snapshot)
+    sampler = SimpleNamespace(snapshot=snapshot)
     task = asyncio.create_task(MeshServiceScaling(cluster, cast(Any, sampler), cast(Any, scaler)).run())
     futures: list[asyncio.Future[Any]] = [task, found]
     await asyncio.wait(futures, timeout=WAIT_TIMEOUT_SECONDS, return_when=asyncio.FIRST_COMPLETED)

@@ -52,7 +52,6 @@ async def test_evaluation_samples_every_topic(harness: Harness) -> None:
     assert sampler.list_service_signals("orders") == [signal]
     assert (sampler.list_service_signals("shop"), sampler.get_signal("shop.v1")) == ([], None)
     assert sampler.snapshot.instance_count == 1
-    assert (sampler.is_leader, sampler.leader) == (None, "")
 
 
 async def test_sampler_evaluates_every_five_seconds_and_notifies_its_listeners(harness: Harness) -> None:

@@ -60,6 +60,8 @@ kind: Secret
 {{ include "meshq.role" $component }}
 rules:
   - {apiGroups: [""], resources: [secrets], resourceNames: [meshq-signals], verbs: [get, patch]}
+  - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create]}
+  - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [meshq-signals], verbs: [get, update]}
   # The uninstall hook stops `meshq signals`, and waits until its pods have gone.
   - {apiGroups: [apps], resources: [deployments/scale], resourceNames: [meshq-signals], verbs: [patch]}
   - {apiGroups: [""], resources: [pods], verbs: [list]}
