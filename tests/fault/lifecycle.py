@@ -48,6 +48,14 @@ def find_store_outages(sidecar: SidecarProcess) -> list[Exemption]:
     return outages
 
 
+def find_drain_timeouts(sidecar: SidecarProcess, app_port: int) -> list[Exemption]:
+    """Return when a sidecar gave up its drain. The results that the broker had not confirmed were lost with it."""
+    offset = time.monotonic() - time.time()
+    stamps = re.findall(r"^(\S+ \S+) .*in flight after MESHQ_DRAIN_TIMEOUT", sidecar.log.read_text(), re.MULTILINE)
+    times = [datetime.fromisoformat(stamp).timestamp() + offset for stamp in stamps]
+    return [Exemption("drain timed out", since=at, until=at, app_port=app_port) for at in times]
+
+
 def group_runs(runs: Iterable[Run], app_timeout: float) -> dict[str, list[Run]]:
     """Return the runs by message ID. A run fails at its timeout, even if the app continues."""
     limit = app_timeout - 0.5  # the sidecar's timer starts before the app logs the start

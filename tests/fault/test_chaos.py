@@ -40,6 +40,7 @@ from tests.fault.lifecycle import (
     Exemption,
     FinalStates,
     count_outcomes,
+    find_drain_timeouts,
     find_excess_runs,
     find_repeated_runs,
     find_store_outages,
@@ -357,7 +358,12 @@ def check_lifecycles(
         dead_ids += [str(row["id"]) for row in list_dead_letters(deployment)]
         dead += [history.ids_by_message_id.get(key, "") for key in dead_ids]
     finally:
-        exemptions = [*exemptions, *(each for pod in pods for each in find_store_outages(pod.sidecar))]
+        for pod in pods:
+            exemptions = [
+                *exemptions,
+                *find_store_outages(pod.sidecar),
+                *find_drain_timeouts(pod.sidecar, pod.app.port),
+            ]
         runs = group_runs(app.runs(), APP_TIMEOUT_SECONDS)
         jobs = {key: runs[key] for key in history.requests}
         repeats = [(key, *repeat) for key, group in jobs.items() for repeat in find_repeated_runs(group, exemptions)]

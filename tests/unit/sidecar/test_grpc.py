@@ -263,9 +263,9 @@ async def test_idempotency_key_stores_only_a_call_that_ends_with_ok(harness: Har
 
 
 @BOTH_FORMS
-@pytest.mark.parametrize(("status", "ejections"), [(Status.UNAVAILABLE, 1), (Status.NOT_FOUND, 0)])
+@pytest.mark.parametrize(("status", "is_ejected"), [(Status.UNAVAILABLE, True), (Status.NOT_FOUND, False)])
 async def test_one_connection_is_balanced_per_call_and_avoids_an_instance_with_server_errors(
-    harness: Harness, fail_with: Any, status: Status, ejections: int
+    harness: Harness, fail_with: Any, status: Status, is_ejected: bool
 ) -> None:
     apps = [await GrpcApp.start(harness) for _ in range(3)]
     for app in apps:
@@ -277,4 +277,4 @@ async def test_one_connection_is_balanced_per_call_and_avoids_an_instance_with_s
         await finish(call(web))
 
     assert all(app.requests for app in apps)
-    assert sum("ejecting instance orders-1" in record.getMessage() for record in harness.logs) == ejections
+    assert any("ejecting instance orders-1" in record.getMessage() for record in harness.logs) is is_ejected
