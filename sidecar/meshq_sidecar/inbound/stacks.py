@@ -75,7 +75,7 @@ def build_stack(
         limiter.return_reservation if source.holds_jobs else None,
         # Waits for a job's backoff, and is above an attempt's other waits, so that a cancellation interrupts them.
         jobs.watch if source.holds_jobs else None,
-        *_list_routing_layers(context, retries, source),
+        *_list_routing_layers(context, jobs, retries, source),
         # Turns a `ProblemError` into a retry or a dead letter, so it is above every layer that raises one.
         partial(decide, context),
         *_list_admission_layers(context, jobs, limiter, source),
@@ -86,7 +86,9 @@ def build_stack(
     )
 
 
-def _list_routing_layers(context: InboundContext, retries: OrderedRetries, source: QueueSource) -> _Layers:
+def _list_routing_layers(
+    context: InboundContext, jobs: JobTracker, retries: OrderedRetries, source: QueueSource
+) -> _Layers:
     """Decide whether the message is for this instance, and what its app receives."""
     return [
         # First, because the major version or the subset that gets the message applies its own format and filter.
@@ -101,6 +103,7 @@ def _list_routing_layers(context: InboundContext, retries: OrderedRetries, sourc
         partial(external.translate, context, source.format) if source.format else None,
         # Waits for an ordered event's backoff. It is above `decide`, whose decisions it amends.
         retries.resume if source.ordered else None,
+        jobs.drop_finished if source.ordered and source.holds_jobs else None,
         # An ordered job for other instances waits in place until its partition is handed over.
         context.releases.route if source.ordered and source.holds_jobs else None,
     ]

@@ -268,6 +268,21 @@ async def test_partition_moves_to_the_release_that_its_oldest_job_selects(harnes
     assert [request.target for request in pods[2].app.requests] == ["/1", "/3"]
 
 
+async def test_copy_of_a_finished_job_does_not_wait_for_its_release(harness: Harness) -> None:
+    old = await start(harness, **ORDERED)
+    web = await harness.start_client("web")
+    await web.send("ocr@1.0.0", headers={"Meshq-Key": "a"})
+    await asyncio.sleep(1)
+    await old.terminate()
+    new = await start(harness, "1.1.0", **ORDERED)
+
+    await harness.publish_raw(web.broker.published[-1], user="web")
+    await web.send("ocr", "POST /next", headers={"Meshq-Key": "a"})
+    await asyncio.sleep(5)
+
+    assert [request.target for request in new.app.requests] == ["/next"]
+
+
 async def test_partition_with_a_slow_job_continues_after_the_circuit_has_closed(harness: Harness) -> None:
     pod = await start(harness, seconds=600, slots=16, MESHQ_APP_TIMEOUT="1h", MESHQ_RETRY="2:1h", **ORDERED)
     await send_ordered(pod, rounds=1)

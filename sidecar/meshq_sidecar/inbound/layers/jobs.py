@@ -15,6 +15,7 @@ through the job's record, where it also outlasts a retry or a crash, instead of 
 import asyncio
 import logging
 import math
+from contextlib import suppress
 from dataclasses import dataclass
 from secrets import token_hex
 from typing import NamedTuple
@@ -281,6 +282,14 @@ class JobTracker:
         record = await self._context.store.get_job(self._service, caller, request.id)
         refusal = self._react_to_record(job, request, record)
         return None if refusal is None else self._turn_away(message, request, refusal)
+
+    async def drop_finished(self, inner: Serve, message: Message) -> Attempt:
+        """Keep the copy of a finished ordered job from blocking its key while it waits for a release that is gone."""
+        turned_away = None
+        if message.selector is not None and not message.selector.matches(self._context.identity.version):
+            with suppress(StoreUnavailableError):
+                turned_away = await self.try_turn_away(message)
+        return turned_away or await inner(message)
 
     async def record_limit(self, message: Message, limit: str, due_ms: int) -> None:
         """Record which limit a job is waiting for, unless the store is unavailable."""
