@@ -67,7 +67,7 @@ class BacklogLimiter:
             return None
         depth.idle_polls = 0
         waiting_count = (depth.ready_count or 0) + depth.others_overflow_count + depth.limited_count
-        if self._overflow_reporter.is_reporting:  # saves the count on the fast path
+        if self._overflow_reporter.is_reporting:  # otherwise there is no overflow to count
             waiting_count += self._backlogs.count_overflow(service, queue)
         if depth.ready_count is None and not waiting_count:
             return None

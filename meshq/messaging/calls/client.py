@@ -114,15 +114,17 @@ class RequestReplyClient:
         """Admit a call, and return its coroutine, which must be awaited. Cancelling its task cancels the call.
 
         Raises:
-            ProblemError: The call is not permitted, its deadline has passed, or too many calls are pending.
+            ProblemError: The call is not permitted, its deadline has passed, or too many calls are pending or waiting.
         """
         call = self._encoder.encode(message)
+        target = self._dispatcher.select_target(call, call.started_at)
+        if target is None:
+            self._check_backlog(call)
         if problem := self.calls.admit(call):
             self.stats.record_failure(call, problem.code)
             raise ProblemError(problem)
         self.inbox.remember_service(call.service)
         self.stats.record_sent(call)
-        target = self._dispatcher.select_target(call, call.started_at)
         if target is None:
             return self._await_response(call)
         if call.restriction.may_pass_through and call.app_request.method not in SAFE_METHODS:
@@ -131,6 +133,11 @@ class RequestReplyClient:
                 return self._await_response(call, target_to_ping=target)
         self._dispatcher.send_directly(call, target, call.started_at)
         return self._await_response(call)
+
+    def _check_backlog(self, call: PendingCall) -> None:
+        """Apply the backlog limit to a call that is about to wait. Only this makes the sidecar poll the queue."""
+        if problem := self._sender.check_backlog(call.service, call.destination.queue):
+            raise ProblemError(problem)
 
     async def _await_response(self, call: PendingCall, target_to_ping: Target | None = None) -> HttpResponse:
         response = None
@@ -182,6 +189,9 @@ class RequestReplyClient:
 
     async def _await_holder(self, call: PendingCall) -> HttpResponse | None:
         """Wait in the queue or the overflow, as the backlog decides, until the call has a holder or another route."""
+        has_left_fast_path = call.is_sent and call.line is None
+        if has_left_fast_path and not call.crash_count:  # `overloaded` means that the call has not run
+            self._check_backlog(call)
         response = None
         route = call.route
         backlog = self.backlogs.get(call.service)

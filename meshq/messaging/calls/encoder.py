@@ -47,7 +47,7 @@ class CallEncoder:
         if app_request.stream is not None and not app_request.accepts_stream:
             raise ProblemError(problems.STREAMED_BODY_UNSUPPORTED)
         destination = call_destination(route.topic)
-        if problem := sender.check_destination(app_request.address.service, destination):
+        if problem := sender.denials.find(destination.exchange, destination.key):
             raise ProblemError(problem)
         waited_ms = int(1000 * (sender.clock.monotonic() - message.started_at))  # for its service's registry data
         arrival_ms = sender.clock.mesh_ms() - waited_ms

@@ -109,6 +109,24 @@ async def test_backlog_limiter_polls_only_recently_used_queues(
     assert polls == [[WORK, f"meshq.orders.v1.key.{get_partition('a')}"]] * 6 + [[WORK]] * 2
 
 
+async def test_queue_is_polled_only_once_direct_calls_have_had_to_wait(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")
+    orders.app.respond_with(200)
+    checkout = await harness.start_client("checkout")
+    polls = fake_statistics(checkout, {"meshq.orders.v1.call": 100_000})
+    for _ in range(3):
+        assert (await checkout.call("orders")).status == 200
+        await asyncio.sleep(2)
+    assert polls == []
+
+    orders.app.respond_with(200, after=10)
+    for _ in range(2):
+        checkout.call("orders")
+    await asyncio.sleep(4)
+
+    assert (await checkout.call("orders")).error == "overloaded"
+
+
 async def test_control_api_reports_the_backlog_of_a_stopped_service_if_callers_may_not_query_it(
     harness: Harness,
 ) -> None:

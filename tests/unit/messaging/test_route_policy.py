@@ -378,7 +378,9 @@ async def test_rejected_mirror_request_does_not_affect_original_call(
         harness.faults.deny(topology.CALLS_EXCHANGE, f"orders.v2.{'work' if kind else 'call'}")
         await checkout.call("orders@2", headers=kind)
     else:
-        await harness.set_route("orders", weights={1: 1}, mirror={"to": 2, "percent": 100}, backlogLimit=0)
+        await harness.set_route(
+            "orders", weights={1: 1}, mirror={"to": 2, "percent": 100}, backlogLimit=0, fastPath=False
+        )
         await checkout.call("orders@2", headers=kind)  # only queues in use are polled
         await asyncio.sleep(2.1)
     before = len(v2.app.requests)
