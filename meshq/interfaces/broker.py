@@ -296,7 +296,7 @@ class Broker(Protocol):
         """
 
     async def declare(self, topology: Topology) -> None:
-        """Add exchanges, queues and bindings to the desired topology, and declare them now if connected.
+        """Add exchanges, queues and bindings to the desired topology, and declare the new ones now if connected.
 
         A failure, such as mismatched arguments or a missing permission, is reported in `state.error` and retried on the
         next connection.

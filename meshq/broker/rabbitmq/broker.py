@@ -114,7 +114,7 @@ class ReplyQueue:
         """
         epoch = reply_epoch(secrets.token_hex(4), is_authenticated=declarer.user == self._service)
         reply_topology = reply_queue_topology(self._service, self._instance, epoch, self._call_keys)
-        errors = await declarer.declare_all(reply_topology)
+        errors = await declarer.declare_missing(reply_topology, declared_topology=Topology())
         if errors:
             raise ConnectionError(errors[0])
         queue = reply_topology.queues[0].name
@@ -171,7 +171,7 @@ QUEUE_CHECK_INTERVAL_SECONDS = 10.0
 
 When a quorum queue is deleted soon after its declaration, the broker does not always cancel its consumers (observed in
 12 of 25 deletions under load, on a three-node RabbitMQ 3.10 cluster). Later, that is rare, and each check costs the
-broker a query to every queue's leader. The interval therefore doubles until the declarations or consumers change.
+broker a query to every queue's leader. The interval therefore doubles until another durable queue is declared.
 """
 MAX_QUEUE_CHECK_INTERVAL_SECONDS = 60.0
 QUEUES_PER_STATS_CHANNEL = 50
@@ -224,8 +224,9 @@ class AmqpBroker:
         self._reconcile_event = asyncio.Event()
         self._topology_lock = asyncio.Lock()
         """Held while queues are declared or deleted."""
-        self._declared_topology: Topology | None = None
-        """The topology that is known to exist on the broker. None forces the reconcile loop to declare it again."""
+        self._declared_topology = Topology()
+        """The desired parts that were declared on this connection. Emptying it makes the reconcile loop repeat all."""
+        self._queue_check_interval = QUEUE_CHECK_INTERVAL_SECONDS
         self._declare_attempt_event = asyncio.Event()
         """Set after each attempt to declare the topology."""
         self._has_declared_event_logs = False
@@ -451,14 +452,13 @@ class AmqpBroker:
         This can take a few seconds: before deleting a queue, it waits for any messages that are still being routed to
         it. A queue that receives one is kept.
         """
-        removed_topology = self._desired_topology.remove(topology)
+        removed_topology = self._withdraw(topology)
         connection = self._consume_connection.connection
         if connection is None:
             return
         declarer = TopologyDeclarer(connection, self.user)
         try:
             async with self._topology_lock:
-                self._declared_topology = None  # otherwise a later declaration of the same parts would be skipped
                 self._reconcile_event.set()  # clears the errors of the removed parts
                 errors = await declarer.unbind_all(
                     subtract_topology(removed_topology, self._desired_topology.combined_topology)
@@ -476,7 +476,13 @@ class AmqpBroker:
             logger.warning("%s: failed to delete unused queues: %s", self._name, reason)
 
     def forget_topology(self, topology: Topology) -> None:
-        self._desired_topology.remove(topology)
+        self._withdraw(topology)
+
+    def _withdraw(self, topology: Topology) -> Topology:
+        """Stop maintaining a declaration, and return its parts that no other declaration needs."""
+        removed_topology = self._desired_topology.remove(topology)
+        self._declared_topology = subtract_topology(self._declared_topology, removed_topology)
+        return removed_topology
 
     async def delete_queue(self, queue: str) -> int | None:
         connection = self._consume_connection.connection
@@ -527,9 +533,8 @@ class AmqpBroker:
         self.priority_support = detect_priority_support(connection.server_properties or {})
         self.has_queue_consumer_timeouts = parse_rabbitmq_version(connection.server_properties) >= (3, 12)
         declarer = TopologyDeclarer(connection, self.user)
-        self._declared_topology = None
+        self._declared_topology = Topology()
         waiters: list[asyncio.Future[None]] = []
-        check_interval = QUEUE_CHECK_INTERVAL_SECONDS
         try:
             while True:
                 self._reconcile_event.clear()
@@ -542,12 +547,10 @@ class AmqpBroker:
                     resolve_future(waiter, result=None)
                 await wait_for_event(
                     self._reconcile_event,
-                    RETRY_INTERVAL_SECONDS if self._topology_errors else check_interval,
+                    RETRY_INTERVAL_SECONDS if self._topology_errors else self._queue_check_interval,
                 )
-                if self._reconcile_event.is_set():
-                    check_interval = QUEUE_CHECK_INTERVAL_SECONDS
-                else:
-                    check_interval = min(2 * check_interval, MAX_QUEUE_CHECK_INTERVAL_SECONDS)
+                if not self._reconcile_event.is_set():
+                    self._queue_check_interval = min(2 * self._queue_check_interval, MAX_QUEUE_CHECK_INTERVAL_SECONDS)
                     await self._consumer_manager.end_consumers_of_deleted_queues(declarer)
         finally:
             self._consumer_manager.on_connection_lost()
@@ -561,7 +564,7 @@ class AmqpBroker:
         """Declare the topology, open the reply queue and start the consumers, as far as they are missing."""
         errors: list[str] = []
         if self._consumer_manager.has_broker_cancellations:
-            self._declared_topology = None  # a queue was deleted, so check the others too
+            self._declared_topology = Topology()  # a queue was deleted, so check the others too
         if self._declared_topology != self._desired_topology.combined_topology:
             errors = await self._declare_desired_topology(declarer)
         if self._reply_queue is not None and not self._reply_queue.routing_key:
@@ -569,15 +572,22 @@ class AmqpBroker:
             self._last_notified_state = None  # force a notification: callers wait for the new reply queue
         consume_errors = await self._consumer_manager.start_missing_consumers(connection)
         if consume_errors:
-            self._declared_topology = None
+            self._declared_topology = Topology()
         self._set_topology_errors(errors + consume_errors)
 
     async def _declare_desired_topology(self, declarer: TopologyDeclarer) -> list[str]:
         """Return an error message for each declaration that the broker rejected."""
         async with self._topology_lock:
             desired_topology = self._desired_topology.combined_topology
-            errors = await declarer.declare_all(desired_topology)
-        self._declared_topology = None if errors else desired_topology
+            declared_topology = self._declared_topology
+            self._declared_topology = desired_topology  # before waiting, because parts can be withdrawn meanwhile
+            errors = await declarer.declare_missing(desired_topology, declared_topology)
+            if errors and declared_topology != Topology():  # a new binding may need a part that has been deleted
+                errors = await declarer.declare_missing(desired_topology, declared_topology=Topology())
+        if errors:
+            self._declared_topology = Topology()
+        if any(queue.durable for queue in subtract_topology(desired_topology, declared_topology).queues):
+            self._queue_check_interval = QUEUE_CHECK_INTERVAL_SECONDS
         # Each error message names its queue, and the names of all event logs share a prefix.
         event_log_prefix = log_queue(event_topic="")
         if not any(event_log_prefix in error for error in errors):

@@ -7,8 +7,8 @@ The shared topology (`shared_topology`) belongs to the mesh and is usually loade
 so a service's user needs no permission to declare or bind it. Its exchanges and queues are first checked with passive
 declarations. Bindings cannot be checked over AMQP, so they are assumed to exist if all shared exchanges and queues do.
 If any of those is missing, it is declared, followed by all bindings. The events exchange is declared last, after the
-bindings, so that an interrupted declaration is detected as incomplete. The service's own queues are always declared,
-because only a declaration reveals mismatched arguments.
+bindings, so that an interrupted declaration is detected as incomplete. The service's own queues are declared on every
+connection, because only a declaration reveals mismatched arguments.
 
 Since RabbitMQ 4.2.6, a passive declaration needs a permission on its resource: configure in 4.2.6 and 4.3.0, and any
 permission in later releases (rabbitmq-server pull requests 16085 and 16272). A denial says nothing about the resource,
@@ -70,12 +70,14 @@ class TopologyDeclarer:
         self.was_denied_access = False
         """Whether the broker has denied a passive declaration."""
 
-    async def declare_all(self, desired_topology: Topology) -> list[str]:
-        """Declare the topology. Return an error message for each declaration that the broker rejected."""
+    async def declare_missing(self, desired_topology: Topology, declared_topology: Topology) -> list[str]:
+        """Declare the parts that `declared_topology` lacks. Return an error message for each rejected declaration."""
         service_part = subtract_topology(desired_topology, _SHARED_TOPOLOGY)
         shared_part = subtract_topology(desired_topology, service_part)
-        errors = await self._declare_shared(shared_part)
-        errors += await self._declare_service_part(service_part)
+        errors = []
+        if subtract_topology(shared_part, declared_topology) != Topology():
+            errors += await self._declare_shared(shared_part)  # only as a whole can it be checked for completeness
+        errors += await self._declare_service_part(subtract_topology(service_part, declared_topology))
         return errors
 
     async def _declare_shared(self, shared_part: Topology) -> list[str]:

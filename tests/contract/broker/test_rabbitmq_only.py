@@ -388,6 +388,35 @@ async def test_undeclare_keeps_queues_that_another_declaration_needs(rabbit: Rab
 # --- server capabilities ----------------------------------------------------------------------------------------------
 
 
+async def test_declare_sends_only_the_new_parts(rabbit: RabbitVhost, monkeypatch: pytest.MonkeyPatch) -> None:
+    client = await rabbit.connect()
+    declared = shared_topology() + service_topology("orders.v1")
+    await client.declare(declared)
+    queue_names = set()
+    call = channel.Channel.call
+
+    async def record(self: channel.Channel, operation: Any, **arguments: Any) -> Any:
+        queue_names.add(arguments.get("queue"))
+        return await call(self, operation, **arguments)
+
+    monkeypatch.setattr(channel.Channel, "call", record)
+    await client.declare(declared + queue("meshq.orders.new"))
+
+    assert queue_names == {"meshq.orders.new"}
+
+
+async def test_forgotten_queue_is_declared_again(rabbit: RabbitVhost) -> None:
+    client = await rabbit.connect()
+    await client.declare(shared_topology())
+    await client.declare(service_topology("orders.v1"))
+    client.forget_topology(service_topology("orders.v1"))
+    rabbit.delete_queue(ORDERS)
+
+    await client.declare(service_topology("orders.v1"))
+
+    assert rabbit.inventory() == to_inventory(shared_topology() + service_topology("orders.v1"))
+
+
 async def test_priority_support_is_detected_from_server_version(rabbit: RabbitVhost) -> None:
     client = rabbit.create_client()
     assert client.priority_support is None
