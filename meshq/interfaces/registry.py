@@ -248,8 +248,11 @@ class Registry(Protocol):
 
     # Load reports and broadcasts. These methods do not change the revision.
 
-    async def get_reports(self) -> Sequence[InstanceReport]:
-        """Return the latest load report of each instance that is not down, and the progress of each stream replay."""
+    async def get_reports(self, service: str | None = None) -> Sequence[InstanceReport]:
+        """Return the latest load report of each instance that is not down, and the progress of each stream replay.
+
+        A `service` of None reads the whole mesh, which only the control plane should do.
+        """
 
     async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
         """Record how far a subscription that replays a stream has read it (see `LoadReport.replay_progress`).

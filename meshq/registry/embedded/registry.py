@@ -373,9 +373,10 @@ class EmbeddedRegistry:
             self._publish_change(service)
         return True
 
-    async def get_reports(self) -> Sequence[InstanceReport]:
+    async def get_reports(self, service: str | None = None) -> Sequence[InstanceReport]:
         self._advance_to_now()
-        return [*self._leases.reports(), *self._replay_progress.values()]
+        reports = [*self._leases.reports(), *self._replay_progress.values()]
+        return [report for report in reports if service in (None, report.service)]
 
     async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
         self._replay_progress.pop((service, queue), None)

@@ -431,11 +431,14 @@ class RedisRegistry:
             await self._mark_change_logged(service, now)
         return bool(is_retired)
 
-    async def get_reports(self) -> Sequence[InstanceReport]:
+    async def _list_services(self) -> list[str]:
         key = self._keys.service_list_key
         # SRANDMEMBER serves as SMEMBERS with a limit.
         names = await self._script_runner.execute(RedisCommand(key, ("SRANDMEMBER", key, MAX_SERVICES)))
-        services = sorted(self._script_runner.filter_valid_subjects(names, key))
+        return sorted(self._script_runner.filter_valid_subjects(names, key))
+
+    async def get_reports(self, service: str | None = None) -> Sequence[InstanceReport]:
+        services = await self._list_services() if service is None else [service]
         calls = {name: FunctionCall("service/reports", self._keys.service_keys(name), args=()) for name in services}
         replies = await read_within_quota(self._script_runner, calls)
         return [report for name, reply in replies.items() for report in self._decode_reports(name, reply)]

@@ -147,8 +147,8 @@ class LostOutcomeDetector:
         if not self.has_spool:
             return False
         try:
-            reports = await self.registry.get_reports()
+            reports = await self.registry.get_reports(self.sender.service)
         except RegistryUnavailableError:
             return True
-        spools = [entry.report.spooled_counts for entry in reports if entry.service == self.sender.service]
+        spools = [entry.report.spooled_counts for entry in reports]
         return any(count and get_topic_service(topic) == callee for spool in spools for topic, count in spool.items())

@@ -67,6 +67,8 @@ async def test_get_reports_returns_latest_report_of_each_instance_with_timestamp
         InstanceReport("billing", "b", second.now_ms, LoadReport()),
     ]
     assert third.now_ms > first.now_ms
+    assert [item.instance for item in await reader.get_reports("billing")] == ["b"]
+    assert list(await reader.get_reports("unknown")) == []
 
 
 async def test_load_report_does_not_change_the_snapshot(registries: RegistryBackend) -> None:
