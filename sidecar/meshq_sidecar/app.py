@@ -580,7 +580,9 @@ class Sidecar:
         settings = self.settings
         self._tasks.start(self._learn_policy(), "look up the route policy")
         self._tasks.start(
-            self._service_queues.report_depths(self._registry, self._store, settings.instance, self.app.serving),
+            self._service_queues.report_depths(
+                self._registry, self._store, settings.instance, self._peers, self.app.serving
+            ),
             "report queue depths",
         )
         self._tasks.start(self._receiver.waiting_jobs.run(self._registry, self.app.serving), "monitor waiting jobs")

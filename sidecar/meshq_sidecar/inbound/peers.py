@@ -18,6 +18,9 @@ from meshq.core.traffic.routing import TERMINATING_STATES
 from meshq.messaging.directory import SnapshotSource
 from meshq_sidecar.inbound.queue_source import QueueSource
 
+CANDIDATE_COUNT = 3
+"""How many instances compete for a service's singleton tasks. Two can fail before the registry has to notice it."""
+
 
 def get_queue_id(source: QueueSource) -> int | None:
     """Return a queue's entry in `ConsumerStatus.queue_ids`; None if all instances have the queue, or only one can."""
@@ -125,6 +128,18 @@ class Peers:
     @property
     def sticky_header(self) -> str:
         return self._snapshot_source.snapshot.get_policy(self._cached_instance.service).sticky
+
+    def is_candidate(self) -> bool:
+        """Return whether this instance should poll for the tasks that one instance performs for its whole service.
+
+        It need not if enough instances with lower IDs can, so the cost of polling does not grow with the service.
+        """
+        snapshot = self._snapshot_source.snapshot
+        own = self._get_instance()
+        ready = [peer for peer in snapshot.get_instances(own.service) if peer.state is InstanceState.READY]
+        consumers = [peer for peer in ready if peer.inbox and not peer.consumer_status.is_blocked]
+        preferred = [peer for peer in consumers if peer.majors == own.majors and peer.id < own.id]
+        return snapshot.stale or len(preferred) < CANDIDATE_COUNT
 
     def get(self, source: QueueSource) -> QueuePeers:
         snapshot = self._snapshot_source.snapshot

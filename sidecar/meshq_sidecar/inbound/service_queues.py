@@ -23,6 +23,7 @@ from meshq.core.protocol.declarations import (
 from meshq.interfaces import Broker, Registry, RegistryUnavailableError, Store, StoreUnavailableError
 from meshq.messaging.queue_depths import NO_QUEUE
 from meshq_sidecar.inbound.consumers import DurableConsumers
+from meshq_sidecar.inbound.peers import Peers
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 logger = logging.getLogger(__name__)
@@ -122,7 +123,9 @@ class ServiceQueues:
                 return [stats.queue for stats in all_stats]
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
-    async def report_depths(self, registry: Registry, store: Store, instance: str, serving: asyncio.Event) -> None:
+    async def report_depths(
+        self, registry: Registry, store: Store, instance: str, peers: Peers, serving: asyncio.Event
+    ) -> None:
         """Report the served topics' queue depths, if callers cannot query them (see `meshq.messaging.queue_depths`)."""
         await serving.wait()
         state_changed = asyncio.Event()
@@ -131,7 +134,7 @@ class ServiceQueues:
             await state_changed.wait()
             state_changed.clear()
         while True:
-            if self.broker.state.can_consume:
+            if self.broker.state.can_consume and peers.is_candidate():
                 await self._report_depths_once(registry, store, instance)
             await asyncio.sleep(REPORT_INTERVAL_SECONDS)
 

@@ -26,7 +26,7 @@ MAX_PARENTS_PER_SCAN = 1000
 IDLE_AFTER_SECONDS = 600.0
 """An instance that has had no job for this long, or none at all, is idle."""
 IDLE_CHECK_SECONDS = 60.0
-"""How often an idle instance checks for cancelled parents. It must, because the instance that ran them may be gone."""
+"""How often an idle candidate checks for cancelled parents, because the instance that ran them may be gone."""
 
 
 class WaitingJobMonitor:
@@ -52,7 +52,7 @@ class WaitingJobMonitor:
                     await self._fetch_cancelled_parents()
                 if self._cancelled_parent_ids:
                     await self._cancel_children()
-            if self._context.policy.limits:
+            if self._context.policy.limits and self._context.peers.is_candidate():
                 with suppress(RegistryUnavailableError, StoreUnavailableError):
                     await self._report_limited_jobs(registry)
 
@@ -66,7 +66,7 @@ class WaitingJobMonitor:
     def _is_check_due(self) -> bool:
         now = self._context.clock.monotonic()
         is_active = now < self._jobs.last_active_at + IDLE_AFTER_SECONDS
-        return is_active or now >= self._found_none_at + IDLE_CHECK_SECONDS
+        return is_active or (now >= self._found_none_at + IDLE_CHECK_SECONDS and self._context.peers.is_candidate())
 
     async def _fetch_cancelled_parents(self) -> None:
         async def add_if_cancelled(caller: str, job_id: str) -> None:

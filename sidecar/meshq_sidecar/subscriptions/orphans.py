@@ -105,6 +105,9 @@ class OrphanCleaner:
         Raises:
             RegistryUnavailableError: The subscription records cannot be read or written.
         """
+        manager = self.subscription_manager
+        if not (manager.list_records() or manager.service_record.subscriptions or self._draining_orphans):
+            return  # the snapshot shows that the registry has no record either
         records = await self._sync_records()
         await self._release_drained_orphans({record.record_key: record for record in records})
         if not self.is_ready():

@@ -52,7 +52,8 @@ class DispatcherElection:
             self._policy_event.clear()
         while True:
             with suppress(StoreUnavailableError):
-                if self._has_broker and await self.try_declare_queue() and await self._acquire_lease(LEASE_SECONDS):
+                has_queue = self._has_broker and await self.try_declare_queue()
+                if has_queue and self._context.peers.is_candidate() and await self._acquire_lease(LEASE_SECONDS):
                     await self._serve_term()
             await asyncio.sleep(LEASE_POLL_SECONDS)
 
