@@ -3,7 +3,8 @@
 import asyncio
 from collections.abc import Callable
 
-from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
+from meshq.core.registry.instances import Snapshot
+from meshq.core.registry.scope import WHOLE_MESH
 from meshq.interfaces import Registry, RegistryUnavailableError
 
 LONG_POLL_TIMEOUT_SECONDS = 10.0
@@ -16,16 +17,13 @@ class RegistryWatch:
 
     def __init__(self, registry: Registry) -> None:
         self.registry = registry
-        self._snapshot = EMPTY_SNAPSHOT
+        self._watch = registry.open_watch()
         self._lock = asyncio.Lock()
 
     async def read(self) -> Snapshot:
         """Return a snapshot that includes all earlier writes. Raises `RegistryUnavailableError`."""
         async with self._lock:
-            # The registry reads incrementally only for a client that has waited since its last snapshot.
-            await self.registry.wait_for_change(self._snapshot.revision, timeout=0)
-            self._snapshot = await self.registry.snapshot()
-            return self._snapshot
+            return await self._watch.snapshot(WHOLE_MESH)
 
     async def run(self, on_change: Callable[[], None]) -> None:
         """Call `on_change` whenever the registry has changed, lost its data or recovered, until cancelled."""
@@ -37,7 +35,8 @@ class RegistryWatch:
                 if version != notified_version:
                     notified_version = version
                     on_change()
-                    await asyncio.sleep(MIN_NOTIFY_INTERVAL_SECONDS)
+                await asyncio.sleep(MIN_NOTIFY_INTERVAL_SECONDS)
+                # The watch's own wait would miss a change that one reconciler has already read.
                 await self.registry.wait_for_change(snapshot.revision, LONG_POLL_TIMEOUT_SECONDS)
             except RegistryUnavailableError:  # a reconciler that needs the registry logs this
                 notified_version = None
