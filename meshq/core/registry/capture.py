@@ -191,10 +191,10 @@ class CaptureTable(Struct, frozen=True, kw_only=True, array_like=True):
     def with_endpoints(self, endpoints: Mapping[str, Sequence[PortEndpoints]]) -> "CaptureTable":
         """Return the table with these services' endpoints replaced."""
         by_port = {(service, each.name, each.port): each for service in endpoints for each in endpoints[service]}
-        ports = []
-        for port in self.ports:
-            update = by_port.get((port.service, port.name, port.port))
-            ports.append(port if update is None else update.apply_to(port))
+        ports = list(self.ports)
+        for index, port in enumerate(ports):
+            if port.service in endpoints and (update := by_port.get((port.service, port.name, port.port))):
+                ports[index] = update.apply_to(port)
         return replace(self, ports=tuple(ports))
 
     def without_endpoints(self, keep: Callable[[str], bool] = lambda service: False) -> "CaptureTable":

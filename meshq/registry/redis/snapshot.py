@@ -305,7 +305,9 @@ class SnapshotReader:
         if state.lists_all_services:
             previous_services = {}
             previous_snapshot = EMPTY_SNAPSHOT
-        snapshot = _update_snapshot(previous_snapshot, state, services, scope).select(scope)
+        snapshot = _update_snapshot(previous_snapshot, state, services, scope)
+        if previous_snapshot.scope != scope or any(map(is_table_name, services)):
+            snapshot = snapshot.select(scope)  # a table can still have the endpoints of other services
         if previous_snapshot.scope != scope:
             previous_services = {name: entry for name, entry in previous_services.items() if scope.covers(name)}
         self.cursor = LogCursor(state.change_id, state.epoch)
