@@ -352,10 +352,12 @@ class Balancer:
     ) -> None:
         """Record a response whose headers arrived `seconds` after the call was sent to the instance."""
         health = target.health
+        if status < 500 and target in self._ejected and now - seconds < health.ejected_until:
+            return  # a slow call that started before the failures is no probe
         health.record_response(status, seconds)
         if status >= 500:
             self._update_ejections(target, topic, restriction, now)
-        elif self._ejected and now >= health.ejected_until and target in self._ejected:
+        elif target in self._ejected:
             del self._ejected[target]
             health.recover()
         if status >= 400 or self._throttled:

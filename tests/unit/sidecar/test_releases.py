@@ -365,6 +365,19 @@ async def test_disconnect_is_a_failure_only_after_much_longer_than_peers_take(
     assert await web.metric("meshq_outlier_ejections_total") == is_ejected
 
 
+async def test_success_of_a_call_from_before_the_ejection_readmits_no_instance(harness: Harness) -> None:
+    broken = await start(harness, seconds=5)
+    web = await harness.start_client("web")
+    slow_call = web.call("ocr")
+    await start(harness)
+    broken.app.respond_with(500)
+    while len(broken.app.requests) < 1 + 5:
+        await web.call("ocr")
+    assert (await slow_call).status == 200
+
+    assert (await get_instances(web, 30)).count(broken.instance) == 1  # the probe
+
+
 async def test_ejected_instance_is_probed_ever_less_often_and_returns_when_it_recovers(harness: Harness) -> None:
     failing, _, web = await start(harness), await start(harness), await harness.start_client("web")
     failing.app.respond_with(500)
