@@ -18,6 +18,7 @@ from meshq.core.registry.instances import (
     EMPTY_SNAPSHOT,
     LEASE_TTL_MS,
     CurrentVersionRecord,
+    InstanceState,
     ServicePause,
     ServiceRecord,
     Snapshot,
@@ -175,6 +176,22 @@ class SnapshotRecovery:
             if lost_pauses:
                 lost[name] = lost[name]._replace(pauses=lost_pauses)
         return dict(lost)
+
+
+def excuse_suspects(snapshot: Snapshot) -> Snapshot:
+    """Show suspect instances as ready, in a stale snapshot. Return `snapshot` itself if it has none.
+
+    Just after an outage, an expired lease means only that the instance has not reconnected yet.
+    """
+    services = {}
+    for name, service in snapshot.services.items():
+        if any(each.state is InstanceState.SUSPECT for each in service.instances):
+            instances = tuple(
+                replace(each, state=InstanceState.READY) if each.state is InstanceState.SUSPECT else each
+                for each in service.instances
+            )
+            services[name] = replace(service, instances=instances)
+    return replace(snapshot, services={**snapshot.services, **services}, stale=True) if services else snapshot
 
 
 def _still_missing_majors(lost_majors: Mapping[str, MajorVersions], snapshot: Snapshot) -> dict[str, MajorVersions]:

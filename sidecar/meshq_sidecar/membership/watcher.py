@@ -21,7 +21,7 @@ from typing import Protocol
 from meshq.core.names import get_namespace
 from meshq.core.registry.capture import is_table_name
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
-from meshq.core.registry.recovery import REREGISTRATION_WINDOW_SECONDS, SnapshotRecovery
+from meshq.core.registry.recovery import REREGISTRATION_WINDOW_SECONDS, SnapshotRecovery, excuse_suspects
 from meshq.core.registry.scope import Scope
 from meshq.core.registry.snapshot_codec import CachedSnapshot
 from meshq.interfaces import Clock, Registry
@@ -35,6 +35,8 @@ logger = logging.getLogger(__name__)
 MIN_BACKOFF_SECONDS = 0.5
 """The first delay while the registry is unavailable. It doubles, and has a jitter of 50 % in each direction."""
 MAX_BACKOFF_SECONDS = 4.0
+RECONNECTION_SECONDS = 1.5 * MAX_BACKOFF_SECONDS
+"""The time after an outage within which every running instance renews its lease."""
 LONG_POLL_TIMEOUT_SECONDS = 5.0
 RESYNC_INTERVAL_SECONDS = 60.0
 """Interval at which the instances' load values and heartbeat times are read again. They do not count as changes."""
@@ -85,6 +87,8 @@ class RegistryWatcher:
         """An ordered set of the services that have been added to the scope."""
         self._namespace_followed_until = -math.inf
         self._resync_at = 0.0
+        self._reconnection_ends_at = math.inf
+        """Finite while other instances may still be reconnecting after an outage."""
         self._clock = clock
         self._cache = cache
         self._own_service = own_service
@@ -233,16 +237,26 @@ class RegistryWatcher:
             )
         self._snapshot_confirmed_at = now
         self.is_snapshot_from_disk = False
-        self._set_snapshot(self._recovery.snapshot)
+        self._set_snapshot(self._allow_for_reconnection(self._recovery.snapshot, now))
         self._set_error("")
         if not self._recovery.is_recovering:
             self._unsaved_snapshot = self.snapshot
             self._save_requested.set()
 
+    def _allow_for_reconnection(self, snapshot: Snapshot, now: float) -> Snapshot:
+        """Keep the first instances that reconnect after an outage from getting all calls and partitions."""
+        if self.error and self.has_snapshot:
+            self._reconnection_ends_at = now + RECONNECTION_SECONDS
+        if now < self._reconnection_ends_at < math.inf and (excused := excuse_suspects(snapshot)) is not snapshot:
+            return excused
+        self._reconnection_ends_at = math.inf
+        return snapshot
+
     async def _wait_for_change(self) -> None:
         get_time = self._clock.monotonic
         while not self.error:
-            remaining_seconds = min(self._resync_at, self._recovery.recovery_deadline) - get_time()
+            read_at = min(self._resync_at, self._reconnection_ends_at, self._recovery.recovery_deadline)
+            remaining_seconds = read_at - get_time()
             if remaining_seconds <= 0:
                 return
             if await self._watch.wait_for_change(min(LONG_POLL_TIMEOUT_SECONDS, remaining_seconds)):

@@ -146,6 +146,26 @@ async def test_stale_snapshot_is_used_during_a_registry_outage(harness: Harness)
     assert await checkout.metric("meshq_registry_stale") == 0
 
 
+async def test_expired_lease_counts_only_once_its_instance_has_had_time_to_reconnect(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    checkout = await harness.start_client("checkout")
+    await checkout.look_up("orders")
+
+    async def get_state() -> tuple[str, str]:
+        response = await checkout.request("GET /v1/services/orders")
+        return response.json()["instances"][0]["state"], response.headers["Meshq-Stale"]
+
+    harness.faults.outage("registry", orders)
+    with harness.faults.outage("registry", checkout):
+        await asyncio.sleep(16)
+    stale_revision = checkout.revision
+    await harness.until(lambda: checkout.revision != stale_revision)
+
+    assert await get_state() == ("ready", "true")
+    await asyncio.sleep(MAX_RETRY_SECONDS)
+    assert await get_state() == ("suspect", "false")
+
+
 async def test_unexpected_snapshot_error_is_logged_once_and_retried(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
     await services(checkout)
