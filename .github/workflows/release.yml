@@ -14,7 +14,12 @@ jobs:
 
   # The build runs third-party code, so it has no permission to publish.
   build:
-    runs-on: ubuntu-latest
+    strategy:
+      matrix:
+        include:
+          - {architecture: amd64, runner: ubuntu-latest}
+          - {architecture: arm64, runner: ubuntu-24.04-arm}
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
@@ -24,13 +29,17 @@ jobs:
       - name: Check that the tag and the changelog match the version, and that the images were built
         run: |
           version=${GITHUB_REF_NAME#v}
-          ls "dist/meshq-$version-py3-none-any.whl" "dist/meshq-chart-$version.tgz" dist/meshq{,-sidecar}-"$version".image.tar.gz
+          ls "dist/meshq-$version-py3-none-any.whl" "dist/meshq-chart-$version.tgz" dist/meshq{,-sidecar}-"$version-${{ matrix.architecture }}".image.tar.gz
           awk -v version="$version" '/^## /{ found = ($2 == version && $3 != "(unreleased)"); next } found' CHANGELOG.md > notes.md
           test -s notes.md || { echo "::error::CHANGELOG.md has no dated section for $version"; exit 1; }
           if grep --quiet "not yet released" README.md; then echo "::error::README.md, which PyPI shows, is not ready"; exit 1; fi
+      - name: Check that the images run
+        run: |
+          docker run --rm "meshq:${GITHUB_REF_NAME#v}" --version
+          docker run --rm --entrypoint python "meshq-sidecar:${GITHUB_REF_NAME#v}" -c "import meshq_sidecar.app"
       - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
-          name: release
+          name: ${{ matrix.architecture }}
           path: |
             dist/
             notes.md
@@ -49,8 +58,11 @@ jobs:
       GH_REPO: ${{ github.repository }}
     steps:
       - uses: actions/download-artifact@634f93cb2916e3fdff6788551b99b062d0335ce0 # v5.0.0
-        with:
-          name: release
+      - name: Add the arm64 images to the amd64 build's artifacts
+        run: |
+          mv amd64/dist amd64/notes.md .
+          mv arm64/dist/*.image.tar.gz dist
+          grep --fixed-strings .image.tar.gz arm64/dist/SHA256SUMS >> dist/SHA256SUMS
       - name: Push the images and the chart
         working-directory: dist
         run: |
@@ -59,14 +71,18 @@ jobs:
           repository=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$GH_TOKEN"
           for name in meshq meshq-sidecar; do
-            docker load --input "$name-$version.image.tar.gz"
-            docker tag "$name:$version" "$repository/$name:$version"
-            docker push "$repository/$name:$version"
+            image=$repository/$name:$version
+            for architecture in amd64 arm64; do
+              docker load --input "$name-$version-$architecture.image.tar.gz"
+              docker tag "$name:$version" "$image-$architecture"
+              docker push "$image-$architecture"
+            done
+            docker buildx imagetools create --tag "$image" "$image-amd64" "$image-arm64"
           done
           helm push "meshq-chart-$version.tgz" "oci://$repository/charts" # uses Docker's credentials
           cat >> ../notes.md << END
 
-          The images, for linux/amd64, are \`$repository/meshq:$version\` and \`$repository/meshq-sidecar:$version\`.
+          The images, for amd64 and arm64, are \`$repository/meshq:$version\` and \`$repository/meshq-sidecar:$version\`.
           Install meshq with \`meshq install --set imageRepository=$repository\`, or with the same value and the chart
           \`oci://$repository/charts/meshq\`.
           END

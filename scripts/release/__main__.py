@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 
 from meshq import __version__
 from scripts import ROOT
-from scripts.release.images import MAX_SIDECAR_IMAGE_BYTES, has_engine, save_image
+from scripts.release.images import MAX_SIDECAR_IMAGE_BYTES, get_architecture, has_engine, save_image
 
 DIST = ROOT / "dist"
 CHART = ROOT / "meshq" / "kube" / "chart"
@@ -62,9 +62,11 @@ def _build_artifacts(folder: Path, epoch: int, environments: Path, *, images: bo
         _write_sbom(folder / f"{image}-{__version__}.cdx.json", environments, lock)
     if images:
         _run("make", "image", "BUILD=--no-cache")
+        architecture = get_architecture(f"meshq:{__version__}")
+        suffix = f"{__version__}-{architecture}.image.tar.gz"
         for image in IMAGE_LOCK_FILES:
-            save_image(f"{image}:{__version__}", folder / f"{image}-{__version__}.image.tar.gz", epoch)
-        size = (folder / f"meshq-sidecar-{__version__}.image.tar.gz").stat().st_size
+            save_image(f"{image}:{__version__}", folder / f"{image}-{suffix}", epoch)
+        size = (folder / f"meshq-sidecar-{suffix}").stat().st_size
         assert size < MAX_SIDECAR_IMAGE_BYTES, (
             f"the sidecar image is {size / 1e6:.0f} MB, over the limit of {MAX_SIDECAR_IMAGE_BYTES / 1e6:.0f} MB"
         )

@@ -1,4 +1,4 @@
-"""Saves a Docker image as a reproducible archive, for `docker load -i meshq-0.1.0.image.tar.gz`.
+"""Saves a Docker image as a reproducible archive, for `docker load -i meshq-0.1.0-amd64.image.tar.gz`.
 
 `docker build` writes the build time into files, layers and the image configuration. This module clamps every timestamp
 to the release time. Layers without a later timestamp, in particular those of the base image, are copied unchanged.
@@ -27,6 +27,12 @@ def has_engine() -> bool:
         return subprocess.run(["docker", "info"], check=False, capture_output=True).returncode == 0
     except FileNotFoundError:
         return False
+
+
+def get_architecture(tag: str) -> str:
+    """Return an image's architecture as Docker names it, such as `amd64` or `arm64`."""
+    command = ["docker", "image", "inspect", "--format={{.Architecture}}", tag]
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout.strip()
 
 
 def save_image(tag: str, file: Path, epoch: int) -> None:
