@@ -109,7 +109,9 @@ class ServerAdmin:
         operator_policies = [{**item, "operator": True} for item in broker.get_json("operator-policies")]
         return BrokerInfo(
             overview=overview,
-            nodes=broker.get_json("nodes?columns=name,running,mem_alarm,disk_free_alarm,partitions,net_ticktime"),
+            nodes=broker.get_json(
+                "nodes?columns=name,running,mem_limit,mem_alarm,disk_free_alarm,partitions,net_ticktime"
+            ),
             vhosts=vhosts,
             policies=[*broker.get_json("policies"), *operator_policies],
             limits=broker.get_json("vhost-limits"),

@@ -48,6 +48,14 @@ MAX_CLOCK_SKEW_SECONDS = 30
 MAX_NET_TICKTIME_SECONDS = 10
 """The value in broker-config/rabbitmq.conf, with which the cluster drops a lost node within 15 s."""
 
+# The memory formula in docs/how-to/configure-rabbitmq-and-redis.md, "Idle CPU and memory".
+BROKER_BASE_MB = 125
+BROKER_MB_PER_QUEUE_REPLICA = 0.13
+BROKER_MB_PER_POD = 0.7
+QUEUE_REPLICAS = 3
+MAX_IDLE_MEMORY_RATIO = 0.7
+"""The part of a node's memory watermark that an idle mesh may use. Traffic and backlogs need the rest."""
+
 _NO_STATISTICS_HINT = "the management API does not report it: enable the broker's metrics collector"
 
 
@@ -62,10 +70,14 @@ class MeshSize(NamedTuple):
         return f"{pluralize(self.services, 'service')} in {pluralize(self.pods, 'instance')}"
 
     @property
-    def queue_count(self) -> int:
-        # Only the number of queues matters, so any service name will do. Each pod adds its reply queue.
+    def quorum_queue_count(self) -> int:
+        # Only the number of queues matters, so any service name will do.
         service_topology = declarations.service_topology("x.v1") + results_topology("x")
-        return len(shared_topology().queues) + self.services * len(service_topology.queues) + self.pods
+        return len(shared_topology().queues) + self.services * len(service_topology.queues)
+
+    @property
+    def queue_count(self) -> int:
+        return self.quorum_queue_count + self.pods  # each pod adds its reply queue
 
 
 class ServerCertificate(NamedTuple):
@@ -114,6 +126,10 @@ def check_broker(info: BrokerInfo, vhost: str, mesh_size: MeshSize) -> Iterator[
         yield Finding(CheckStatus.WARNING, "the management API reports no message rates", hint)
     queues_without_quorum = [queue["name"] for queue in info.queues if _has_lost_quorum(queue)]
     yield from _check_nodes(info.nodes, queues_without_quorum)
+    if watermarks := [node["mem_limit"] for node in info.nodes if node.get("mem_limit")]:
+        yield check_broker_memory(mesh_size, node_count=len(info.nodes), watermark_bytes=min(watermarks))
+    else:
+        yield _unchecked("whether the mesh fits the broker's memory", _NO_STATISTICS_HINT)
     if vhost not in {entry["name"] for entry in info.vhosts}:
         hint = "`meshq policy apply` or `rabbitmqctl add_vhost` creates it"
         yield Finding(CheckStatus.FAILED, f"virtual host {vhost} does not exist", hint)
@@ -140,6 +156,29 @@ def check_broker(info: BrokerInfo, vhost: str, mesh_size: MeshSize) -> Iterator[
     elif all(node.get("running") for node in info.nodes):  # otherwise the stopped nodes are reported as the cause
         hint = f"fewer than a majority of the replicas are online for {abbreviate_list(queues_without_quorum)}"
         yield Finding(CheckStatus.FAILED, f"{pluralize(len(queues_without_quorum), 'queue')} without a quorum", hint)
+
+
+def check_broker_memory(mesh_size: MeshSize, *, node_count: int, watermark_bytes: int) -> Finding:
+    """Compare the estimated memory of an idle mesh with the watermark at which a node blocks publishers.
+
+    A lost node's pods reconnect to the other nodes, whereas its queue replicas do not move.
+    """
+    replicas_per_node = mesh_size.quorum_queue_count * min(1, QUEUE_REPLICAS / node_count)
+    pods_per_node = mesh_size.pods / max(1, node_count - 1)
+    required_mb = BROKER_BASE_MB + BROKER_MB_PER_QUEUE_REPLICA * replicas_per_node + BROKER_MB_PER_POD * pods_per_node
+    watermark_mb = watermark_bytes / 1e6
+    subject = "with one node down, each node" if node_count > 1 else "the node"
+    message = (
+        f"{subject} needs about {required_mb:.0f} MB for {mesh_size.description}, "
+        f"and blocks publishers at {watermark_mb:.0f} MB"
+    )
+    if required_mb <= MAX_IDLE_MEMORY_RATIO * watermark_mb:
+        return ok_finding(message)
+    hint = (
+        f"traffic needs memory too: add nodes, or memory for a watermark of {required_mb / MAX_IDLE_MEMORY_RATIO:.0f} "
+        "MB. For the bundled RabbitMQ, use `--profile production` or raise `rabbitmq.resources`"
+    )
+    return Finding(CheckStatus.FAILED if required_mb >= watermark_mb else CheckStatus.WARNING, message, hint)
 
 
 def _has_lost_quorum(queue: Mapping[str, Any]) -> bool:

@@ -254,7 +254,7 @@ def _check_components(pods: list[KubeResource], now: datetime) -> Iterator[Findi
     unreplicated = [name for name, replicas in pods_by_component.items() if len(replicas) == 1 and name != REDIS_NAME]
     if unreplicated:
         message = f"the installation is not replicated: one pod of {abbreviate_list(unreplicated)}"
-        hint = "one lost pod or node interrupts the mesh. For production, install the default profile on three nodes"
+        hint = "one lost pod or node interrupts the mesh. For production, install the default or production profile on three nodes"
         yield Finding(CheckStatus.WARNING, message, hint)
 
     findings: list[Finding] = []

@@ -6,9 +6,15 @@ import sys
 import sysconfig
 from pathlib import Path
 
+from ruamel.yaml import YAML
+
+from meshq.core.units import parse_size
+
 CHART_DIR = Path(__file__).parent / "chart"
 KUBERNETES_VERSION = "1.30.0"
 """The version to render for. Without one, some builds of Helm assume 1.20, which the chart rejects."""
+BROKER_MEMORY_WATERMARK = 0.4
+"""The value of `vm_memory_high_watermark.relative` in the chart's rabbitmq.conf."""
 
 
 class HelmNotFoundError(Exception):
@@ -17,6 +23,20 @@ class HelmNotFoundError(Exception):
 
 class HelmError(Exception):
     """Helm rejected its options or the values. The message is Helm's error output."""
+
+
+def get_profile_path(profile: str) -> Path:
+    return CHART_DIR / "profiles" / f"{profile}.yaml"
+
+
+def read_broker_watermarks(profile: str | None) -> list[int]:
+    """Return the memory use at which each node of the bundled RabbitMQ blocks publishers, in bytes."""
+    yaml = YAML(typ="safe")
+    defaults = yaml.load(CHART_DIR / "values.yaml")["rabbitmq"]
+    values = defaults | yaml.load(get_profile_path(profile))["rabbitmq"] if profile else defaults
+    limits = values["resources"].get("limits", defaults["resources"]["limits"])
+    watermark = round(parse_size(limits["memory"] + "B") * BROKER_MEMORY_WATERMARK)
+    return [watermark] * int(values["replicas"])
 
 
 def render_chart(namespace: str, *options: str, stdin: bytes = b"") -> str:

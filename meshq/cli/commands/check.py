@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from meshq.cli import client
+from meshq.cli.commands.install import Profile
 from meshq.cli.connect import CLUSTER_PREFIX, build_request, create_client, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_UNREACHABLE, exit_with_error
 from meshq.cli.options import reject_ineffective_options
@@ -32,6 +33,9 @@ def check(
     pods: Annotated[
         int | None, typer.Option(metavar="M", min=1, help="With --pre: the planned number of pods. Default: 30.")
     ] = None,
+    profile: Annotated[
+        Profile | None, typer.Option(help="With --pre: the planned profile, which sizes the bundled RabbitMQ.")
+    ] = None,
     output: FormatOption = OutputFormat.TABLE,
     control: ControlOption = None,
 ) -> None:
@@ -50,9 +54,11 @@ def check(
     from meshq.control.checks import MeshSize
 
     if not pre:
-        reject_ineffective_options("without --pre", {"--services": services, "--pods": pods})
+        reject_ineffective_options("without --pre", {"--services": services, "--pods": pods, "--profile": profile})
+    if _has_server_urls():
+        reject_ineffective_options("with your own servers", {"--profile": profile})
     planned_size = MeshSize(services or DEFAULT_PLANNED_SERVICES, pods or DEFAULT_PLANNED_PODS)
-    findings_by_group = _run_checks(control, planned_size, pre=pre)
+    findings_by_group = _run_checks(control, planned_size, profile, pre=pre)
 
     statuses = {finding.status for findings in findings_by_group.values() for finding in findings}
     result = CheckStatus.FAILED if CheckStatus.FAILED in statuses else CheckStatus.OK
@@ -74,7 +80,13 @@ def _as_json(group: str, finding: Finding) -> dict[str, str]:
     return row
 
 
-def _run_checks(control: str | None, mesh_size: "MeshSize", *, pre: bool) -> dict[str, list[Finding]]:
+def _has_server_urls() -> bool:
+    return all(os.environ.get(name) for name in SERVER_URL_VARIABLES)
+
+
+def _run_checks(
+    control: str | None, mesh_size: "MeshSize", profile: Profile | None, *, pre: bool
+) -> dict[str, list[Finding]]:
     """Run the checks that apply, and return their findings by heading. A running mesh's size replaces `mesh_size`."""
     findings_by_group: dict[str, list[Finding]] = {}
     if context := _get_context_to_check(control):
@@ -91,20 +103,31 @@ def _run_checks(control: str | None, mesh_size: "MeshSize", *, pre: bool) -> dic
         except client.ApiError as error:
             exit_with_error(EXIT_FAILURE, str(error))
 
-    has_server_urls = all(os.environ.get(name) for name in SERVER_URL_VARIABLES)
-    if has_server_urls or not findings_by_group:  # with nothing else to check, `ServerAdmin` reports the missing URLs
+    if (
+        _has_server_urls() or not findings_by_group
+    ):  # with nothing else to check, `ServerAdmin` reports the missing URLs
         from meshq.cli.admin import ServerAdmin
 
         servers = ServerAdmin()
         findings_by_group["RabbitMQ"] = _collect_findings(lambda: servers.check_broker(mesh_size))
         findings_by_group["Redis"] = _collect_findings(lambda: servers.check_redis(mesh_size, pre=pre))
     elif pre:
-        hint = f"the bundled servers need none; to check your own, set {' and '.join(SERVER_URL_VARIABLES)}"
+        if not os.environ.get("MESHQ_BROKER_URL"):
+            findings_by_group["Bundled RabbitMQ"] = [_check_bundled_broker(mesh_size, profile)]
+        hint = f"the bundled servers need no others; to check your own, set {' and '.join(SERVER_URL_VARIABLES)}"
         findings_by_group["RabbitMQ and Redis"] = [Finding(CheckStatus.WARNING, "checks were skipped", hint)]
 
     if blob_url := os.environ.get("MESHQ_BLOB_URL"):
         findings_by_group["Object store"] = [_check_blob_store(blob_url, os.environ.get("MESHQ_MESH") or "default")]
     return findings_by_group
+
+
+def _check_bundled_broker(mesh_size: "MeshSize", profile: Profile | None) -> Finding:
+    from meshq.control.checks import check_broker_memory
+    from meshq.kube.install import read_broker_watermarks
+
+    watermarks = read_broker_watermarks(profile)
+    return check_broker_memory(mesh_size, node_count=len(watermarks), watermark_bytes=min(watermarks))
 
 
 def _check_cluster(context: str, *, pre: bool) -> list[Finding]:

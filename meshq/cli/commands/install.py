@@ -32,11 +32,15 @@ class Profile(StrEnum):
     """The files in the chart's directory `profiles`."""
 
     DEV = "dev"
+    PRODUCTION = "production"
 
 
 ProfileOption = Annotated[
     Profile | None,
-    typer.Option(help="Preset values, which --values and --set override. dev: one small replica of each component."),
+    typer.Option(
+        help="Preset values, which --values and --set override. dev: one small replica of each component. "
+        "production: resources for thousands of pods, and a priority class."
+    ),
 ]
 NamespaceOption = Annotated[
     str, typer.Option("-n", "--namespace", metavar="NAME", help="Namespace of meshq's own components.")
@@ -222,9 +226,9 @@ def _render_manifests(
     settings: list[str] | None,
     options: Sequence[str] = (),
 ) -> str:
-    from meshq.kube.install import CHART_DIR, HelmError, HelmNotFoundError, render_chart
+    from meshq.kube.install import HelmError, HelmNotFoundError, get_profile_path, render_chart
 
-    values = [f"--values={CHART_DIR / 'profiles' / profile}.yaml"] if profile else []
+    values = [f"--values={get_profile_path(profile)}"] if profile else []
     values += [f"--values={file}" for file in files or ()]
     values += [f"--set={setting}" for setting in settings or ()]
     stdin = sys.stdin.buffer.read() if "--values=-" in values else b""

@@ -209,7 +209,7 @@ def controller(
     gateway: Annotated[
         bool, typer.Option("--gateway", help="Provision the service `gateway` in the controller's namespace.")
     ] = False,
-    port: Annotated[int, port_option("Port for /livez and /readyz.")] = HEALTH_PORT,
+    port: Annotated[int, port_option("Port for /livez, /readyz and /metrics.")] = HEALTH_PORT,
     listen: Annotated[str, listen_option("Address to listen on.")] = "0.0.0.0",
 ) -> None:
     """Run the Kubernetes controller.

@@ -171,6 +171,12 @@ networkPolicies: true
 
 # --- Scheduling and security contexts ---------------------------------------------------------------------------------
 
+# The PriorityClass of all pods except the CNI plugin's, so that Kubernetes evicts application pods first.
+priorityClass:
+  # The name of the class. If empty, the pods have the cluster's default priority.
+  name: ""
+  # Whether to create the class, with the highest priority that is not reserved for Kubernetes.
+  create: false
 # The node selector of all pods.
 nodeSelector: {}
 # The tolerations of all pods.
@@ -222,6 +228,8 @@ redis:
   create: auto
   # The server's image. The default is a version that meshq is tested with.
   image: redis:8.8
+  # Additional arguments for redis-server, which override redis.conf: `[--maxmemory, 2gb]`.
+  extraArgs: []
   # The size of the volume.
   storage: 2Gi
   # The storage class. If empty, the cluster's default is used.

@@ -31,7 +31,7 @@ from tests.support.harness import Harness
 
 NOW = datetime(2026, 6, 1, tzinfo=UTC)
 SIZE = MeshSize(services=10, pods=30)
-NODE = {"running": True, "mem_alarm": False, "disk_free_alarm": False, "partitions": []}
+NODE = {"running": True, "mem_limit": 859_000_000, "mem_alarm": False, "disk_free_alarm": False, "partitions": []}
 HEALTHY_BROKER = BrokerInfo(
     overview={"rabbitmq_version": "4.1.0", "rates_mode": "basic"},
     nodes=[{**NODE, "name": f"rabbit@{n}"} for n in range(3)],
@@ -69,6 +69,7 @@ def test_check_without_its_data_is_reported_as_unchecked_instead_of_passing() ->
         "the broker's queue statistics are disabled",
         "cannot check the memory alarm",
         "cannot check the disk alarm",
+        "cannot check whether the mesh fits the broker's memory",
         "cannot check whether every queue has a quorum",
         "cannot check whether key eviction is off",
         "cannot check whether AOF persistence is on",
@@ -81,6 +82,24 @@ def test_broker_check_reports_required_queues_connections_and_channels() -> None
     messages = [finding.message for finding in check_broker(HEALTHY_BROKER, "shop", SIZE)]
     for need in ("101 queues", "60 connections", "240 channels"):
         assert f"the mesh needs about {need} for 10 services in 30 instances" in messages
+
+
+@pytest.mark.parametrize(
+    ("node_count", "pods", "status", "megabytes"),
+    [
+        (3, 500, CheckStatus.OK, 498),
+        (3, 1000, CheckStatus.WARNING, 673),
+        (3, 2000, CheckStatus.FAILED, 1023),  # it would fit while all three nodes are running
+        (5, 2000, CheckStatus.OK, 594),
+        (1, 1000, CheckStatus.FAILED, 1023),
+    ],
+)
+def test_planned_mesh_must_fit_the_brokers_memory_with_one_node_down(
+    node_count: int, pods: int, status: CheckStatus, megabytes: int
+) -> None:
+    broker = HEALTHY_BROKER._replace(nodes=[{**NODE, "name": "a"}] * node_count)
+    findings = check_broker(broker, "shop", MeshSize(services=300, pods=pods))
+    assert [finding.status for finding in findings if f"about {megabytes} MB" in finding.message] == [status]
 
 
 def policy(definition: dict[str, Any], **overrides: Any) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from meshq.control.authorization import ApiAccessRules
 from meshq.core.units import parse_size
 from meshq.gateway.kube.services import POD_PORT_RANGE
 from meshq.kube.generated_secrets import GENERATORS
-from meshq.kube.install import CHART_DIR
+from meshq.kube.install import BROKER_MEMORY_WATERMARK, CHART_DIR
 from tests.support.chart import parse_manifests, render_manifests
 from tests.support.documents import code_blocks
 from tests.support.harness import Harness
@@ -134,6 +134,27 @@ def test_dev_profile_has_one_replica_of_each_component_and_requests_under_1536_m
     containers = [container for spec in specs for container in spec["template"]["spec"]["containers"]]
     assert sum(parse_size(each["resources"]["requests"]["memory"] + "B") for each in containers) < 1536 * 2**20
     assert "failurePolicy: Fail" not in result.stdout, "a single webhook pod must not block other pods"
+
+
+def test_production_profile_gives_every_pod_its_priority_class_and_raises_the_redis_limits() -> None:
+    manifests = parse_manifests(CliRunner().invoke(app, ["install", "--profile=production"]).stdout)
+    (priority_class,) = (item["metadata"]["name"] for item in manifests if item["kind"] == "PriorityClass")
+    workloads = [item for item in manifests if item["kind"] in ("Deployment", "StatefulSet")]
+    pods = {item["metadata"]["name"]: item["spec"]["template"]["spec"] for item in workloads}
+    assert {pod["priorityClassName"] for pod in pods.values()} == {priority_class}
+    assert pods["meshq-redis"]["containers"][0]["args"][-2:] == ["--maxclients", "30000"]
+
+
+@pytest.mark.parametrize(("options", "exit_code"), [("", 1), ("--profile=dev", 1), ("--profile=production", 0)])
+def test_only_the_production_profile_passes_the_memory_check_for_5000_pods(
+    options: str, exit_code: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert f"watermark.relative = {BROKER_MEMORY_WATERMARK}\n" in (CHART_DIR / "files" / "rabbitmq.conf").read_text()
+    monkeypatch.setattr("meshq.cli.kubectl.get_current_context", lambda: "cluster")
+    monkeypatch.setattr("meshq.cli.cluster_checks.run_pre_install_checks", lambda _: [])
+    result = CliRunner().invoke(app, f"check --pre --services=300 --pods=5000 {options}")
+    assert "MB for 300 services" in result.stdout
+    assert result.exit_code == exit_code
 
 
 def test_values_and_policy_files_in_deployment_docs_are_consistent() -> None:

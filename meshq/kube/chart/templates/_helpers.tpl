@@ -66,6 +66,9 @@ enableServiceLinks: false
 imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
 nodeSelector: {{ toJson .Values.nodeSelector }}
 tolerations: {{ toJson .Values.tolerations }}
+{{- with .Values.priorityClass.name }}
+priorityClassName: {{ toJson . }}
+{{- end }}
 {{- end }}
 
 {{/*

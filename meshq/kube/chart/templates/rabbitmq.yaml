@@ -56,6 +56,9 @@ spec:
             {{- with .Values.nodeSelector }}
             nodeSelector: {{ toJson . }}
             {{- end }}
+            {{- with .Values.priorityClass.name }}
+            priorityClassName: {{ toJson . }}
+            {{- end }}
   secretBackend: {externalSecret: {name: meshq-rabbitmq}}
   tls: {secretName: meshq-tls, caSecretName: meshq-tls, disableNonTLSListeners: true}
   persistence:

@@ -59,7 +59,8 @@ spec:
         - name: redis
           image: {{ toJson .Values.redis.image }}
           command: [redis-server, /etc/redis/redis.conf, --dir, /data, --aclfile, /data/users.acl, --protected-mode, "yes"]
-          args: [--port, "0", --tls-port, "6379", --tls-auth-clients, "no", --tls-cert-file, /tls/tls.crt, --tls-key-file, /tls/tls.key]
+          args: [--port, "0", --tls-port, "6379", --tls-auth-clients, "no", --tls-cert-file, /tls/tls.crt, --tls-key-file, /tls/tls.key
+            {{- range .Values.redis.extraArgs }}, {{ toJson . }}{{ end }}]
           ports:
             - {name: redis, containerPort: 6379}
           readinessProbe:

@@ -55,6 +55,9 @@ quote the value, which may contain a password, and cannot explain why two values
 {{- if and $values.imageRepository $values.image $values.sidecarImage }}
   {{- $errors = append $errors "imageRepository: remove it, because `image` and `sidecarImage` are used instead" }}
 {{- end }}
+{{- if and $values.priorityClass.create (not $values.priorityClass.name) }}
+  {{- $errors = append $errors "priorityClass.create: requires `priorityClass.name`" }}
+{{- end }}
 {{- if and $values.signals.apiService (not (and $values.signals.enabled $values.signals.serviceAccountToken)) }}
   {{- $errors = append $errors "signals.apiService: requires `signals.enabled` and `signals.serviceAccountToken`" }}
 {{- end }}
