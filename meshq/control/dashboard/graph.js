@@ -5,6 +5,7 @@
 // The nodes also name their incoming edges in text, so the drawn edges are purely visual. On a narrow screen, the edges
 // are hidden and the text is shown instead.
 import { h } from "./dom.js";
+import { rankNodes, selectNeighbourhood } from "./focus.js";
 import { CARD_WIDTH, computeLayout } from "./layout.js";
 import { getRecords, live } from "./live.js";
 import { getHealth, healthIcon } from "./problems.js";
@@ -16,44 +17,118 @@ const ROW_HEIGHT = 26;
 const BOTTOM_PADDING = 6;
 const BACKWARD_EDGE_OFFSET = 9;
 const LABEL_HEIGHT = 13;
+const LABEL_OFFSET = 30;
+const COLUMN_GAP = 92; // leaves space for the rate labels
+const FOCUSED_COLUMN_GAP = 220;
 
-const MAX_INITIAL_SERVICES = 40;
+// A larger graph is drawn one neighbourhood at a time.
+const MAX_NODES = 40;
+const MAX_EDGES = 60;
 const TIMEOUT_WARNING_RATIO = 0.01;
 
-export function serviceGraph(showAll, onShowAll) {
+// Returns a function that draws the graph. The focus is in the URL, for links and for the browser's Back button.
+export function serviceGraph(render) {
+  let focus = new URLSearchParams(location.hash.split("?")[1]).get("focus");
+  let pages = { sources: 0, targets: 0 };
+  const setFocus = (name) => {
+    history.pushState(null, "", getFocusUrl(name));
+    focus = name;
+    pages = { sources: 0, targets: 0 };
+    render();
+  };
+  const drawPager = (side, label, { names, start, total }) => {
+    if (names.length === total) return h("span.muted", null, `${label}: ${total}`);
+    const showNextPage = () => {
+      pages[side]++;
+      render();
+    };
+    return h(
+      "span.muted",
+      null,
+      `${label}: ${start + 1}–${start + names.length} of ${total} `,
+      h("button.link", { type: "button", onclick: showNextPage, "aria-label": `Next ${label.toLowerCase()}` }, "Next"),
+    );
+  };
+  return () => {
+    const graph = buildGraph();
+    if (graph.nodes.length <= MAX_NODES && graph.edges.length <= MAX_EDGES) return drawGraph(graph, graph.allEdges);
+    const services = getRecords("services").map(([name]) => name);
+    if (!graph.nodes.some(({ name }) => name === focus)) [focus] = rankNodes(services, graph.edges);
+    const neighbourhood = selectNeighbourhood(graph, focus, pages);
+    return [
+      h(
+        "p.muted",
+        null,
+        "Select a neighbour to follow its traffic. The first page has those with problems or the most traffic.",
+      ),
+      h(
+        "div.graph-controls",
+        null,
+        drawPager("sources", "Incoming", neighbourhood.sources),
+        drawFocusInput(services, setFocus),
+        drawPager("targets", "Outgoing", neighbourhood.targets),
+      ),
+      drawGraph(neighbourhood, neighbourhood.edges, focus, setFocus),
+    ];
+  };
+}
+
+export const getFocusUrl = (name) => `#/?${new URLSearchParams({ focus: name })}`;
+
+function drawFocusInput(services, setFocus) {
+  const onchange = ({ target }) => {
+    const query = target.value.trim();
+    const name = services.find((service) => service === query || service.startsWith(`${query}.`));
+    if (!name) return;
+    target.value = "";
+    setFocus(name);
+  };
+  const label = "Focus on a service";
+  const options = services.map((value) => h("option", { value }));
+  return [
+    h("input", { list: "graph-services", placeholder: label, "aria-label": label, onchange }),
+    h("datalist", { id: "graph-services" }, options),
+  ];
+}
+
+// Returns {nodes, edges, allEdges}. Only `allEdges` includes callers without a node, such as the CLI.
+function buildGraph() {
   const allEdges = buildEdges();
-  const allCards = buildCards();
-  const cards = showAll || allCards.length <= MAX_INITIAL_SERVICES ? allCards : selectMostImportant(allCards, allEdges);
+  const cards = buildCards();
   const services = new Set(cards.map(({ name }) => name));
   const eventNodes = getRecords("events")
     .filter(([, { subscribers }]) => subscribers.some(({ service }) => services.has(service)))
-    .map(([source]) => ({ name: getEventNodeName(source), source, rows: [], height: HEADER_HEIGHT }));
+    .map(([source]) => ({ name: getEventNodeName(source), source, rows: [] }));
   const nodes = [...cards, ...eventNodes];
   const names = new Set(nodes.map(({ name }) => name));
-  const edges = allEdges.filter(({ from, to }) => names.has(from) && names.has(to));
-  const edgesByTarget = Map.groupBy(allEdges, ({ to }) => to);
-  const layout = layOutGraph(nodes, edges);
+  return { nodes, edges: allEdges.filter(({ from, to }) => names.has(from) && names.has(to)), allEdges };
+}
+
+// The nodes name `describedEdges` in text. With a focus, each other node is a link that moves the focus to it.
+function drawGraph({ nodes, edges }, describedEdges, focus, setFocus) {
+  const edgesByTarget = Map.groupBy(describedEdges, ({ to }) => to);
+  const layout = layOutGraph(nodes, edges, focus);
   const drawNode = (node) => {
     const { x, y } = layout.positions.get(node.name);
+    const onclick = (event) => {
+      if (event.ctrlKey || event.metaKey || event.shiftKey) return;
+      event.preventDefault(); // a navigation would scroll to the top of the page
+      setFocus(node.name);
+    };
+    const focusLink = focus && node.name !== focus ? { href: getFocusUrl(node.name), onclick } : null;
     return h(
       node.source ? "li.card.event" : "li.card",
       {
         id: `card-${node.name}`,
-        style: { left: `${x}px`, top: `${y}px`, width: `${CARD_WIDTH}px`, height: `${node.height}px` },
+        "aria-current": node.name === focus && "true",
+        style: { left: `${x}px`, top: `${y}px`, width: `${CARD_WIDTH}px`, height: `${getHeight(node)}px` },
       },
-      (node.source ? drawEvent : drawService)(node, edgesByTarget.get(node.name) ?? []),
+      (node.source ? drawEvent : drawService)(node, edgesByTarget.get(node.name) ?? [], focusLink),
     );
   };
   return h(
     "div",
-    null,
-    cards.length < allCards.length &&
-      h(
-        "p.muted",
-        null,
-        `Showing the ${cards.length} of ${allCards.length} services that have problems or the most traffic. `,
-        h("button.link", { type: "button", onclick: onShowAll }, "Show all"),
-      ),
+    { class: focus && "focused" },
     h(
       "div.graph",
       { tabindex: "0", role: "group", "aria-label": "Services, calls and events" },
@@ -74,18 +149,6 @@ export function serviceGraph(showAll, onShowAll) {
         h("span.timing-out", null, "Timeouts"),
       ),
   );
-}
-
-// Services with problems come first, then those with the most traffic.
-function selectMostImportant(cards, edges) {
-  const rates = new Map();
-  for (const { from, to, rate } of edges) {
-    for (const name of [from, to]) rates.set(name, (rates.get(name) ?? 0) + (rate ?? 0));
-  }
-  const byTraffic = [...cards].sort((a, b) => (rates.get(b.name) ?? 0) - (rates.get(a.name) ?? 0));
-  const hasProblem = ({ name }) => ["bad", "warning"].includes(getHealth(name));
-  const ranked = [...byTraffic.filter(hasProblem), ...byTraffic.filter((card) => !hasProblem(card))];
-  return ranked.slice(0, MAX_INITIAL_SERVICES);
 }
 
 // An event can have the same name as a service, but a service name has no colon.
@@ -139,12 +202,10 @@ function buildCards() {
     subscribers.map((row) => ({ ...row, key: getSubscriptionRowKey(source, row.subscription) })),
   );
   const rowsByService = Map.groupBy([...topicRows, ...subscriptionRows], ({ service }) => service);
-  return getRecords("services").map(([name, service]) => {
-    const rows = rowsByService.get(name) ?? [];
-    const height = HEADER_HEIGHT + ROW_HEIGHT * rows.length + (rows.length ? BOTTOM_PADDING : 0);
-    return { name, service, rows, height };
-  });
+  return getRecords("services").map(([name, service]) => ({ name, service, rows: rowsByService.get(name) ?? [] }));
 }
+
+const getHeight = ({ rows }) => HEADER_HEIGHT + ROW_HEIGHT * rows.length + (rows.length ? BOTTOM_PADDING : 0);
 
 // A client-only service has no queue for calls. If no queues are known (broker outage), assume that it has one.
 const acceptsCalls = ({ queues }) => !queues.length || queues.some(({ kind }) => kind === "call" || kind === "work");
@@ -158,19 +219,19 @@ function countQueuedCalls({ queues }) {
 // Omits the namespace, which would leave little room for the name. The connected services show it.
 const formatEvent = (source) => formatTopic(source.replace(/^_[a-z0-9-]+\./, ""));
 
-const drawEvent = ({ source }, incomingEdges) =>
+const drawEvent = ({ source }, incomingEdges, focusLink) =>
   h(
-    "div.row",
-    { title: source },
+    focusLink ? "a.row" : "div.row",
+    { title: source, ...focusLink },
     // An external source names its own kind, as in "queue jobs".
     h("span.name", null, !source.includes(" ") && h("span.muted", null, "event "), formatEvent(source)),
     drawOrigins(incomingEdges),
   );
 
-const drawService = ({ name, service: { versions }, rows }, incomingEdges) => [
+const drawService = ({ name, service: { versions }, rows }, incomingEdges, focusLink) => [
   h(
     "a.service",
-    { href: `#/service/${name}`, title: name },
+    { href: `#/service/${name}`, title: name, ...focusLink },
     healthIcon(getHealth(name)),
     h("span.name", null, name),
     !isScaledToZero(versions) &&
@@ -225,14 +286,16 @@ const getEdgeId = ({ from, to, rowKey = "" }) => `edge-${from}>${to}>${rowKey}`;
 let layoutCache = { key: "", layout: null };
 
 // Returns the positions of the nodes, edges and labels. The layout is cached until the set of nodes or edges changes.
-function layOutGraph(nodes, edges) {
-  const key = JSON.stringify([nodes.map(({ name, height }) => [name, height]), edges.map(getEdgeId)]);
+function layOutGraph(nodes, edges, focus) {
+  const cards = nodes.map((node) => ({ name: node.name, height: getHeight(node) }));
+  const key = JSON.stringify([cards, edges.map(getEdgeId), focus]);
   if (layoutCache.key !== key)
     layoutCache = {
       key,
       layout: computeLayout(
-        nodes,
+        cards,
         edges.map(({ from, to }) => [from, to]),
+        focus ? FOCUSED_COLUMN_GAP : COLUMN_GAP,
       ),
     };
   const { positions, waypoints, width, height } = layoutCache.layout;
@@ -254,17 +317,31 @@ function layOutGraph(nodes, edges) {
     });
     return [start, ...crossings, end];
   });
-  return { positions, width, height, edgePoints, labelPositions: placeLabels(edgePoints) };
+  const labels = edgePoints.map((points, index) =>
+    focus ? placeLabelAtNeighbour(points, edges[index].to === focus) : placeLabel(points),
+  );
+  return { positions, width, height, edgePoints, labelPositions: separateLabels(labels) };
 }
 
-// Places each label where edges rarely cross: in the middle of its last straight segment, or else near its arrowhead. A
-// label is moved down if it would overlap another one.
-function placeLabels(edgePoints) {
-  const labels = edgePoints.map((points) => {
-    const [a, b] = points.slice(-3);
-    const [alongX, alongY] = points.length > 2 ? [0.5, 0] : [0.7, 0.85];
-    return { x: a.x + (b.x - a.x) * alongX, y: a.y + (b.y - a.y) * alongY - 4 };
-  });
+// Places a label where edges rarely cross: in the middle of its last straight segment, or else near its arrowhead.
+function placeLabel(points) {
+  const [a, b] = points.slice(-3);
+  const [alongX, alongY] = points.length > 2 ? [0.5, 0] : [0.7, 0.85];
+  return { x: a.x + (b.x - a.x) * alongX, y: a.y + (b.y - a.y) * alongY - 4 };
+}
+
+// All edges meet at the focus, so a label can be attributed only at the other end.
+function placeLabelAtNeighbour(points, isIncoming) {
+  const [neighbour, focus] = isIncoming ? points : points.toReversed();
+  const isBelowFocus = neighbour.y > focus.y;
+  return {
+    x: neighbour.x + LABEL_OFFSET * Math.sign(focus.x - neighbour.x),
+    y: neighbour.y + (isBelowFocus ? LABEL_HEIGHT : -4),
+  };
+}
+
+// Moves a label down if it would overlap another one.
+function separateLabels(labels) {
   const lastYByX = new Map();
   for (const label of [...labels].sort((a, b) => a.y - b.y)) {
     label.y = Math.max(label.y, (lastYByX.get(label.x) ?? -Infinity) + LABEL_HEIGHT);

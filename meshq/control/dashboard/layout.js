@@ -3,7 +3,6 @@
 
 // In pixels.
 export const CARD_WIDTH = 224;
-const COLUMN_GAP = 92; // leaves space for the rate labels
 const NODE_GAP = 18;
 const DUMMY_NODE_HEIGHT = 14; // the space for an edge that passes through a column
 
@@ -14,14 +13,14 @@ const PLACEMENT_SWEEPS = 12;
 //
 // Returns {width, height, positions, waypoints}. `positions` maps each card's name to {x, y}. `waypoints` has, for each
 // edge, the points {x, y} at which it passes through the columns between its two ends.
-export function computeLayout(cards, edges) {
+export function computeLayout(cards, edges, columnGap) {
   const heights = new Map(cards.map((card) => [card.name, card.height]));
   const acyclicEdges = breakCycles([...heights.keys()], edges);
   const columnByName = assignColumns([...heights.keys()], acyclicEdges);
   const { columns, segments, dummiesByEdge } = insertDummyNodes(columnByName, heights, edges);
   reduceCrossings(columns, segments);
   const y = assignYCoordinates(columns, segments);
-  const x = (columnIndex) => columnIndex * (CARD_WIDTH + COLUMN_GAP);
+  const x = (columnIndex) => columnIndex * (CARD_WIDTH + columnGap);
   const positions = new Map(
     [...heights.keys()].map((name) => [name, { x: x(columnByName.get(name)), y: y.get(name) }]),
   );
@@ -29,7 +28,7 @@ export function computeLayout(cards, edges) {
     dummies.map(([dummy, columnIndex]) => ({ x: x(columnIndex), y: y.get(dummy) + DUMMY_NODE_HEIGHT / 2 })),
   );
   const bottom = Math.max(0, ...columns.flat().map((node) => y.get(node.name) + node.height));
-  return { width: x(columns.length) - COLUMN_GAP, height: bottom, positions, waypoints };
+  return { width: x(columns.length) - columnGap, height: bottom, positions, waypoints };
 }
 
 // Returns the edges without self-loops, and with every edge reversed that closes a cycle with the edges before it.

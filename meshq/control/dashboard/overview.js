@@ -10,13 +10,9 @@ const MAX_INITIAL_PROBLEMS = 6;
 
 export function overviewPage(render) {
   let showAllProblems = false;
-  let showAllServices = false;
+  const drawGraph = serviceGraph(render);
   const expandProblems = () => {
     showAllProblems = true;
-    render();
-  };
-  const expandServices = () => {
-    showAllServices = true;
     render();
   };
   const title = () => {
@@ -39,7 +35,7 @@ export function overviewPage(render) {
         ),
       h("h2", null, "Service graph"),
       getRecords("services").length
-        ? serviceGraph(showAllServices, expandServices)
+        ? drawGraph()
         : h(
             "p.empty",
             null,

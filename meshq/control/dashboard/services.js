@@ -3,6 +3,7 @@ import { getJson, request } from "./api.js";
 import { lineChart } from "./chart.js";
 import { openDialog } from "./dialog.js";
 import { h } from "./dom.js";
+import { getFocusUrl } from "./graph.js";
 import { jobsUrl } from "./jobs.js";
 import { getRecords, live } from "./live.js";
 import { policyEditor } from "./policy.js";
@@ -24,6 +25,8 @@ import {
   notApplicable,
   pluralize,
 } from "./format.js";
+
+const MAX_NAMES_PER_SENTENCE = 8;
 
 // A caller may not be a registered service, for example the CLI.
 export const serviceLink = (name) => (name in live.state.services ? h("a", { href: `#/service/${name}` }, name) : name);
@@ -178,7 +181,10 @@ function drawDependencies(name) {
       .map(([source]) => source);
   const drawSentence = (verb, names, draw) => {
     const items = [...new Set(names)].filter(Boolean).sort();
-    return items.length > 0 && [`${verb} `, items.map((item, index) => [index > 0 && ", ", draw(item)]), ". "];
+    const listed = items.slice(0, MAX_NAMES_PER_SENTENCE).map((item, index) => [index > 0 && ", ", draw(item)]);
+    const omittedCount = items.length - listed.length;
+    const graphLink = omittedCount > 0 && [" and ", h("a", { href: getFocusUrl(name) }, `${omittedCount} more`)];
+    return items.length > 0 && [`${verb} `, listed, graphLink, ". "];
   };
   return [
     drawSentence("Called by", callers, serviceLink) || "No recent callers. ",

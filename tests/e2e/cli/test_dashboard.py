@@ -1,5 +1,6 @@
 """The dashboard in a real browser: metrics, charts, the service graph, accessibility, operator actions and outages."""
 
+import json
 import re
 from collections.abc import Iterator
 from functools import partial
@@ -176,6 +177,33 @@ def test_graph_connects_publishers_and_subscribers(page: "Page", busy_mesh: tupl
     page.wait_for_selector('.edge:not(.idle)[id^="edge-event:payments.*.v1>orders>"]')
     page.set_viewport_size(NARROW_VIEWPORT)
     assert "from web" in page.locator(".card.event", has_text="payments.*").inner_text()
+
+
+def test_large_graph_shows_one_service_with_its_busiest_neighbours(
+    page: "Page", busy_mesh: tuple[DevProcess, str]
+) -> None:
+    url = busy_mesh[0].control_url
+    payload = http_request(url, "GET", "/v1/overview").body
+    overview = payload["overview"]
+    overview["problems"] = {}
+    for number in range(300):
+        name = f"caller-{number}"
+        overview["services"][name] = overview["services"]["web"]
+        overview["calls"][name] = {"from": name, "to": "mail.v1", "rate": number, "timeoutRate": 0}
+    page.route("**/v1/overview", lambda route: route.fulfill(body=f"event: overview\ndata: {json.dumps(payload)}\n\n"))
+
+    page.goto(url)
+    page.wait_for_selector("#card-mail[aria-current]")
+    assert set(page.locator(".service .name").all_inner_texts()) == {"mail", *(f"caller-{n}" for n in range(292, 300))}
+    assert find_accessibility_violations(page) == []
+    page.get_by_role("button", name="Next incoming").click()
+    page.click("#card-caller-291 a")
+    page.wait_for_selector("#card-caller-291[aria-current]")
+    page.get_by_label("Focus on a service").fill("orders")
+    page.keyboard.press("Enter")
+    page.wait_for_selector("#card-orders[aria-current]")
+    page.go_back()
+    page.wait_for_selector("#card-caller-291[aria-current]")
 
 
 def test_service_at_zero_reads_scaled_to_zero(page: "Page", busy_mesh: tuple[DevProcess, str]) -> None:
