@@ -119,8 +119,10 @@ nav:
           - Manage jobs and dead letters: how-to/operate-jobs.md
           - Autoscale a service: how-to/autoscale.md
           - Monitor: how-to/monitor.md
+          - Respond to alerts: how-to/runbook.md
           - Trace messages: how-to/trace-messages.md
           - Pause and drain: how-to/pause-and-drain.md
+          - Back up and restore: how-to/back-up-and-restore.md
           - Upgrade meshq: how-to/upgrade.md
       - Migrate:
           - From RabbitMQ consumers: how-to/migrate-from-rabbitmq.md

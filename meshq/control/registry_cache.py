@@ -8,7 +8,7 @@ API request that waits for a new revision. Three things refresh the cache, throu
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -108,6 +108,8 @@ class RegistryCache:
         self._blocking_query_count = 0
         self._watch_task: asyncio.Task[None] | None = None
         self._snapshot_single_flight = SingleFlight(self._read_snapshot)
+        self._server_info: Mapping[str, int] = {}
+        self._server_info_single_flight = SingleFlight(self._read_server_info)
         self._recovery = SnapshotRecovery()
         """Tracks the polled snapshots to detect data that the registry has lost."""
         self._tasks = BackgroundTasks()
@@ -149,6 +151,19 @@ class RegistryCache:
         """Return the current reports of calls that wait at their callers. Raise `UnavailableError` in an outage."""
         with translate_registry_errors():
             return select_allowed(await self.registry.get_overflows(callees), self.snapshot)
+
+    async def fetch_server_info(self) -> Mapping[str, int] | None:
+        """Return `Registry.get_server_info`, or None unless the last background poll succeeded."""
+        if not self._last_poll_succeeded.is_set():
+            return None
+        try:
+            await self._server_info_single_flight.run(lambda: True)
+        except RegistryUnavailableError:  # a working server may deny INFO
+            return {}
+        return self._server_info
+
+    async def _read_server_info(self) -> None:
+        self._server_info = await self.registry.get_server_info()
 
     async def close(self) -> None:
         await self._tasks.close()

@@ -254,6 +254,9 @@ class Registry(Protocol):
         A `service` of None reads the whole mesh, which only the control plane should do.
         """
 
+    async def get_server_info(self) -> Mapping[str, int]:
+        """Return the integer fields of Redis's INFO, from one shard of a cluster. An embedded registry has none."""
+
     async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
         """Record how far a subscription that replays a stream has read it (see `LoadReport.replay_progress`).
 

@@ -12,6 +12,7 @@ from fastapi import APIRouter, Depends, FastAPI, Request, Response
 from fastapi.responses import PlainTextResponse
 from pydantic import ValidationError
 
+from meshq import __version__
 from meshq.core.http import problem_response
 from meshq.http import apis
 from meshq.http.asgi import AsgiServer, Limits
@@ -28,6 +29,7 @@ from meshq.kube.serving_certificate import (
 )
 from meshq.runtime import logs
 from meshq.runtime.clock import SystemClock
+from meshq.runtime.metrics import CONTENT_TYPE, ComponentMetrics
 from meshq.runtime.tasks import BackgroundTasks, create_shutdown_event
 from meshq.settings import InvalidSettingsError, SettingError
 from meshq.settings.ignored import find_unused_variables, log_warnings
@@ -131,6 +133,10 @@ def create_app(defaults: SidecarDefaults, api: ObjectLister | None = None) -> Fa
     @router.get("/readyz", response_class=PlainTextResponse)
     async def health() -> str:
         return "ok\n"
+
+    @router.get("/metrics")
+    async def metrics() -> Response:
+        return Response(ComponentMetrics("webhook", __version__).render(), media_type=CONTENT_TYPE)
 
     app.include_router(router)
     return app

@@ -1,4 +1,4 @@
-"""Prometheus metrics for the `/metrics` endpoints of the sidecar and of `meshq signals`.
+"""Prometheus metrics for the `/metrics` endpoints of the sidecar and of the control plane.
 
 Latency buckets start below a millisecond, because a call between pods on one node can be that fast. Labels hold only
 registered services, topics, statuses and error codes, never a path or caller-controlled text. A series whose value is
@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import TYPE_CHECKING
 
@@ -191,6 +191,23 @@ def _render(collector: Collector) -> bytes:
     return generate_latest(collector)
 
 
+@dataclass
+class ComponentMetrics:
+    """One scrape of a control plane component. `gauges` has the help text and value of each, by name without `meshq_`."""
+
+    component: str
+    version: str
+    gauges: Mapping[str, tuple[str, float]] = field(default_factory=dict)
+
+    def collect(self) -> Iterator[Metric]:
+        yield _build_info(component=self.component, version=self.version)
+        for name, (help, value) in self.gauges.items():
+            yield _build_gauge(name, help, value)
+
+    def render(self) -> bytes:
+        return _render(self)
+
+
 class PrometheusMetrics:
     """The sidecar's `Metrics` implementation, which is also a Prometheus collector."""
 
@@ -322,7 +339,7 @@ class SignalMetrics:
         durations = HistogramMetricFamily("meshq_signals_evaluation_duration_seconds", "Time to evaluate all topics")
         durations.add_metric([], self._evaluations.get_cumulative_buckets(), self._evaluations.total_seconds)
         yield durations
-        yield _build_info(version=self.version)
+        yield _build_info(component="signals", version=self.version)
 
     def render(self) -> bytes:
         """Return all metrics in the Prometheus text exposition format 0.0.4."""

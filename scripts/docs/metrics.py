@@ -1,4 +1,4 @@
-"""Generates the metrics reference from the `/metrics` output of a sidecar and of `meshq signals`, and the alert rules."""
+"""Generates the metrics reference from the `/metrics` output of a sidecar and the control plane, and the alert rules."""
 
 import asyncio
 import re
@@ -9,6 +9,7 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from meshq.broker.embedded.broker import EmbeddedHub
+from meshq.control.metrics import REDIS_GAUGES, render_metrics
 from meshq.interfaces import Metrics
 from meshq.registry.embedded.registry import EmbeddedRegistry
 from meshq.registry.embedded.store import EmbeddedStore
@@ -77,7 +78,8 @@ def _render_alerts() -> Iterator[str]:
         for rule in group["rules"]:
             annotations = {name: _show_placeholders(text) for name, text in rule["annotations"].items()}
             yield f"### {rule['alert']}"
-            yield f"{annotations['summary']}. {annotations['description']}"
+            runbook = annotations["runbook_url"].replace("docs/", "../")
+            yield f"{annotations['summary']}. {annotations['description']} See the [runbook]({runbook})."
             timing = f"when this condition has held for {rule['for']}" if "for" in rule else "on this condition"
             yield f"Severity: {rule['labels']['severity']}. The alert fires {timing}:"
             yield f"```promql\n{rule['expr'].strip()}\n```"
@@ -93,5 +95,6 @@ def render_parts() -> dict[str, str]:
     return {
         "sidecar": format_metrics_table(asyncio.run(scrape_sidecar())),
         "signals": format_metrics_table(scrape_signals()),
+        "control": format_metrics_table(render_metrics(dict.fromkeys(REDIS_GAUGES, 1)).decode()),
         "alerts": join_blocks(_render_alerts()),
     }

@@ -32,7 +32,7 @@ def test_promql_queries_use_only_exported_metrics_and_labels(query_name: str) ->
     exported = exported_series()
     query = QUERIES[query_name]
     selected = re.findall(r"(meshq_\w+)(?:\{([^}]*)\})?", query)
-    assert selected or query.startswith("rabbitmq_")
+    assert selected or "rabbitmq" in query  # tests/e2e/docs/test_monitoring.py checks those on a real broker
     for series, matchers in selected:
         assert series in exported
         assert set(re.findall(r"(\w+)\s*(?:=|!=|=~|!~)\"", matchers)) <= exported[series]
@@ -42,25 +42,62 @@ def test_promql_queries_use_only_exported_metrics_and_labels(query_name: str) ->
     assert grouped <= PROMETHEUS_LABELS.union(*(exported[series] for series, _ in selected))
 
 
-def test_every_alert_has_severity_summary_and_description() -> None:
+def test_every_alert_has_severity_summary_description_and_runbook_section() -> None:
+    runbook = "docs/how-to/runbook.md"
+    sections = re.findall(r"^### (.+)", (ROOT / runbook).read_text(), re.MULTILINE)
+    assert sorted(sections) == sorted(rule["alert"] for rule in load_alert_rules())
     for rule in load_alert_rules():
         assert rule["labels"]["severity"] in ("warning", "critical")
-        assert rule["annotations"].keys() == {"summary", "description"}
+        assert rule["annotations"].keys() == {"summary", "description", "runbook_url"}
+        assert rule["annotations"]["runbook_url"] == f"{runbook}#{rule['alert'].lower()}"
         used_labels = set(re.findall(r"\$labels\.(\w+)", str(rule["annotations"])))
         assert used_labels <= set(re.findall(r"\w+", rule["expr"])) | {"instance"}
 
 
 @pytest.mark.long
 @pytest.mark.needs_program("promtool")
-def test_promtool_accepts_alert_rules() -> None:
-    done = subprocess.run(
-        ["promtool", "check", "rules", MONITORING_DIR / "alerts.yaml"],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
+def test_server_and_control_plane_alerts_fire_only_for_their_faults(tmp_path: Path) -> None:
+    """Each series is in promtool's notation, with one sample a minute. `_` is a missing series."""
+    memory = "rabbitmq_detailed_process_resident_memory_bytes"
+    disk = "rabbitmq_detailed_disk_space_available_bytes"
+    nodes = [f'up{{job="meshq-rabbitmq", instance="{number}"}}' for number in range(3)]
+    components = [f'meshq_build_info{{component="{name}"}}' for name in ("control", "controller", "signals", "webhook")]
+    healthy = {
+        **dict.fromkeys([*nodes, *components, "meshq_redis_up"], "1x20"),
+        **dict.fromkeys([memory, "meshq_redis_memory_bytes", "meshq_redis_connections"], "70x20"),
+        disk: "1000x20",
+        "rabbitmq_detailed_resident_memory_limit_bytes": "100x20",
+        "rabbitmq_detailed_disk_space_available_limit_bytes": "100x20",
+        "meshq_redis_max_memory_bytes": "100x20",
+        "meshq_redis_max_connections": "100x20",
+    }
+
+    def build_case(changes: dict[str, str], *alerts: str) -> dict[str, object]:
+        query = 'count by (alertname) (ALERTS{alertstate="firing"})'
+        samples = [{"labels": f'{{alertname="{alert}"}}', "value": 1} for alert in alerts]
+        return {
+            "interval": "1m",
+            "input_series": [{"series": name, "values": values} for name, values in (healthy | changes).items()],
+            "promql_expr_test": [{"expr": query, "eval_time": "20m", "exp_samples": samples}],
+        }
+
+    cases = [
+        build_case({}),
+        build_case({memory: "90x20"}, "MeshqBrokerMemoryHigh"),
+        build_case({disk: "120x20"}, "MeshqBrokerDiskLow"),
+        build_case({disk: "1000-10x20"}, "MeshqBrokerDiskLow"),
+        build_case({nodes[0]: "1x17 0x3"}),  # a restart
+        build_case({nodes[0]: "_"}, "MeshqBrokerNodeDown"),
+        build_case({nodes[0]: "_", nodes[1]: "0x20"}, "MeshqBrokerNodeDown", "MeshqBrokerQuorumLost"),
+        build_case({"meshq_redis_up": "0x20"}, "MeshqRedisDown"),
+        build_case({"meshq_redis_memory_bytes": "90x20"}, "MeshqRedisMemoryHigh"),
+        build_case({"meshq_redis_max_memory_bytes": "0x20"}),
+        build_case({"meshq_redis_connections": "90x20"}, "MeshqRedisConnectionsHigh"),
+        *(build_case({component: "_"}, "MeshqControlPlaneDown") for component in components),
+    ]
+    file = tmp_path / "cases.yaml"
+    file.write_text(json.dumps({"rule_files": [str(MONITORING_DIR / "alerts.yaml")], "tests": cases}))
+    subprocess.run(["promtool", "test", "rules", file], timeout=60, check=True)
 
 
 @pytest.mark.long

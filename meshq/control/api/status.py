@@ -13,9 +13,11 @@ from meshq.control.api.parameters import Paging, ServiceFilter, ServiceName
 from meshq.control.api.routers import error_responses, public_router, read_router
 from meshq.control.errors import NotFoundError, UnavailableError
 from meshq.control.mesh import ControlledMesh
+from meshq.control.metrics import render_metrics
 from meshq.control.overview.capture import build_capture_rows
 from meshq.control.overview.stats import GoldenMetrics
 from meshq.core.names import format_service, service_from_fields
+from meshq.runtime.metrics import CONTENT_TYPE
 from meshq.scaling.models import ScaleExplanation, ScaleStatus
 
 EVENT_STREAM_CONTENT_TYPE = "text/event-stream"
@@ -94,6 +96,11 @@ async def get_overview(request: Request, events: Annotated[Any, Depends(_subscri
         "Connection": "close",
     }
     return StreamingResponse(events, headers=headers)
+
+
+@public_router.get("/metrics", include_in_schema=False)
+async def get_metrics(mesh: Mesh) -> Response:
+    return Response(render_metrics(await mesh.registry_cache.fetch_server_info()), media_type=CONTENT_TYPE)
 
 
 @public_router.get("/", include_in_schema=False)

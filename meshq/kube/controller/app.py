@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
 from typing import Any
 
-from meshq import backends
+from meshq import __version__, backends
 from meshq.broker.rabbitmq.administration import BrokerAdmin
 from meshq.http.asgi import READ_ONLY_LIMITS, AsgiServer
 from meshq.kube.access_policy import PasswordDeriver
@@ -29,6 +29,7 @@ from meshq.registry.redis.administration import RedisUserAdmin
 from meshq.registry.redis.url import SHARED_LOGIN_VARIABLE, read_shared_login
 from meshq.runtime import logs
 from meshq.runtime.clock import SystemClock
+from meshq.runtime.metrics import CONTENT_TYPE, ComponentMetrics
 from meshq.runtime.tasks import BackgroundTasks, create_shutdown_event, wait_for_event
 from meshq.runtime.tls import ReloadingTlsContext
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
@@ -161,9 +162,11 @@ async def _repeat(cluster: Cluster, reconcile: Callable[[], Awaitable[float]], i
 
 async def _serve_health(scope: Any, receive: Any, send: Any) -> None:
     """Report health as long as the event loop runs. A restart would not repair the servers or the Kubernetes API."""
-    status = 200 if scope["path"] in ("/livez", "/readyz") else 404
-    await send({"type": "http.response.start", "status": status, "headers": [(b"content-length", b"0")]})
-    await send({"type": "http.response.body"})
+    status = 200 if scope["path"] in ("/livez", "/readyz", "/metrics") else 404
+    body = ComponentMetrics("controller", __version__).render() if scope["path"] == "/metrics" else b""
+    headers = [(b"content-type", CONTENT_TYPE.encode()), (b"content-length", b"%d" % len(body))]
+    await send({"type": "http.response.start", "status": status, "headers": headers})
+    await send({"type": "http.response.body", "body": body})
 
 
 async def run(account: ServiceAccount, options: ControllerOptions, listen_address: str, port: int) -> None:

@@ -378,6 +378,9 @@ class EmbeddedRegistry:
         reports = [*self._leases.reports(), *self._replay_progress.values()]
         return [report for report in reports if service in (None, report.service)]
 
+    async def get_server_info(self) -> Mapping[str, int]:
+        return {}
+
     async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
         self._replay_progress.pop((service, queue), None)
         if progress is not None:

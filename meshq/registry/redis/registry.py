@@ -458,6 +458,10 @@ class RedisRegistry:
                         error,
                     )
 
+    async def get_server_info(self) -> Mapping[str, int]:
+        info = await self._script_runner.execute(RedisCommand(self._keys.service_list_key, ("INFO",)))
+        return {name: value for name, value in info.items() if isinstance(value, int)}
+
     async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
         args = (queue, b"" if progress is None else encode_report(LoadReport(replay_progress=progress)))
         await self._script_runner.run("service/put_replay_progress", self._keys.service_keys(service), args)

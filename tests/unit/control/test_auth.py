@@ -226,7 +226,7 @@ OPERATIONS = sorted(
     for method in route.methods or ["BREW"]
 )
 MESSAGE_RESOURCES = ("call", "dead", "tap", "trace")
-PUBLIC = {"GET /", "GET /dashboard/orders", "GET /openapi.json"}
+PUBLIC = {"GET /", "GET /dashboard/orders", "GET /metrics", "GET /openapi.json"}
 
 
 async def test_every_route_except_the_public_ones_is_denied_without_a_token(harness: Harness) -> None:

@@ -199,7 +199,7 @@ def test_metrics_include_evaluation_duration_and_build_info(signals: FakeSignals
     samples = parse_metrics(metrics.render())
     assert samples["meshq_signals_evaluation_duration_seconds_count", ()] == 2
     assert samples["meshq_signals_evaluation_duration_seconds_sum", ()] == pytest.approx(0.5)
-    assert samples["meshq_build_info", (("version", "1.2.3"),)] == 1
+    assert samples["meshq_build_info", (("component", "signals"), ("version", "1.2.3"))] == 1
 
 
 # --- health probes and other routes ---
