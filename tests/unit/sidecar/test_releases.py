@@ -368,12 +368,15 @@ async def test_disconnect_is_a_failure_only_after_much_longer_than_peers_take(
 async def test_success_of_a_call_from_before_the_ejection_readmits_no_instance(harness: Harness) -> None:
     broken = await start(harness, seconds=5)
     web = await harness.start_client("web")
-    slow_call = web.call("ocr")
-    await start(harness)
+    healthy = await start(harness, seconds=5)
+    slow_calls = []
+    for _ in range(2):  # one for each instance
+        slow_calls.append(web.call("ocr"))
+        await harness.settle()
     broken.app.respond_with(500)
-    while len(broken.app.requests) < 1 + 5:
-        await web.call("ocr")
-    assert (await slow_call).status == 200
+    healthy.app.respond_with(200)
+    assert (await get_instances(web, 30)).count(broken.instance) == 5
+    assert [(await call).status for call in slow_calls] == [200, 200]
 
     assert (await get_instances(web, 30)).count(broken.instance) == 1  # the probe
 
