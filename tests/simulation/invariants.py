@@ -491,6 +491,10 @@ def purge_removes_waiting_jobs(history: History) -> Iterator[Finding]:
     for purge in history.purges:
         for wait in analysis.list_waiting(history, since=purge.started_at - 1, until=purge.ended_at + 1):
             job = wait.message
+            kills = history.find_periods({"kill"}, purge.started_at - LEASE_SECONDS, purge.started_at)
+            recently_killed = [kill.replica for kill in kills if kill.started_at > purge.started_at - LEASE_SECONDS]
+            if any(attempt.replica in recently_killed and not attempt.status for attempt in job.attempts):
+                continue  # it counts as running until its lease expires, and a purge spares running jobs
             if purge.is_complete and job.kind == "job" and not history.had(REDIS_FAULTS, job.sent_at, wait.ended_at):
                 yield Finding(purge.started_at, f"survived a purge, until {wait.ended_at:.0f} s", job, wait)
 
