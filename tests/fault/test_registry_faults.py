@@ -38,7 +38,7 @@ def get_orders_state(shop: SidecarProcess) -> str:
 
 
 def is_stale(sidecar: SidecarProcess) -> bool:
-    response = http_request(sidecar.port, "/v1/services")
+    response = http_request(sidecar.port, "/v1/services/orders")
     return response.headers["Meshq-Stale"] == "true"
 
 
@@ -86,7 +86,7 @@ def test_snapshot_cache_that_other_users_can_write_is_ignored(processes: Process
     shop.wait(
         lambda: "ignoring the cached registry snapshot" in shop.output and shop.checks(), "the rejection of the file"
     )
-    response = http_request(shop.port, "/v1/services")
+    response = http_request(shop.port, "/v1/services/shop")
     assert (response.status, response.code, shop.ready) == (503, "unavailable", False)
 
 

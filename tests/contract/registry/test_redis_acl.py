@@ -20,11 +20,13 @@ from meshq.core.job_limits import AllowanceAction, JobLimit, find_allowances
 from meshq.core.job_updates import Accept, Cancel, Report
 from meshq.core.jobs import JobQuery, JobState
 from meshq.core.names import OPERATOR_NAME, InvalidNameError
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, ServicePort
 from meshq.core.registry.instances import CurrentVersionRecord, InstanceLoad, InstanceState
 from meshq.core.registry.load_reports import LoadReport
 from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.scope import Scope
 from meshq.core.subscriptions.parser import parse_short_form
 from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.interfaces import (
@@ -426,6 +428,25 @@ async def test_oversized_data_from_one_service_does_not_exhaust_reader_memory(us
                 assert tracemalloc.get_traced_memory()[1] < 15 * MIB
             finally:
                 tracemalloc.stop()
+
+
+@pytest.mark.long  # the watch pauses after the entry
+async def test_watch_reads_a_capture_table_despite_a_forged_log_entry(users: ServiceUsers) -> None:
+    name = f"{TABLE_PREFIX}a_shop"
+    port = ServicePort(name="orders", port=80, service="orders_shop", ready=frozenset({"a"}))
+    table = CaptureTable(ports=(port,), callers=())
+    scope = Scope(frozenset({"orders_shop"}), table_prefix=TABLE_PREFIX)
+    async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
+        watch = registry.open_watch()
+        await watch.snapshot(scope)
+        with redis.Redis.from_url(users.url_for("evil")) as evil:
+            evil.xadd(RegistryKeys(MESH).change_log_key, {"subjects": b"\xff / _ a_b_c", "after": "0-0"}, f"{2**63}-0")
+        assert not await watch.wait_for_change(timeout=0)
+
+        await control.put_capture_table(name, table)
+
+        assert await watch.wait_for_change(timeout=0)
+        assert (await watch.snapshot(scope)).capture_tables == {name: table}
 
 
 async def test_service_cannot_hide_its_route_policy_by_corrupting_its_data(users: ServiceUsers) -> None:

@@ -14,9 +14,11 @@ import redis
 from meshq import backends
 from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.names import OPERATOR_NAME
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, ServicePort
 from meshq.core.registry.instances import InstanceLoad, InstanceState
 from meshq.core.registry.load_reports import LoadReport
 from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.scope import Scope
 from meshq.interfaces import (
     BroadcastChannel,
     ClaimState,
@@ -72,6 +74,11 @@ async def exercise_all_operations(registry: Registry, store: Store) -> None:
     for n in range(20):
         await registry.register(make_instance("a", service=f"service-{n}"))
     await registry.put_policy("orders", Policy("orders", fallback=(1,)))
+    scope = Scope(frozenset({"orders_shop"}), table_prefix=TABLE_PREFIX)
+    port = ServicePort(name="orders", port=80, service="orders_shop", ready=frozenset({"a"}))
+    table = CaptureTable(ports=(port,), callers=())
+    await registry.put_capture_table(f"{TABLE_PREFIX}a_shop", table)
+    assert list((await registry.open_watch().snapshot(scope)).capture_tables.values()) == [table]
     await registry.record_calls("shop", ["orders.v2", "service-1.v2"])
     assert list(await registry.get_callers("orders")) == [(2, "shop")]
     assert await registry.pause("orders", "a", "by hand", None, None)
