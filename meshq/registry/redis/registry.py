@@ -314,12 +314,16 @@ class RedisRegistry:
     async def put_capture_table(self, name: str, table: CaptureTable | None) -> None:
         """Store the endpoints separately, so that a new pod concerns only the readers of its service."""
         content = records.encode_capture_table(None if table is None else table.without_endpoints())
+        await self._put_endpoints(name, table, content)
+
+    async def _put_endpoints(self, name: str, table: CaptureTable | None, content: bytes | None) -> None:
+        """Store a table's endpoints, and then `content`, the encoded table, if that is given and has changed."""
         endpoints = {} if table is None else table.get_endpoints()
         args = [arg for service, ports in endpoints.items() for arg in (service, encode_record(ports))]
         now, unlogged, has_table_changed = await self._script_runner.run(
-            "service/put_endpoints", self._keys.service_and_policy_keys(name), (content, *args)
+            "service/put_endpoints", self._keys.service_and_policy_keys(name), (content or b"", *args)
         )
-        if has_table_changed:
+        if has_table_changed and content is not None:
             await self._write_policy_key(name, content)
         if services := [service.decode() for service in unlogged]:
             await self._change_log.append_change("put_endpoints", " ".join(format_subjects(name, services)))
@@ -333,7 +337,9 @@ class RedisRegistry:
         else:
             content = records.encode_route_policy(lost_data.policy)
         version_args = [arg for major, version in lost_data.majors.items() for arg in (major, str(version))]
-        await self._write_policy_key(service, content, lost_data.policy_updated_ms, version_args)
+        is_written = await self._write_policy_key(service, content, lost_data.policy_updated_ms, version_args)
+        if is_written and lost_data.capture_table is not None:  # a reader that has this table reads only the endpoints
+            await self._put_endpoints(service, lost_data.capture_table, content=None)
 
     async def _write_policy_key(
         self,

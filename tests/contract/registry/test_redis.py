@@ -22,6 +22,7 @@ from meshq.core.registry.instances import (
     eviction_limit,
 )
 from meshq.core.registry.instances import LEASE_TTL_MS as USUAL_TTL_MS
+from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.scope import Scope
 from meshq.interfaces import FencedError, Registry, RegistryUnavailableError
@@ -547,6 +548,24 @@ async def test_new_pod_in_a_capture_table_wakes_only_the_users_of_its_service(
     await put_table("a", "b")
 
     assert [await watch.wait_for_change(timeout=0) for watch in watches.values()] == [True, False]
+
+
+async def test_restored_capture_table_has_endpoints_for_a_reader_that_kept_its_copy(
+    backend: RedisServersRegistryBackend,
+) -> None:
+    registry = await backend.connect()
+    name = f"{TABLE_PREFIX}a_shop"
+    port = ServicePort(name="orders", port=80, service="orders_shop", ready=frozenset({"a"}))
+    table = CaptureTable(ports=(port,), callers=())
+    await registry.put_capture_table(name, table)
+    watch = registry.open_watch()
+    updated_ms = (await watch.snapshot(Scope(table_prefix=TABLE_PREFIX))).policy_updated_ms[name]
+    await backend.lose_data()
+
+    await registry.restore(name, LostServiceData(majors={}, capture_table=table, policy_updated_ms=updated_ms))
+
+    snapshot = await watch.snapshot(Scope(frozenset({"orders_shop"}), table_prefix=TABLE_PREFIX))
+    assert snapshot.capture_tables == {name: table}
 
 
 # --- data loss in a failover ------------------------------------------------------------------------------------------
