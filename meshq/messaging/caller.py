@@ -105,7 +105,7 @@ class Caller:
         """
         client = _HttpClient(on_response)
         address = call.address
-        is_known = self.sender.snapshots.snapshot.scope.covers(address.service) or self._routes.is_worker(address)
+        is_known = self.sender.snapshots.snapshot.scope.keeps(address.service) or self._routes.is_worker(address)
         if not is_known or address.service in self._unrouted:
             return self._start_when_loaded(call, client)
         self._start_task(call, client)

@@ -7,6 +7,7 @@ policy, if the registry is unavailable or has lost it.
 
 import asyncio
 import logging
+import math
 import random
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -27,6 +28,8 @@ from meshq.runtime.tasks import BackgroundTasks
 logger = logging.getLogger(__name__)
 
 LOOKUP_TIMEOUT_SECONDS = 2.0
+NO_WAIT_SECONDS = 5.0
+"""For this long after a lookup has timed out, the next lookups for its service run without delaying any call."""
 EXPECTED_REPLIES = 8
 """How many instances of a large service reply, on average. Each reply lists all instances."""
 
@@ -39,15 +42,22 @@ class ServiceLoader:
         self._client = client
         self._tasks = tasks
         self._loads: dict[str, asyncio.Task[Problem | None]] = {}
+        self._timed_out_at: dict[str, float] = {}
+        """The monotonic times of the recent route lookups that got no reply, by service."""
 
     async def load(self, service: str) -> Problem | None:
         """Return None once the snapshot covers `service`, or why it cannot. Concurrent calls share the work."""
-        if self._is_covered(service):
+        if self._sender.snapshots.snapshot.scope.keeps(service):
             return None
         if service not in self._loads:
             self._loads[service] = self._tasks.start(self._load(service), f"load the routes of {service}")
             self._loads[service].add_done_callback(lambda _: self._loads.pop(service))
+        if self._has_just_timed_out(service):  # otherwise each call that can do without the routes would wait again
+            return _explain_missing_routes(service)
         return await asyncio.shield(self._loads[service])
+
+    def _has_just_timed_out(self, service: str) -> bool:
+        return self._sender.clock.monotonic() < self._timed_out_at.get(service, -math.inf) + NO_WAIT_SECONDS
 
     def _is_covered(self, service: str) -> bool:
         return self._sender.snapshots.snapshot.scope.covers(service)
@@ -59,21 +69,37 @@ class ServiceLoader:
         return None if self._is_covered(service) else problem
 
     async def _look_up(self, service: str) -> Problem | None:
-        snapshot = await fetch_snapshot(self._sender, self._client, service)
+        try:
+            snapshot = await _request_snapshot(self._sender, self._client, service)
+        except TimeoutError:
+            snapshot = None
+            self._timed_out_at = {name: at for name, at in self._timed_out_at.items() if self._has_just_timed_out(name)}
+            self._timed_out_at[service] = self._sender.clock.monotonic()
         if snapshot is None or service not in snapshot.services:
             if denial := self._sender.denials.find(CALLS_EXCHANGE, route_lookup_routing_key(service)):
                 return denial
-            return Problem(
-                Code.UNAVAILABLE,
-                f"the version for {service} is unknown: the registry is unavailable, and neither its instances "
-                f"nor the control plane sent its routes; an address with a major version ({service}@1) needs no registry",
-            )
+            return _explain_missing_routes(service)
         self._sender.snapshots.add_lookup_result(service, snapshot)
         return None
 
 
+def _explain_missing_routes(service: str) -> Problem:
+    return Problem(
+        Code.UNAVAILABLE,
+        f"the version for {service} is unknown: the registry is unavailable, and neither its instances "
+        f"nor the control plane sent its routes; an address with a major version ({service}@1) needs no registry",
+    )
+
+
 async def fetch_snapshot(sender: Sender, client: RequestReplyClient, service: str) -> Snapshot | None:
     """Send a route lookup, and return the first reply: a snapshot that is limited to `service`."""
+    with suppress(TimeoutError):
+        return await _request_snapshot(sender, client, service)
+    return None
+
+
+async def _request_snapshot(sender: Sender, client: RequestReplyClient, service: str) -> Snapshot | None:
+    """Like `fetch_snapshot`, but raise `TimeoutError` if no reply arrives in time."""
     reply_to = sender.broker.reply_to
     lookup_id = sender.random_bytes(16).hex()
     routing_key = route_lookup_routing_key(service)
@@ -87,7 +113,7 @@ async def fetch_snapshot(sender: Sender, client: RequestReplyClient, service: st
         reply_to=reply_to,
         expiration_ms=expiration_ms,
     )
-    with suppress(TimeoutError, ProblemError), closing(client.inbox.expect_replies(lookup_id, service)) as replies:
+    with suppress(ProblemError), closing(client.inbox.expect_replies(lookup_id, service)) as replies:
         async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
             if not reply_to or await sender.publisher.publish_once(lookup) is not PublishOutcome.CONFIRMED:
                 return None

@@ -311,9 +311,11 @@ def _carry_over_instances(before: Snapshot, after: Snapshot) -> Snapshot:
     for name, service in after.services.items():
         old_service = services.get(name)
         services[name] = service if old_service is None else _merge_instances(old_service, service)
-    # A service that is read for the first time may not have registered again yet, so its absence proves nothing.
-    unknown = {name for name in after.scope.services if name not in services and not before.scope.covers(name)}
-    scope = after.scope._replace(services=after.scope.services - unknown)
+    # A service that is read for the first time may lack instances, versions or its route policy, so it counts as unread.
+    scope = after.scope._replace(
+        services=frozenset(filter(before.scope.covers, after.scope.services)),
+        namespace=None if before.scope.namespace is None else after.scope.namespace,
+    )
     return replace(after, services=MappingProxyType(services), stale=True, scope=scope)
 
 

@@ -16,6 +16,10 @@ class Scope(NamedTuple):
     """The capture tables whose names start with this are included, with the endpoints of the included services."""
     is_whole_mesh: bool = False
 
+    def keeps(self, name: str) -> bool:
+        """Return whether a service is covered regardless of `namespace`, which a sidecar sets only for a while."""
+        return name in self.services or self.is_whole_mesh
+
     def covers(self, name: str) -> bool:
         if name in self.services or self.is_whole_mesh:
             return True

@@ -80,8 +80,9 @@ def find_mesh_only_reason(snapshot: Snapshot, port: ServicePort, caller: Capture
         return ""
     if port.is_strict or caller.is_strict:
         return "strict"
-    is_read = snapshot.scope.covers(port.service)
-    policy_reason = find_policy_reason(snapshot, port.service) if is_read else port.policy_mesh_only
+    policy_reason = find_policy_reason(snapshot, port.service)
+    if port.service not in snapshot.policy_updated_ms:  # a route policy may be unread, or lost
+        policy_reason = port.policy_mesh_only or policy_reason
     has_allow_list = "allow" in (policy_reason, port.mesh_only)
     # A port behind a NetworkPolicy is captured only if its service has an allow list. If the registry has lost that
     # list, the port is marked `ingress-policy`, but must still fail closed.

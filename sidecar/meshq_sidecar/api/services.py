@@ -81,7 +81,6 @@ class ServicesApi:
 
     async def _respond(self, exchange: HttpExchange, service: str, index: int | None, wait_seconds: float) -> None:
         if service:
-            await self._watcher.follow(service)  # also if only a recent listing covers it
             await self._caller.load_service(service)
         else:
             await self._watcher.follow_namespace(wait_seconds + LISTING_SECONDS)

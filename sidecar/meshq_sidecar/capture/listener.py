@@ -60,6 +60,7 @@ class Capture:
         self._table_deadline = self._clock.monotonic() + TABLE_WAIT_SECONDS
         self._tasks = BackgroundTasks()
         self._redirects = Redirects(settings.service, is_strict=settings.capture == "strict")
+        self._snapshots = caller.sender.snapshots
         self.stats = CaptureStats(caller.sender)
         self._requests = CapturedRequests(settings, caller, self._redirects, self.stats, self._tasks)
         self._passthrough_connections: dict[Pipe, Endpoint] = {}
@@ -168,7 +169,7 @@ class Capture:
 
         Any client can craft such a request, so forwarding to a paused service would let clients evade the pause.
         """
-        instances = self._watcher.snapshot.get_instances(self._requests.get_destination(endpoint).port.service)
+        instances = self._snapshots.snapshot.get_instances(self._requests.get_destination(endpoint).port.service)
         states = {instance.state for instance in instances}
         is_paused = InstanceState.PAUSED in states and InstanceState.READY not in states
         return self._may_pass_through(endpoint) and not is_paused

@@ -88,9 +88,10 @@ class CapturedRequests:
     async def load_destination(self, endpoint: Endpoint) -> Destination:
         """Return the destination, after trying to read its service if that is not in the snapshot yet."""
         destination = self.get_destination(endpoint)
-        if self._is_read(destination.port):
+        service = destination.port.service
+        if not service or self._sender.snapshots.snapshot.scope.keeps(service):
             return destination
-        await self._caller.load_service(destination.port.service)
+        await self._caller.load_service(service)
         return self.get_destination(endpoint)
 
     def _is_read(self, port: ServicePort) -> bool:

@@ -142,7 +142,7 @@ class RegistryWatcher:
         if is_table_name(service):
             return
         self._followed_services[service] = None
-        await self._read_unless(lambda scope: scope.covers(service))
+        await self._read_unless(lambda scope: scope.keeps(service))
         absent = [name for name in self._followed_services if self._is_absent(name)]
         for name in absent[:-MAX_ABSENT_SERVICES]:
             del self._followed_services[name]
@@ -186,14 +186,24 @@ class RegistryWatcher:
                 await asyncio.sleep(backoff_seconds * random.uniform(0.5, 1.5))
                 backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
 
+    def _get_wanted_scope(self) -> Scope:
+        follows_namespace = self._clock.monotonic() < self._namespace_followed_until
+        return self._initial_scope._replace(
+            services=self._initial_scope.services.union(self._followed_services),
+            namespace=get_namespace(self._own_service) if follows_namespace else None,
+        )
+
     async def _read(self) -> None:
         now = self._clock.monotonic()
-        scope = self._initial_scope._replace(
-            services=self._initial_scope.services.union(self._followed_services),
-            namespace=get_namespace(self._own_service) if now < self._namespace_followed_until else None,
-        )
         is_resync = now >= self._resync_at
-        self._on_snapshot(await self._watch.snapshot(scope, refresh_load=is_resync))
+        scope = self._get_wanted_scope()
+        snapshot = await self._watch.snapshot(scope, refresh_load=is_resync)
+        # In an outage, `follow` does not read. The snapshot that ends it replaces the results of all route lookups, so
+        # it must include the services that were added meanwhile.
+        while self.error and scope != self._get_wanted_scope():
+            scope = self._get_wanted_scope()
+            snapshot = await self._watch.snapshot(scope)
+        self._on_snapshot(snapshot)
         self.first_read_attempted.set()
         if is_resync:
             self._resync_at = now + RESYNC_INTERVAL_SECONDS * random.uniform(0.8, 1.2)

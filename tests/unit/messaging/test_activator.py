@@ -91,7 +91,8 @@ async def test_scale_from_zero_signal_is_broadcast_at_most_once_per_second_per_t
 
 async def test_scale_from_zero_signals_are_batched_while_a_broadcast_is_in_progress(harness: Harness) -> None:
     checkout, activated = await start_caller(harness, "orders", "billing", "stock")
-    await checkout.request("GET /v1/services")  # so that no job waits for a read
+    for service in ("orders", "billing", "stock"):
+        await checkout.look_up(service)  # so that no job waits for a read
     harness.faults.latency("registry", 0.5, checkout)
 
     for service in ("orders", "billing", "stock"):

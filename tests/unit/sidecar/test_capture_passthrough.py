@@ -477,3 +477,30 @@ async def test_first_call_obeys_the_route_policy_during_an_outage(
         harness.faults.outage(dependency)
 
     assert await get_status(shop, headers={"Meshq-Timeout": "5s"}) == status
+
+
+async def test_first_call_does_not_evade_a_pause_during_a_registry_outage(harness: Harness, monkeypatch: Patch) -> None:
+    shop, orders = await start_shop(harness, monkeypatch)
+    await shop.start_destination()
+    await orders.api("POST /v1/self/pause")
+    await asyncio.sleep(1)
+    harness.faults.outage("registry")
+
+    assert (await shop.call(headers={"Authorization": "Negotiate x"})).error == "deadline"
+
+
+async def test_first_call_fails_closed_if_the_registry_has_lost_the_allow_list(
+    harness: Harness, monkeypatch: Patch
+) -> None:
+    shop = Shop(harness, monkeypatch)
+    orders = await shop.start()
+    await harness.set_route("orders.shop", allow=["billing"])
+    await shop.start_web(ORDERS)
+    destination = await shop.start_destination()
+    harness.faults.outage("registry", orders)
+    harness.faults.lose_registry_data()
+    await asyncio.sleep(20)
+
+    await shop.call()
+
+    assert destination.requests == []

@@ -56,6 +56,67 @@ async def test_first_use_follows_the_route_policy_without_the_registry(harness: 
     assert await web.resolve("nobody.mesh") == ("SERVFAIL", [])
 
 
+@pytest.mark.parametrize("lists_services", [False, True])
+async def test_first_call_after_data_loss_finds_a_version_that_has_not_registered_again(
+    harness: Harness, lists_services: bool
+) -> None:
+    await harness.start("orders", "1.0.0")
+    late = await harness.start("orders", "2.0.0")
+    late.app.respond_with(200)
+    web = await harness.start_client("web")
+    harness.faults.outage("registry", late)
+    harness.faults.lose_registry_data()
+    await asyncio.sleep(7)
+    if lists_services:
+        await web.request("GET /v1/services")
+
+    assert (await web.call("orders@^2.0.0")).status == 200
+
+
+async def test_first_call_succeeds_while_the_registry_is_coming_back(harness: Harness) -> None:
+    (await harness.start("orders")).app.respond_with(200)
+    web = await harness.start_client("web")
+    with harness.faults.outage("registry", web):
+        await harness.until(lambda: web.metric("meshq_registry_stale"))
+    harness.faults.latency("registry", 0.5, web)
+    web.registry.calls.clear()
+    await harness.until(lambda: "snapshot" in web.registry.calls)
+
+    with harness.faults.delay_messages(web):
+        call = web.call("orders")
+        await asyncio.sleep(1.5)
+
+    assert (await call).status == 200
+
+
+async def test_unanswered_route_lookups_delay_only_the_first_job(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    web = await harness.start_client("web")
+    harness.faults.outage("registry")
+
+    with harness.faults.lose_messages(orders):
+        await web.send("orders@1")
+        started_at = harness.now
+        for _ in range(10):
+            await web.send("orders@1")
+            await asyncio.sleep(1)
+        assert harness.now - started_at < 11
+    await asyncio.sleep(10)
+
+    await web.send("orders")
+
+
+async def test_called_service_stays_in_the_scope_after_a_listing(harness: Harness) -> None:
+    (await harness.start("orders")).app.respond_with(200)
+    web = await harness.start_client("web")
+    await web.request("GET /v1/services")
+
+    await web.call("orders")
+    await asyncio.sleep(140)
+
+    assert await count_known_instances(web) == 2
+
+
 async def test_listing_covers_the_namespace_only_for_a_while(harness: Harness) -> None:
     await harness.start("orders")
     web = await harness.start_client("web")
