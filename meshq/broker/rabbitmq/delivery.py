@@ -1,13 +1,15 @@
 """The `Delivery` implementation for AMQP, including the check of whether a message's `user_id` can be trusted."""
 
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import Any, Protocol
 
 from pika.spec import BasicProperties
 
 from meshq.broker.rabbitmq import frames
+from meshq.core.names import OPERATOR_NAME
+from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import shared_topology
-from meshq.core.protocol.topology import DELAY_EXCHANGE
 from meshq.core.protocol.wire import DecodeError
 
 
@@ -79,8 +81,9 @@ class AmqpDelivery:
         self.reply_to = properties.reply_to
         self.message_id = properties.message_id
         self.priority = properties.priority
+        is_trusted = is_user_id_trusted(queue, message.exchange, message.routing_key, message.header)
         # An empty user ID means that the sender is not authenticated.
-        self.user_id = properties.user_id if is_user_id_trusted(queue, message.exchange, message.header) else ""
+        self.user_id = properties.user_id if is_trusted else ""
 
     @property
     def published_to(self) -> tuple[str, str]:
@@ -140,12 +143,11 @@ class AmqpDelivery:
 
 
 _TRUSTED_EXCHANGES = frozenset(["", *(exchange.name for exchange in shared_topology().exchanges)])
-_TRUSTED_EXCHANGES_ENCODED = frozenset(name.encode() for name in _TRUSTED_EXCHANGES)
 _ENCODED_DEATH_KEY = b"\x07x-death"
 """`x-death` as an AMQP table key. Its length prefix distinguishes it from part of a name, such as `tax-death`."""
 
 
-def is_user_id_trusted(queue: str, exchange: bytes, content_header: bytes) -> bool:
+def is_user_id_trusted(queue: str, exchange: bytes, routing_key: bytes, content_header: bytes) -> bool:
     """Return whether a message's `user_id` proves that this user may send to the queue.
 
     RabbitMQ verifies that `user_id` is the publisher, but it checks topic permissions only on the exchange to which the
@@ -155,21 +157,48 @@ def is_user_id_trusted(queue: str, exchange: bytes, content_header: bytes) -> bo
     permission prevents this (tested on 3.10 and 4.0). The bypass is detectable, however: the message was published to a
     foreign exchange, or has passed through a foreign queue. The delay queues do not count as foreign.
 
+    RabbitMQ 3.10 also routes by the keys in the `CC` and `BCC` headers, but checks permissions only for the main routing
+    key. It removes `BCC`, so the only evidence is a main key that does not lead to the queue.
+
     RabbitMQ 3 lets clients forge the `x-death` header, which lists the queues that a message has passed through. On
-    that version, a service can hide its own exchange if the exchange routes to the delay queues. RabbitMQ 4 does not
-    accept a forged header.
+    that version, a service can hide its own exchange if the exchange routes to the delay queues, and the original
+    key of a dead letter. RabbitMQ 4 does not accept a forged header.
 
     Args:
         queue: The queue from which the message was delivered.
         exchange: The exchange named in the delivery.
+        routing_key: The main routing key.
         content_header: The payload of the content header frame.
     """
-    if exchange not in _TRUSTED_EXCHANGES_ENCODED:
+    if not _is_addressed_to(queue, exchange, routing_key):
         return False
     # The substring test avoids decoding the headers of the many messages that were never dead-lettered.
     if _ENCODED_DEATH_KEY in content_header and frames.has_headers(content_header):
         return not _has_foreign_hop(queue, content_header)
     return True
+
+
+@lru_cache(maxsize=1024)  # a queue receives the same few keys repeatedly
+def _is_addressed_to(queue: str, encoded_exchange: bytes, encoded_key: bytes) -> bool:
+    """Return whether permission to publish with this exchange and routing key includes sending to the queue."""
+    exchange = encoded_exchange.decode("latin-1")
+    key = encoded_key.decode("latin-1")
+    if exchange not in _TRUSTED_EXCHANGES:
+        return False
+    if not exchange or queue == topology.LOST_QUEUE:  # the default exchange reaches any queue, and any key can be lost
+        return True
+    service_prefix = _get_service_prefix(queue)
+    if exchange == topology.CALLS_EXCHANGE and service_prefix == f"{topology.NAME_PREFIX}{OPERATOR_NAME}.":
+        return True  # the control plane receives the route lookups for all services
+    if exchange in (topology.CALLS_EXCHANGE, topology.REPLIES_EXCHANGE):
+        return f"{topology.NAME_PREFIX}{key}".startswith(service_prefix)
+    if exchange == topology.DEAD_LETTER_EXCHANGE:
+        return key.startswith(service_prefix)
+    if event_topic := topology.parse_published_event(exchange, key):
+        # The name of a subscription's queue does not show its events, so its consumer checks the topic.
+        name = topology.parse_queue_name(queue)
+        return queue == topology.log_queue(event_topic) or (name is not None and name.kind == "event")
+    return topology.parse_delay_destination(key) == queue
 
 
 def _has_foreign_hop(queue: str, content_header: bytes) -> bool:
@@ -190,13 +219,13 @@ def _get_service_prefix(queue: str) -> str:
 
 
 def _is_trusted_hop(death: dict[str, object], service_prefix: str) -> bool:
-    queue = death.get("queue")
-    exchange = death.get("exchange")
-    return (
-        isinstance(queue, str)
-        and queue.startswith((f"{DELAY_EXCHANGE}.", service_prefix))
-        and exchange in _TRUSTED_EXCHANGES
-    )
+    match death:
+        case {"queue": str(queue), "exchange": str(exchange)} if queue.startswith(f"{topology.DELAY_EXCHANGE}."):
+            return exchange in _TRUSTED_EXCHANGES
+        case {"queue": str(queue), "exchange": str(exchange), "routing-keys": [str(key), *_]}:
+            # Dead-lettering has replaced the key, and a replay must not authenticate a message that came by `BCC`.
+            return queue.startswith(service_prefix) and _is_addressed_to(queue, exchange.encode(), key.encode())
+    return False
 
 
 def decode_properties(content_header: bytes) -> BasicProperties:

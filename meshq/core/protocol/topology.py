@@ -445,6 +445,13 @@ def resolve_destination(key: str) -> str:
     return delayed_event_destination(key) if _EVENT_KEY_REGEX.fullmatch(key) else f"{NAME_PREFIX}{key}"
 
 
+def parse_published_event(exchange: str, key: str) -> str | None:
+    """Return the topic of the immediate or delayed event with this exchange and routing key, or else None."""
+    if exchange == EVENTS_EXCHANGE:
+        return delayed_event_topic(delayed_event_destination(key))
+    return delayed_event_topic(parse_delay_destination(key) or "")
+
+
 def delayed_event_topic(destination: str) -> str | None:
     """Return the topic in a destination such as `event.payments.settled.v1.0`, or None if it is a queue."""
     if not destination.startswith("event."):

@@ -6,12 +6,15 @@ envelope fails the first decoding, because it is no request, and is then unwrapp
 """
 
 import logging
+from functools import lru_cache
 
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import CONTENT_TYPE, UnsupportedWireVersionError
+from meshq.core.protocol.topology import parse_published_event
 from meshq.core.protocol.wire import DecodeError
 from meshq.core.selectors import Selector
+from meshq.core.subscriptions.routing import matches_binding_pattern
 from meshq.interfaces import Delivery
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
@@ -29,6 +32,8 @@ def decode_or_settle(context: InboundContext, source: QueueSource, delivery: Del
     An undecodable delivery is deferred or dead-lettered, and the result is empty. It is requeued instead if `can_accept`
     is False, which means that the consumer has unsubscribed or is out of memory.
     """
+    if source.subscriber and _is_other_event(source.event_pattern, *delivery.published_to):
+        delivery.user_id = ""
     has_external_publishers = source.format is not None
     if has_external_publishers and not _may_hold_records(context, source, delivery):
         delivery.content_type = ""  # the body is then treated as an opaque payload
@@ -48,6 +53,16 @@ def decode_or_settle(context: InboundContext, source: QueueSource, delivery: Del
     except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
         _settle_undecodable(context, source, delivery, error, deferred_since_ms)
         return []
+
+
+@lru_cache(maxsize=1024)
+def _is_other_event(pattern: str, exchange: str, routing_key: str) -> bool:
+    """Return whether a message was published as an event that the subscription does not match.
+
+    It was then routed by a `CC` or `BCC` header, for which RabbitMQ 3.10 checks no permission.
+    """
+    event_topic = parse_published_event(exchange, routing_key)
+    return event_topic is not None and not matches_binding_pattern(pattern, event_topic)
 
 
 def _may_hold_records(context: InboundContext, source: QueueSource, delivery: Delivery) -> bool:

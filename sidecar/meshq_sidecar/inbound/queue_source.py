@@ -47,6 +47,8 @@ class QueueSource(NamedTuple):
 
     Resubscribing to such a queue would hand it to another instance.
     """
+    event_pattern: str = ""
+    """For a subscription to mesh events: the binding pattern of their topics, such as `payments.*.v1`."""
     event_namespace: str = ""
     """For a subscription to the events of a namespace: that namespace."""
     timeout: float | None = None

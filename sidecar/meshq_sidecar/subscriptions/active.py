@@ -148,7 +148,7 @@ def build_queue_source(
     if isinstance(subscription.events, ExternalSource):
         source = source._replace(path=None, format=create_format(subscription))
     else:
-        source = source._replace(event_namespace=subscription.events.namespace)
+        source = source._replace(event_pattern=subscription.source, event_namespace=subscription.events.namespace)
     main_queue = subscription_queue(identity.service, subscription.name, subscription.source)
     if queue == subscription.external_queue:
         return source._replace(retry_queue=main_queue)

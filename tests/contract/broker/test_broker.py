@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from meshq.core.protocol.declarations import Binding, ExchangeSpec, Topology
+from meshq.core.protocol.declarations import Binding, ExchangeSpec, Topology, service_topology
 from meshq.core.protocol.message_codec import CONTENT_TYPE
 from meshq.core.protocol.topology import REPLIES_EXCHANGE
 from meshq.interfaces import BrokerState, Delivery, Publication, PublishOutcome
@@ -35,10 +35,10 @@ def numbered_messages(name: str, numbers: range) -> list[Publication]:
 
 async def test_sent_message_arrives_with_its_properties(backend: BrokerBackend) -> None:
     sender, receiver = await backend.connect(), await backend.connect()
-    await receiver.declare(queue(ORDERS))
+    await receiver.declare(service_topology("orders.v1"))
     inbox = Recorder[Delivery]()
     receiver.subscribe(ORDERS, 10, inbox)
-    assert sender.send(message(ORDERS, b"the body", "m-17", reply_to="orders.a.1", expiration_ms=60_000))
+    assert sender.send(message("orders.v1.work", b"the body", "m-17", reply_to="orders.a.1", expiration_ms=60_000))
     (delivery,) = await inbox.wait_for_count(1)
     assert (delivery.body, delivery.message_id, delivery.content_type) == (b"the body", "m-17", CONTENT_TYPE)
     assert (delivery.reply_to, delivery.queue, delivery.redelivered) == ("orders.a.1", ORDERS, False)

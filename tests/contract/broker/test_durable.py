@@ -455,6 +455,7 @@ async def test_stream_is_readable_from_any_offset_and_retains_read_messages(back
     assert bodies(first) == numbered_bodies(0, 10)
     offsets = [headers(delivery)["x-stream-offset"] for delivery in first]
     assert offsets == sorted(set(offsets))
+    assert {delivery.user_id for delivery in first} == {client.user}
     assert not any(delivery.redelivered for delivery in first)
     again, middle = consume_with_ack(client, log, offset="first"), consume_with_ack(client, log, offset=offsets[6])
     assert bodies(await again.wait_for_count(10)) == numbered_bodies(0, 10)

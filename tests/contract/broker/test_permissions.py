@@ -6,6 +6,7 @@ subscribes to `payments.*`. It must have no access to `ledger`.
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import pika
@@ -485,6 +486,8 @@ async def test_message_that_bypasses_permissions_arrives_without_a_user_id(
     found = Recorder[Delivery]()
     ledger.subscribe(OTHER_QUEUE, 10, found)
     channel = declared.channel("orders")
+    properties = pika.BasicProperties(user_id=declared.users["orders"].user)
+    channel.basic_publish = partial(channel.basic_publish, properties=properties)
     PERMISSION_BYPASSES[bypass](channel)
     (smuggled,) = await found.wait_until(lambda seen: any(d.body == b"smuggled" for d in seen))
     assert smuggled.user_id == ""
