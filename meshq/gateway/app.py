@@ -185,7 +185,7 @@ class Gateway:
             settings, broker, registry, store, clock, listeners=self._listeners, tracer=tracer, reads_whole_mesh=True
         )
         self.sidecar.caller.sender.claim_check.min_upload_rate = MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
-        self._async_results = AsyncResults(self.sidecar.requests_api.get_status, broker.secret)
+        self._async_results = AsyncResults(self.sidecar.requests_api.get_status, self.sidecar.signing_keys)
         create_client = partial(
             Client,
             max_response=MAX_BUFFERED_RESPONSE_BYTES,

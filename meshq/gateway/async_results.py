@@ -46,6 +46,7 @@ from meshq.gateway.forwarded_headers import ForwardingInfo
 from meshq.gateway.rules import CompiledConfig, CompiledRule, HeaderChange
 from meshq.gateway.sanitize import redact_error, redact_status, redact_status_events, strip_internal_headers
 from meshq.interfaces import HttpExchange, StoreUnavailableError
+from meshq.messaging.signing_keys import SigningKeys
 from meshq.runtime.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
@@ -53,6 +54,7 @@ logger = logging.getLogger(__name__)
 SIGNATURE_BYTES = 16
 _SIGNATURE_CHARS = 2 * SIGNATURE_BYTES  # in hexadecimal
 IDENTITY_HASH_BYTES = 8
+_STORE_UNAVAILABLE = Problem(Code.UNAVAILABLE, "the result store is unavailable: retry later")
 UNKNOWN_REQUEST_MESSAGE = "the job is unknown or its result has expired"
 MAX_EVENT_STREAMS_PER_CLIENT = 50
 """Keeps one client address from taking all the status streams that the gateway's sidecar allows."""
@@ -144,17 +146,30 @@ class _StatusToken(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
+def _hash_identity(key: bytes, identity: str) -> str:
+    return _sign(key, identity, IDENTITY_HASH_BYTES) if identity else _NO_IDENTITY
+
+
+def _sign(key: bytes, text: str, size: int = SIGNATURE_BYTES) -> str:
+    """Return a keyed hash of `text`, in hex.
+
+    Message IDs are visible to apps and in logs, so a status URL also contains this signature, which only the client
+    receives.
+    """
+    return blake2b(b"status " + text.encode(), digest_size=size, key=key).hexdigest()
+
+
 class AsyncResults:
     """Issues status URLs for `mode: async` requests and serves their results.
 
     Args:
         fetch_result: Looks up the outcome of a job.
-        secret: Key that signs the URLs. It must be the same on all replicas.
+        signing_keys: The keys that sign and verify the URLs.
     """
 
-    def __init__(self, fetch_result: ResultFetcher, secret: bytes) -> None:
+    def __init__(self, fetch_result: ResultFetcher, signing_keys: SigningKeys) -> None:
         self._fetch_result = fetch_result
-        self._signing_key = secret
+        self._signing_keys = signing_keys
         self._tasks = BackgroundTasks()
         self._stream_counts = Counter[str]()
         """The number of open status streams by client address."""
@@ -183,14 +198,15 @@ class AsyncResults:
             restricts_addresses: Whether the rule has `access.networks`. The URL then fails once the rule is gone.
         """
         message_id = (get_header(mesh_response.headers, b"meshq-message-id") or b"").decode()
+        key = self._signing_keys.own_key
         token = _StatusToken(
             message_id=message_id,
-            client_hash=self._hash_identity(principal.client),
-            external_hash=self._hash_identity(principal.external),
+            client_hash=_hash_identity(key, principal.client),
+            external_hash=_hash_identity(key, principal.external),
             backend_id=backend_id,
             restricts_addresses=restricts_addresses,
         ).format()
-        url = f"{status_path.decode()}{token}{self._sign(token)}"
+        url = f"{status_path.decode()}{token}{_sign(key, token)}"
         headers = [
             (b"Location", url.encode()),
             (b"Retry-After", b"1"),
@@ -201,17 +217,6 @@ class AsyncResults:
             return _render_progress_page(url, headers, _IMMEDIATE_REFRESH_HTML, {"state": "queued"})
         body = {"id": message_id, "status": "accepted", "url": url}
         return HttpResponse(202, [(b"Content-Type", b"application/json"), *headers], json.dumps(body).encode() + b"\n")
-
-    def _hash_identity(self, identity: str) -> str:
-        return self._sign(identity, IDENTITY_HASH_BYTES) if identity else _NO_IDENTITY
-
-    def _sign(self, text: str, size: int = SIGNATURE_BYTES) -> str:
-        """Return a keyed hash of `text`, in hex.
-
-        Message IDs are visible to apps and in logs, so a status URL also contains this signature, which only the client
-        receives.
-        """
-        return blake2b(b"status " + text.encode(), digest_size=size, key=self._signing_key).hexdigest()
 
     def handle_status_request(
         self,
@@ -253,19 +258,13 @@ class AsyncResults:
         except ProblemError as error:
             respond(error.problem.as_response())
             return
-        early_response = self._check_request(request, token_text, signature)
-        if early_response is None:
-            early_response = _check_address(token, rule, address)
-        if early_response is not None:
-            respond(early_response)
-            return
 
-        def serve_if_owner(decision: Approval | HttpResponse | None = None) -> None:
+        def serve_if_owner(key: bytes, decision: Approval | HttpResponse | None = None) -> None:
             """Check the external identity and serve the result. `decision` is None without an authorization server."""
             if isinstance(decision, HttpResponse):
                 respond(decision)
                 return
-            external_hash = self._hash_identity(get_external_identity(forwarding.headers, decision))
+            external_hash = _hash_identity(key, get_external_identity(forwarding.headers, decision))
             if token.external_hash != _NO_IDENTITY and not compare_digest(token.external_hash, external_hash):
                 respond(not_found_response(UNKNOWN_REQUEST_MESSAGE))
                 return
@@ -281,29 +280,49 @@ class AsyncResults:
                 "serve the result of an async request",
             )
 
-        if token.client_hash == _NO_IDENTITY:
-            serve_if_owner()
-            return
-        guard_or_rejection = self._authenticate(token.client_hash, request.headers, config, rule, address_id)
-        if isinstance(guard_or_rejection, HttpResponse):
-            respond(guard_or_rejection)
-        elif guard_or_rejection.authorizer is None:
-            serve_if_owner()
-        else:
-            authorize(guard_or_rejection, serve_if_owner)
+        async def verify_and_serve() -> None:
+            key = await self._verify_request(request, token_text, signature)
+            if isinstance(key, HttpResponse):
+                respond(key)
+                return
+            if rejection := _check_address(token, rule, address):
+                respond(rejection)
+                return
+            if token.client_hash == _NO_IDENTITY:
+                serve_if_owner(key)
+                return
+            guard_or_rejection = self._authenticate(key, token.client_hash, request.headers, config, rule, address_id)
+            if isinstance(guard_or_rejection, HttpResponse):
+                respond(guard_or_rejection)
+            elif guard_or_rejection.authorizer is None:
+                serve_if_owner(key)
+            else:
+                authorize(guard_or_rejection, partial(serve_if_owner, key))
 
-    def _check_request(self, request: HttpRequest, token_text: str, signature: bytes) -> HttpResponse | None:
-        """Return the response to any request that is not a GET or HEAD of a correctly signed URL."""
+        self._tasks.start(verify_and_serve(), "verify a status URL")
+
+    async def _verify_request(self, request: HttpRequest, token_text: str, signature: bytes) -> bytes | HttpResponse:
+        """Return the key that signed the URL, or the response to any request that is not a GET or HEAD of a valid one."""
         if _is_preflight(request):
             return HttpResponse(204, headers=[])
         if request.method not in READ_METHODS:
             return method_not_allowed_response(b"GET, HEAD", "use GET to fetch the result of a request")
-        if not compare_digest(signature, self._sign(token_text).encode()):
-            return not_found_response(UNKNOWN_REQUEST_MESSAGE)
-        return None
+        try:
+            signing_key = await self._signing_keys.find(
+                lambda key: compare_digest(signature, _sign(key, token_text).encode())
+            )
+        except StoreUnavailableError:
+            return _STORE_UNAVAILABLE.as_response()
+        return not_found_response(UNKNOWN_REQUEST_MESSAGE) if signing_key is None else signing_key
 
     def _authenticate(
-        self, client_hash: str, headers: Headers, config: CompiledConfig, rule: CompiledRule | None, address_id: str
+        self,
+        key: bytes,
+        client_hash: str,
+        headers: Headers,
+        config: CompiledConfig,
+        rule: CompiledRule | None,
+        address_id: str,
     ) -> AccessGuard | HttpResponse:
         """Return the guard with which the request authenticates as the principal in the URL, or a rejection."""
         rule_guard = None if rule is None else rule.access_guard
@@ -318,7 +337,7 @@ class AsyncResults:
             if isinstance(outcome, HttpResponse):
                 if rule_guard is None or rule_guard.auth_realm == guard.auth_realm:
                     rejection = outcome
-            elif compare_digest(client_hash, self._hash_identity(outcome)):
+            elif compare_digest(client_hash, _hash_identity(key, outcome)):
                 return guard
         if rule_guard is not None:
             rule_guard.record_failed_attempt(address_id)
@@ -338,7 +357,7 @@ class AsyncResults:
             response = await self._fetch_result(message_id, accept)
         except StoreUnavailableError as store_error:
             logger.warning("failed to read the result of message %s: %s; responding with 503", message_id, store_error)
-            response = Problem(Code.UNAVAILABLE, "the result store is unavailable: retry later").as_response()
+            response = _STORE_UNAVAILABLE.as_response()
             error_code = ""
         else:
             error_code = get_error_code(response)

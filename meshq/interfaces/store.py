@@ -185,6 +185,12 @@ class Store(Protocol):
         can forge an entry, so check it against the job's record.
         """
 
+    async def add_signing_key(self, service: str, key: bytes, ttl_seconds: float) -> None:
+        """Keep a key with which the service signs its jobs for at least `ttl_seconds`, even if the store is full."""
+
+    async def list_signing_keys(self, service: str) -> set[bytes]:
+        """Return the unexpired keys of `add_signing_key`."""
+
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         """Acquire or renew the leader lease `name` for `ttl_seconds`.
 

@@ -43,6 +43,7 @@ from meshq.messaging.overflow_reporter import OverflowReporter
 from meshq.messaging.queue_depths import QueueDepths
 from meshq.messaging.route_lookup import fetch_snapshot, reply_to_lookup
 from meshq.messaging.sender import Sender
+from meshq.messaging.signing_keys import SigningKeys
 from meshq.messaging.stacks import build_call_stack, build_event_stack
 from meshq.registry.snapshot_cache import SnapshotCache, get_cache_dir
 from meshq.runtime.metrics import CONTENT_TYPE, PrometheusMetrics
@@ -252,13 +253,14 @@ class Sidecar:
             load_service=lambda service: self.caller.load_service(service),
             has_spool=self.spool is not None,
         )
+        self.signing_keys = SigningKeys(self._broker.secret, settings.service, self._store, clock)
         self.requests_api = self._close_on_stop(
             RequestsApi(
                 store=self._store,
                 clock=clock,
                 service=settings.service,
                 claim_check=sender.claim_check,
-                secret=self._broker.secret,
+                signing_keys=self.signing_keys,
                 result_ttl=settings.result_ttl,
                 get_parents=lambda: self._receiver.parents,
                 lost_outcomes=self._lost_outcomes,
@@ -334,6 +336,7 @@ class Sidecar:
             broker=broker,
             publisher=sender.publisher,
             store=self._store,
+            signing_keys=self.signing_keys,
             clock=clock,
             metrics=self.metrics,
             identity=self._identity,

@@ -42,6 +42,8 @@ class RunningGateway:
     """A gateway under test. `text` is its configuration file, with PORT as a placeholder for its port."""
 
     gateway: Gateway
+    password_suffix = b""
+    """Set this to give later replicas and services another broker password."""
 
     def __init__(self, folder: Path, text: str, account: "ServiceAccount | None" = None, **overrides: str) -> None:
         self.port = free_port()
@@ -90,7 +92,9 @@ class RunningGateway:
         await self._stack.aclose()
 
     def _connections(self, service: str) -> Any:
-        return self._hub.connect(service), self._registry.connect(), self._store
+        broker = self._hub.connect(service)
+        broker.secret += self.password_suffix
+        return broker, self._registry.connect(), self._store
 
     async def declare_queue(self, name: str) -> None:
         """Declare the queue of an external AMQP worker."""

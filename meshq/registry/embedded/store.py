@@ -434,6 +434,18 @@ class EmbeddedStore:
         parents = self._cancelled_parents.get(service, set())
         return {parents.pop() for _ in range(min(max_count, len(parents)))}
 
+    async def add_signing_key(self, service: str, key: bytes, ttl_seconds: float) -> None:
+        expiries_ms = self._get_signing_key_expiries(service)
+        expiries_ms[key] = max(expiries_ms.get(key, 0), self._to_expiry_ms(ttl_seconds))
+        self._put(f"signing:{service}", expiries_ms, ttl_seconds=None)
+
+    async def list_signing_keys(self, service: str) -> set[bytes]:
+        return set(self._get_signing_key_expiries(service))
+
+    def _get_signing_key_expiries(self, service: str) -> dict[bytes, int]:
+        expiries_ms = self._get(f"signing:{service}", dict) or {}
+        return {key: until_ms for key, until_ms in expiries_ms.items() if until_ms > self._clock.mesh_ms()}
+
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         if self._get(f"leader:{name}", str) not in (None, owner):
             return False

@@ -44,6 +44,7 @@ READ_ONLY_FUNCTIONS = frozenset(
         "service/read_subscriptions",
         "store/get_request",
         "store/get",
+        "store/list_signing_keys",
         "store/list_histories",
         "store/scan_jobs",
         "store/count_waiting_jobs",

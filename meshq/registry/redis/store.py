@@ -7,6 +7,7 @@ Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that desc
     dedup:{<callee>}:<scope>:<id>:response   a large response, referenced from the key as `@<status>:<id>`
     req:{<caller>}:<id>                      the record of a job (record_accepted.lua)
     result:{<caller>}:<id>                   its result (put_result.lua)
+    signing:{<caller>}:keys                  the keys that signed its jobs (add_signing_key.lua)
     leader:{<name>}                          a leader lease (acquire_lease.lua)
     offset:{<name>}                          a stream offset, or an ordered message's checkpoint
     rate:{<service>}:<name>                  a rate-limit bucket: the time at which it is empty (add_usage.lua)
@@ -318,6 +319,15 @@ class RedisStore:
 
     async def pop_cancelled_parents(self, service: str, max_count: int) -> set[tuple[str, str]]:
         return await self._jobs.pop_cancelled_parents(service, max_count)
+
+    async def add_signing_key(self, service: str, key: bytes, ttl_seconds: float) -> None:
+        keys = [f"{self._key_prefix}:signing:{{{service}}}:keys"]
+        await self._batcher.call("add_signing_key", service, keys, (key, _to_ms(ttl_seconds)))
+
+    async def list_signing_keys(self, service: str) -> set[bytes]:
+        keys = [f"{self._key_prefix}:signing:{{{service}}}:keys"]
+        (signing_keys,) = await self._batcher.call("list_signing_keys", service, keys)
+        return set(signing_keys)
 
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         (is_acquired,) = await self._batcher.call(

@@ -58,6 +58,7 @@ from meshq.interfaces import (
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.flush_loop import FlushLoop
 from meshq.messaging.jobs import CancelOutcome, JobWriter, cancel_job
+from meshq.messaging.signing_keys import SigningKeys
 from meshq.runtime.streams import wait_writable
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.parents import Child, Parents, parent_requeued_response
@@ -121,7 +122,7 @@ class RequestsApi:
         clock: Provides the mesh time.
         service: Name of this service.
         claim_check: Provides the bodies that are in the object store.
-        secret: The key from which the object keys of jobs are derived (`Broker.secret`).
+        signing_keys: The keys from which the IDs and the object keys of jobs are derived.
         result_ttl: The lifetime of a result, in seconds.
         get_parents: Returns the running jobs that may be waiting for the requested job.
         lost_outcomes: Decides when a job without a result stops being pending.
@@ -133,7 +134,7 @@ class RequestsApi:
         clock: Clock,
         service: str,
         claim_check: ClaimCheck,
-        secret: bytes,
+        signing_keys: SigningKeys,
         result_ttl: float,
         get_parents: Callable[[], Parents],
         lost_outcomes: LostOutcomeDetector,
@@ -147,7 +148,7 @@ class RequestsApi:
         self._event_streams: set[BodyStream] = set()
         self._is_draining = False
         self._claim_check = claim_check
-        self._secret = secret
+        self._signing_keys = signing_keys
         self._service = service
         self._unwritten_jobs: OrderedDict[str, _AcceptedJob] = OrderedDict()
         """The jobs that are not yet in the store, by ID."""
@@ -425,7 +426,8 @@ class RequestsApi:
         if outcome is CancelOutcome.REQUESTED:
             return json_response({"id": job_id, "status": "pending", "cancelRequested": True}, 202)
         if self._claim_check.is_enabled:  # the job may have a stored body
-            self._claim_check.delete_soon(str(make_job_blob_key(self._service, self._secret, callee, job_id)))
+            blob_key = make_job_blob_key(self._service, self._signing_keys.own_key, callee, job_id)
+            self._claim_check.delete_soon(str(blob_key))
         return HttpResponse(204, headers=[])
 
     async def _flush(self) -> bool:
@@ -437,6 +439,7 @@ class RequestsApi:
             for job_id, job in batch.items():
                 job_ids_by_callee[job.callee].append(job_id)
             try:
+                await self._signing_keys.share(PENDING_CALL_TTL_SECONDS + self._result_ttl)
                 for callee, job_ids in job_ids_by_callee.items():
                     await self._store.record_accepted(self._service, callee, job_ids, PENDING_CALL_TTL_SECONDS)
             except StoreFullError:

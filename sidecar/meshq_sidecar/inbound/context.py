@@ -11,6 +11,7 @@ from meshq.core.registry.instances import ConsumerStatus
 from meshq.interfaces import Broker, Clock, Delivery, Metrics, Store, Tracer
 from meshq.messaging.denial_cache import UNVERIFIED_CALLER_KEY
 from meshq.messaging.publisher import Publisher
+from meshq.messaging.signing_keys import SigningKeys
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.app_client import AppClient
@@ -31,6 +32,7 @@ class InboundContext:
     broker: Broker
     publisher: Publisher
     store: Store
+    signing_keys: SigningKeys
     clock: Clock
     metrics: Metrics
     identity: InstanceIdentity

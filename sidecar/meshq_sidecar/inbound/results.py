@@ -81,7 +81,7 @@ class ResultWriter:
         is_relayed = user_id in (OPERATOR_NAME, self._service)
         is_from_callee = self._context.verifies_callers and not is_relayed
         callee = user_id if is_from_callee else get_serving_service(result)
-        is_authentic = verify_job_id(self._context.broker.secret, result.id, callee, result.callback)
+        is_authentic = await self._is_authentic(result, callee)
         stored = await self._write_with_retries(result, callee, is_authentic)
         if stored is None:
             logger.warning(
@@ -107,6 +107,16 @@ class ResultWriter:
         callback_request = as_callback_request(result, callee, self._context.clock.mesh_ms())
         return replace(callback_request, verified_caller=callee) if is_relayed else callback_request
 
+    async def _is_authentic(self, result: Response | ErrorReply, callee: str) -> bool:
+        def has_signed(key: bytes) -> bool:
+            return verify_job_id(key, result.id, callee, result.callback)
+
+        while True:
+            try:
+                return await self._context.signing_keys.find(has_signed) is not None
+            except StoreUnavailableError as error:
+                await self._wait_before_retry(error)
+
     async def _write_with_retries(
         self, result: Response | ErrorReply, callee: str, is_authentic: bool
     ) -> Response | ErrorReply | None:
@@ -122,10 +132,13 @@ class ResultWriter:
                 blob = await self._claim_check.put_result(result.body, result.id)
                 result = replace(result, body=b"", blob=blob)
             except (StoreUnavailableError, BlobError) as error:
-                if not self._has_logged_outage:
-                    logger.warning("cannot store results: %s; they stay in their queue until the store recovers", error)
-                self._has_logged_outage = True
-                await asyncio.sleep(RETRY_INTERVAL_SECONDS)
+                await self._wait_before_retry(error)
+
+    async def _wait_before_retry(self, error: Exception) -> None:
+        if not self._has_logged_outage:
+            logger.warning("cannot store results: %s; they stay in their queue until the store recovers", error)
+        self._has_logged_outage = True
+        await asyncio.sleep(RETRY_INTERVAL_SECONDS)
 
     async def _try_put(self, result: Response | ErrorReply, callee: str) -> bool:
         """Write a result to the store. Return False if its body must move to the object store first."""
@@ -154,7 +167,7 @@ class ResultWriter:
     async def _is_known_job(self, job_id: str, callee: str) -> bool:
         """Return whether the store has a record of this job.
 
-        This covers jobs whose signature is invalid because the broker password has been rotated since.
+        This covers jobs whose signing key an operator has revoked.
         """
         record = await self._store.get_request(self._service, job_id)
         return record is not None and record.callee == callee

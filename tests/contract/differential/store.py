@@ -113,6 +113,13 @@ async def use_leases_and_counters(store: Pair, timeline: Timeline, rng: Random) 
         timeline.jump(far_probability=0.2)
 
 
+async def rotate_signing_keys(store: Pair, timeline: Timeline, rng: Random) -> None:
+    for _ in range(40):
+        await store.add_signing_key("shop", rng.choice([b"old", b"new", b"\x00\xff"]), _draw_ttl(timeline, rng))
+        timeline.jump(far_probability=0.2)
+        await gather(store.list_signing_keys("shop"), store.list_signing_keys("blog"))
+
+
 class _LimitedTenant:
     """The jobs that share one set of allowances."""
 

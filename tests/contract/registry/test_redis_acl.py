@@ -147,6 +147,8 @@ async def test_service_acl_allows_all_sidecar_operations(users: ServiceUsers) ->
             assert await store.claim_key(KEY, "a", LONG_TTL_SECONDS) == IdempotencyClaim(ClaimState.NEW)
             await store.complete_key(KEY, "a", b"yes", 200, LONG_TTL_SECONDS)
             assert await store.claim_key(KEY, "b", LONG_TTL_SECONDS) == IdempotencyClaim(ClaimState.DONE, b"yes")
+            await callers_store.add_signing_key("shop", b"key", LONG_TTL_SECONDS)
+            assert await callers_store.list_signing_keys("shop") == {b"key"}
             await callers_store.record_accepted("shop", "orders", ["r", "r2"], LONG_TTL_SECONDS)
             await store.update_jobs("orders", "shop", {"r": Report(state=JobState.SUCCEEDED, instance="a")})
             assert await callers_store.get_job("orders", "shop", "r") is not None

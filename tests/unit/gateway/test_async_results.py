@@ -18,6 +18,9 @@ from meshq.gateway.forwarded_headers import ForwardingInfo
 from meshq.gateway.matching import RuleTable
 from meshq.gateway.rules import CompiledConfig
 from meshq.interfaces import HttpExchange
+from meshq.messaging.signing_keys import SigningKeys
+from meshq.registry.embedded.store import EmbeddedStore
+from meshq.runtime.clock import ManualClock
 from tests.support.fakes.doubles import until
 from tests.support.fakes.exchange import FakeHttpExchange, header_text
 from tests.support.gateway import RunningGateway, poll_until
@@ -68,7 +71,8 @@ async def test_async_route_returns_signed_status_url_that_serves_result(tmp_path
 
 async def fetch_status_url(outcome: ResultFetcher) -> HttpResponse:
     """Return the response that a client gets at the status URL, given this outcome."""
-    async_results = AsyncResults(outcome, b"secret")
+    clock = ManualClock()
+    async_results = AsyncResults(outcome, SigningKeys(b"secret", "gateway", EmbeddedStore(clock), clock))
     receipt = async_results.build_accepted_response(
         HttpResponse(202, [(b"Meshq-Message-Id", b"m1")]), b"/jobs/", ANONYMOUS, "", []
     )
@@ -285,3 +289,15 @@ async def test_status_streams_are_limited_per_client_until_one_closes(
             assert (await gateway.request(f"GET {url}\nAccept: text/event-stream")).status == 429
             assert (await gateway.request(f"GET {url}")).status == 202
         await poll_until(can_stream)
+
+
+async def test_status_url_works_at_a_replica_with_another_broker_password(tmp_path: Path) -> None:
+    (tmp_path / "clients").write_text("acme: k1\nglobex: k2\n")
+    async with RunningGateway(tmp_path, ROUTES) as gateway:
+        await gateway.start_service("orders")
+        url = json.loads((await gateway.request("POST /partners\nAuthorization: Bearer k1", b"work")).body)["url"]
+        gateway.password_suffix = b"rotated"
+        await gateway.start_another()
+
+        assert (await gateway.request(f"GET {url}\nAuthorization: Bearer k1")).status in (200, 202)
+        assert (await gateway.request(f"GET {url}\nAuthorization: Bearer k2")).status == 404

@@ -118,7 +118,6 @@ async def test_result_of_a_call_that_was_never_made_is_dropped(harness: Harness,
 async def test_result_with_a_forged_callback_path_is_stored_but_its_callback_is_not_called(
     harness: Harness, headers: Any
 ) -> None:
-    """After the broker password is rotated, the ids of all earlier calls fail verification too."""
     _, checkout = await start(harness)
     call_id = await checkout.send("orders", headers=headers)
 
@@ -325,3 +324,29 @@ async def test_result_stored_during_broker_outage_is_not_stored_again(harness: H
         await asyncio.sleep(2)
 
     assert (await harness.depth(RESULTS), checkout.store.calls.count("put_result")) == ((0, 0), 1)
+
+
+# --- password rotation ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("has_record", [True, False], ids=["recorded job", "unrecorded job"])
+async def test_result_and_callback_reach_an_instance_with_another_broker_password(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, has_record: bool
+) -> None:
+    orders, checkout = await start(harness)
+    if not has_record:
+        harness.faults.outage("store", method="record_accepted")
+    job_id = await checkout.send("orders", headers=CALLBACK)
+    job = await orders.app.next_request()
+    await checkout.terminate()
+    rotated = harness.connect_broker("checkout")
+    rotated.secret = b"of the new password"
+    with monkeypatch.context() as patch:
+        patch.setattr(harness, "connect_broker", lambda _: rotated)
+        successor = await harness.start("checkout")
+
+    job.respond(201, b"made")
+    await harness.settle()
+
+    assert (await successor.result(job_id)).status == 201
+    assert (await successor.app.next_request()).target == "/done?x=1"

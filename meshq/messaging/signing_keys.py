@@ -1,0 +1,38 @@
+"""The keys with which a service signs its job IDs, and a gateway its status URLs.
+
+An instance derives its key from the broker password that it started with, so that it can send jobs without Redis. After
+a password rotation, the instances of a service therefore have different keys. Each one that sends jobs adds its key to
+the store, in which the others look if a signature is not their own.
+"""
+
+import math
+from collections.abc import Callable
+
+from meshq.interfaces import Clock, Store
+
+SHARE_INTERVAL_SECONDS = 10.0
+"""Minimum time between two writes of a key. Repeating the write restores a key that the store has lost."""
+
+
+class SigningKeys:
+    """One instance's key, and access to those of its peers and predecessors. Methods raise `StoreUnavailableError`."""
+
+    def __init__(self, own_key: bytes, service: str, store: Store, clock: Clock) -> None:
+        self.own_key = own_key
+        self._service = service
+        self._store = store
+        self._clock = clock
+        self._shared_at = -math.inf
+
+    async def share(self, ttl_seconds: float) -> None:
+        """Let the other instances verify this one's signatures for `ttl_seconds`."""
+        now = self._clock.monotonic()
+        if now >= self._shared_at + SHARE_INTERVAL_SECONDS:
+            await self._store.add_signing_key(self._service, self.own_key, ttl_seconds + SHARE_INTERVAL_SECONDS)
+            self._shared_at = now
+
+    async def find(self, has_signed: Callable[[bytes], bool]) -> bytes | None:
+        """Return the service's key for which `has_signed` is true. Nothing is cached, so deleting a key revokes it."""
+        if has_signed(self.own_key):
+            return self.own_key
+        return next(filter(has_signed, await self._store.list_signing_keys(self._service)), None)
