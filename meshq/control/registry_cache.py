@@ -19,6 +19,7 @@ from meshq.core.names import format_service
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.registry.overflows import Overflow, select_allowed
 from meshq.core.registry.recovery import SnapshotRecovery
+from meshq.core.registry.tombstones import list_expired_names
 from meshq.interfaces import Registry, RegistryUnavailableError
 from meshq.registry.restorer import RegistryRestorer
 from meshq.runtime.tasks import BackgroundTasks
@@ -123,7 +124,7 @@ class RegistryCache:
         """Start polling the registry in the background, even while there are no API requests.
 
         As a side effect, each read evicts expired instances, because it uses the operator's permissions. The poller
-        also restores data that the registry has lost.
+        also restores data that the registry has lost, and expires tombstones.
         """
         if self._registry is not None:
             self._tasks.start(self._poll(self._registry), "poll the registry")
@@ -138,6 +139,8 @@ class RegistryCache:
                 await self._refresh(revision)
                 recovery.on_snapshot(self.snapshot, clock())
                 await restorer.restore(recovery.lost_data)
+                for name in list_expired_names(recovery.snapshot, now_ms=recovery.snapshot.revision):
+                    await registry.expire_tombstones(name)
                 await asyncio.sleep(MIN_POLL_INTERVAL_SECONDS)
                 revision = await registry.wait_for_change(
                     recovery.snapshot.revision, POLL_INTERVAL_SECONDS - MIN_POLL_INTERVAL_SECONDS

@@ -246,6 +246,9 @@ class Registry(Protocol):
             False if an instance still serves the version; otherwise True, even if the version is unknown.
         """
 
+    async def expire_tombstones(self, name: str) -> None:
+        """Forget a service or capture table, provided that only expired tombstones remain of it (see `tombstones`)."""
+
     # Load reports and broadcasts. These methods do not change the revision.
 
     async def get_reports(self, service: str | None = None) -> Sequence[InstanceReport]:

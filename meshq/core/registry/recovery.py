@@ -25,6 +25,7 @@ from meshq.core.registry.instances import (
 )
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.scope import Scope
+from meshq.core.registry.tombstones import TOMBSTONE_TTL_MS, list_expired_names
 from meshq.core.subscriptions.model import SubscriptionDeclaration
 
 REREGISTRATION_WINDOW_SECONDS = LEASE_TTL_MS / 1000
@@ -118,8 +119,11 @@ class SnapshotRecovery:
             self.recovery_deadline = math.inf
         if snapshot.scope != self._registry_snapshot.scope or data_lost:
             self._forget_outside(snapshot.scope)
-        self._registry_snapshot = snapshot
         self.snapshot = self._repair(snapshot)
+        if expired_names := self._list_expired(snapshot):
+            self._policy_snapshot = _without_records(self._policy_snapshot, expired_names)
+            self.snapshot = _without_records(self.snapshot, expired_names)
+        self._registry_snapshot = snapshot
         return data_lost
 
     def _forget_outside(self, scope: Scope) -> None:
@@ -130,6 +134,15 @@ class SnapshotRecovery:
             self._pre_loss_snapshot = replace(
                 self._pre_loss_snapshot.select(scope), scope=self._pre_loss_snapshot.scope
             )
+
+    def _list_expired(self, snapshot: Snapshot) -> set[str]:
+        """Return the names that the registry's next snapshot lacks because their tombstones have expired."""
+        names = list_expired_names(self.snapshot, now_ms=snapshot.revision)
+        previous = self._registry_snapshot
+        if snapshot.epoch == previous.epoch and snapshot.revision >= previous.revision + TOMBSTONE_TTL_MS:
+            # This process may have missed the whole life of a table's tombstone, and Kubernetes reuses cluster IPs.
+            names.update(previous.capture_tables)
+        return {name for name in names if name not in snapshot.policy_updated_ms and name not in snapshot.pauses}
 
     def _repair(self, snapshot: Snapshot) -> Snapshot:
         """Return `snapshot` with each kind of lost data added back, and forget the data that is no longer missing."""
@@ -192,6 +205,18 @@ def excuse_suspects(snapshot: Snapshot) -> Snapshot:
             )
             services[name] = replace(service, instances=instances)
     return replace(snapshot, services={**snapshot.services, **services}, stale=True) if services else snapshot
+
+
+def _without_records(snapshot: Snapshot, names: set[str]) -> Snapshot:
+    def omit(records: Mapping[str, T]) -> Mapping[str, T]:
+        return MappingProxyType({name: record for name, record in records.items() if name not in names})
+
+    return replace(
+        snapshot,
+        capture_tables=omit(snapshot.capture_tables),
+        policy_updated_ms=omit(snapshot.policy_updated_ms),
+        pauses=omit(snapshot.pauses),
+    )
 
 
 def _still_missing_majors(lost_majors: Mapping[str, MajorVersions], snapshot: Snapshot) -> dict[str, MajorVersions]:

@@ -43,6 +43,7 @@ from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.route_policy_codec import decode_policy, encode_policy
 from meshq.core.registry.scope import Scope
+from meshq.core.registry.tombstones import list_expired_names
 from meshq.core.subscriptions.records import SubscriptionRecord, parse_record, record_as_json
 from meshq.interfaces import MAX_RETAINED_BROADCASTS, BroadcastChannel, Clock, FencedError
 from meshq.registry.embedded.leases import NEVER_MS, InstanceLease, LeaseTable
@@ -365,13 +366,23 @@ class EmbeddedRegistry:
             if service in self._current_versions and self._current_versions[service].major == major:
                 del self._current_versions[service]
             if not (self._majors[service] or live_leases):
-                self._leases.forget_service(service)
-                self._replay_progress = {
-                    key: report for key, report in self._replay_progress.items() if report.service != service
-                }
-                del self._majors[service]
+                self._forget_instances(service)
             self._publish_change(service)
         return True
+
+    async def expire_tombstones(self, name: str) -> None:
+        if name in list_expired_names(await self.snapshot(), self._clock.mesh_ms()):
+            self._forget_instances(name)
+            for records in (self._policy_updated_ms, self._pauses, self._subscriptions, self._current_versions):
+                records.pop(name, None)
+            self._publish_change()
+
+    def _forget_instances(self, service: str) -> None:
+        self._leases.forget_service(service)
+        self._replay_progress = {
+            key: report for key, report in self._replay_progress.items() if report.service != service
+        }
+        self._majors.pop(service, None)
 
     async def get_reports(self, service: str | None = None) -> Sequence[InstanceReport]:
         self._advance_to_now()

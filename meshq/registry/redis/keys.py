@@ -39,6 +39,10 @@ class RegistryKeys:
         operator_keys = (f"mq:{{{self._mesh_name}:{service}}}/{name}" for name in ("policy", "pauses"))
         return [*self.service_keys(service), *operator_keys]
 
+    def permanent_keys(self, service: str) -> list[str]:
+        """Return all keys of a service that do not expire by themselves."""
+        return [*self.service_and_policy_keys(service), self.subscription_keys(service)[-1]]
+
     def queue_depths_key(self, scope: str) -> str:
         """Return the key of a queue depth report. `scope` is a service (`orders`) or a major version (`orders.v2`)."""
         service, _, _ = scope.partition(".")

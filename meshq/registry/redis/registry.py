@@ -36,6 +36,7 @@ from meshq.core.registry.load_reports import InstanceReport, LoadReport, decode_
 from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.tombstones import TOMBSTONE_TTL_MS
 from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.interfaces import (
     BROADCAST_START,
@@ -436,6 +437,12 @@ class RedisRegistry:
             await self._change_log.append_change("retire", service, removed_service=service if removed else "")
             await self._mark_change_logged(service, now)
         return bool(is_retired)
+
+    async def expire_tombstones(self, name: str) -> None:
+        call = FunctionCall("service/expire_tombstones", self._keys.permanent_keys(name), (TOMBSTONE_TTL_MS,))
+        (is_removed,) = await self._script_runner.run_skipping_corrupt_data([call])
+        if is_removed:
+            await self._change_log.append_change("expire_tombstones", name, removed_service=name)
 
     async def _list_services(self) -> list[str]:
         key = self._keys.service_list_key

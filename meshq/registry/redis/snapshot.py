@@ -460,6 +460,8 @@ def _has_lost_data(
         previous = previous_services.get(name)
         if previous is None or not previous.created_at:
             continue
+        if not (previous.service.majors or previous.service.instances):  # its tombstones may have expired
+            continue
         is_retired = not current.created_at and not are_listed
         if current.created_at != previous.created_at and not is_retired:
             return True

@@ -1,6 +1,6 @@
 """Random operations on the registry."""
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from random import Random
 from typing import Any
@@ -31,6 +31,7 @@ from meshq.core.registry.overflows import OVERFLOW_TTL_MS, Overflow
 from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.scope import Scope
+from meshq.core.registry.tombstones import TOMBSTONE_TTL_MS
 from meshq.core.subscriptions.parser import parse_short_form
 from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.interfaces import Registry
@@ -289,6 +290,35 @@ async def lose_many_instances(registry: Pair, timeline: Timeline, rng: Random) -
             await mesh.observe()
         for step_ms in (MAX_SELF_PRESERVATION_MS - 5000, SECOND_MS, SECOND_MS, EVICTION_GRACE_MS, SECOND_MS):
             timeline.advance(step_ms)
+            await mesh.observe()
+
+
+async def outlast_tombstones(registry: Pair, timeline: Timeline, rng: Random) -> None:
+    """Each round ends with one record that keeps the name listed, either permanently or until it expires."""
+    mesh = _Mesh(registry, timeline, rng)
+    client = Instance("orders", "a", VERSIONS[0], majors=(), state=InstanceState.READY, ttl_ms=2 * TOMBSTONE_TTL_MS)
+    last_steps: list[Callable[[], Awaitable[object]]] = [
+        lambda: registry.put_policy("orders", None),
+        lambda: registry.put_policy("orders", Policy("orders", sticky="x")),
+        lambda: registry.resume_service("orders", ""),
+        lambda: registry.pause_service("orders", "", "x", None),
+        lambda: registry.pause_service("orders", "", "x", SECOND_MS),
+        lambda: registry.restore("orders", LostServiceData({1: VERSIONS[0]})),
+        lambda: registry.register(0, client),
+    ]
+    for last_step in rng.sample(last_steps, len(last_steps)):
+        await registry.register(0, client)
+        await registry.sync_subscriptions("orders", [SubscriptionRecord(1, parse_short_form("a:a.b=/a"), False)])
+        await registry.call_as(0, "deregister", "orders", "a", {})
+        await registry.put_policy("orders", None)
+        await registry.resume_service("orders", "")
+        await registry.retire("orders", 1)
+        timeline.advance(SECOND_MS)
+        await last_step()
+        for step_ms in (TOMBSTONE_TTL_MS - 1, 1):
+            timeline.advance(step_ms)
+            await registry.expire_tombstones("orders")
+            await registry.sync_subscriptions("orders")
             await mesh.observe()
 
 

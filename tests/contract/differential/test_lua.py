@@ -62,6 +62,7 @@ REGISTRY_WORKLOADS = [
     ),
     Workload(registry.lose_many_instances, "sweep finish_sweep reserve_evictions evict"),
     Workload(registry.outlast_instances, "retire"),
+    Workload(registry.outlast_tombstones, "expire_tombstones"),
     Workload(registry.flap_instances, "heartbeat"),
     Workload(registry.follow_changing_scopes, "put_endpoints read_table"),
     Workload(registry.record_callers, "callers"),
