@@ -49,7 +49,7 @@ EXAMPLES = {
     ),
     "resume": ("resume orders-7d9f-k3m2qa",),
     "drain": ("drain orders-7d9f-k3m2qa --wait",),
-    "gc": ("gc --dry-run",),
+    "gc": ("gc --dry-run", "gc -n preview-42 --delete-messages"),
     "contracts": ("contracts orders:app", "contracts orders:app -o yaml"),
     "install": (
         "install --set imageRepository=registry.example.com/platform | kubectl apply -f -",

@@ -413,6 +413,22 @@ def _has_outlasted_grace_period(problem_name: str, overview: Overview) -> bool:
     return problem_name in overview["problems"]
 
 
+def check_orphans(rows: Iterable[Mapping[str, Any]]) -> Iterator[Finding]:
+    """List the queues that the clean-up of deleted namespaces has kept. `rows` are those of `GET /v1/gc`."""
+    queues_by_namespace: dict[str, list[str]] = {}
+    for row in rows:
+        if row.get("namespace") and (row["ready"] or row["kind"] == "log"):
+            description = f"{row['queue']} ({pluralize(row['ready'], 'message')})"
+            queues_by_namespace.setdefault(row["namespace"], []).append(description)
+    for namespace, queues in sorted(queues_by_namespace.items()):
+        yield Finding(
+            CheckStatus.WARNING,
+            f"the namespace {namespace} has {pluralize(len(queues), 'queue')} of services that are not registered",
+            f"{abbreviate_list(queues)}. If you have deleted the namespace, and no longer need these messages, run:",
+            shlex.join(["meshq", "gc", "-n", namespace, "--delete-messages"]),
+        )
+
+
 def check_capture(overview: Overview) -> Iterator[Finding]:
     """List each Service port of the labelled namespaces, and then the captured calls that did not use the mesh.
 

@@ -6,6 +6,9 @@ deleted while the registry may be missing services.
 An incomplete registry cannot always be detected: after data loss, running services register again, but services that
 are scaled to zero do not. Callers of a deleted queue get an error, whereas a service whose subscription was deleted
 silently misses every event. Subscription queues are therefore deleted only with `?force=true`.
+
+`?deleteMessages=true` is for the queues that a deleted namespace leaves (kube/controller/cleanup.py). It deletes every
+orphan that has no consumer, with its messages.
 """
 
 from collections.abc import Sequence
@@ -15,11 +18,11 @@ from meshq.control.errors import ConflictError
 from meshq.control.queues import queue_namespace_as_field
 from meshq.control.retire import VersionRetirer
 from meshq.control.retire_obstacles import VERSION_QUEUE_KINDS
-from meshq.core.names import parse_topic
-from meshq.core.protocol.topology import QueueName, parse_queue_name, parse_results_service, parse_subscription_queue
+from meshq.core.names import get_namespace, parse_topic
+from meshq.core.protocol.topology import QueueName, get_queue_namespace, parse_queue_name, parse_results_service, parse_subscription_queue
 from meshq.core.registry.instances import Snapshot
 from meshq.core.units import pluralize
-from meshq.interfaces import QueueStats
+from meshq.interfaces import Broker, BrokerUnavailableError, QueueStats
 
 
 def is_orphaned(queue: str, name: QueueName, snapshot: Snapshot) -> bool:
@@ -40,6 +43,16 @@ def is_orphaned(queue: str, name: QueueName, snapshot: Snapshot) -> bool:
     # A client-only app serves no major version, but still has a dead-letter queue.
     has_instance = any(instance.version.major == major for instance in service_record.instances)
     return major not in service_record.majors and not has_instance
+
+
+def select_abandoned(all_queues: Sequence[QueueStats], snapshot: Snapshot) -> list[QueueStats]:
+    """Return all queues of the namespaces that have no registered service, including event logs and results queues."""
+    used_namespaces = {"", *map(get_namespace, snapshot.services)}
+    return [
+        stats
+        for stats in all_queues
+        if parse_queue_name(stats.queue) and get_queue_namespace(stats.queue) not in used_namespaces
+    ]
 
 
 def select_orphans(all_queues: Sequence[QueueStats], snapshot: Snapshot) -> list[QueueStats]:
@@ -75,42 +88,62 @@ def select_orphans(all_queues: Sequence[QueueStats], snapshot: Snapshot) -> list
     ]
 
 
-async def find_orphans(retirer: VersionRetirer, *, force: bool) -> list[dict[str, Any]]:
+async def find_orphans(retirer: VersionRetirer, *, force: bool, delete_messages: bool) -> list[dict[str, Any]]:
     """Return a JSON row for each orphaned queue, without deleting anything.
 
     Each row's `outcome` predicts whether `delete_orphans` would delete or keep the queue.
     """
     all_queues = await retirer.require_queue_list()
     # Read the registry after the queue list, so that the snapshot includes services that have just started.
-    orphans = select_orphans(all_queues, await retirer.registry_cache.fetch_complete())
-    return [_orphan_row(stats, force) for stats in sorted(orphans, key=lambda stats: stats.queue)]
+    snapshot = await retirer.registry_cache.fetch_complete()
+    orphans = set(select_orphans(all_queues, snapshot))
+    if delete_messages:
+        orphans.update(select_abandoned(all_queues, snapshot))
+    return [_orphan_row(stats, force, delete_messages) for stats in sorted(orphans, key=lambda stats: stats.queue)]
 
 
-async def delete_orphans(retirer: VersionRetirer, queues: Sequence[str], *, force: bool) -> list[dict[str, Any]]:
-    """Delete those of `queues` that are orphaned, are empty and have no consumer.
+async def delete_orphans(retirer: VersionRetirer, queues: Sequence[str], *, force: bool, delete_messages: bool) -> list[dict[str, Any]]:
+    """Delete those of `queues` that are orphaned, have no consumer and, without `delete_messages`, are empty.
 
     Returns:
         A JSON row with the outcome for each of `queues` that is orphaned.
     """
-    rows = {row["queue"]: row for row in await find_orphans(retirer, force=force) if row["queue"] in queues}
+    orphans = await find_orphans(retirer, force=force, delete_messages=delete_messages)
+    rows = {row["queue"]: row for row in orphans if row["queue"] in queues}
     deletable_queues = [queue for queue, row in rows.items() if row["outcome"] == "deleted"]
-    undeleted_queues = await retirer.delete_queues(deletable_queues)
+    if delete_messages:
+        undeleted_queues = await _delete_with_messages(retirer.get_broker(), deletable_queues)
+    else:
+        undeleted_queues = await retirer.delete_queues(deletable_queues)
     for queue, reason in undeleted_queues.items():
         rows[queue].update(outcome="kept", detail=reason)
     return list(rows.values())
 
 
-def _orphan_row(stats: QueueStats, force: bool) -> dict[str, Any]:
+async def _delete_with_messages(broker: Broker, queues: Sequence[str]) -> dict[str, str]:
+    """Return the reason for each queue that was not deleted."""
+    reasons = {}
+    for queue in queues:
+        try:
+            if await broker.delete_queue(queue) is None:
+                reasons[queue] = "it has a consumer, or was already deleted"
+        except BrokerUnavailableError as error:
+            reasons[queue] = str(error)
+    return reasons
+
+
+def _orphan_row(stats: QueueStats, force: bool, delete_messages: bool) -> dict[str, Any]:
     name = parse_queue_name(stats.queue)
     assert name is not None
     keep_reason = ""
-    if stats.ready is None:
+    message_count = (stats.ready or 0) + (stats.in_flight or 0)
+    if stats.ready is None and not delete_messages:
         keep_reason = "it may have messages"
-    elif message_count := stats.ready + (stats.in_flight or 0):
+    elif message_count and not delete_messages:
         keep_reason = f"it has {pluralize(message_count, 'message')}"
     elif stats.consumers:
         keep_reason = f"it has {pluralize(stats.consumers, 'consumer')}"
-    elif name.kind == "event" and not force:
+    elif name.kind == "event" and not (force or delete_messages):
         keep_reason = "it is a subscription, and its service may just be scaled to zero: --force deletes it"
     return {
         "queue": stats.queue,

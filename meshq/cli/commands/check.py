@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterable
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -155,12 +155,15 @@ def _check_mesh(control: str | None) -> "tuple[dict[str, list[Finding]], MeshSiz
 
     Capture is the transparent redirection of a pod's outgoing connections to its sidecar.
     """
-    from meshq.control.checks import MeshSize, check_capture, check_mesh, get_mesh_size
+    from meshq.control.checks import MeshSize, check_capture, check_mesh, check_orphans, get_mesh_size
 
     with closing(create_client(control)) as mesh_client:
         overview = request_json(mesh_client, build_request("GET", "/v1/overview"))["overview"]
+        orphans = []
+        with suppress(client.ApiError, client.MeshUnreachableError):  # the overview shows the servers' problems
+            orphans = request_json(mesh_client, build_request("GET", "/v1/gc", deleteMessages=True))
     services, instances = get_mesh_size(overview)
-    findings = {"Mesh": list(check_mesh(overview)), "Capture": list(check_capture(overview))}
+    findings = {"Mesh": [*check_mesh(overview), *check_orphans(orphans)], "Capture": list(check_capture(overview))}
     mesh_size = MeshSize(max(1, services), max(1, instances))
     return {group: items for group, items in findings.items() if items}, mesh_size
 

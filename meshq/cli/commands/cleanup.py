@@ -11,7 +11,9 @@ from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
 from meshq.cli.options import (
     EveryNamespaceOption,
     NamespaceOption,
+    YesOption,
     duration_option,
+    require_terminal,
     require_namespace_choice,
 )
 from meshq.cli.output import (
@@ -112,6 +114,15 @@ def gc(
             help="Also delete subscriptions. A service that is merely scaled to zero will then miss all later events.",
         ),
     ] = False,
+    delete_messages: Annotated[
+        bool,
+        typer.Option(
+            "--delete-messages",
+            help="Also delete subscriptions and queues that have messages and, if the namespace has no services, its "
+            "event logs. Use it for a deleted namespace. Requires -n.",
+        ),
+    ] = False,
+    yes: YesOption = False,
     output: FormatOption = OutputFormat.TABLE,
     namespace: NamespaceOption = None,
     all_namespaces: EveryNamespaceOption = False,
@@ -123,31 +134,43 @@ def gc(
     consumers are kept. Subscriptions are kept unless you pass --force. For a version that is still in the registry, use
     `meshq retire`. Deleting queues that belong to a namespace requires -n or -A.
     """
+    if delete_messages and not namespace:
+        raise typer.BadParameter("requires -n NAMESPACE", param_hint="--delete-messages")
+    flags = {"force": force, "deleteMessages": delete_messages}
     target = select_target(target=None, namespace=namespace, all_namespaces=all_namespaces)
     with open_client(control) as mesh_client:
         # GET is a preview, in which the outcome `deleted` means that the queue would be deleted.
-        rows = request_json(mesh_client, build_request("GET", "/v1/gc", force=force))
+        rows = request_json(mesh_client, build_request("GET", "/v1/gc", **flags))
         rows = [row for row in rows if target is None or target.matches(row)]
         deletable_queues = [row["queue"] for row in rows if row["outcome"] == "deleted"]
         if deletable_queues and not dry_run:
             if not (namespace or all_namespaces):
                 require_namespace_choice(row.get("namespace") for row in rows if row["outcome"] == "deleted")
-            if sys.stdin.isatty():
-                # Print the preview to stderr, so that stdout contains only the final result.
-                typer.echo(f"{render_table(_gc_table(rows, dry_run=True), get_table_width(output))}\n", err=True)
-                typer.confirm(f"delete {pluralize(len(deletable_queues), 'queue')}?", abort=True, err=True)
-            outcomes = _delete_queues(mesh_client, deletable_queues, force=force)
+            if not yes:
+                _confirm_gc(rows, output, delete_messages=delete_messages)
+            outcomes = _delete_queues(mesh_client, deletable_queues, flags)
             rows = [outcomes.get(row["queue"], {**row, "outcome": "kept"}) for row in rows]
     write_output(rows, lambda body: _gc_table(body, dry_run=dry_run), output)
 
 
-def _delete_queues(mesh_client: client.MeshClient, queues: list[str], *, force: bool) -> dict[str, Any]:
+def _confirm_gc(rows: list[dict[str, Any]], output: OutputFormat, *, delete_messages: bool) -> None:
+    subject = pluralize(sum(row["outcome"] == "deleted" for row in rows), "queue")
+    if delete_messages:
+        require_terminal("deleting messages", "add --yes")
+        subject += " and all their messages"
+    if sys.stdin.isatty():
+        # Print the preview to stderr, so that stdout contains only the final result.
+        typer.echo(f"{render_table(_gc_table(rows, dry_run=True), get_table_width(output))}\n", err=True)
+        typer.confirm(f"delete {subject}?", abort=True, err=True)
+
+
+def _delete_queues(mesh_client: client.MeshClient, queues: list[str], flags: dict[str, bool]) -> dict[str, Any]:
     """Delete queues in batches, and return the resulting rows by queue name."""
     outcomes = {}
     with progress_bar("deleting queues", len(queues)) as on_progress:
         for start in range(0, len(queues), GC_BATCH_SIZE):
             batch = queues[start : start + GC_BATCH_SIZE]
-            request = build_request("POST", "/v1/gc", {"queues": batch}, force=force)
+            request = build_request("POST", "/v1/gc", {"queues": batch}, **flags)
             for row in request_json(mesh_client, request, GC_TIMEOUT_SECONDS):
                 outcomes[row["queue"]] = row
             on_progress(start + len(batch), "")

@@ -122,3 +122,24 @@ async def test_gc_confirmation_prompt_is_kept_out_of_the_json_output(
     typed, _, result = cli_result.out.partition("\n")  # the test runner echoes the typed input to standard output
     assert (typed.strip(), [row["outcome"] for row in json.loads(result)]) == ("y", ["deleted"])
     assert "meshq.billing.v1.dead" in cli_result.err
+
+
+async def test_messages_of_a_deleted_namespace_are_reported_and_deleted_only_on_request(harness: Harness) -> None:
+    await harness.start("orders", MESHQ_NAMESPACE="shop")
+    remains = service_topology("web_preview.v1") + results_topology("cron_preview")
+    remains += declarations.log_topology("_preview.web.opened.v1")
+    others = service_topology("web_other.v1") + declarations.log_topology("_shop.orders.placed.v1")
+    await declare(harness, remains + others)
+    await publish(harness, "web_preview.v1.work")
+    queues = [queue.name for queue in (remains + others).queues]
+
+    report = (await harness.cli("check")).out
+    assert "meshq.web_preview.v1.work" in report
+    assert report.count("meshq gc") == report.count("meshq gc -n preview --delete-messages") == 1
+    for arguments in (("-n", "preview"), ("-A", "--yes")):
+        assert (await harness.cli("gc", "--delete-messages", *arguments)).code != 0
+    assert await existing_queues(harness, *queues) == queues
+
+    for namespace in ("preview", "shop"):
+        assert (await harness.cli("gc", "--delete-messages", "--yes", "-n", namespace)).code == 0
+    assert await existing_queues(harness, *queues) == [queue.name for queue in others.queues]
