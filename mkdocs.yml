@@ -106,6 +106,7 @@ nav:
           - Run without Kubernetes: how-to/run-without-kubernetes.md
           - Configure RabbitMQ and Redis: how-to/configure-rabbitmq-and-redis.md
           - Manage credentials: how-to/manage-credentials.md
+          - Run several clusters: how-to/run-several-clusters.md
           - Restrict access: how-to/restrict-access.md
           - Send large jobs and events: how-to/send-large-messages.md
           - Production checklist: how-to/production-checklist.md

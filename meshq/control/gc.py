@@ -19,7 +19,13 @@ from meshq.control.queues import queue_namespace_as_field
 from meshq.control.retire import VersionRetirer
 from meshq.control.retire_obstacles import VERSION_QUEUE_KINDS
 from meshq.core.names import get_namespace, parse_topic
-from meshq.core.protocol.topology import QueueName, get_queue_namespace, parse_queue_name, parse_results_service, parse_subscription_queue
+from meshq.core.protocol.topology import (
+    QueueName,
+    get_queue_namespace,
+    parse_queue_name,
+    parse_results_service,
+    parse_subscription_queue,
+)
 from meshq.core.registry.instances import Snapshot
 from meshq.core.units import pluralize
 from meshq.interfaces import Broker, BrokerUnavailableError, QueueStats
@@ -102,7 +108,9 @@ async def find_orphans(retirer: VersionRetirer, *, force: bool, delete_messages:
     return [_orphan_row(stats, force, delete_messages) for stats in sorted(orphans, key=lambda stats: stats.queue)]
 
 
-async def delete_orphans(retirer: VersionRetirer, queues: Sequence[str], *, force: bool, delete_messages: bool) -> list[dict[str, Any]]:
+async def delete_orphans(
+    retirer: VersionRetirer, queues: Sequence[str], *, force: bool, delete_messages: bool
+) -> list[dict[str, Any]]:
     """Delete those of `queues` that are orphaned, have no consumer and, without `delete_messages`, are empty.
 
     Returns:

@@ -27,7 +27,7 @@ from meshq.control.retire_obstacles import (
 )
 from meshq.core import names
 from meshq.core.errors import Code, problem_error
-from meshq.core.jobs import JobQuery, sum_by_topic
+from meshq.core.jobs import DUE_GRACE_MS, JobQuery, sum_by_topic
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import QueueSpec, Topology
 from meshq.core.protocol.topology import parse_subscription_queue
@@ -36,8 +36,6 @@ from meshq.interfaces import Broker, Clock, QueueStats, Store
 
 DEFAULT_IDLE_MS = 3_600_000
 """The default time for which a version must have received no calls before it can be retired."""
-DUE_GRACE_MS = 10_000
-"""How long after its due time a delayed job may still be on its way to its queue."""
 MAX_DELETION_POLLS = 10
 """How many times to check that deleted queues are gone. The management API may list them for a short time."""
 DELETION_POLL_INTERVAL_SECONDS = 0.5

@@ -308,6 +308,10 @@ class JobQuery(NamedTuple):
         )
 
 
+DUE_GRACE_MS = 10_000
+"""How long after its due time a delayed job may still be on its way to its queue."""
+
+
 class WaitingJobs(NamedTuple):
     """The numbers of limited and delayed jobs that one caller has sent to one major version."""
 

@@ -332,6 +332,10 @@ SETTING_RULES = {
     "broker_consumer_timeout": SettingRule("duration", _parse_consumer_timeout),
     "result_ttl": SettingRule("duration up to 7d", _parse_result_ttl),
     "mesh": _pattern_rule(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?", "at most 40 lower-case letters, digits and hyphens"),
+    # With its prefix, a capture table's name must fit the 40 characters of a service name.
+    "cluster": _pattern_rule(
+        r"[a-z0-9]([a-z0-9-]{0,24}[a-z0-9])?", "at most 26 lower-case letters, digits and hyphens"
+    ),
     "port": _LISTEN_PORT_RULE,
     "admin_port": _LISTEN_PORT_RULE,
     "dns_port": _LISTEN_PORT_RULE,
@@ -406,6 +410,7 @@ OTHER_COMPONENT_VARIABLES = {
     "MESHQ_CONTROL_SECRET",
     "MESHQ_MANAGEMENT_URL",
     "MESHQ_PROMETHEUS_URLS",
+    "MESHQ_NAMESPACE_RETENTION",
     "MESHQ_SIGNALS_DIRECT",
     "MESHQ_SIGNALS_MESH_SERVICES",
     "MESHQ_SIGNALS_CERT",

@@ -154,6 +154,10 @@ class Settings:
     """How long the results of this service's jobs can be read at their status URLs, up to `7d`. Set it on the
     calling service or the gateway.
     """
+    cluster: str = ""
+    """The name of the Kubernetes cluster. A sidecar captures only that cluster's Services, and gets the name from its
+    Secret. The controller's default is derived from the UID of the namespace `kube-system`.
+    """
     mesh: str = "default"
     """The name of the mesh, used as the prefix of its registry keys. On the broker, a mesh is the virtual host in the
     broker URL.

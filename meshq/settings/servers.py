@@ -1,6 +1,6 @@
 """The settings that `meshq control` and `meshq signals` share. They come from the environment."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from pathlib import Path
 
@@ -48,10 +48,10 @@ def load_server_settings(environment: Mapping[str, str], extra_errors: list[Sett
     return ServerSettings(**values)
 
 
-def warn_about_unused(environment: Mapping[str, str], command: str) -> None:
+def warn_about_unused(environment: Mapping[str, str], command: str, extra_fields: Sequence[str] = ()) -> None:
     """Log a warning for each `MESHQ_*` environment variable that `command` ignores."""
     server_fields = [field.name for field in fields(ServerSettings)]
-    log_warnings(find_unused_variables(environment, command, used_fields=[*TLS_FIELDS, *server_fields]))
+    log_warnings(find_unused_variables(environment, command, used_fields=[*TLS_FIELDS, *server_fields, *extra_fields]))
 
 
 def get_variables(environment: Mapping[str, str], *names: str) -> dict[str, str | None]:

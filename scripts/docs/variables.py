@@ -55,6 +55,9 @@ NON_SIDECAR_VARIABLES = {
         "The Prometheus endpoints of all broker nodes. If set, autoscaling reads queue statistics from them instead "
         "of the management API.",
     ),
+    "MESHQ_NAMESPACE_RETENTION": Variable(
+        "duration", "`1h`", "How long a deleted namespace keeps its event bindings, empty queues and registry entries."
+    ),
     "MESHQ_SIGNALS_DIRECT": Variable(
         "list",
         "",

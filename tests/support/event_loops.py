@@ -6,7 +6,9 @@ time, on asyncio's event loop unless it is marked `uvloop` or `both_loops`.
 
 import asyncio
 import inspect
-from collections.abc import Callable, Coroutine
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from functools import partial, wraps
 from typing import Any
 
@@ -58,3 +60,18 @@ def _run(item: pytest.Function, test: AsyncTest) -> None:
 async def _run_with_timeout(test: AsyncTest) -> None:
     async with asyncio.timeout(UVLOOP_TIMEOUT_SECONDS):
         await test()
+
+
+@contextmanager
+def in_thread(run: Callable[[], Any]) -> Iterator[None]:
+    loop = asyncio.new_event_loop()
+    task = loop.create_task(run())
+    thread = threading.Thread(target=lambda: loop.run_until_complete(asyncio.wait({task})))
+    thread.start()
+    try:
+        yield
+    finally:
+        loop.call_soon_threadsafe(task.cancel)
+        thread.join()
+        loop.run_until_complete(loop.shutdown_asyncgens())
+        loop.close()

@@ -157,12 +157,25 @@ class BrokerAdmin:
         for binding in self.get_json(f"exchanges/{encoded_vhost}/{exchange}/bindings/source"):
             destination = binding["destination"]
             if is_denied(destination, binding["routing_key"]):
-                destination_type = "q" if binding["destination_type"] == "queue" else "e"
-                parts = (destination_type, destination, binding["properties_key"])
-                path = "/".join(quote(part, safe="") for part in parts)
-                self._send_write_request(f"bindings/{encoded_vhost}/e/{exchange}/{path}", "DELETE")
+                self._delete_binding(binding)
                 destinations.add(destination)
         return destinations
+
+    def unbind_from_events(self, vhost: str, queue: str) -> None:
+        """Remove a queue's bindings, except for those by which its own messages return to it after a delay."""
+        for binding in self.get_json(f"queues/{quote(vhost, safe='')}/{quote(queue, safe='')}/bindings"):
+            if not binding["routing_key"].endswith(queue):  # this also spares the default exchange's implicit binding
+                self._delete_binding(binding)
+
+    def _delete_binding(self, binding: dict[str, str]) -> None:
+        destination_type = "q" if binding["destination_type"] == "queue" else "e"
+        source = (binding["vhost"], "e", binding["source"])
+        parts = ("bindings", *source, destination_type, binding["destination"], binding["properties_key"])
+        self._send_write_request("/".join(quote(part, safe="") for part in parts), "DELETE")
+
+    def list_queue_names(self, vhost: str) -> list[str]:
+        path = f"queues/{quote(vhost, safe='')}?columns=name&disable_stats=true"
+        return [queue["name"] for queue in self.get_json(path, timeout=SLOW_REQUEST_TIMEOUT_SECONDS)]
 
     def close_connections(self, user: str) -> None:
         self._endpoint.request(f"/api/connections/username/{quote(user, safe='')}", "DELETE")

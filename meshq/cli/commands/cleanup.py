@@ -13,8 +13,8 @@ from meshq.cli.options import (
     NamespaceOption,
     YesOption,
     duration_option,
-    require_terminal,
     require_namespace_choice,
+    require_terminal,
 )
 from meshq.cli.output import (
     ControlOption,

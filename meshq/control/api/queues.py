@@ -147,13 +147,17 @@ DeleteMessagesFlag = Annotated[
 
 
 @read_router.get("/v1/gc", response_model=list[models.OrphanedQueue], responses=error_responses(409))
-async def list_orphaned_queues(mesh: Mesh, force: ForceFlag = False, delete_messages: DeleteMessagesFlag = False) -> Any:
+async def list_orphaned_queues(
+    mesh: Mesh, force: ForceFlag = False, delete_messages: DeleteMessagesFlag = False
+) -> Any:
     """List the queues of versions that are no longer registered, and whether each would be deleted."""
     return await gc.find_orphans(mesh.retirer, force=force, delete_messages=delete_messages)
 
 
 @change_router.post("/v1/gc", response_model=list[models.OrphanedQueue], responses=error_responses(409))
-async def delete_orphaned_queues(body: QueueNames, mesh: Mesh, force: ForceFlag = False, delete_messages: DeleteMessagesFlag = False) -> Any:
+async def delete_orphaned_queues(
+    body: QueueNames, mesh: Mesh, force: ForceFlag = False, delete_messages: DeleteMessagesFlag = False
+) -> Any:
     """Delete the named queues if they are orphaned, have no consumer and, without `deleteMessages`, are empty."""
     return await gc.delete_orphans(mesh.retirer, body.queues, force=force, delete_messages=delete_messages)
 

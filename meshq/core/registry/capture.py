@@ -5,8 +5,8 @@ sidecar. The sidecar looks up the cluster IP and port in these tables. It then s
 it *pass through* to its original destination.
 
 The registry stores a table as if it were the route policy of a service with a reserved name. So only operators can
-write it, and it is distributed, cached and recovered like a policy. Every sidecar reads all tables, so their records are
-encoded as arrays, and a new field goes at the end of its class.
+write it, and it is distributed, cached and recovered like a policy. Every sidecar reads all tables of its cluster,
+so their records are encoded as arrays, and a new field goes at the end of its class.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 CAPTURE_PORT = 3603
 """The port to which sidecar/capture.nft redirects connections."""
 TABLE_PREFIX = "meshq-capture-"
-"""The start of a table's name, which continues with `<cluster ID>_<namespace>`. No service may have such a name."""
+"""The start of a table's name, which continues with `<cluster name>_<namespace>`. No service may have such a name."""
 
 Endpoint = tuple[str, int]
 """A cluster IP and a port."""
@@ -45,7 +45,7 @@ REASONS = {
     "no-rules": "a pod has no capture rules: see its meshq.io/warnings annotation and the log of meshq-init",
     "bypassed": "a socket-level load balancer bypasses the capture rules: with Cilium, set socketLB.hostNamespaceOnly=true",
     "early-connections": "a pod has connections that it opened before they could be captured: restart it",
-    "several-clusters": "several clusters share this mesh, and their cluster IPs may overlap",
+    "unknown-cluster": "a pod's Secret does not name its cluster, and the mesh has others: annotate it meshq.io/cluster",
 }
 """Why a Service's port is not captured, or why a service does not capture its own calls.
 
@@ -204,6 +204,11 @@ class CaptureTable(Struct, frozen=True, kw_only=True, array_like=True):
             if has_endpoints and port.service and not keep(port.service):
                 endpoints.setdefault(port.service, []).append(PortEndpoints(name=port.name, port=port.port))
         return self.with_endpoints(endpoints) if endpoints else self
+
+
+def get_table_prefix(cluster: str) -> str:
+    """Return the start of the names of a cluster's tables, or of all tables if `cluster` is ""."""
+    return f"{TABLE_PREFIX}{cluster}_" if cluster else TABLE_PREFIX
 
 
 def get_cluster_prefix(table_name: str) -> str:

@@ -21,10 +21,8 @@ from math import inf
 from types import MappingProxyType
 from typing import NamedTuple, TypeVar
 
-from msgspec import structs
-
 from meshq.core.names import Version, get_namespace
-from meshq.core.registry.capture import CaptureCaller, CaptureTable, Endpoint, ServicePort, get_cluster_prefix
+from meshq.core.registry.capture import CaptureCaller, CaptureTable, Endpoint, ServicePort
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.scope import WHOLE_MESH, Scope
 from meshq.core.selectors import parse_selector
@@ -294,11 +292,7 @@ class Snapshot:
         tables = [table for name, table in self.capture_tables.items() if get_namespace(name) == namespace]
         callers = {caller.service: caller for table in tables for caller in table.callers}
         default_row = callers.get("")
-        caller = callers.get(service) or default_row
-        clusters = {get_cluster_prefix(name) for name in self.capture_tables}
-        if caller is not None and len(clusters) > 1:
-            return structs.replace(caller, reason="several-clusters")
-        return caller
+        return callers.get(service) or default_row
 
     @cached_property
     def captured_ports(self) -> Mapping[Endpoint, ServicePort]:

@@ -3,6 +3,9 @@
 
 # The mesh's name, which must match the one in the services' Secrets.
 mesh: default
+# This cluster's name, under which a rebuilt cluster takes over its services. Clusters that share a mesh need different
+# names. If empty, it is derived from the UID of the namespace kube-system. Once it is set, do not change it.
+cluster: ""
 
 # --- RabbitMQ and Redis connections -----------------------------------------------------------------------------------
 
@@ -65,6 +68,8 @@ controller:
   # Limit the controller to writing its own Secrets and NetworkPolicies, with ValidatingAdmissionPolicies. Needs
   # Kubernetes 1.30 or later.
   admissionPolicy: true
+  # How long a deleted namespace keeps its event bindings, empty queues and registry entries.
+  namespaceRetention: 1h
   # The number of replicas. One is the leader, and the others stand by.
   replicas: 2
   # Additional environment variables.

@@ -1,7 +1,7 @@
 """Composition root of `meshq controller`.
 
-The replicas elect a leader. The leader watches the cluster and runs four reconcilers: for credentials, route policies,
-NetworkPolicies and capture tables. Each has a `*_due` event, which is set when one of its inputs changes.
+The replicas elect a leader. The leader watches the cluster and runs reconcilers for the lease on its name, credentials,
+route policies, NetworkPolicies, capture tables and deleted namespaces. A `*_due` event is set when an input changes.
 """
 
 import asyncio
@@ -9,15 +9,22 @@ import logging
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import Any
 
 from meshq import __version__, backends
 from meshq.broker.rabbitmq.administration import BrokerAdmin
+from meshq.broker.rabbitmq.url import parse_amqp_url
+from meshq.core.names import OPERATOR_NAME
+from meshq.core.units import parse_duration_ms
 from meshq.http.asgi import READ_ONLY_LIMITS, AsgiServer
 from meshq.kube.access_policy import PasswordDeriver
 from meshq.kube.client import KubernetesClient, ServiceAccount
 from meshq.kube.controller.capture import CaptureReconciler
+from meshq.kube.controller.cleanup import NamespaceCleaner
 from meshq.kube.controller.cluster import Cluster, ErrorLog
+from meshq.kube.controller.deletions import DeletionLog
+from meshq.kube.controller.name_lease import NameLease
 from meshq.kube.controller.network_policies import NetworkPolicyReconciler
 from meshq.kube.controller.provisioner import ControllerOptions, Provisioner
 from meshq.kube.controller.registry_watch import RegistryWatch
@@ -34,10 +41,12 @@ from meshq.runtime.tasks import BackgroundTasks, create_shutdown_event, wait_for
 from meshq.runtime.tls import ReloadingTlsContext
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
 from meshq.settings.control import load_control_settings
+from meshq.settings.loader import parse_values
 
 logger = logging.getLogger(__name__)
 
 LEASE_NAME = "meshq-controller"
+DEFAULT_NAMESPACE_RETENTION = "1h"
 DEBOUNCE_SECONDS = 0.1
 """Time to wait for further changes before reconciling."""
 LIST_POLL_INTERVAL_SECONDS = 0.5
@@ -61,6 +70,11 @@ class Controller:
         self._clock = SystemClock()
         tls_files = servers.tls_files(environment)
         errors: list[SettingError] = []
+        self._cluster_name = parse_values({"cluster": environment.get("MESHQ_CLUSTER")}, errors).get("cluster", "")
+        with collect_errors(errors, "MESHQ_NAMESPACE_RETENTION"):
+            self._retention_ms = parse_duration_ms(
+                environment.get("MESHQ_NAMESPACE_RETENTION") or DEFAULT_NAMESPACE_RETENTION
+            )
         with collect_errors(errors, "MESHQ_BROKER_URL or MESHQ_MANAGEMENT_URL"):
             broker = BrokerAdmin(
                 settings.broker_url, environment.get("MESHQ_MANAGEMENT_URL", ""), self._clock, tls_files
@@ -73,6 +87,16 @@ class Controller:
             shared_login = read_shared_login(environment)
         if errors:
             raise InvalidSettingsError(errors)
+        self._store = backends.create_store(settings.registry_url, settings.mesh, self._clock, tls_files)
+        self._broker_admin = broker
+        self._create_broker = partial(
+            backends.create_broker,
+            settings.broker_url,
+            name="meshq controller",
+            service=OPERATOR_NAME,
+            clock=self._clock,
+            tls_files=tls_files,
+        )
         passwords = PasswordDeriver(control_settings.secrets) if control_settings.secrets else None
         self._users = ServerUsers(settings, broker, redis, passwords, ca=tls_files[0], shared_login=shared_login)
 
@@ -80,6 +104,7 @@ class Controller:
         """Take part in the leader election, and reconcile while this replica is the leader, until cancelled."""
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._registry.close)
+            stack.push_async_callback(self._store.close)
             api = KubernetesClient(self._account)
             metadata_api = KubernetesClient(self._account, metadata_only=True)
             stack.push_async_callback(api.close)
@@ -93,6 +118,7 @@ class Controller:
         services_due = asyncio.Event()
         network_due = asyncio.Event()
         capture_due = asyncio.Event()
+        cleanup_due = asyncio.Event()
 
         def on_network_change(_: object) -> None:
             network_due.set()
@@ -109,8 +135,10 @@ class Controller:
             capture_due.set()
 
         registry_watch = RegistryWatch(self._registry)
-        cluster = Cluster(api, metadata_api, on_change)
-        provisioner = Provisioner(cluster, self._users, self._options, self._clock)
+        cluster = Cluster(api, metadata_api, on_change, self._cluster_name)
+        name_lease = NameLease(cluster, self._store, self._clock, on_change)
+        deletions = DeletionLog(cluster, self._options.namespace, cleanup_due.set)
+        provisioner = Provisioner(cluster, self._users, deletions, self._options, self._clock)
         splits = RouteSplits(cluster, lambda _: services_due.set())
         services = ServiceReconciler(cluster, splits, registry_watch, self._clock, provisioner.get_result)
         network_policies = NetworkPolicyReconciler(cluster, registry_watch, on_network_change)
@@ -122,6 +150,18 @@ class Controller:
             registry_watch=registry_watch,
             clock=self._clock,
             on_change=lambda _: capture_due.set(),
+        )
+        cleaner = NamespaceCleaner(
+            cluster=cluster,
+            deletions=deletions,
+            retention_ms=self._retention_ms,
+            registry_watch=registry_watch,
+            store=self._store,
+            broker_admin=self._broker_admin,
+            vhost=parse_amqp_url(self.settings.broker_url).vhost,
+            create_broker=self._create_broker,
+            users=self._users,
+            clock=self._clock,
         )
 
         async def provision() -> float:
@@ -141,6 +181,8 @@ class Controller:
             tasks.create_task(_repeat(cluster, services.reconcile, services_due))
             tasks.create_task(_repeat(cluster, network_policies.reconcile, network_due))
             tasks.create_task(_repeat(cluster, capture.reconcile, capture_due))
+            tasks.create_task(_repeat(cluster, cleaner.reconcile, cleanup_due))
+            tasks.create_task(_repeat(cluster, name_lease.reconcile, asyncio.Event()))
             await asyncio.sleep(MISSING_OBJECTS_WARNING_SECONDS)
             if not cluster.is_complete:
                 logger.warning("waiting for the Kubernetes API, or for meshq's CRDs, which `meshq install` prints")
@@ -177,7 +219,7 @@ async def run(account: ServiceAccount, options: ControllerOptions, listen_addres
     """
     controller = Controller(os.environ, account, options)
     logs.configure_logging(controller.settings.log_level, controller.settings.log_format)
-    servers.warn_about_unused(os.environ, "meshq controller")
+    servers.warn_about_unused(os.environ, "meshq controller", extra_fields=["cluster"])
     shutdown_event = create_shutdown_event()
     health_server = AsgiServer(READ_ONLY_LIMITS)
     tasks = BackgroundTasks()

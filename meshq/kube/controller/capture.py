@@ -2,7 +2,7 @@
 
 The table tells sidecars which calls to the namespace's Kubernetes Services to send through the mesh. This module
 gathers the inputs from the watched objects, and `build_table` decides. A namespace is labelled if its `meshq.io/inject`
-is `enabled` or `manual`. Several clusters can share a registry, so table names include the cluster's ID.
+is `enabled` or `manual`. Several clusters can share a registry, so table names include the cluster's name.
 """
 
 import asyncio
@@ -11,16 +11,16 @@ from collections.abc import Callable
 from urllib.parse import quote
 
 from meshq.core.names import get_namespace
-from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable
+from meshq.core.registry.capture import CaptureTable, get_table_prefix
 from meshq.interfaces import Clock, RegistryUnavailableError
 from meshq.kube.capture import MAX_STARTUP_MS, Access, Namespace, Pod, build_table, get_woken_workload, to_pod
 from meshq.kube.controller.cluster import (
     RETRY_INTERVAL_SECONDS,
     Cluster,
     ErrorLog,
+    format_now,
     get_service_id,
     group_by_namespace,
-    join_service,
 )
 from meshq.kube.controller.network_policies import NetworkPolicyReconciler
 from meshq.kube.controller.provisioner import Provisioner
@@ -29,6 +29,8 @@ from meshq.kube.network_policy import restricts_callers
 from meshq.kube.sidecar_config import SERVICE_METADATA_KEY
 from meshq.kube.watch import ObjectCache, ObjectSource
 
+SECRET_UPDATE_SECONDS = 180.0
+"""Time in which a new leader rewrites all Secrets, and the kubelets notice."""
 AUTOSCALERS_PATH = "/apis/autoscaling/v2/horizontalpodautoscalers"
 # The unfinished pods that have no sidecar.
 OTHER_PODS_PATH = (
@@ -75,12 +77,13 @@ class CaptureReconciler:
         self._network_policies = network_policies.policies
         self.caches = (self._autoscalers, other_pods)
         self._latest_tables: dict[str, CaptureTable] = {}
-        """The latest tables by name, which outlast a data loss of the registry."""
+        """The latest tables by namespace, which outlast a data loss of the registry."""
+        self._secrets_updated_at = format_now(SECRET_UPDATE_SECONDS)
 
     async def reconcile(self) -> float:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
         caches = (self._services, self._autoscalers, self._network_policies, *self._pod_caches)
-        if not all(cache.is_listed for cache in caches):
+        if self._cluster.name_failure or not all(cache.is_listed for cache in caches):
             return RETRY_INTERVAL_SECONDS
         startup_deadlines_ms = self._list_startup_deadlines()
         try:
@@ -101,21 +104,27 @@ class CaptureReconciler:
 
     async def _write_tables(self) -> None:
         snapshot = await self._registry_watch.read()
-        prefix = TABLE_PREFIX + self._cluster.id
-        stored_tables = {name: table for name, table in snapshot.capture_tables.items() if name.startswith(prefix)}
-        previous_tables = stored_tables | self._latest_tables
+        prefix = get_table_prefix(self._cluster.name)
+        unnamed_prefix = get_table_prefix(self._cluster.id)
+        stored_tables = {
+            name: table for name, table in snapshot.capture_tables.items() if name.startswith((prefix, unnamed_prefix))
+        }
+        previous_tables = {get_namespace(name): table for name, table in stored_tables.items()} | self._latest_tables
         self._latest_tables = {}
-        for name, namespace in self._list_namespaces(set(map(get_namespace, previous_tables))).items():
+        for name, namespace in self._list_namespaces(set(previous_tables)).items():
             with self._errors.isolate(f"the capture table of {name}"):
-                table_name = join_service(prefix, name)
-                self._latest_tables[table_name] = build_table(
-                    namespace, snapshot, previous_tables.get(table_name), self._clock.mesh_ms()
+                self._latest_tables[name] = build_table(
+                    namespace, snapshot, previous_tables.get(name), self._clock.mesh_ms()
                 )
             await asyncio.sleep(0)  # the leader must renew its lease meanwhile
-        for table_name in stored_tables.keys() | self._latest_tables.keys():
-            table = self._latest_tables.get(table_name)
-            if table != stored_tables.get(table_name):
-                await self._registry.put_capture_table(table_name, table)
+        tables = {prefix + name: table for name, table in self._latest_tables.items()}
+        # A sidecar that started before its cluster gained a name still reads the tables under the cluster's ID.
+        has_unnamed_tables = any(name.startswith(unnamed_prefix) for name in stored_tables)
+        if has_unnamed_tables and any(pod.created <= self._secrets_updated_at for pod in self._cluster.list_pods()):
+            tables |= {unnamed_prefix + name: table for name, table in self._latest_tables.items()}
+        for table_name in tables | stored_tables:
+            if tables.get(table_name) != stored_tables.get(table_name):
+                await self._registry.put_capture_table(table_name, tables.get(table_name))
 
     def _list_namespaces(self, with_table: set[str]) -> dict[str, Namespace]:
         """Return the namespaces that need a table. `with_table` names those that have had one so far."""

@@ -9,7 +9,7 @@ import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from typing import Any, NamedTuple, Protocol
 
@@ -131,10 +131,16 @@ class Cluster:
         api: The Kubernetes API client.
         metadata_source: A client that returns only the metadata of objects.
         on_change: Called when an object has changed.
+        name: MESHQ_CLUSTER, or "".
     """
 
-    def __init__(self, api: KubernetesApi, metadata_source: ObjectSource, on_change: Callable[[object], None]) -> None:
+    def __init__(
+        self, api: KubernetesApi, metadata_source: ObjectSource, on_change: Callable[[object], None], name: str = ""
+    ) -> None:
         self.api = api
+        self._name = name
+        self.name_failure: Condition | None = PENDING if name else None
+        """Why this cluster may not write to the servers under its name, if it may not (see `name_lease`)."""
         self._excess_services: set[tuple[str, str]] | None = None
         """The (namespace, name) of each service beyond its namespace's limit; None when it must be recomputed."""
 
@@ -160,12 +166,17 @@ class Cluster:
 
     @property
     def id(self) -> str:
-        """Identifies this cluster among several that share a mesh. `kube-system` lives as long as its cluster."""
+        """Differs even between a cluster and its rebuilt successor. `kube-system` lives as long as its cluster."""
         return sha256(self._namespaces.objects["", "kube-system"]["metadata"]["uid"].encode()).hexdigest()[:12]
 
+    @property
+    def name(self) -> str:
+        """The owner of this cluster's users, route policies and capture tables."""
+        return self._name or self.id
+
     def owns(self, policy: Policy | None) -> bool:
-        """Return whether a resource in this cluster defines the route policy."""
-        return policy is not None and any(owner.cluster == self.id for owner in policy.owners)
+        """Return whether a resource in this cluster defines the route policy, or did before it had a name."""
+        return policy is not None and any(owner.cluster in (self.name, self.id) for owner in policy.owners)
 
     def list_mesh_services(self) -> list[KubeObject]:
         """Return all MeshServices, and evict the parsed specs of those that have changed or gone.
@@ -186,6 +197,11 @@ class Cluster:
     def get_namespace_uid(self, namespace: str) -> str:
         """Return the namespace's UID, or "" if it does not exist."""
         return str(self._get_namespace(namespace).get("uid", ""))
+
+    def is_deleted(self, namespace: str) -> bool:
+        """Return whether the namespace is known not to exist, and is not merely missing from the cache."""
+        is_unknown = self._namespaces.is_failing or ("", namespace) in self._namespaces.rejected
+        return not is_unknown and not self._get_namespace(namespace)
 
     def is_active(self, namespace: str) -> bool:
         """Return whether the namespace exists and is not being deleted."""
@@ -361,5 +377,5 @@ def _build_condition(kind: str, condition: Condition, generation: int, old: Kube
     }
 
 
-def format_now() -> str:
-    return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+def format_now(offset_seconds: float = 0.0) -> str:
+    return (datetime.now(UTC) + timedelta(seconds=offset_seconds)).strftime("%Y-%m-%dT%H:%M:%SZ")

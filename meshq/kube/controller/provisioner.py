@@ -5,7 +5,7 @@ of `Provisioner.reconcile`:
 
 1. reads the existing users from both servers, if they may have changed;
 2. decides which services get users (`_select_services`);
-3. removes obsolete users, and writes each selected service's users and Secret;
+3. records deleted namespaces, removes obsolete users, and writes each selected service's users and Secret;
 4. removes queue bindings to events that another namespace has stopped sharing;
 5. reports each result, as a warning Event on pods without credentials and through `get_result`.
 
@@ -23,7 +23,8 @@ from hashlib import sha256
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
-from meshq.core.names import GATEWAY_NAME, format_service, qualify, split_namespace
+from meshq.core.names import GATEWAY_NAME, format_service, get_namespace, qualify, split_namespace
+from meshq.core.protocol.topology import NAME_PREFIX, get_queue_namespace
 from meshq.interfaces import Clock
 from meshq.kube.access_policy import build_secret
 from meshq.kube.controller.access import ALLOW_ALL, DENY_ALL, AccessRules
@@ -43,6 +44,7 @@ from meshq.kube.controller.cluster import (
     get_service_id,
     join_service,
 )
+from meshq.kube.controller.deletions import DeletionLog
 from meshq.kube.controller.users import ServerUsers
 from meshq.kube.errors import KubernetesApiError
 from meshq.kube.watch import KubeObject
@@ -95,10 +97,13 @@ class _RecentCall(NamedTuple):
 class Provisioner:
     """Reconciles users and Secrets."""
 
-    def __init__(self, cluster: Cluster, users: ServerUsers, options: ControllerOptions, clock: Clock) -> None:
+    def __init__(
+        self, cluster: Cluster, users: ServerUsers, deletions: DeletionLog, options: ControllerOptions, clock: Clock
+    ) -> None:
         self._cluster = cluster
         self._api = cluster.api
         self._users = users
+        self._deletions = deletions
         self._options = options
         self._clock = clock
         self._errors = ErrorLog()
@@ -129,7 +134,7 @@ class Provisioner:
     async def reconcile(self) -> float:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
         self._expire_recent_calls()
-        server_failure = await self._read_users()
+        server_failure = self._cluster.name_failure or await self._read_users()
         # Read the cluster's objects after the slow call above, and with no await in between, so that they are recent
         # and consistent with each other.
         pods_by_service = self._list_requested_services()
@@ -144,9 +149,7 @@ class Provisioner:
         )
         if not server_failure:
             with self._errors.isolate("the bindings to shared events"):
-                await self._call_cached(
-                    "unbind", access.shared, partial(self._users.remove_bindings, access.is_forbidden_binding)
-                )
+                await self._call_cached("unbind", access.shared, partial(self._remove_forbidden_bindings, access))
         for service, pods in pods_by_service.items():
             with self._errors.isolate(f"the service {format_service(service)}"):
                 await self._warn_pods(service, pods, results.get(service, PENDING))
@@ -193,6 +196,17 @@ class Provisioner:
                     failure = Condition(is_true=False, reason="ProvisioningFailed", message=str(error))
                     results[service] = server_failure or failure
         return server_failure
+
+    async def _remove_forbidden_bindings(self, access: AccessRules) -> None:
+        """Apply the `share` blocks to this cluster's subscribers. Those of other clusters follow their own."""
+        remote_services = self._users.list_remote_services()
+
+        def is_denied(destination: str, routing_key: str) -> bool:
+            service, _, _ = destination.removeprefix(NAME_PREFIX).partition(".")
+            is_local = self._cluster.is_active(get_queue_namespace(destination)) and service not in remote_services
+            return is_local and access.is_forbidden_binding(destination, routing_key)
+
+        await self._users.remove_bindings(is_denied)
 
     def _list_requested_services(self) -> dict[str, list[Pod]]:
         """Return the services that pods and MeshServices name, with their pods. The oldest come first."""
@@ -259,7 +273,7 @@ class Provisioner:
             return self._report_unavailable(self._permission_error)
         self._permission_error = None
         try:
-            await self._users.refresh(self._cluster.id)
+            await self._users.refresh(self._cluster.name, self._cluster.id)
         except OSError as error:
             if isinstance(error, PermissionError):
                 self._permission_error = error
@@ -271,12 +285,37 @@ class Provisioner:
 
     async def _prune_users_and_write_redis_users(self, namespace_uids: Mapping[str, str]) -> Condition | None:
         """Remove obsolete users, and write all Redis users at once. Return the reason if that is not possible."""
+        retained_users = self._list_inherited_users() | await self._record_deletions()
         try:
-            await self._users.remove_obsolete_users(namespace_uids)
+            await self._users.remove_obsolete_users({**retained_users, **namespace_uids})
             await self._users.put_redis_users(namespace_uids)
         except OSError as error:
             return self._report_unavailable(error)
         return None
+
+    def _list_inherited_users(self) -> dict[str, str]:
+        """Return the services that a rebuilt cluster may yet restore, each with the former UID of its namespace."""
+        remote_services = self._users.list_remote_services()
+        return {
+            service: uid
+            for service, uid in self._users.list_own_services().items()
+            if service in remote_services and not self._cluster.has_opted_out(get_namespace(service))
+        }
+
+    async def _record_deletions(self) -> dict[str, str]:
+        """Record the deleted namespaces. If that fails, return their services and UIDs, whose users must then stay."""
+        deleted_services = {
+            service: uid
+            for service, uid in self._users.list_local_services().items()
+            if not self._cluster.get_namespace_uid(get_namespace(service))
+        }
+        if deleted_services:
+            try:
+                await self._deletions.add(set(map(get_namespace, deleted_services)), self._clock.mesh_ms())
+            except KubernetesApiError as error:
+                self._errors.add(f"cannot record a deleted namespace, so its users remain: {error}; retrying")
+                return deleted_services
+        return {}
 
     def _report_unavailable(self, error: OSError) -> Condition:
         if isinstance(error, PermissionError):

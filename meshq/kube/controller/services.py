@@ -64,13 +64,13 @@ class ServiceReconciler:
         self._splits = splits
         self._errors = ErrorLog()
         self._registry_failure: Condition | None = None
-        """Set once the registry has failed in the current run, which then skips its remaining policy writes."""
+        """Set once the current run cannot write to the registry. It then skips its remaining policy writes."""
 
     async def reconcile(self) -> float:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
         if not all(cache.has_synced for cache in self._splits.caches):
             return RETRY_INTERVAL_SECONDS
-        self._registry_failure = None
+        self._registry_failure = self._cluster.name_failure
         try:
             snapshot = await self._registry_watch.read()
         except RegistryUnavailableError as error:
@@ -141,7 +141,7 @@ class ServiceReconciler:
         else:
             route = (spec.route or RoutePolicy()).model_copy(update={"scale": spec.scale})
             policy = route.to_policy(service_id, now_ms=self._clock.mesh_ms(), previous_policy=old_policy)
-            owner = Owner(kind="MeshService", namespace=namespace, name=resource_name, cluster=self._cluster.id)
+            owner = Owner(kind="MeshService", namespace=namespace, name=resource_name, cluster=self._cluster.name)
             desired_policies[service_id] = replace(policy, owners=(owner,))
         return ACCEPTED, self._get_ready_condition(mesh_service, spec)
 

@@ -95,7 +95,7 @@ class RouteSplits:
     ) -> Iterator[tuple[KubeObject, list[Condition]]]:
         """Set the split of each parent Service, and yield its parentRef and conditions."""
         namespace, name = get_namespaced_name(route)
-        owner = Owner(kind="HTTPRoute", namespace=namespace, name=name, cluster=self._cluster.id)
+        owner = Owner(kind="HTTPRoute", namespace=namespace, name=name, cluster=self._cluster.name)
         split, route_condition, refs_condition = self._translate(route)
         for ref in filter(_is_service, route["spec"].get("parentRefs") or ()):
             service = join_service(ref["name"], namespace)

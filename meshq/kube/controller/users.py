@@ -4,18 +4,21 @@ Each service has one user on each server. Users that the controller did not crea
 belong to `meshq policy`, which manages credentials from a file. In each run, the provisioner calls `refresh`, and the
 other methods then compare against that listing and write only the differences.
 
-Every user that the controller creates has a marker that names the mesh, the cluster and the namespace's UID: a tag in
-RabbitMQ, and a Pub/Sub channel in Redis, which grants nothing because services have no Pub/Sub commands. The
-controller changes and removes only users with its own marker, so it needs no other record of what it has created.
+Every user that the controller creates has a marker, `meshq-controller:<mesh>:<cluster name>:<cluster ID>:<namespace
+UID>`: a tag in RabbitMQ, and a Pub/Sub channel in Redis, which grants nothing because services have no Pub/Sub commands.
+The controller changes and removes only its own users, whose marker has its cluster's name or ID. So a cluster that gains
+a name adopts its users, and a rebuilt cluster *inherits* those of its predecessor.
 """
 
 import asyncio
+import json
 import logging
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import quote
 
 from meshq.broker.rabbitmq.administration import BrokerAdmin
@@ -43,6 +46,12 @@ logger = logging.getLogger(__name__)
 
 LISTING_TTL_SECONDS = 60.0
 """Time after which the users are listed again, to repair passwords and permissions that someone else has changed."""
+
+
+class _Marker(NamedTuple):
+    cluster_name: str
+    cluster_id: str
+    namespace_uid: str
 
 
 class ServerUsers:
@@ -75,7 +84,9 @@ class ServerUsers:
             blobs=settings.blob_url,
             services={},
         )
-        self._marker_prefix = ""
+        self._marker_prefix = f"{CONTROLLER_MARKER_PREFIX}{settings.mesh}:"
+        self._cluster_name = ""
+        self._cluster_id = ""
         self._broker_users: dict[str, Definitions] = {}
         """Each RabbitMQ user, with its permissions in the mesh's virtual host."""
         self._redis_rules_by_user: Mapping[str, list[str]] = {}
@@ -89,7 +100,7 @@ class ServerUsers:
         self._listing_expires_at = -math.inf
         """In event loop time."""
 
-    async def refresh(self, cluster_id: str) -> None:
+    async def refresh(self, cluster_name: str, cluster_id: str) -> None:
         """List all users with their permissions, unless the last listing is recent and has the same users.
 
         A listing takes about 4 KB per service. The names alone show that a server has lost its users, that a Redis
@@ -97,7 +108,8 @@ class ServerUsers:
         """
         if self._root_passwords is None:
             raise PermissionError("passwords are derived from MESHQ_CONTROL_SECRET, which is not set")
-        self._marker_prefix = f"{CONTROLLER_MARKER_PREFIX}{self._mesh_settings.mesh}:{cluster_id}:"
+        self._cluster_name = cluster_name
+        self._cluster_id = cluster_id
         now = asyncio.get_running_loop().time()
         if now < self._listing_expires_at and await self._has_same_users():
             return
@@ -145,13 +157,24 @@ class ServerUsers:
         ]
 
     def list_own_services(self) -> dict[str, str]:
-        """Return the services whose RabbitMQ user this controller created, each with the UID of its namespace."""
+        """Return the services whose RabbitMQ user this cluster owns, each with the UID of its namespace."""
         return {name: uid for name in self._broker_users if (uid := self._find_marker_uid(self._get_broker_tags(name)))}
+
+    def list_remote_services(self) -> set[str]:
+        """Return the services whose RabbitMQ user another cluster has written, including the inherited ones."""
+        markers = {name: self._parse_marker(self._get_broker_tags(name)) for name in self._broker_users}
+        return {name for name, marker in markers.items() if marker and marker.cluster_id != self._cluster_id}
+
+    def list_local_services(self) -> dict[str, str]:
+        """Return the entries of `list_own_services` that are not inherited."""
+        remote_services = self.list_remote_services()
+        return {name: uid for name, uid in self.list_own_services().items() if name not in remote_services}
 
     def find_foreign_user(self, service: str) -> str:
         """Return a description of a user with this service's name that the controller did not create, or ""."""
         if service in self._broker_users and not self._find_marker_uid(self._get_broker_tags(service)):
-            return f"the RabbitMQ user {service}"
+            marker = self._parse_marker(self._get_broker_tags(service))
+            return f"the RabbitMQ user {service}" + (f" of the cluster {marker.cluster_name}" if marker else "")
         user = redis_user(self._mesh_settings, service)
         if any(rules and not self._find_redis_marker_uid(rules) for rules in self._redis_rules_by_user.get(user, ())):
             return f"the Redis user {user}"
@@ -186,7 +209,7 @@ class ServerUsers:
         for service, uid in namespace_uids.items():
             user = redis_user(self._mesh_settings, service)
             rules = service_acl_rules(self._mesh_settings.mesh, service, cluster=self._redis.is_cluster)
-            marker_rule = f"&{self._marker_prefix}{uid}"  # `&` introduces a Pub/Sub channel
+            marker_rule = f"&{self._format_marker(uid)}"  # `&` introduces a Pub/Sub channel
             desired[user] = build_redis_user_rules(user, self._get_password_deriver(uid), (*rules, marker_rule))
         outdated = {
             user: rules
@@ -206,7 +229,7 @@ class ServerUsers:
         """Create or repair a service's RabbitMQ user."""
         user = definitions.user_definition(service, self._get_password_deriver(namespace_uid).derive(service))
         desired: Definitions = defaultdict(list, vhosts=[{"name": self._vhost}])
-        desired["users"] = [user | {"tags": [f"{self._marker_prefix}{namespace_uid}"]}]
+        desired["users"] = [user | {"tags": [self._format_marker(namespace_uid)]}]
         desired.update(definitions.permission_definitions([permissions], self._vhost))
         actual = {**self._broker_users.get(service, {}), "vhosts": desired["vhosts"]}
         changes = list(definitions.diff_definitions(desired, actual))
@@ -245,6 +268,7 @@ class ServerUsers:
         settings = build_sidecar_settings(
             self._mesh_settings, name, self._get_password_deriver(namespace_uid), self._shared_login
         )
+        settings += f"cluster: {json.dumps(self._cluster_name)}\n"
         return build_sidecar_files(self._mesh_settings, settings, read_ca_certificates(self._ca))
 
     async def _declare_topology(self) -> None:
@@ -269,8 +293,20 @@ class ServerUsers:
 
     def _find_marker_uid(self, markers: Iterable[str]) -> str:
         """Return the UID of the namespace that this controller's marker names, or "" if there is no such marker."""
-        prefix = self._marker_prefix
-        return next((marker.removeprefix(prefix) for marker in markers if marker.startswith(prefix)), "")
+        marker = self._parse_marker(markers)
+        if marker and (marker.cluster_name == self._cluster_name or marker.cluster_id == self._cluster_id):
+            return marker.namespace_uid
+        return ""
+
+    def _parse_marker(self, candidates: Iterable[str]) -> _Marker | None:
+        for text in candidates:
+            fields = text.removeprefix(self._marker_prefix).split(":")
+            if text.startswith(self._marker_prefix) and len(fields) == len(_Marker._fields):
+                return _Marker(*fields)
+        return None
+
+    def _format_marker(self, namespace_uid: str) -> str:
+        return self._marker_prefix + ":".join(_Marker(self._cluster_name, self._cluster_id, namespace_uid))
 
 
 def _may_own(service: str, destination: str) -> bool:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from meshq.core.registry.capture import REASONS, CaptureCaller, Endpoint, ServicePort
+from meshq.core.registry.capture import REASONS, CaptureCaller, Endpoint, ServicePort, get_cluster_prefix
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.traffic.capture import Destination, describe_destination
 from meshq_sidecar.capture import rules
@@ -52,11 +52,14 @@ class Redirects:
         """The connections that were already open when their destination was added."""
         self._probe: _Probe | None = None
         self._is_bypassed = False
+        self._is_cluster_unknown = False
         self._is_closed = False
 
     @property
     def problem(self) -> str:
         """A key of `REASONS` if connections escape capture."""
+        if self._is_cluster_unknown:
+            return "unknown-cluster"
         if self._is_bypassed:
             return "bypassed"
         return "early-connections" if self._early_connections else ""
@@ -89,6 +92,9 @@ class Redirects:
     def on_snapshot(self, snapshot: Snapshot) -> None:
         self._has_snapshot = snapshot is not EMPTY_SNAPSHOT
         caller = snapshot.get_capture_caller(self._service) or CaptureCaller(reason="released")
+        self._is_cluster_unknown = len(set(map(get_cluster_prefix, snapshot.capture_tables))) > 1
+        if self._is_cluster_unknown:  # another cluster's IPs may lead to different Services here
+            caller = replace(caller, reason="unknown-cluster")
         caller = replace(caller, service=self._service, is_strict=caller.is_strict or self._is_strict)
         self._destinations = {
             endpoint: describe_destination(snapshot, port, caller) for endpoint, port in snapshot.captured_ports.items()

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from meshq.core.names import format_host_port, service_as_fields
-from meshq.core.registry.capture import TABLE_PREFIX
+from meshq.core.registry.capture import get_table_prefix
 from meshq.core.registry.instances import (
     ADMIN_ENDPOINT,
     EMPTY_SNAPSHOT,
@@ -136,7 +136,7 @@ class Membership:
         self.operator_commands = OperatorCommands()
         scope = Scope(
             services=frozenset({settings.service, *(address.service for address in settings.wait_for)}),
-            table_prefix=TABLE_PREFIX if settings.namespace else None,
+            table_prefix=get_table_prefix(settings.cluster) if settings.namespace else None,
             is_whole_mesh=reads_whole_mesh,
         )
         self.watcher = RegistryWatcher(registry, clock, snapshot_cache, settings.service, scope)

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import threading
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -27,6 +26,7 @@ from meshq.kube.inject import inject
 from meshq.kube.install import CHART_DIR
 from meshq.kube.pod import SidecarDefaults
 from tests.support.chart import parse_manifests, render_manifests
+from tests.support.event_loops import in_thread
 from tests.support.servers import find
 from tests.support.servers.kubernetes import KubernetesCluster
 from tests.support.servers.processes import wait_for
@@ -141,21 +141,6 @@ def eventually(read: Callable[[], Any]) -> Any:
     results = []
     wait_for(lambda: results.append(read()) or results[-1], TIMEOUT, "the controller", poll=0.3)
     return results[-1]
-
-
-@contextmanager
-def in_thread(run: Callable[[], Any]) -> Iterator[None]:
-    loop = asyncio.new_event_loop()
-    task = loop.create_task(run())
-    thread = threading.Thread(target=lambda: loop.run_until_complete(asyncio.wait({task})))
-    thread.start()
-    try:
-        yield
-    finally:
-        loop.call_soon_threadsafe(task.cancel)
-        thread.join()
-        loop.run_until_complete(loop.shutdown_asyncgens())
-        loop.close()
 
 
 def connect(credentials: dict[str, str]) -> pika.BlockingConnection:
@@ -403,7 +388,7 @@ def test_label_with_an_identifier_does_not_name_another_namespace(world: World) 
 def test_users_that_the_controller_did_not_create_are_neither_handed_out_nor_changed(world: World) -> None:
     world.broker.add_user(f"legacy_{EVIL}", "legacy", VHOST, ("", "", ""))
     world.redis.execute_command("ACL", "SETUSER", f"{MESH}.cached_{EVIL}", "on", ">cached")
-    other_cluster = {"password": "x", "tags": f"meshq-controller:{MESH}:0123456789ab:uid"}
+    other_cluster = {"password": "x", "tags": f"meshq-controller:{MESH}:green:0123456789ab:uid"}
     world.broker.management.request("PUT", f"users/remote_{EVIL}", other_cluster)
 
     def read_users() -> object:

@@ -109,6 +109,7 @@ VALID_SETTINGS: list[tuple[str, str, Any]] = [
     ("RETRY", "7", RetryPolicy(7, (1.0, 5.0, 30.0, 120.0))),
     ("INSTANCE", "Orders_1.local", "orders-1-local"),
     ("WORKLOAD", "orders", "orders"),
+    ("CLUSTER", "prod-2", "prod-2"),
     ("LABELS", "track=stable, example.com/zone=a", {"track": "stable", "example.com/zone": "a"}),
     ("WAIT_FOR", "stock@^2, billing,", (parse_address("stock@^2"), parse_address("billing"))),
     ("WAIT_FOR", "stock@>=2, <3,billing", (parse_address("stock@>=2,<3"), parse_address("billing"))),

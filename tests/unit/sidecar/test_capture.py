@@ -199,7 +199,21 @@ async def test_nothing_is_captured_without_permission_or_while_clusters_overlap(
     assert shop.captured == {(CLUSTER_IP, 8080)}
     await shop.set_table(ORDERS, caller=replace(WEB, reason="egress-policy"))
     assert not shop.captured
-    await shop.set_table(ORDERS)
+
+
+async def test_cluster_selects_the_capture_tables(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop = Shop(harness, monkeypatch)
+    await shop.start()
+    await shop.start_web(ORDERS, MESHQ_CLUSTER="a")
+    await shop.set_table(replace(ORDERS, service="wiki_shop"), replace(ORDERS, port=1), cluster="ab")
+    assert shop.captured == {(CLUSTER_IP, 8080)}
+    assert (await shop.call()).status == 200
+
+
+async def test_cluster_must_be_known_to_capture_in_a_mesh_of_two(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop, _ = await start_shop(harness, monkeypatch)
     await shop.set_table(ORDERS, cluster="b")
     assert not shop.captured
     await harness.cli("route", "clear", f"{TABLE_PREFIX}b.shop", "--force")

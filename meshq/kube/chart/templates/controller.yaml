@@ -20,6 +20,8 @@ kind: ServiceAccount
             {{- if .Values.serviceRegistryUrl }}{{/* `meshq check` warns if the pod has this variable */}}
             {{- include "meshq.secretEnv" (dict "name" "MESHQ_SERVICE_REGISTRY_URL" "secret" "meshq-servers") | nindent 12 }}
             {{- end }}
+            - {name: MESHQ_CLUSTER, value: {{ toJson .Values.cluster }}}
+            - {name: MESHQ_NAMESPACE_RETENTION, value: {{ toJson .Values.controller.namespaceRetention }}}
             {{- range .Values.controller.env }}
             - {{ toJson . }}
             {{- end }}
@@ -47,6 +49,8 @@ kind: ServiceAccount
 rules:
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create]}
   - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [meshq-controller], verbs: [get, update]}
+  - {apiGroups: [""], resources: [configmaps], verbs: [create]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [meshq-deleted-namespaces], verbs: [get, update]}
 ---
 {{ include "meshq.clusterRole" $component }}
 rules:

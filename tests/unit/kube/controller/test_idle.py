@@ -46,7 +46,7 @@ async def test_users_are_listed_again_when_one_is_lost_or_adopted() -> None:
     async def count_listings(tags: list[str], is_on_replica: bool) -> int:
         broker.list_user_tags.return_value = {"orders": tags}
         redis.locate_users.return_value = {"orders": [True, is_on_replica]}
-        await users.refresh("cluster")
+        await users.refresh(cluster_name="prod", cluster_id="1")
         return int(redis.list_users.call_count)
 
     assert await count_listings(tags=[], is_on_replica=True) == 1

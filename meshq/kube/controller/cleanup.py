@@ -1,0 +1,138 @@
+"""Removes the registry entries, empty queues and event bindings of deleted namespaces. It never deletes a message.
+
+The queues that have messages become orphans, which `meshq check` lists and `meshq gc` deletes. So do event logs,
+because the broker cannot verify that a stream is empty. Every step can be repeated, so another leader can continue.
+"""
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, field
+from functools import partial
+
+from meshq.broker.rabbitmq.administration import BrokerAdmin
+from meshq.broker.rabbitmq.http_endpoint import run_in_daemon_thread
+from meshq.core.jobs import DUE_GRACE_MS, JobQuery
+from meshq.core.names import format_service, get_namespace
+from meshq.core.protocol.declarations import QueueSpec, Topology
+from meshq.core.protocol.topology import NAME_PREFIX, parse_subscription_queue
+from meshq.core.registry.capture import is_table_name
+from meshq.core.registry.instances import InstanceState, ServiceRecord, select_pauses
+from meshq.interfaces import Broker, Clock, RegistryUnavailableError, Store, StoreUnavailableError
+from meshq.kube.controller.cluster import RESYNC_INTERVAL_SECONDS, RETRY_INTERVAL_SECONDS, Cluster, ErrorLog
+from meshq.kube.controller.deletions import DeletionLog
+from meshq.kube.controller.registry_watch import RegistryWatch
+from meshq.kube.controller.users import ServerUsers
+
+logger = logging.getLogger(__name__)
+
+
+class _PostponedError(Exception):
+    """A service cannot be removed yet. The message is the reason."""
+
+
+@dataclass(kw_only=True)
+class NamespaceCleaner:
+    """Cleans up after each namespace in `deletions`, once `retention_ms` has passed."""
+
+    cluster: Cluster
+    deletions: DeletionLog
+    retention_ms: int
+    registry_watch: RegistryWatch
+    store: Store
+    broker_admin: BrokerAdmin
+    vhost: str
+    create_broker: Callable[[], Broker]
+    users: ServerUsers
+    clock: Clock
+    _errors: ErrorLog = field(default_factory=ErrorLog, init=False)
+
+    async def reconcile(self) -> float:
+        """Run once, and return the time in seconds after which to run again."""
+        if self.cluster.name_failure or not self.users.has_read_broker_users:
+            return RETRY_INTERVAL_SECONDS
+        delay = RESYNC_INTERVAL_SECONDS
+        for namespace, deleted_ms in (await self.deletions.read()).items():
+            remaining_seconds = (deleted_ms + self.retention_ms - self.clock.mesh_ms()) / 1000
+            with self._errors.isolate(f"the clean-up of the deleted namespace {namespace}"):
+                if self.cluster.get_namespace_uid(namespace):
+                    await self.deletions.remove(namespace, deleted_ms)
+                elif remaining_seconds > 0:
+                    delay = min(delay, remaining_seconds)
+                elif namespace in map(get_namespace, self.users.list_local_services()):  # the provisioner goes first
+                    delay = min(delay, RETRY_INTERVAL_SECONDS)
+                elif await self._clean(namespace):
+                    await self.deletions.remove(namespace, deleted_ms)
+                    logger.info("cleaned up after the deleted namespace %s", namespace)
+        self._errors.flush()
+        return delay
+
+    async def _clean(self, namespace: str) -> bool:
+        """Remove the services that can be removed, and return whether none remains to be tried again."""
+        is_complete = True
+        async with AsyncExitStack() as stack:
+            broker = self.create_broker()
+            stack.push_async_callback(broker.close)
+            await broker.open()
+            try:
+                for service, queues in (await self._list_services(namespace)).items():
+                    is_complete &= await self._try_remove(service, queues, broker)
+            except (RegistryUnavailableError, StoreUnavailableError) as error:
+                self._errors.add(f"waiting for the registry to clean up after deleted namespaces: {error}")
+                return False
+        return is_complete
+
+    async def _list_services(self, namespace: str) -> dict[str, list[str]]:
+        """Return the queues of each service of the namespace that the broker or the registry knows."""
+        queues = defaultdict[str, list[str]](list)
+        for queue in await run_in_daemon_thread(partial(self.broker_admin.list_queue_names, self.vhost)):
+            if queue.startswith(NAME_PREFIX):
+                service, _, _ = queue.removeprefix(NAME_PREFIX).partition(".")
+                queues[service].append(queue)
+        snapshot = await self.registry_watch.read()
+        names = sorted({*queues, *snapshot.services, *snapshot.policies, *snapshot.pauses})
+        return {name: queues[name] for name in names if get_namespace(name) == namespace and not is_table_name(name)}
+
+    async def _try_remove(self, service: str, queues: list[str], broker: Broker) -> bool:
+        """Remove a service, unless it belongs to someone else now. Return False if that must be tried again."""
+        if service in await run_in_daemon_thread(self.broker_admin.list_user_tags):
+            return True  # it has moved to another cluster, or `meshq policy` manages it
+        if not self.cluster.is_deleted(get_namespace(service)):
+            return False
+        try:
+            await self._deregister(service)  # first, so that callers stop sending
+            await self._remove_queues(queues, broker)
+        except _PostponedError as error:
+            self._errors.add(f"postponing the removal of {format_service(service)}: {error}")
+            return False
+        return True
+
+    async def _deregister(self, service: str) -> None:
+        waiting = await self.store.count_waiting_jobs(JobQuery(service=service), self.clock.mesh_ms() - DUE_GRACE_MS)
+        if any(jobs.delayed for jobs in waiting):
+            raise _PostponedError("it has delayed jobs")
+        snapshot = await self.registry_watch.read()
+        record = snapshot.services.get(service) or ServiceRecord(service, majors={})
+        if any(instance.state is not InstanceState.DOWN for instance in record.instances):
+            raise _PostponedError("it has instances")
+        registry = self.registry_watch.registry
+        # Even without a policy, this leaves a tombstone, with whose expiry all remaining keys of the service go.
+        await registry.put_policy(service, policy=None)
+        for selector in select_pauses(snapshot.pauses.get(service, ())):
+            await registry.resume_service(service, selector)
+        for subscription in await registry.sync_subscriptions(service):
+            await registry.remove_subscription(service, subscription)
+        for major in record.majors:
+            if not await registry.retire(service, major):
+                raise _PostponedError("it has instances")
+
+    async def _remove_queues(self, queues: list[str], broker: Broker) -> None:
+        for queue in filter(parse_subscription_queue, queues):
+            await run_in_daemon_thread(partial(self.broker_admin.unbind_from_events, self.vhost, queue))
+        await broker.undeclare(Topology(queues=tuple(QueueSpec(queue, arguments=()) for queue in queues)))
+        for stats in await broker.stats(queues):
+            if not stats.ready:
+                raise _PostponedError(f"the queue {stats.queue} has a consumer, or does not respond")
+        if not broker.state.can_consume:  # `stats` has then listed nothing
+            raise _PostponedError(broker.state.error)
