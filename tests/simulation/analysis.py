@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from tests.simulation.history import DEAD_LETTER_KINDS, NEVER, Attempt, History, Message, Replica
 from tests.simulation.scenario import (
     DEFERRAL_SECONDS,
+    MAX_ATTEMPTS,
     RETRY_DELAYS,
     SHARED_RATE,
     SLOTS,
@@ -255,11 +256,19 @@ def list_startable_seconds(history: History, wait: Wait) -> list[float]:
     return [at for at in seconds if not any(applies(history, wait.message, at) for applies in obstacles)]
 
 
+def _list_unproven(history: History, at: float) -> list[Replica]:
+    """Return the instances whose latest job or event has failed because they were broken."""
+    latest = {each.replica: each for each in history.attempts if each.message.is_durable and each.started_at <= at}
+    return [replica for replica, attempt in latest.items() if attempt.fault in BROKEN_INSTANCE]
+
+
 def has_free_slot(history: History, message: Message, at: float) -> bool:
     eligible = [each for each in history.list_ready(message.service, at) if message.version in ("", each.version)]
     healthy = list_healthy(history, message.service, at)
     # Only the next trial shows that an instance has recovered.
     untried = [period.replica for period in history.find_periods(BROKEN_INSTANCE, at - CIRCUIT_SECONDS, at)]
+    if message.is_durable and sum(each.ended_at <= at for each in message.attempts) >= MAX_ATTEMPTS - 1:
+        untried += _list_unproven(history, at)  # a last attempt is never risked on a trial
     is_free = [
         replica in healthy and replica not in untried and not is_full(history, replica, at) for replica in eligible
     ]

@@ -64,7 +64,13 @@ class Server:
     def _start(self, name: str, respond: Callable[[int], None], message_id: str) -> Callable[[], None]:
         """Start a handler, and return the function that interrupts it."""
         history = self._history
-        attempt = Attempt(history.messages[name], self._member.replica, history.now, is_from_mesh=bool(message_id))
+        attempt = Attempt(
+            history.messages[name],
+            self._member.replica,
+            history.now,
+            is_from_mesh=bool(message_id),
+            message_id=message_id or "",
+        )
         attempt.message.attempts.append(attempt)
         history.attempts.append(attempt)
         history.log(f"{name} starts on {attempt.replica.name}")

@@ -186,6 +186,8 @@ class Attempt:
     wait_started_at: float = NEVER
     """When the handler began to wait for its children."""
     wait_ended_at: float = NEVER
+    message_id: str = ""
+    """The ID that the app has seen. The message's client may still be waiting for it."""
 
     def is_open(self, at: float) -> bool:
         return self.started_at <= at < self.ended_at

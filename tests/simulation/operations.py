@@ -45,7 +45,10 @@ def count_queued(rows: list[dict[str, Any]]) -> int:
 
 
 def find_message(cluster: Cluster, message_id: str) -> Message | None:
-    """Return None for a message whose client got no ID."""
+    """Return None for a message whose ID neither its client nor an app has seen."""
+    for attempt in cluster.history.attempts:
+        if attempt.message_id == message_id:
+            return attempt.message
     return next((message for message in cluster.history.messages.values() if message.id == message_id), None)
 
 
