@@ -24,6 +24,8 @@ BREAKER_FAILURE_THRESHOLD = 10
 """The number of consecutive failures that opens the circuit."""
 INITIAL_OPEN_SECONDS = 1.0
 MAX_OPEN_SECONDS = 30.0
+MIN_TRIAL_SECONDS = 5.0
+"""How long a trial must have run without failing, at least, before the other messages stop waiting for it."""
 FAILING_SECONDS = 2 * MAX_OPEN_SECONDS
 """How long an instance counts as failing after the last failure of a streak. It spans the pause between two trials."""
 
@@ -58,6 +60,8 @@ class CircuitBreaker:
         self._unavailable_count = 0
         """The length of the current streak of failures that are not ambiguous."""
         self._last_failure: tuple[QueueSource, Selector | None] | None = None
+        self._longest_failure_seconds = 0.0
+        """The longest attempt of the current streak."""
         self._could_peer_take_last_failure = False
         self._open_seconds = INITIAL_OPEN_SECONDS
         self._pause_timer: asyncio.TimerHandle | None = None
@@ -73,7 +77,8 @@ class CircuitBreaker:
         """Whether the circuit has opened for failures that some other instance does not have."""
         return self.state is not CircuitState.CLOSED and self.is_failing and self._could_peer_take_last_failure
 
-    def record(self, message: Message, outcome: HttpResponse | RequestFailure) -> None:
+    def record(self, message: Message, outcome: HttpResponse | RequestFailure, seconds: float) -> None:
+        self._longest_failure_seconds = max(seconds, self._longest_failure_seconds) if self._failure_count else seconds
         if _shows_unavailable_app(outcome):
             self._unavailable_count += 1
             self._count_failure(message)
@@ -84,6 +89,11 @@ class CircuitBreaker:
         elif self._failure_count:
             self._failure_count = 0
             self._close(cause="the app has recovered")
+
+    def on_trial_running(self, seconds: float) -> None:
+        """Close the circuit during a long job. The streak continues, so the next failure opens it again."""
+        if seconds > max(MIN_TRIAL_SECONDS, 2 * self._longest_failure_seconds):
+            self._close(cause="the trial has run far longer than any failed attempt")
 
     def try_spare(self, message: Message) -> bool:
         """Open the circuit instead of making this message a trial, if a healthy peer can take it."""

@@ -201,6 +201,8 @@ class Admission:
                 await self._service_time.wait_for_sample()
                 self._service_time.sample(has_long_jobs=bool(self._get_long_jobs()))
                 self.memory.tick()
+                if self._trial is not None:
+                    self.circuit_breaker.on_trial_running(self._clock.monotonic() - self._trial.started_at)
                 is_app_slow = (self._service_time.seconds or 0.0) >= SLOW_JOB_SECONDS
                 self._update_slow_jobs(may_lift_limit=not is_app_slow)
                 self._update()
@@ -448,7 +450,7 @@ class Admission:
         else:
             self.adaptive_limit.on_stop_unmeasured()
         if outcome is not None and not is_deferral(slot.message.request, outcome, self._clock.mesh_ms()):
-            self.circuit_breaker.record(slot.message, outcome)
+            self.circuit_breaker.record(slot.message, outcome, self._clock.monotonic() - slot.started_at)
 
     def _on_slow_job_end(self) -> None:
         # Resubscribing is expensive, so it waits for the next sample in `run`, unless the prefetch is 0, which has

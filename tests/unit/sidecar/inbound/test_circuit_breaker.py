@@ -82,6 +82,24 @@ async def test_pause_starts_at_one_second_again_after_a_recovery(harness: Harnes
     assert round(trial.received_at - opening.received_at) == 1
 
 
+@pytest.mark.parametrize(("failure_seconds", "running_count"), [(0, 3), (8, 1)])
+async def test_long_trial_holds_up_other_jobs_only_if_the_failures_were_slow_too(
+    harness: Harness, failure_seconds: int, running_count: int
+) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="4")
+    await fail_calls(orders, checkout, 9)
+    await checkout.send("orders")
+    await asyncio.sleep(failure_seconds)
+    (await orders.app.next_request()).respond(503)
+    await harness.settle()
+
+    for _ in range(3):
+        await checkout.send("orders")
+    await asyncio.sleep(10)
+
+    assert len(orders.app.in_flight) == running_count
+
+
 async def test_oversized_responses_do_not_open_the_circuit(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_MAX_BODY="64KiB")
     for _ in range(10):
