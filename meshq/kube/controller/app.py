@@ -27,8 +27,8 @@ from meshq.kube.controller.deletions import DeletionLog
 from meshq.kube.controller.name_lease import NameLease
 from meshq.kube.controller.network_policies import NetworkPolicyReconciler
 from meshq.kube.controller.provisioner import ControllerOptions, Provisioner
-from meshq.kube.controller.registry_watch import RegistryWatch
 from meshq.kube.controller.services import ServiceReconciler
+from meshq.kube.controller.shared_snapshot import SharedSnapshot
 from meshq.kube.controller.splits import RouteSplits
 from meshq.kube.controller.users import ServerUsers
 from meshq.kube.election import LeaderElection
@@ -134,20 +134,20 @@ class Controller:
             network_due.set()
             capture_due.set()
 
-        registry_watch = RegistryWatch(self._registry)
+        shared_snapshot = SharedSnapshot(self._registry)
         cluster = Cluster(api, metadata_api, on_change, self._cluster_name)
         name_lease = NameLease(cluster, self._store, self._clock, on_change)
         deletions = DeletionLog(cluster, self._options.namespace, cleanup_due.set)
         provisioner = Provisioner(cluster, self._users, deletions, self._options, self._clock)
         splits = RouteSplits(cluster, lambda _: services_due.set())
-        services = ServiceReconciler(cluster, splits, registry_watch, self._clock, provisioner.get_result)
-        network_policies = NetworkPolicyReconciler(cluster, registry_watch, on_network_change)
+        services = ServiceReconciler(cluster, splits, shared_snapshot, self._clock, provisioner.get_result)
+        network_policies = NetworkPolicyReconciler(cluster, shared_snapshot, on_network_change)
         capture = CaptureReconciler(
             cluster=cluster,
             metadata_source=metadata_api,
             network_policies=network_policies,
             provisioner=provisioner,
-            registry_watch=registry_watch,
+            shared_snapshot=shared_snapshot,
             clock=self._clock,
             on_change=lambda _: capture_due.set(),
         )
@@ -155,7 +155,7 @@ class Controller:
             cluster=cluster,
             deletions=deletions,
             retention_ms=self._retention_ms,
-            registry_watch=registry_watch,
+            shared_snapshot=shared_snapshot,
             store=self._store,
             broker_admin=self._broker_admin,
             vhost=parse_amqp_url(self.settings.broker_url).vhost,
@@ -175,7 +175,7 @@ class Controller:
         async with asyncio.TaskGroup() as tasks:
             for cache in (*cluster.caches, *splits.caches, *network_policies.caches, *capture.caches):
                 tasks.create_task(cache.run())
-            tasks.create_task(registry_watch.run(on_registry_change))
+            tasks.create_task(shared_snapshot.run(on_registry_change))
             # Separate tasks, so that an unresponsive broker does not delay route policies.
             tasks.create_task(_repeat(cluster, provision, provisioning_due))
             tasks.create_task(_repeat(cluster, services.reconcile, services_due))

@@ -24,7 +24,7 @@ from meshq.kube.controller.cluster import (
 )
 from meshq.kube.controller.network_policies import NetworkPolicyReconciler
 from meshq.kube.controller.provisioner import Provisioner
-from meshq.kube.controller.registry_watch import RegistryWatch
+from meshq.kube.controller.shared_snapshot import SharedSnapshot
 from meshq.kube.network_policy import restricts_callers
 from meshq.kube.sidecar_config import SERVICE_METADATA_KEY
 from meshq.kube.watch import ObjectCache, ObjectSource
@@ -47,7 +47,7 @@ class CaptureReconciler:
         metadata_source: A client that returns only the metadata of objects.
         network_policies: Provides the Services, the NetworkPolicies, and the pods that have a sidecar.
         provisioner: Provides the access rules.
-        registry_watch: The mesh's registry.
+        shared_snapshot: The mesh's registry.
         clock: Source of mesh time.
         on_change: Called when an object in `caches` has changed.
     """
@@ -58,13 +58,13 @@ class CaptureReconciler:
         metadata_source: ObjectSource,
         network_policies: NetworkPolicyReconciler,
         provisioner: Provisioner,
-        registry_watch: RegistryWatch,
+        shared_snapshot: SharedSnapshot,
         clock: Clock,
         on_change: Callable[[object], None],
     ) -> None:
         self._cluster = cluster
-        self._registry_watch = registry_watch
-        self._registry = registry_watch.registry
+        self._shared_snapshot = shared_snapshot
+        self._registry = shared_snapshot.registry
         self._errors = ErrorLog()
         self._provisioner = provisioner
         self._clock = clock
@@ -103,7 +103,7 @@ class CaptureReconciler:
         return [start_ms + MAX_STARTUP_MS for start_ms in starts_ms if start_ms + MAX_STARTUP_MS > now_ms]
 
     async def _write_tables(self) -> None:
-        snapshot = await self._registry_watch.read()
+        snapshot = await self._shared_snapshot.read()
         prefix = get_table_prefix(self._cluster.name)
         unnamed_prefix = get_table_prefix(self._cluster.id)
         stored_tables = {

@@ -22,7 +22,7 @@ from meshq.core.registry.instances import InstanceState, ServiceRecord, select_p
 from meshq.interfaces import Broker, Clock, RegistryUnavailableError, Store, StoreUnavailableError
 from meshq.kube.controller.cluster import RESYNC_INTERVAL_SECONDS, RETRY_INTERVAL_SECONDS, Cluster, ErrorLog
 from meshq.kube.controller.deletions import DeletionLog
-from meshq.kube.controller.registry_watch import RegistryWatch
+from meshq.kube.controller.shared_snapshot import SharedSnapshot
 from meshq.kube.controller.users import ServerUsers
 
 logger = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ class NamespaceCleaner:
     cluster: Cluster
     deletions: DeletionLog
     retention_ms: int
-    registry_watch: RegistryWatch
+    shared_snapshot: SharedSnapshot
     store: Store
     broker_admin: BrokerAdmin
     vhost: str
@@ -90,7 +90,7 @@ class NamespaceCleaner:
             if queue.startswith(NAME_PREFIX):
                 service, _, _ = queue.removeprefix(NAME_PREFIX).partition(".")
                 queues[service].append(queue)
-        snapshot = await self.registry_watch.read()
+        snapshot = await self.shared_snapshot.read()
         names = sorted({*queues, *snapshot.services, *snapshot.policies, *snapshot.pauses})
         return {name: queues[name] for name in names if get_namespace(name) == namespace and not is_table_name(name)}
 
@@ -112,11 +112,11 @@ class NamespaceCleaner:
         waiting = await self.store.count_waiting_jobs(JobQuery(service=service), self.clock.mesh_ms() - DUE_GRACE_MS)
         if any(jobs.delayed for jobs in waiting):
             raise _PostponedError("it has delayed jobs")
-        snapshot = await self.registry_watch.read()
+        snapshot = await self.shared_snapshot.read()
         record = snapshot.services.get(service) or ServiceRecord(service, majors={})
         if any(instance.state is not InstanceState.DOWN for instance in record.instances):
             raise _PostponedError("it has instances")
-        registry = self.registry_watch.registry
+        registry = self.shared_snapshot.registry
         # Even without a policy, this leaves a tombstone, with whose expiry all remaining keys of the service go.
         await registry.put_policy(service, policy=None)
         for selector in select_pauses(snapshot.pauses.get(service, ())):

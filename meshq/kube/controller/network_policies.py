@@ -15,7 +15,7 @@ from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.interfaces import RegistryUnavailableError
 from meshq.kube.capture import Template, find_exposed_ports, select_service, to_pod
 from meshq.kube.controller.cluster import RETRY_INTERVAL_SECONDS, Cluster, ErrorLog, group_by_namespace, join_service
-from meshq.kube.controller.registry_watch import RegistryWatch
+from meshq.kube.controller.shared_snapshot import SharedSnapshot
 from meshq.kube.network_policy import (
     MANAGED_BY_LABEL,
     NAME_PREFIX,
@@ -42,14 +42,14 @@ class NetworkPolicyReconciler:
 
     Args:
         cluster: The watched objects.
-        registry_watch: The mesh's registry.
+        shared_snapshot: The mesh's registry.
         on_change: Called when an object in `caches` has changed.
     """
 
-    def __init__(self, cluster: Cluster, registry_watch: RegistryWatch, on_change: Callable[[object], None]) -> None:
+    def __init__(self, cluster: Cluster, shared_snapshot: SharedSnapshot, on_change: Callable[[object], None]) -> None:
         self._cluster = cluster
         self._api = cluster.api
-        self._registry_watch = registry_watch
+        self._shared_snapshot = shared_snapshot
         self.policies = ObjectCache(self._api, NETWORK_POLICIES_PATH, on_change)
         # `CaptureReconciler` shares these caches, so each pod is stored in its form too, under "capture".
         self.pods = ObjectCache(
@@ -67,7 +67,7 @@ class NetworkPolicyReconciler:
         if not all(objects.is_listed for objects in self.caches):
             return RETRY_INTERVAL_SECONDS
         try:
-            snapshot = await self._registry_watch.read()
+            snapshot = await self._shared_snapshot.read()
         except RegistryUnavailableError as error:
             self._errors.add(f"waiting for the registry to update the NetworkPolicies: {error}")
             snapshot = EMPTY_SNAPSHOT

@@ -25,7 +25,7 @@ from meshq.kube.controller.cluster import (
     get_service_id,
 )
 from meshq.kube.controller.provisioner import EXTERNAL_CREDENTIALS_REASONS
-from meshq.kube.controller.registry_watch import RegistryWatch
+from meshq.kube.controller.shared_snapshot import SharedSnapshot
 from meshq.kube.controller.splits import RouteSplits
 from meshq.kube.watch import KubeObject, get_namespaced_name
 from meshq.policies.mesh_service import MeshServiceSpec
@@ -43,7 +43,7 @@ class ServiceReconciler:
     Args:
         cluster: The watched objects.
         splits: The HTTPRoutes of Services.
-        registry_watch: The mesh's registry.
+        shared_snapshot: The mesh's registry.
         clock: Provides the start time of a new deprecation.
         get_provisioning: Returns the state of a MeshService's users and Secret.
     """
@@ -52,13 +52,13 @@ class ServiceReconciler:
         self,
         cluster: Cluster,
         splits: RouteSplits,
-        registry_watch: RegistryWatch,
+        shared_snapshot: SharedSnapshot,
         clock: Clock,
         get_provisioning: Callable[[KubeObject], Condition],
     ) -> None:
         self._cluster = cluster
-        self._registry_watch = registry_watch
-        self._registry = registry_watch.registry
+        self._shared_snapshot = shared_snapshot
+        self._registry = shared_snapshot.registry
         self._clock = clock
         self._get_provisioning = get_provisioning
         self._splits = splits
@@ -72,7 +72,7 @@ class ServiceReconciler:
             return RETRY_INTERVAL_SECONDS
         self._registry_failure = self._cluster.name_failure
         try:
-            snapshot = await self._registry_watch.read()
+            snapshot = await self._shared_snapshot.read()
         except RegistryUnavailableError as error:
             snapshot = EMPTY_SNAPSHOT
             self._report_unavailable(error)

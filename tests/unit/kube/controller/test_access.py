@@ -13,8 +13,8 @@ from meshq.kube.controller.access import ALLOW_ALL, DENY_ALL, AccessRules
 from meshq.kube.controller.cluster import Cluster
 from meshq.kube.controller.network_policies import NetworkPolicyReconciler
 from meshq.kube.controller.provisioner import PROVISIONED
-from meshq.kube.controller.registry_watch import RegistryWatch
 from meshq.kube.controller.services import ServiceReconciler
+from meshq.kube.controller.shared_snapshot import SharedSnapshot
 from meshq.kube.controller.splits import RouteSplits
 from tests.support.fakes.kube_objects import KubeObjects
 from tests.support.harness import Harness
@@ -40,7 +40,7 @@ class Leader:
     """One term of the controller."""
 
     def __init__(self, harness: Harness, kube: Any) -> None:
-        registry = RegistryWatch(harness.connect_registry())
+        registry = SharedSnapshot(harness.connect_registry())
         self.cluster = Cluster(kube, kube, lambda _: None)
         self._splits = RouteSplits(self.cluster, lambda _: None)
         self._services = ServiceReconciler(self.cluster, self._splits, registry, harness.clock, lambda _: PROVISIONED)

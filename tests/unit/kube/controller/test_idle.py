@@ -7,16 +7,16 @@ from unittest.mock import create_autospec
 from meshq.broker.rabbitmq.administration import BrokerAdmin
 from meshq.core.registry.route_policy import Policy
 from meshq.kube.access_policy import PasswordDeriver
-from meshq.kube.controller.registry_watch import RegistryWatch
+from meshq.kube.controller.shared_snapshot import SharedSnapshot
 from meshq.kube.controller.users import ServerUsers
 from meshq.registry.redis.administration import RedisUserAdmin
 from meshq.settings.control import load_control_settings
 from tests.support.harness import Harness
 
 
-async def test_registry_watch_notifies_only_of_a_change_a_recovery_or_data_loss(harness: Harness) -> None:
+async def test_shared_snapshot_notifies_only_of_a_change_a_recovery_or_data_loss(harness: Harness) -> None:
     notified_at: list[float] = []
-    harness.spawn(RegistryWatch(harness.connect_registry()).run(lambda: notified_at.append(harness.now)))
+    harness.spawn(SharedSnapshot(harness.connect_registry()).run(lambda: notified_at.append(harness.now)))
     await asyncio.sleep(60)
     assert len(notified_at) == 1
 

@@ -11,8 +11,8 @@ from meshq.core.registry.route_policy import Owner, Policy, Subset
 from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.kube.controller.cluster import Cluster
 from meshq.kube.controller.provisioner import PROVISIONED
-from meshq.kube.controller.registry_watch import RegistryWatch
 from meshq.kube.controller.services import ServiceReconciler
+from meshq.kube.controller.shared_snapshot import SharedSnapshot
 from meshq.kube.controller.splits import RouteSplits
 from meshq.registry.embedded.registry import EmbeddedRegistry
 from meshq.runtime.clock import SystemClock
@@ -59,7 +59,7 @@ class World(KubeObjects):
         for cache in (*cluster.caches, *(splits.caches if lists_routes else ())):
             run_sync(cache.refresh())
         services = ServiceReconciler(
-            cluster, splits, RegistryWatch(self.registry), SystemClock(), lambda _: PROVISIONED
+            cluster, splits, SharedSnapshot(self.registry), SystemClock(), lambda _: PROVISIONED
         )
         asyncio.run(services.reconcile())
         policy = run_sync(self.registry.snapshot()).policies.get("orders_shop")

@@ -12,7 +12,7 @@ MIN_NOTIFY_INTERVAL_SECONDS = 2.0
 """A large mesh changes many times a second, and each notification makes the reconcilers examine all of it."""
 
 
-class RegistryWatch:
+class SharedSnapshot:
     """Reads the whole mesh once, and afterwards only its changes."""
 
     def __init__(self, registry: Registry) -> None:
