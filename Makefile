@@ -168,7 +168,7 @@ bench.messaging := build/bench/.installed build/moleculer/node_modules build/job
 bench.overload := build/bench/.installed need-servers need-nginx
 bench.streams := build/bench/.installed need-servers
 bench.scaling := $(all-packages)
-$(foreach suite,idle jobs registry,$(eval bench.$(suite) := need-servers))
+$(foreach suite,control idle jobs registry,$(eval bench.$(suite) := need-servers))
 bench-suites := $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
 
 bench: $(bench.$(or $(SUITE),messaging))  ## Run a benchmark: SUITE=name ARGS=--help
