@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 from meshq.broker.rabbitmq import url as amqp_url
 from meshq.broker.rabbitmq.administration import BrokerAdmin
-from meshq.broker.rabbitmq.management import ManagementQueueStats
+from meshq.broker.rabbitmq.management import LISTING_TIMEOUT_SECONDS, ManagementQueueStats
 from meshq.broker.rabbitmq.probe import ListQueues, probe_broker
 from meshq.broker.rabbitmq.prometheus import PrometheusQueueStats
 from meshq.cli.exit_codes import EXIT_INVALID_SETTINGS, exit_on_invalid_settings, exit_with_error
@@ -104,7 +104,9 @@ class ServerAdmin:
         stranded_queues = []
         if any(item["name"] == vhost for item in vhosts):
             columns = "name,members,online,arguments,effective_policy_definition"
-            queues = broker.get_json(f"queues/{quote(vhost, safe='')}?columns={columns}")
+            queues = broker.get_json(
+                f"queues/{quote(vhost, safe='')}?columns={columns}", timeout=LISTING_TIMEOUT_SECONDS
+            )
             stranded_queues = broker.find_stranded_queues(vhost, overview.get("rabbitmq_version", ""))
         operator_policies = [{**item, "operator": True} for item in broker.get_json("operator-policies")]
         return BrokerInfo(

@@ -19,8 +19,8 @@ from meshq.core.http import Headers, HttpRequest, HttpResponse, get_error_code, 
 if TYPE_CHECKING:
     import http.client
 
-REQUEST_TIMEOUT_SECONDS = 10.0
-"""Default timeout for a control API request."""
+REQUEST_TIMEOUT_SECONDS = 20.0
+"""Default timeout for a control API request. Listing the queues of a large mesh can take half of it."""
 PUBLISH_TIMEOUT_SECONDS = 45.0
 """Timeout for publishing an event. It allows 30 s for a publisher confirm during a broker leader election."""
 READ_BYTES = 256 * 1024

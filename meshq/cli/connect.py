@@ -198,7 +198,7 @@ def quote_segment(text: str) -> str:
     return quote(text, safe="@^~")
 
 
-SCALE_TIMEOUT_SECONDS = 20.0
+SCALE_TIMEOUT_SECONDS = 30.0
 """Timeout for fetching scaling decisions.
 
 On the first request, the control API must sample the queue statistics twice, five seconds apart.

@@ -48,7 +48,12 @@ logger = logging.getLogger(__name__)
 
 
 QUERY_TIMEOUT_SECONDS = 4.0
-"""The timeout for each query to the broker or the registry during an evaluation."""
+"""The timeout for each query to the registry during an evaluation."""
+QUEUES_TIMEOUT_SECONDS = 8.0
+"""Longer than the sample interval, so that a broker with many queues delays the decisions instead of preventing them.
+
+Together with that interval, it must stay below the 15 s within which an outage is reported as stale.
+"""
 LONG_POLL_TIMEOUT_SECONDS = 20.0
 RETRY_INTERVAL_SECONDS = 1.0
 """Delay between retries while the registry is unreachable."""
@@ -169,7 +174,7 @@ class Sampler:
         started_at = self.clock.monotonic()
         self._replicator.on_sample()
         queues, snapshot, reports, overflows, waiting_jobs, _ = await asyncio.gather(
-            self._query("queues", self.list_queues),
+            self._query("queues", self.list_queues, QUEUES_TIMEOUT_SECONDS),
             self._query("registry", self.registry.snapshot),
             self._query("reports", self.registry.get_reports),
             self._query("overflows", self.registry.get_overflows),
@@ -240,13 +245,15 @@ class Sampler:
                 with suppress(RegistryUnavailableError):  # retried in the next evaluation
                     await self.registry.put_current_version(name, record)
 
-    async def _query(self, source: str, request: Callable[[], Awaitable[T]]) -> T | None:
+    async def _query(
+        self, source: str, request: Callable[[], Awaitable[T]], timeout: float = QUERY_TIMEOUT_SECONDS
+    ) -> T | None:
         """Return the result of `request`, or record its error under the name `source` and return None."""
         try:
-            async with asyncio.timeout(QUERY_TIMEOUT_SECONDS):
+            async with asyncio.timeout(timeout):
                 result = await request()
         except (OSError, RegistryUnavailableError) as error:
-            message = str(error) or f"the {source} query timed out after {QUERY_TIMEOUT_SECONDS:g} s"
+            message = str(error) or f"the {source} query timed out after {timeout:g} s"
             if self._errors.get(source) != message:
                 logger.warning("failed to collect statistics: %s; treating them as unknown, not 0", message)
             self._errors[source] = message

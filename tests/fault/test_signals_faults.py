@@ -104,8 +104,8 @@ def test_missing_broker_statistics_are_reported_as_stale_not_zero(
 
 WITHOUT_TIMEOUT = """
 from meshq.__main__ import main
-from meshq.broker.rabbitmq import http_endpoint
-http_endpoint.REQUEST_TIMEOUT_SECONDS = 3600
+from meshq.broker.rabbitmq import management
+management.LISTING_TIMEOUT_SECONDS = 3600
 main()
 """
 """A program that never exits if shutdown waits for a pending management API request."""

@@ -82,7 +82,10 @@ class BrokerAdmin:
         encoded_vhost = quote(vhost, safe="")
         busy_queues = [
             queue
-            for queue in self.get_json(f"queues/{encoded_vhost}?columns=name,type,consumers,messages_unacknowledged")
+            for queue in self.get_json(
+                f"queues/{encoded_vhost}?columns=name,type,consumers,messages_unacknowledged",
+                timeout=SLOW_REQUEST_TIMEOUT_SECONDS,
+            )
             if queue.get("type") == "quorum" and queue.get("consumers") and queue.get("messages_unacknowledged")
         ]
         if not busy_queues:  # also if statistics are disabled, in which case the broker would reject the next request

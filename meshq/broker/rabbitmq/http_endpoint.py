@@ -20,7 +20,7 @@ from meshq.runtime.tls import SYSTEM_TLS_FILES, ClientTlsFiles, ReloadingTlsCont
 MANAGEMENT_PORT = 15672
 MANAGEMENT_TLS_PORT = 15671
 REQUEST_TIMEOUT_SECONDS = 5.0
-"""Default HTTP timeout. It is sufficient even for a node with an active alarm or thousands of queues."""
+"""Default HTTP timeout. It is sufficient even for a node with an active alarm."""
 MAX_RESPONSE_BYTES = 64 * 2**20
 _READ_CHUNK_BYTES = 2**18
 RETRY_DELAYS_SECONDS = (0.2, 1.0)

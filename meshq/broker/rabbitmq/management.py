@@ -16,16 +16,19 @@ queries the mode. If statistics are disabled altogether, the listing fails, so t
 AMQP.
 """
 
+import asyncio
 import json
 from collections.abc import Iterable
+from concurrent.futures import Future
 from math import isfinite
 from typing import Any
 from urllib.parse import quote
 
 from meshq.broker.rabbitmq import url as amqp_url
-from meshq.broker.rabbitmq.http_endpoint import create_management_endpoint, run_in_daemon_thread
+from meshq.broker.rabbitmq.http_endpoint import create_management_endpoint
 from meshq.core.acl.definitions import as_object, has_message_stats
 from meshq.interfaces import Clock, QueueStats
+from meshq.runtime.tcp import start_daemon_thread
 from meshq.runtime.tls import SYSTEM_TLS_FILES, ClientTlsFiles
 
 QUEUE_COLUMNS = (
@@ -44,6 +47,8 @@ QUEUE_COLUMNS = (
     "message_stats.deliver_no_ack",
     "message_stats.get_no_ack",
 )
+LISTING_TIMEOUT_SECONDS = 10.0
+"""Listing 3,500 queues takes the broker 1 to 4 s of CPU time."""
 OVERVIEW_PATH = "/api/overview?columns=rates_mode,disable_stats"
 STATISTICS_DISABLED_MESSAGE = (
     "the broker's queue statistics are disabled: remove management_agent.disable_metrics_collector and "
@@ -65,14 +70,21 @@ class ManagementQueueStats:
         self._endpoint = create_management_endpoint(broker_url, management_url, clock, tls_files)
         vhost = quote(amqp_url.parse_amqp_url(broker_url).vhost, safe="")
         self._queues_path = f"/api/queues/{vhost}?columns={','.join(QUEUE_COLUMNS)}"
+        self._listing: Future[list[QueueStats]] | None = None
 
     async def queues(self) -> list[QueueStats]:
         """Return the statistics of every queue in the virtual host.
 
+        Calls share the request that is in flight, even if its first caller was cancelled. Concurrent listings would
+        delay each other on a large broker, until all of them time out.
+
         Raises:
             OSError: The statistics are unavailable; the message states the cause.
         """
-        return await run_in_daemon_thread(self._fetch_queues)
+        if self._listing is None or self._listing.done():
+            self._listing = start_daemon_thread(self._fetch_queues, "rabbitmq-http")
+        shared_stats = await asyncio.wrap_future(self._listing)
+        return list(shared_stats)
 
     def _fetch_queues(self) -> list[QueueStats]:
         queues = self._get_json(self._queues_path)
@@ -95,7 +107,7 @@ class ManagementQueueStats:
             return {}
 
     def _get_json(self, target: str) -> Any:
-        body = self._endpoint.request(target)
+        body = self._endpoint.request(target, timeout=LISTING_TIMEOUT_SECONDS)
         try:
             return json.loads(body)
         except (ValueError, RecursionError) as error:

@@ -90,14 +90,14 @@ async def test_no_replica_is_removed_during_an_outage(harness: Harness, dependen
     assert len(warnings) == (1 if dependency == "statistics" else 3), "once for each kind of query"
 
 
-async def test_evaluation_waits_at_most_four_seconds_for_the_broker(harness: Harness) -> None:
+async def test_evaluation_waits_at_most_eight_seconds_for_the_broker(harness: Harness) -> None:
     await start_orders(harness)
     sampler = Sampler(lambda: asyncio.sleep(60, []), harness.connect_registry(), harness.clock)
 
     await sampler.evaluate()
 
-    assert sampler.evaluation_seconds == pytest.approx(4)
-    assert "4 s" in sampler.error
+    assert sampler.evaluation_seconds == pytest.approx(8)
+    assert "8 s" in sampler.error
     assert (desired(sampler), sampler.list_signals()[0].decision.stale) == (1, True)
 
 

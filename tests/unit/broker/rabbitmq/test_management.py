@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 import pytest
 import trustme
 
-from meshq.broker.rabbitmq import http_endpoint
+from meshq.broker.rabbitmq import http_endpoint, management
 from meshq.broker.rabbitmq.administration import BrokerAdmin
 from meshq.broker.rabbitmq.http_endpoint import BrokerHttpEndpoint
 from meshq.broker.rabbitmq.management import ManagementQueueStats
@@ -47,6 +48,28 @@ def test_queues_are_listed_in_one_request_with_broker_credentials() -> None:
     assert only.path == "/api/queues/a%2Fb"
     assert only.credentials == "shop:s@crt"
     assert "messages_ready" in only.query["columns"][0].split(",")
+
+
+def test_calls_share_the_listing_in_flight_even_if_its_first_caller_is_cancelled() -> None:
+    may_respond = threading.Event()
+
+    def respond(_: RecordedRequest) -> ScriptedResponse:
+        may_respond.wait()
+        return ScriptedResponse(b"[]")
+
+    async def list_concurrently(stats: ManagementQueueStats) -> list[QueueStats]:
+        first = asyncio.create_task(stats.queues())
+        second = asyncio.create_task(stats.queues())
+        await asyncio.sleep(0)
+        first.cancel()
+        may_respond.set()
+        return await second
+
+    with scripted_http_server(respond) as (port, requests):
+        stats = ManagementQueueStats("amqp://broker", f"http://127.0.0.1:{port}", ManualClock())
+        assert asyncio.run(list_concurrently(stats)) == []
+        asyncio.run(stats.queues())
+    assert len(requests) == 2
 
 
 def test_management_url_credentials_and_path_prefix_are_used() -> None:
@@ -217,7 +240,7 @@ async def test_management_api_error_names_address_and_setting_keda_7180(
     told: ScriptedResponse, message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if message == "timed out":
-        monkeypatch.setattr(http_endpoint, "REQUEST_TIMEOUT_SECONDS", 0.2)
+        monkeypatch.setattr(management, "LISTING_TIMEOUT_SECONDS", 0.2)
     with scripted_http_server(lambda _: told) as (port, _):
         stats = ManagementQueueStats("amqp://h/v", f"http://127.0.0.1:{port}", SystemClock())
         with pytest.raises(OSError, match=message) as error:
