@@ -156,8 +156,8 @@ class RegistryCache:
             return select_allowed(await self.registry.get_overflows(callees), self.snapshot)
 
     async def fetch_server_info(self) -> Mapping[str, int] | None:
-        """Return `Registry.get_server_info`, or None unless the last background poll succeeded."""
-        if not self._last_poll_succeeded.is_set():
+        """Return `Registry.get_server_info`, or None while the registry is unavailable."""
+        if not self._has_fresh_snapshot():
             return None
         try:
             await self._server_info_single_flight.run(lambda: True)

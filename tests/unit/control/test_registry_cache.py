@@ -238,3 +238,11 @@ async def test_registration_fails_during_a_registry_outage(harness: Harness) -> 
 
     with pytest.raises(UnavailableError):
         await register(connect(harness)[0], container())
+
+
+async def test_metrics_report_a_registry_outage(harness: Harness) -> None:
+    await harness.control("GET /v1/services")
+    assert b"meshq_redis_up 1" in (await harness.control("GET /metrics")).body
+    with harness.faults.outage("registry"):
+        await harness.control("GET /v1/services")
+        assert b"meshq_redis_up 0" in (await harness.control("GET /metrics")).body
