@@ -113,7 +113,7 @@ def test_eviction_order_is_random() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_shared_snapshoter_is_woken_by_each_rate_limited_eviction(clock: ManualClock) -> None:
+async def test_registry_watcher_is_woken_by_each_rate_limited_eviction(clock: ManualClock) -> None:
     hub = EmbeddedRegistryHub(clock, ttl_ms=50)
     for instance_id in ("a", "b"):
         hub.register(make_instance(instance_id))
@@ -159,7 +159,7 @@ def test_paused_instance_is_still_paused_if_it_registers_again_within_retention_
         assert [i.commands for i in hub.snapshot().services["orders"].instances] == [orders]
 
 
-async def test_shared_snapshoter_is_woken_when_pause_expires() -> None:
+async def test_registry_watcher_is_woken_when_pause_expires() -> None:
     hub = EmbeddedRegistryHub(SystemClock())
     generation = hub.register(make_instance())
     hub.pause("orders", "a", "", 100, generation)
@@ -168,7 +168,7 @@ async def test_shared_snapshoter_is_woken_when_pause_expires() -> None:
     assert count_states(hub) == {InstanceState.READY: 1}
 
 
-async def test_shared_snapshoter_is_woken_when_lease_expires() -> None:
+async def test_registry_watcher_is_woken_when_lease_expires() -> None:
     hub = EmbeddedRegistryHub(SystemClock(), ttl_ms=1000)
     hub.register(make_instance())
     revision = hub.snapshot().revision
