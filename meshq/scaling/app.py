@@ -4,6 +4,8 @@ import asyncio
 import logging
 import os
 import re
+import secrets
+import socket
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass
@@ -16,15 +18,19 @@ from starlette.types import ASGIApp
 from meshq import __version__, backends
 from meshq.broker.rabbitmq.management import ManagementQueueStats
 from meshq.broker.rabbitmq.prometheus import PrometheusQueueStats
-from meshq.core.names import parse_topic
+from meshq.core.names import OPERATOR_NAME, make_instance_id, parse_topic
 from meshq.core.registry.instances import Instance, Snapshot
 from meshq.core.scaling.deployment import ScaleTarget
 from meshq.http.asgi import READ_ONLY_LIMITS, AsgiServer
 from meshq.interfaces import Clock
 from meshq.kube.errors import KubernetesApiError
+from meshq.messaging.calls.client import RequestReplyClient
+from meshq.messaging.directory import ServiceDirectory
+from meshq.messaging.route_lookup import reply_to_lookup
+from meshq.messaging.sender import Sender
 from meshq.runtime import logs
 from meshq.runtime.clock import SystemClock
-from meshq.runtime.metrics import CONTENT_TYPE, SignalMetrics
+from meshq.runtime.metrics import CONTENT_TYPE, PrometheusMetrics, SignalMetrics
 from meshq.runtime.tasks import BackgroundTasks, create_shutdown_event
 from meshq.runtime.tls import ClientTlsFiles, ServerTlsFiles, load_server_files
 from meshq.scaling.direct import DirectScaler, parse_targets
@@ -167,6 +173,7 @@ class SignalsServer:
             self._store = backends.create_store(server.registry_url, server.mesh, clock, client_tls)
         with collect_errors(errors, "MESHQ_BROKER_URL"):
             list_queues, get_stats_error = _create_stats_source(settings, clock, client_tls)
+            self._broker = backends.create_broker(server.broker_url, "meshq signals", OPERATOR_NAME, clock, client_tls)
         if settings.tls is not None:
             with collect_errors(errors, "MESHQ_SIGNALS_CERT"):
                 self._server_tls = load_server_files(settings.tls)
@@ -208,6 +215,7 @@ class SignalsServer:
         await self._store.open()
         bound_ports = await self._serve(host, ports)
         self._start_task(self._sampler.run(), "sample the mesh")
+        self._start_replying_to_lookups()
         if self._settings.targets or self._settings.scales_mesh_services:
             self._start_direct_scaling()
         return bound_ports
@@ -247,6 +255,22 @@ class SignalsServer:
         with _reporting_bind_error("--https-port", ports.https):
             https_port = await http_server.listen(host, ports.https, app, context)
         return SignalsPorts(grpc_port, http_port, https_port)
+
+    def _start_replying_to_lookups(self) -> None:
+        """While Redis is down, a service at zero replicas cannot send its routes, and without them it gets no work."""
+        sender = Sender(
+            service=OPERATOR_NAME,
+            instance=make_instance_id(socket.gethostname(), secrets.token_hex(3)),
+            broker=self._broker,
+            snapshots=ServiceDirectory(self._sampler),
+            clock=self._clock,
+            metrics=PrometheusMetrics(),
+        )
+        client = RequestReplyClient(sender)
+        client.inbox.on_lookup = lambda lookup: reply_to_lookup(sender, self._sampler.snapshot, lookup)
+        client.open()
+        self._exit_stack.push_async_callback(self._broker.close)
+        self._tasks.start(self._broker.open(), "connect to the broker")
 
     def _is_leader(self) -> bool | None:
         return None if self._election is None else self._election.is_leader

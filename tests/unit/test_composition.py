@@ -183,6 +183,24 @@ async def test_signals_server_uses_configured_broker_registry_certificates_and_p
     assert http.mock_calls == [*listening, call.close(ANY)]
 
 
+async def test_signals_server_sends_the_routes_of_a_stopped_service_while_redis_is_down(
+    harness: Harness, adapters: Mock
+) -> None:
+    await (await harness.start("orders")).terminate()
+    shop = await harness.start_client("shop")
+    adapters.broker.side_effect = lambda *_, **__: harness.connect_broker("meshq-control")
+    server = signals.SignalsServer(signals.read_settings(SERVERS), harness.clock, adapters.environment)
+    await server.start("10.0.0.5", PORTS)
+    await asyncio.sleep(1)
+    harness.faults.outage("registry")
+    await asyncio.sleep(30)
+
+    await shop.send("orders")
+
+    await server.close()
+    assert await harness.depth("meshq.orders.v1.work") == (1, 0)
+
+
 @pytest.mark.parametrize(
     ("setting", "value", "place"),
     [

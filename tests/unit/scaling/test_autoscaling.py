@@ -332,7 +332,7 @@ async def test_direct_scaling_starts_a_service_from_zero_while_redis_is_down(har
     await asyncio.sleep(30)
     assert (cluster.replicas, sampler.registry_available_seconds) == (0, None)
 
-    await checkout.send("orders")
+    await checkout.send("orders@1")
     await asyncio.sleep(6)
 
     assert cluster.replicas == 1
