@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+from meshq.core.job_limits import PERMIT_LEASE_MS
 from tests.simulation.history import DEAD_LETTER_KINDS, NEVER, Attempt, History, Message, Replica
 from tests.simulation.scenario import (
     DEFERRAL_SECONDS,
@@ -64,6 +65,13 @@ def was_holder_lost(history: History, attempt: Attempt, until: float) -> bool:
     was_cut_off = history.had(BROKER_FAULTS, attempt.ended_at, attempt.ended_at + 1)
     was_killed = replica.was_killed and replica.gone_at < attempt.ended_at + 1
     return replica.gone_at <= until and (was_cut_off or was_killed)
+
+
+def has_lost_permit(history: History, attempt: Attempt, at: float) -> bool:
+    """Return whether a job's instance alone has been without Redis for so long that it cannot be told from a dead one."""
+    cuts = history.find_periods({"redis-cut"}, attempt.started_at, at)
+    seconds = [min(at, cut.ended_at) - cut.started_at for cut in cuts if cut.replica is attempt.replica]
+    return max(seconds, default=0) >= PERMIT_LEASE_MS / 1000 / 2
 
 
 def list_true_outcomes(history: History, job: Message) -> tuple[str, ...]:
@@ -264,6 +272,9 @@ def _list_unproven(history: History, at: float) -> list[Replica]:
 
 def has_free_slot(history: History, message: Message, at: float) -> bool:
     eligible = [each for each in history.list_ready(message.service, at) if message.version in ("", each.version)]
+    if message.service == "work" and not message.version:
+        weights = next((history.weights[since] for since in reversed(history.weights) if since <= at), {})
+        eligible = [each for each in eligible if weights.get(each.version) != 0]
     healthy = list_healthy(history, message.service, at)
     # Only the next trial shows that an instance has recovered.
     untried = [period.replica for period in history.find_periods(BROKEN_INSTANCE, at - CIRCUIT_SECONDS, at)]

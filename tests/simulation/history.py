@@ -227,6 +227,8 @@ class History:
     replicas: list[Replica] = field(default_factory=list)
     periods: list[Period] = field(default_factory=list)
     purges: list[Purge] = field(default_factory=list)
+    weights: dict[float, dict[str, int]] = field(default_factory=dict)
+    """The weight of each release, by the time at which the operator began to set it."""
     inspections: list[Inspection] = field(default_factory=list)
     final_queues: list[dict[str, Any]] = field(default_factory=list)
     """The rows of `meshq queues --all` at the end."""

@@ -193,6 +193,7 @@ def tenant_concurrency_holds(history: History) -> Iterator[Finding]:
     for at, attempt in _list_work_starts(history) if history.scenario.has("tenant-concurrency") else ():
         tenant = attempt.message.tenant
         peers = tuple(each for each in analysis.list_working(history, at) if tenant and each.message.tenant == tenant)
+        peers = tuple(each for each in peers if not analysis.has_lost_permit(history, each, at))
         if len(peers) > TENANT_CONCURRENCY and not history.had(REDIS_LOSS, peers[0].started_at - 1, at):
             yield Finding(at, f"one tenant ran {[each.message.name for each in peers]}", attempts=peers)
 

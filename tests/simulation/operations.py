@@ -124,6 +124,7 @@ async def release_canary(cluster: Cluster, rng: Random) -> None:
             for weight in (0, 20, 60, rng.choice((0, 100))):
                 weights = {stable.version: 100 - weight, canary.version: weight}
                 split = [{"match": {"version": version}, "weight": weights[version]} for version in weights]
+                cluster.history.weights[cluster.history.now] = weights
                 await change_policy(cluster, split=split)
                 canary.apply()
                 await asyncio.sleep(rng.choice((4, 15)))
@@ -131,6 +132,7 @@ async def release_canary(cluster: Cluster, rng: Random) -> None:
                 await stable.roll_out(canary.version)
             canary.scale(0)
             await change_policy(cluster, split=None)
+            cluster.history.weights[cluster.history.now] = {}
 
 
 async def restart_all(cluster: Cluster, _: Random) -> None:
@@ -166,8 +168,15 @@ async def pause(cluster: Cluster, rng: Random) -> None:
                     if "purge" in cluster.scenario.options:
                         await purge(cluster, rng)
                         await asyncio.sleep(2)
-            while (await run_command(cluster, f"POST {path}/resume")).status != 200:
+            while not await _try_resume(cluster, path):
                 await asyncio.sleep(2)
+
+
+async def _try_resume(cluster: Cluster, path: str) -> bool:
+    """A command that Redis loses before any sidecar has read it must be repeated."""
+    started_at = cluster.history.now
+    response = await run_command(cluster, f"POST {path}/resume")
+    return response.status == 200 and not cluster.history.had({"redis-flush"}, since=started_at)
 
 
 async def purge(cluster: Cluster, _: Random) -> None:
