@@ -296,6 +296,16 @@ async def test_held_jobs_follow_a_rollout_to_the_next_major_version(harness: Har
     assert {(await shop.result(job_id)).status for job_id in job_ids} == {200}
 
 
+async def test_instance_without_the_store_wastes_no_turns(harness: Harness) -> None:
+    shop, healthy = await start(harness, {"concurrency": 1}, after=1)
+    await send(shop, 8)
+    harness.faults.outage("store", await harness.start("ocr"))
+
+    await asyncio.sleep(20)
+
+    assert len(healthy.app.requests) == 8
+
+
 async def test_only_limited_jobs_wait_while_the_store_is_unavailable(harness: Harness) -> None:
     shop, ocr = await start(harness, {"path": "/limited", "concurrency": 5})
     outage = harness.faults.outage("store")

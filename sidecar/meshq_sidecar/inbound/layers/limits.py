@@ -98,6 +98,7 @@ class JobLimiter:
 
     async def _run_or_hold(self, inner: Serve, message: Message, permit: _Permit) -> Attempt:
         """Take the job's allowances and run it, or hold it if the store refuses them or is unavailable."""
+        received = message.request
         message = _end_wake(message)
         try:
             turned_away = await self._jobs.try_turn_away(message)
@@ -106,6 +107,9 @@ class JobLimiter:
             self._unused_reservations.discard(message.lease)
             refusal = await self._write(permit)
         except StoreUnavailableError:
+            if permit.action is AllowanceAction.TAKE_WOKEN:  # another instance may be able to use its reservation
+                self._unused_reservations.discard(message.lease)
+                return Attempt(received, RetryAfterDelay(received, delay_seconds=1))
             return await self._hold(message, reason="")
         except asyncio.CancelledError:  # the permit may have been granted
             self._release(permit)
