@@ -137,6 +137,10 @@ def response_reaches_its_client(history: History) -> Iterator[Finding]:
 def job_reaches_final_state(history: History) -> Iterator[Finding]:
     for job in history.select_accepted("job"):
         is_forgotten = job.final_state == "unknown" and history.had(REDIS_LOSS, job.sent_at)
+        # With no instance to move them, the messages in a stopped version's queue could belong to any job.
+        may_seem_queued = analysis.list_unserved_queues(history) and history.scenario.has("autoscaler")
+        if may_seem_queued and job.attempts and history.had(REDIS_LOSS, job.attempts[-1].ended_at):
+            continue
         if job.final_state in ("pending", "unknown") and not (is_forgotten or analysis.is_left_waiting(history, job)):
             yield Finding(history.ended_at, f"is still {job.final_state} after {job.statuses}", job)
 
