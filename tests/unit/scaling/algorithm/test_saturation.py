@@ -33,6 +33,12 @@ def test_service_is_temporarily_marked_saturated_if_scale_up_does_not_raise_thro
     assert not is_saturated(group)
 
 
+def test_scale_up_is_not_judged_while_no_work_reaches_the_replicas() -> None:
+    group = backlogged_group()
+    group.pass_time(2 * SCALE_UP_TRIAL_SECONDS, dequeued=0, ready=5)
+    assert not is_saturated(group)
+
+
 def test_empty_queue_clears_saturation() -> None:
     group = backlogged_group()
     group.pass_time(2 * SCALE_UP_TRIAL_SECONDS, dequeued=2 * RATE_PER_REPLICA * SAMPLE_INTERVAL_SECONDS, ready=5)
