@@ -81,8 +81,8 @@ async def test_controller_distributes_the_shared_login(rabbitmq: Cluster, broker
     settings = ServerSettings(broker_url, login)
     users = ServerUsers(settings, broker, RedisUserAdmin(login), PasswordDeriver([SECRET]), ca=None, shared_login=login)
 
-    await users.refresh("cluster")
+    await users.refresh("cluster", cluster_id="cluster")
     await users.put_redis_users({"orders_shop": "uid"})
-    await users.refresh("cluster")
+    await users.refresh("cluster", cluster_id="cluster")
 
     assert yaml.safe_load(users.build_secret_files("orders_shop", "uid")["sidecar.yaml"])["registryUrl"] == login
