@@ -21,7 +21,7 @@
 local candidate_epoch, suffix, sweep_timeout_ms, service, cursor, test_lease_key, reader_epoch = unpack(ARGV)
 local is_full_read = ARGV[8] ~= '0'
 local max_changes = math.min(tonumber(ARGV[9]), 1000)
-local FIRST_PATTERN = 10
+local FIRST_FRAGMENT = 10
 local MAX_SUBJECTS = 10000 -- per reply; also limits the services in a full read
 local MAX_SUBJECT_BYTES = 200 -- length of <service>/<id>
 local LISTS_CHANGES = 0
@@ -89,7 +89,7 @@ local function list_changed_subjects()
 end
 
 local function is_requested(name)
-  for i = FIRST_PATTERN, math.min(#ARGV, FIRST_PATTERN + 1) do
+  for i = FIRST_FRAGMENT, math.min(#ARGV, FIRST_FRAGMENT + 1) do
     if string.find(name, ARGV[i], 1, true) then
       return true
     end
@@ -106,7 +106,7 @@ local function list_subjects()
   if changed then
     return LISTS_CHANGES, changed
   end
-  local names = ARGV[FIRST_PATTERN] and redis.call('SRANDMEMBER', SERVICES, MAX_SUBJECTS) or {}
+  local names = ARGV[FIRST_FRAGMENT] and redis.call('SRANDMEMBER', SERVICES, MAX_SUBJECTS) or {}
   local services = {}
   for _, name in ipairs(names) do
     if #name <= MAX_SUBJECT_BYTES and is_requested(name) then
