@@ -169,6 +169,7 @@ nav:
       - Routing between releases: internals/releases.md
       - Transparent capture: internals/capture.md
       - Streaming: internals/streaming.md
+      - Peer connections: internals/peer-connections.md
       - Claim check: internals/claim-check.md
       - Wire formats: internals/wire-formats.md
       - Registry schema: internals/registry-schema.md

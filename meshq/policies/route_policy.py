@@ -336,6 +336,8 @@ class RoutePolicy(StrictModel):
     """Rate and concurrency limits for jobs: `[{label: tenant, rate: 2/s}]`. Every entry that matches a job applies."""
     fast_path: Annotated[bool, Field(strict=True)] | None = None
     """Send request-reply calls to a ready instance's own queue, and to the shared queue only if they must wait."""
+    peer_to_peer: Annotated[bool, Field(strict=True)] | None = None
+    """Let calls that need not wait bypass the broker, on encrypted connections to the sidecars' port 3604."""
     allow: Annotated[list[ServiceReference], Field(max_length=MAX_ALLOWED_CALLERS)] | None = None
     """The services that may call this one: `checkout` in its own namespace, or `gateway.meshq`.
 
@@ -365,6 +367,13 @@ class RoutePolicy(StrictModel):
         if when_absent is WhenAbsent.FALLBACK and "fallback" in info.data and not info.data["fallback"]:
             raise ValueError('fallback needs a list of versions, as in fallback: ["1"]')
         return when_absent
+
+    @field_validator("peer_to_peer")
+    @classmethod
+    def _check_peer_to_peer(cls, peer_to_peer: bool | None, info: ValidationInfo) -> bool | None:
+        if peer_to_peer and info.data.get("fast_path") is False:
+            raise ValueError("needs the fast path: remove this key, or fastPath: false")
+        return peer_to_peer
 
     @field_validator("allow")
     @classmethod
@@ -421,6 +430,7 @@ class RoutePolicy(StrictModel):
             backlog_limit=self.backlog_limit,
             limits=tuple(limit.to_limit() for limit in self.limits or ()),
             fast_path=self.fast_path is not False,
+            peer_to_peer=self.peer_to_peer is True,
             allow=None if self.allow is None else frozenset(qualify_name(name, namespace) for name in self.allow),
             scale=None if self.scale is None else self.scale.to_scaling_policies(),
         )

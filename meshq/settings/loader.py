@@ -339,6 +339,7 @@ SETTING_RULES = {
     "port": _LISTEN_PORT_RULE,
     "admin_port": _LISTEN_PORT_RULE,
     "dns_port": _LISTEN_PORT_RULE,
+    "peer_port": _LISTEN_PORT_RULE,
     "intercept": SettingRule("map of port to service", _parse_intercepts),
     "host_ports": SettingRule("list of ports", _list_parser(_parse_port, "ports such as 80,8080")),
     "passthrough": SettingRule("list", _list_parser(_parse_host, "hosts such as example.com,api.example.com:8080")),

@@ -172,6 +172,10 @@ class Settings:
     """The loopback port of mesh DNS, for UDP and TCP. Use 53 if the pod's resolv.conf points to the sidecar, because
     that file cannot specify a port.
     """
+    peer_port: int = 3604
+    """The port for encrypted connections from other sidecars, on all interfaces. It is open only while the service's
+    route policy has `peerToPeer`.
+    """
     intercept: Mapping[int, Address] = field(default_factory=dict)
     """Loopback ports that each forward to one service, such as `8081=billing@1,8082=orders`."""
     host_ports: tuple[int, ...] = ()

@@ -183,6 +183,7 @@ class RunningInstance:
             infrastructure.clock,
             listeners=SidecarListeners(self._server, MemoryServer(max_body=1), NullNameServer()),
             rng=lambda: 0.0,  # disables jitter and keeps tests deterministic
+            has_network=False,
         )
         self._app_transports: list[InMemoryTransport] = []
         self._start_lock = asyncio.Lock()

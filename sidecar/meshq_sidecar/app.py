@@ -83,6 +83,7 @@ from meshq_sidecar.outbound.lost_outcomes import LostOutcomeDetector
 from meshq_sidecar.outbound.passthrough import PassthroughProxy
 from meshq_sidecar.outbound.proxy import OutboundProxy
 from meshq_sidecar.outbound.spool_forwarder import SpoolForwarder
+from meshq_sidecar.peer_to_peer.broker import PeerBroker
 from meshq_sidecar.subscriptions.manager import SubscriptionManager
 from meshq_sidecar.subscriptions.orphans import OrphanCleaner
 
@@ -121,6 +122,7 @@ class Sidecar:
         tracer: Records spans; None disables tracing.
         was_pod_ready: Whether the pod was already ready while the sidecar waited for its settings.
         reads_whole_mesh: Whether to read all services from the registry, instead of only those in use.
+        has_network: False in a `TestMesh`, which opens no sockets, and therefore no peer connections.
 
     Raises:
         StorageUnavailableError: The spool directory cannot be used.
@@ -139,13 +141,16 @@ class Sidecar:
         tracer: Tracer | None = None,
         was_pod_ready: bool = False,
         reads_whole_mesh: bool = False,
+        has_network: bool = True,
     ) -> None:
         self.settings = settings
-        self._broker = broker
         self._registry = registry
         self._store = store
         self._clock = clock
         self.metrics = PrometheusMetrics()
+        self._broker = PeerBroker(
+            broker, settings, self.metrics, accepts_caller=lambda delivery: self._context.accepts_caller(delivery)
+        )
         self._tasks = BackgroundTasks()
         self._identity = InstanceIdentity(settings.service, settings.service_version, settings.instance)
         self._own_topic = names.topic_name(settings.service, settings.service_version.major)
@@ -153,7 +158,7 @@ class Sidecar:
         self._exit_stack = AsyncExitStack()
         """Closes the components in the reverse order of their creation."""
         self.spool = backends.create_spool(settings.spool_dir, settings.spool_limit)
-        for resource in (tracer, registry, store, self.spool, broker):
+        for resource in (tracer, registry, store, self.spool, self._broker):
             if resource is not None:
                 self._close_on_stop(resource)
         self._counters = InboundCounters()
@@ -179,6 +184,8 @@ class Sidecar:
         )
         self._close_on_stop(self._membership)
         self.watcher = self._membership.watcher
+        if has_network:
+            self.watcher.on_change(self._broker.on_snapshot)
         self.registration = self._membership.registration
         self._peers: Peers = Peers(self._membership, lambda: self.registration.instance)
         self._response_budget = ResponseBufferBudget(settings.max_memory // 4)
@@ -378,6 +385,7 @@ class Sidecar:
         sender = self._sender
         app = self.app
         context = self._build_inbound_context(rng)
+        self._context: InboundContext = context
         self._app_client = context.app_client
         # `stop` closes the tasks first. This closes them once more, for those that start during the shutdown.
         self._close_on_stop(self._tasks)

@@ -115,6 +115,22 @@ async def restart_autoscaler(cluster: Cluster, rng: Random) -> None:
             cluster.autoscaler = cluster.spawn(run_autoscaler(cluster))
 
 
+async def disturb_peer_connections(cluster: Cluster, rng: Random) -> None:
+    """Cut and stall connections. Stalled messages arrive after later ones that have crossed the broker."""
+    network = cluster.harness.network
+    for _ in range(4):
+        await asyncio.sleep(rng.uniform(0, 5))
+        if member := _choose_server(cluster, rng):
+            port = member.pod.peer_port
+            inbound, outbound = rng.choice(((True, True), (True, False), (False, True)))
+            stall = network.stall(port, inbound=inbound, outbound=outbound)
+            with cluster.record_period("peer-stall", member.replica), stall:
+                await asyncio.sleep(rng.choice((0, 0.3, 1.5, 5, 15)))
+                if rng.random() < 0.5:
+                    with cluster.record_period("peer-cut", member.replica):
+                        network.reset(port)
+
+
 # --- the broker -------------------------------------------------------------------------------------------------------
 
 
@@ -213,6 +229,7 @@ FAULTS: dict[str, Action] = {
     "failing-dependency": fail_dependency,
     "overload": overload,
     "autoscaler-restart": restart_autoscaler,
+    "peer-faults": disturb_peer_connections,
     "broker-outage": lose_broker,
     "broker-cut": cut_broker_connection,
     "broker-alarm": raise_broker_alarm,

@@ -35,6 +35,8 @@ PERIOD_NAMES = {
     "nack",
     "overload",
     "pause",
+    "peer-cut",
+    "peer-stall",
     "purge",
     "redis-cut",
     "redis-failover",

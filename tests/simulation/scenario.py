@@ -19,6 +19,7 @@ FEATURES = {
     "selector": "jobs select a version",
     "affinity": "calls have session affinity",
     "queued-calls": "the fast path is off",
+    "peers": "calls use peer connections, unless the fast path is off",
     "impatient": "clients disconnect instead of sending a timeout",
     "tenant-concurrency": "each tenant has a concurrency limit",
     "tenant-rate": "each tenant has a rate limit",

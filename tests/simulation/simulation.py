@@ -13,6 +13,7 @@ import pytest
 from meshq.core.job_updates import MAX_MISSES
 from meshq.messaging.calls import backlog
 from meshq_sidecar.outbound.lost_outcomes import SWEEP_INTERVAL_SECONDS
+from meshq_sidecar.peer_to_peer import connector, session
 from tests.simulation import apps, operations, workload
 from tests.simulation.analysis import REDIS_FAULTS
 from tests.simulation.cluster import Cluster, Deployment, run_autoscaler, run_orders_service
@@ -40,9 +41,10 @@ PROBABILITIES = {
     "jobs": 0.85,
     "calls": 0.5,
     "watch": 0.5,
+    "peer-faults": 0.7,
 }
 """How often a seed selects each option. Leaving most out keeps one from masking another (Groce et al., Swarm Testing)."""
-PREREQUISITES = {"strict": "capture", "autoscaler-restart": "autoscaler"}
+PREREQUISITES = {"strict": "capture", "autoscaler-restart": "autoscaler", "peer-faults": "peers"}
 LIMITS = {
     "tenant-concurrency": {"label": "tenant", "concurrency": TENANT_CONCURRENCY},
     "tenant-rate": {"label": "tenant", "rate": f"{TENANT_RATE}/s"},
@@ -94,6 +96,11 @@ async def _deploy(cluster: Cluster, patch: pytest.MonkeyPatch, volume: str) -> N
     patch.setattr(cluster.harness.clock, "synchronize", lambda _: None)
     if cluster.scenario.seed % 2:  # the workload is too small to reach the overflow otherwise
         patch.setattr(backlog, "MAX_QUEUED_CALLS", 3)
+    if scenario.has("peers"):  # nor would any pair of sidecars be busy
+        patch.setattr(connector, "BUSY_MESSAGES", 1)
+        patch.setattr(session, "BUSY_MESSAGES", 1)
+        if scenario.has("capture"):
+            await cluster.harness.set_route(cluster.qualify("orders"), peerToPeer=True)
     cluster.harness.jitter = rng.random()
     if latency := rng.choice((0, 0.002, 0.03)):  # without it, no store request would overlap another event
         cluster.harness.faults.latency("store", latency)
@@ -124,6 +131,8 @@ async def _deploy(cluster: Cluster, patch: pytest.MonkeyPatch, volume: str) -> N
 def _build_policy(cluster: Cluster) -> dict[str, Any]:
     scenario = cluster.scenario
     policy: dict[str, Any] = {"fastPath": not scenario.has("queued-calls")}
+    if scenario.has("peers") and policy["fastPath"]:
+        policy["peerToPeer"] = True
     if limits := [limit for feature, limit in LIMITS.items() if scenario.has(feature)]:
         policy["limits"] = limits
     if scenario.has("affinity"):

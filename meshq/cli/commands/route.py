@@ -179,6 +179,13 @@ BacklogLimitOption = Annotated[
         metavar="N", min=0, help="Maximum number of queued messages. Further calls are rejected with `overloaded`."
     ),
 ]
+PeerToPeerOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--peer-to-peer/--no-peer-to-peer",
+        help="Let calls that need not wait bypass the broker, on encrypted connections between the sidecars.",
+    ),
+]
 FastPathOption = Annotated[
     bool | None,
     typer.Option(
@@ -217,6 +224,7 @@ def set_policy(
     retry: RetryOption = None,
     backlog_limit: BacklogLimitOption = None,
     fast_path: FastPathOption = None,
+    peer_to_peer: PeerToPeerOption = None,
     allow: AllowedCallersOption = None,
     unset: UnsetKeysOption = None,
     dry_run: DryRunOption = False,
@@ -241,6 +249,7 @@ def set_policy(
         "retry": retry,
         "backlogLimit": backlog_limit,
         "fastPath": fast_path,
+        "peerToPeer": peer_to_peer,
         "allow": allow,
         "affinity": affinity,
         "outlierDetection": outlier_detection,

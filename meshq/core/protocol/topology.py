@@ -25,6 +25,8 @@ PARTITION_INFIX = ".key."
 """Separates the topic from the partition in the routing key of an ordered job, such as `orders.v2.key.5`."""
 FAST_PATH_KIND = "fast-path"
 """The AMQP `type` of a caller's message to one instance. It is published at once, and returned if it is unroutable."""
+PEER_CONNECTION_QUEUE = "(peer connection)"
+"""The `Delivery.queue` of a message that has bypassed the broker."""
 CONSUMER_TAG = "meshq"
 """The consumer tag of a sidecar. Only a channel that holds deliveries has further consumers, which add a suffix."""
 
@@ -95,6 +97,7 @@ def reply_queue_from_key(reply_to: str) -> str:
     return reply_queue(service, instance, epoch)
 
 
+@lru_cache(maxsize=4096)
 def inbox_routing_key(service: str, inbox: int) -> str:
     """Return the routing key on the calls exchange with which callers reach one instance's reply queue.
 
@@ -111,6 +114,15 @@ def fast_path_routing_key(topic: str, inbox: int) -> str:
     It has the same form as `inbox_routing_key`, and for major version 0 the two are equal.
     """
     return partition_routing_key(topic, max(inbox, PARTITION_COUNT))
+
+
+@lru_cache(maxsize=4096)
+def parse_instance_routing_key(routing_key: str) -> tuple[str, int] | None:
+    """Return the service and inbox number in an `inbox_routing_key` or `fast_path_routing_key`, or None."""
+    match routing_key.split("."):
+        case [service, _, "key", number] if number.isdecimal() and int(number) >= PARTITION_COUNT:
+            return service, int(number)
+    return None
 
 
 def call_routing_key(topic: str) -> str:

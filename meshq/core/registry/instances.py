@@ -156,7 +156,7 @@ class Instance:
     """The state that the instance reports. In a snapshot, it also reflects pauses, lease expiry and eviction."""
     _: KW_ONLY
     address: str = ""
-    """The sidecar's address, for display only. meshq never connects to it."""
+    """The sidecar's `host:port`. Only peer connections go to this host, and to another port."""
     metadata: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
     load: InstanceLoad = InstanceLoad()  # noqa: RUF009 - a NamedTuple: immutable
     last_seen_ms: int = 0

@@ -126,6 +126,8 @@ class Policy:
     """The resources that define this policy, all in one cluster. If there are any, the control API rejects changes."""
     fast_path: bool = True
     """Whether request-reply calls go directly to an instance's own queue while that instance has capacity."""
+    peer_to_peer: bool = False
+    """Whether those calls may bypass the broker, on a connection between the two sidecars."""
     split: tuple[Subset, ...] = ()
     """Empty, or the two subsets of a major version's instances that share its messages by weight."""
     outlier_detection: bool = True

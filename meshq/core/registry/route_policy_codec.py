@@ -101,6 +101,8 @@ def policy_as_json(policy: Policy) -> dict[str, Any]:
         result["limits"] = [{key: value for key, value in limit._asdict().items() if value} for limit in policy.limits]
     if not policy.fast_path:
         result["fastPath"] = False
+    if policy.peer_to_peer:
+        result["peerToPeer"] = True
     if policy.allow is not None:
         result["allow"] = sorted(format_service(caller, get_namespace(policy.service)) for caller in policy.allow)
     if policy.scale is not None:
@@ -264,6 +266,7 @@ _DECODERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "backlogLimit": ("backlog_limit", lambda value: _decode_integer(value, minimum=0, maximum=MAX_BACKLOG_LIMIT)),
     "limits": ("limits", lambda value: _decode_list(value, lambda limit: _decode_limit(**limit))),
     "fastPath": ("fast_path", lambda value: value is not False),
+    "peerToPeer": ("peer_to_peer", lambda value: value is True),
     "allow": ("allow", lambda value: frozenset(_decode_list(value, parse_service))),
     "scale": ("scale", lambda value: _decode_scaling(**value)),
 }

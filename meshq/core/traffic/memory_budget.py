@@ -96,6 +96,10 @@ class MemoryBudget:
         """Call `callback` once, when `size` bytes fit. It may run from a finalizer, so it must only schedule work."""
         self._waiters.append(_Waiter(size, client, callback))
 
+    def stop_waiting(self, callback: Callable[[], None]) -> None:
+        """Undo `call_when_available`, if the callback is still waiting."""
+        self._waiters = [waiter for waiter in self._waiters if waiter.callback != callback]
+
     def release(self, size: int, client: str) -> None:
         self.reserved_bytes -= size
         if client:

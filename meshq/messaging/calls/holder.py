@@ -10,6 +10,7 @@ repeats its reply or release. A `Ledger` of past appointments ensures that none 
 """
 
 import asyncio
+import math
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -130,6 +131,8 @@ class Holder:
         """There is no appointment yet, so each key has the number of the claimed copy instead."""
         self._kept_replies: OrderedDict[AppointmentKey, _KeptReply] = OrderedDict()
         self._kept_bytes = 0
+        self._evicted_in_transit: OrderedDict[AppointmentKey, float] = OrderedDict()
+        """When each reply was sent that has not fitted in `MAX_KEPT_BYTES`. A reset must not overtake such a reply."""
         self._silent_caller_addresses: set[str] = set()
         """The reply addresses of callers that have not responded to a claim in time, or sent any frame since."""
         self._unconfirmed_claims_by_address: dict[str, _UnconfirmedClaims] = {}
@@ -276,9 +279,16 @@ class Holder:
             record=record, is_release=is_release, reply_to=hold.reply_to, sent_at=self._clock.monotonic()
         )
         self._kept_bytes += len(record)
-        while self._kept_bytes > MAX_KEPT_BYTES or len(self._kept_replies) > MAX_KEPT_REPLIES:
+        if len(self._kept_replies) > MAX_KEPT_REPLIES:
             _, oldest = self._kept_replies.popitem(last=False)
             self._kept_bytes -= len(oldest.record)
+        while self._kept_bytes > MAX_KEPT_BYTES:
+            key, oldest = self._kept_replies.popitem(last=False)
+            self._kept_bytes -= len(oldest.record)
+            if self._clock.monotonic() < oldest.sent_at + IN_TRANSIT_SECONDS:
+                self._evicted_in_transit[key] = oldest.sent_at
+                if len(self._evicted_in_transit) > MAX_KEPT_REPLIES:
+                    self._evicted_in_transit.popitem(last=False)
 
     # --- frames from callers ------------------------------------------------------------------------------------------
 
@@ -334,6 +344,9 @@ class Holder:
         """Respond to a probe of an ended appointment. A reply is repeated only to the service that first got it."""
         kept = self._kept_replies.get(key)
         now = self._clock.monotonic()
+        if now < self._evicted_in_transit.get(key, -math.inf) + IN_TRANSIT_SECONDS:
+            self.peers.send_reply(reply_to, encode(frames.Running(id=grant.id, address=grant.address)))
+            return
         if kept is None or parse_reply_service(kept.reply_to) != parse_reply_service(reply_to):
             self.peers.send_reply(reply_to, encode(frames.Reset(id=grant.id, address=grant.address, from_caller=False)))
             return

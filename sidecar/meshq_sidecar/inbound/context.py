@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from meshq.core.delivery.decisions import get_remaining_ms
 from meshq.core.diagnostics.journal import Journal
 from meshq.core.protocol.message import Request
-from meshq.core.protocol.topology import REPLIES_EXCHANGE
+from meshq.core.protocol.topology import REPLIES_EXCHANGE, parse_reply_service
 from meshq.core.registry.instances import ConsumerStatus
 from meshq.interfaces import Broker, Clock, Delivery, Metrics, Store, Tracer
 from meshq.messaging.denial_cache import UNVERIFIED_CALLER_KEY
@@ -69,6 +69,13 @@ class InboundContext:
         if is_unauthenticated and self.publisher.denials.find(REPLIES_EXCHANGE, UNVERIFIED_CALLER_KEY):
             return sender._replace(accepts_replies=False)
         return sender
+
+    def accepts_caller(self, delivery: Delivery) -> bool:
+        """Return whether the owner of a delivery's reply address has sent it, may call, and can be sent replies."""
+        sender = self.identify_sender(delivery, caller=parse_reply_service(delivery.reply_to))
+        if not sender.authorize_reply_to(delivery.reply_to) or self.policy.check_caller(sender):
+            return False
+        return self.publisher.denials.find(REPLIES_EXCHANGE, delivery.reply_to) is None
 
     def add_open_stream(self, topic: str) -> None:
         """Count a request that stays open without counting toward the app's concurrency limit."""

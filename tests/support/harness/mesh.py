@@ -37,6 +37,7 @@ from tests.support.harness.cli import CliResult
 from tests.support.harness.faults import Disk, FaultInjector, ServerProxy
 from tests.support.harness.http import App, Response, fetch
 from tests.support.harness.network import Network
+from tests.support.harness.peers import replace_missing_tls
 from tests.support.harness.pod import Pod
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.virtual_time import VirtualLoop
@@ -149,7 +150,10 @@ class Harness:
             "MESHQ_INSTANCE": f"{service}-{self._pod_counts[service]}",
             "MESHQ_BROKER_URL": self.rabbitmq.url(self.vhost) if self.rabbitmq else "embedded:",
             "MESHQ_REGISTRY_URL": "embedded:",
-            **{f"MESHQ_{name}": str(self.network.new_port()) for name in ("PORT", "ADMIN_PORT", "DNS_PORT")},
+            **{
+                f"MESHQ_{name}": str(self.network.new_port())
+                for name in ("PORT", "ADMIN_PORT", "DNS_PORT", "PEER_PORT")
+            },
             **({"MESHQ_APP_PORT": str(application.port)} if application else {}),
             **({"MESHQ_BLOB_URL": self.blob_url} if self.blob_url else {}),
             **settings,
@@ -350,6 +354,7 @@ class Harness:
                 patch.setattr(rules, "had_recent_connection", lambda _: False)
                 patch.setattr(rules, "ignore_connections_from", lambda _: None)
             patch.setattr(meshq_sidecar.app, "read_nameservers", tuple)
+            replace_missing_tls(patch)
             recorder = logging.Handler()
             recorder.emit = self._record  # type: ignore[method-assign]
             for name in ("meshq", "meshq_sidecar"):

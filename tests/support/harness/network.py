@@ -3,10 +3,11 @@
 import asyncio
 import errno
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import count
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -50,12 +51,31 @@ class MemorySocket:
 
 
 class MemoryTransport(InMemoryTransport):
-    def __init__(self, protocol: asyncio.BaseProtocol, local: tuple[str, int], peer: tuple[str, int]) -> None:
+    def __init__(
+        self, protocol: asyncio.BaseProtocol, local: tuple[str, int], peer: tuple[str, int], network: "Network"
+    ) -> None:
         super().__init__(protocol)
+        self._network = network
         self.port = local[1]
         self.socket = MemorySocket(local, peer)
         self.socket.is_peer_open = lambda: not self.peer.is_closing()
         self._extra = {"sockname": local, "peername": peer, "socket": self.socket}
+
+    def _deliver(self) -> None:
+        for stall in self._network.stalls:
+            if (stall.inbound and stall.port == self.port) or (
+                stall.outbound and stall.port == self.socket.getpeername()[1]
+            ):
+                stall.deliveries.append(self._deliver)
+                return
+        super()._deliver()
+
+
+class Stall(NamedTuple):
+    port: int
+    inbound: bool
+    outbound: bool
+    deliveries: list[Callable[[], None]]
 
 
 class Listener:
@@ -82,6 +102,7 @@ class Network:
 
     def __init__(self, patch: pytest.MonkeyPatch, *, isolated: bool) -> None:
         loop = asyncio.get_running_loop()
+        self.stalls: list[Stall] = []
         self._isolated = isolated
         self._listeners: dict[tuple[str, int], Listener] = {}
         self._accepted: list[MemoryTransport] = []
@@ -119,6 +140,18 @@ class Network:
             if transport.port == port:
                 transport.abort()
 
+    @contextmanager
+    def stall(self, port: int, *, inbound: bool = True, outbound: bool = True) -> Iterator[None]:
+        """Hold back the data to and from `port`, as a firewall that drops packets does. It arrives afterwards."""
+        stall = Stall(port, inbound, outbound, deliveries=[])
+        self.stalls.append(stall)
+        try:
+            yield
+        finally:
+            self.stalls = [other for other in self.stalls if other is not stall]
+            for deliver in stall.deliveries:
+                asyncio.get_running_loop().call_soon(deliver)
+
     def close(self) -> None:
         for transport in self._accepted:
             transport.abort()
@@ -147,8 +180,8 @@ class Network:
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
         client_protocol, server_protocol = make_protocol(), listener.make_protocol()
         source = "127.0.0.1", 0
-        client = MemoryTransport(client_protocol, source, address)
-        server = MemoryTransport(server_protocol, address, source)
+        client = MemoryTransport(client_protocol, source, address, self)
+        server = MemoryTransport(server_protocol, address, source, self)
         client.peer, server.peer = server, client
         self._accepted = [transport for transport in self._accepted if not transport.is_closing()] + [server]
         server_protocol.connection_made(server)

@@ -31,6 +31,7 @@ class Pod:
         self._settings = settings = with_instance_defaults(load_settings(environment))
         self.service, self.instance = settings.service, settings.instance
         self.port, self.admin_port, self.dns_port = settings.port, settings.admin_port, settings.dns_port
+        self.peer_port = settings.peer_port
         self.running = False
         if app is not None:
             self.app = app
@@ -149,6 +150,7 @@ class Pod:
 
     async def kill(self) -> None:
         """Lose the pod, as with SIGKILL: the sidecar neither settles its messages nor deregisters."""
+        self.harness.network.reset(self.peer_port)
         for dependency in ("broker", "registry", "store"):
             self.harness.faults.outage(dependency, self)
         if hasattr(self, "app"):

@@ -81,6 +81,7 @@ VALID_SETTINGS: list[tuple[str, str, Any]] = [
     ("PORT", "0", 0),
     ("ADMIN_PORT", "9001", 9001),
     ("DNS_PORT", "53", 53),
+    ("PEER_PORT", "4604", 4604),
     ("INTERCEPT", "8081=billing@1, 8082=orders", {8081: parse_address("billing@1"), 8082: parse_address("orders")}),
     (
         "INTERCEPT",
@@ -190,6 +191,7 @@ INVALID_SETTINGS: list[tuple[str, str, str]] = [
     ("PORT", "-1", "from 0 to 65535"),
     ("ADMIN_PORT", "x", "not a whole number"),
     ("DNS_PORT", "70000", "65535"),
+    ("PEER_PORT", "70000", "65535"),
     ("INTERCEPT", "8081", "address|service"),
     ("INTERCEPT", "99999=orders", "'99999' is not a whole number from 1 to 65535"),
     ("INTERCEPT", "8081=a,8081=b", "listed twice"),

@@ -1,0 +1,1 @@
+"""Optional connections between sidecars, over which calls bypass the broker (docs/internals/peer-connections.md)."""
