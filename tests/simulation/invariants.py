@@ -32,6 +32,8 @@ MAX_CALL_WAIT_SECONDS = 5
 MAX_ACTIVATION_SECONDS = 30
 MAX_SCALE_UP_SECONDS = 60
 SELECTOR_WAIT_SECONDS = 600
+PEER_FALLBACK_SECONDS = 7.0
+"""The time in which first one end and then the other gives up a silent peer connection, and a probe gets through."""
 MAX_EJECTION_PROBES = 5
 REDETECTION_SECONDS = 5
 MIN_GOODPUT = 0.6
@@ -84,13 +86,19 @@ def nothing_is_lost(history: History) -> Iterator[Finding]:
 # --- 2. Nothing runs twice without a cause ----------------------------------------------------------------------------
 
 
+def _was_peer_connection_stalled(history: History, attempt: Attempt, until: float) -> bool:
+    stalls = history.find_periods({"peer-stall"}, attempt.started_at, until)
+    return any(stall.replica is attempt.replica for stall in stalls)
+
+
 @invariant(2)
 def call_starts_once(history: History) -> Iterator[Finding]:
     for call in history.select(*CALLS):
         is_idempotent = call.method == "GET" or call.has_idempotency_key
         for first, second in pairwise(call.attempts):
             has_cause = not first.status or history.had(BROKER_FAULTS | {"kill"}, call.sent_at, second.started_at)
-            if not (is_idempotent and has_cause):
+            was_cut_off = _was_peer_connection_stalled(history, first, second.started_at)
+            if not (is_idempotent and (has_cause or was_cut_off)):
                 yield Finding(second.started_at, f"({call.method}) started again", call)
 
 
@@ -129,7 +137,9 @@ def response_reaches_its_client(history: History) -> Iterator[Finding]:
             yield Finding(at, f"got another response than its own: {submission.body!r}", call)
         responded_at = min((each.ended_at for each in call.attempts if each.status), default=NEVER)
         is_excused = history.had(BROKER_FAULTS | {"kill"}, at - LEASE_SECONDS, at)
-        if submission.error in TIMEOUTS and responded_at < at - 1 and not is_excused:
+        was_cut_off = any(_was_peer_connection_stalled(history, attempt, at) for attempt in call.attempts)
+        max_delay = PEER_FALLBACK_SECONDS if was_cut_off else 1
+        if submission.error in TIMEOUTS and responded_at < at - max_delay and not is_excused:
             yield Finding(at, f"timed out {at - responded_at:.0f} s after the app's response", call)
 
 
