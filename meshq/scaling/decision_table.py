@@ -34,6 +34,8 @@ class _Row:
     """Mesh time of `decision`."""
     history: ScalingHistory
     decision: Decision = INITIAL_DECISION
+    own_decision: Decision = INITIAL_DECISION
+    """The result of the latest sample, even if `decision` has been adopted from another replica."""
     past_decisions: deque[DecisionRecord] = field(default_factory=lambda: deque(maxlen=MAX_PAST_DECISIONS))
     startup_times: StartupTimeTracker = field(default_factory=StartupTimeTracker)
     was_activated: bool = False
@@ -84,6 +86,7 @@ class DecisionTable:
             row.was_activated = False
             decide = recommender.hold if workload.is_paused else recommender.recommend
             row.history, row.decision = decide(row.history, sample, policy)
+            row.own_decision = row.decision
             row.startup_times.record(sample.at, row.decision.desired, sample.ready)
             rows[workload.name] = row
         self._rows = rows
@@ -151,14 +154,18 @@ class DecisionTable:
         """Replace the local decisions with those of another autoscaler replica, and return the topics that changed.
 
         A topic that was scaled from zero since the last sample keeps its decision, because the other replica may not
-        have seen the activating message yet.
+        have seen the activating message yet. A topic is stale as soon as neither replica has a fresh decision for it.
         """
         changed_topics = set()
-        for name, desired_replicas in desired_by_topic.items():
-            row = self._rows.get(name)
-            if row is None or row.was_activated:
+        for name, row in self._rows.items():
+            if row.was_activated:
                 continue
-            if row.decision.desired != desired_replicas or row.decision.stale:
+            desired_replicas = desired_by_topic.get(name)
+            if desired_replicas is None:
+                if row.own_decision.stale and not row.decision.stale:
+                    row.decision = replace(row.own_decision, desired=row.decision.desired)
+                    changed_topics.add(name)
+            elif row.decision.desired != desired_replicas or row.decision.stale:
                 row.history = replace(row.history, desired_replicas=desired_replicas)
                 row.decision = build_adopted_decision(row.decision, desired_replicas)
                 changed_topics.add(name)

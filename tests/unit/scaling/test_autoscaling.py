@@ -336,3 +336,18 @@ async def test_direct_scaling_starts_a_service_from_zero_while_redis_is_down(har
     await asyncio.sleep(6)
 
     assert cluster.replicas == 1
+
+
+async def test_following_replica_is_stale_as_soon_as_its_leader_is(harness: Harness) -> None:
+    await start_orders(harness)
+    leader = harness.sampler()
+    follower = harness.sampler()
+    harness.spawn(leader.run())
+    await asyncio.sleep(2)
+    harness.spawn(follower.run())
+    await asyncio.sleep(28.5)
+
+    harness.faults.outage("statistics")
+    await asyncio.sleep(5)
+
+    assert [each.decision.stale for each in leader.list_signals() + follower.list_signals()] == [True, True]
