@@ -279,14 +279,21 @@ class Http2Connection(HttpConnection):
 
     def _read_frames(self) -> None:
         now = self._server.now()
+        new_stream_ids = []
         try:
             for event in self._session.read_events(now):
-                self._on_event(event, now)
+                if isinstance(event, RequestReceived):
+                    self._on_request(event, now)
+                    new_stream_ids.append(event.stream_id)
+                else:
+                    self._on_event(event, now)
         except ProtocolError as error:
             self._close(repr(error), error.error_code)
         except Exception as error:  # otherwise a scheduled call would leave the connection hanging
             log.exception("failed to process an HTTP/2 frame on port %d; closing the connection", self._port)
             self._close(repr(error), ErrorCodes.INTERNAL_ERROR)
+        for stream_id in new_stream_ids:
+            self._start_slow_body_timer(stream_id)
 
     @property
     def _is_client_stalled(self) -> bool:
@@ -307,9 +314,6 @@ class Http2Connection(HttpConnection):
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def _on_event(self, event: Event, now: float) -> None:
-        if isinstance(event, RequestReceived):
-            self._on_request(event, now)
-            return
         stream = self._streams.get(getattr(event, "stream_id", 0))
         if stream is None:
             return
@@ -354,17 +358,14 @@ class Http2Connection(HttpConnection):
         stream.declared_length = head.body_length
         # For a body of unknown size, allow one byte over the limit, so that an oversized body gets a 413.
         stream.max_body_bytes = self._limits.max_body + 1 if head.body_length == CHUNKED else head.body_length or 0
-        if stream.is_grpc and not self._is_own_app:
-            self._reject(stream, _GRPC_UNSUPPORTED_PROBLEM.as_response())
-        elif stream.is_grpc:
-            delay = UNARY_SECONDS if get_header(head.headers, b"idempotency-key") is None else KEYED_UNARY_SECONDS
-            self._server.call_later(delay, partial(self._stream_slow_body, stream.id))
+        if stream.is_grpc:
+            if not self._is_own_app:
+                self._reject(stream, _GRPC_UNSUPPORTED_PROBLEM.as_response())
         elif head.body_length is not None and head.body_length > self._limits.max_body:
             self._begin_upload(stream, BodyStream(head.body_length, expects_continue=head.expects_continue))
         elif head.body_length:
             if head.expects_continue:
                 self._session.send_headers(stream.id, [(b":status", b"100")])
-            self._server.call_later(STREAM_DELAY_SECONDS, partial(self._stream_slow_body, stream.id))
         elif head.method == b"CONNECT":  # a CONNECT client sends no data until it has a response
             stream.is_receiving = False
             self._streams_to_dispatch.append(stream)
@@ -410,6 +411,18 @@ class Http2Connection(HttpConnection):
             stream.awaits_memory = False
             self._reserve_body_memory(stream)
             self._flush()
+
+    def _start_slow_body_timer(self, stream_id: int) -> None:
+        """Schedule `_stream_slow_body`, unless the whole body has arrived with the headers, as it usually does."""
+        stream = self._streams.get(stream_id)
+        if stream is None or not stream.is_receiving:
+            return
+        if stream.is_grpc:
+            has_key = get_header(stream.request.headers, b"idempotency-key") is not None
+            delay = KEYED_UNARY_SECONDS if has_key else UNARY_SECONDS
+            self._server.call_later(delay, partial(self._stream_slow_body, stream_id))
+        elif stream.declared_length:
+            self._server.call_later(STREAM_DELAY_SECONDS, partial(self._stream_slow_body, stream_id))
 
     def _stream_slow_body(self, stream_id: int) -> None:
         """Stream a body that is still being buffered, unless the server itself is holding it up."""
@@ -557,7 +570,7 @@ class Http2Connection(HttpConnection):
         stream.request = _PLACEHOLDER_REQUEST  # frees its memory, because the response may wait for a long time
         if stream.upload is None:
             stream.body_reservation = None
-        self._session.send_headers(stream.id, headers, end_stream=has_only_headers)
+        self._session.write_headers(stream.id, headers, end_stream=has_only_headers)
         # The credit is given at the start of the response, because a download that the client cancels has no end.
         if not _is_malformed(stream):
             self._session.refill_flood_budget(FLOOD_CREDIT_PER_RESPONSE)
@@ -622,7 +635,7 @@ class Http2Connection(HttpConnection):
         stream.stalled_since = None
         if not stream.unsent_response_body:
             if stream.trailers:
-                self._session.send_headers(stream.id, stream.trailers, end_stream=True)
+                self._session.write_headers(stream.id, stream.trailers, end_stream=True)
             self._finish_stream(stream)
 
     def _send_download_frame(self, stream: _Stream, download: BodyStream, max_size: int) -> None:
@@ -637,7 +650,7 @@ class Http2Connection(HttpConnection):
             stream.stalled_since = None
         if is_complete:
             if not end_stream:
-                self._session.send_headers(stream.id, download.trailers, end_stream=True)
+                self._session.write_headers(stream.id, download.trailers, end_stream=True)
             self._finish_stream(stream)
         elif download.has_outcome or (download.error and not _count_sendable_bytes(download)):
             self._cancel_response(stream, ErrorCodes.INTERNAL_ERROR)
@@ -891,7 +904,7 @@ def _is_malformed(stream: _Stream) -> bool:
 
 
 def _build_response_headers(response: HttpResponse, method: bytes, is_grpc: bool) -> Headers:
-    """Add the status and the length. h2 lowercases the names and removes connection-specific headers."""
+    """Add the status and the length. `HeaderEncoder` lowercases names and removes connection-specific headers."""
     headers = [(b":status", b"%d" % response.status)]
     headers += [(name, value) for name, value in response.headers if name.lower() != b"content-length"]
     length = None if is_grpc else get_content_length(response, method)

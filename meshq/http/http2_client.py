@@ -211,7 +211,7 @@ class _Stream:
     def __init__(self, connection: "_Connection", request: HttpRequest) -> None:
         self._connection = connection
         self._session = connection.session
-        self.id = self._session.get_next_available_stream_id()
+        self.id = self._session.open_stream(request.method)
         self.status = 200  # also the status of a gRPC call that is reset before its headers
         self.headers = Headers()
         self.failure: RequestFailure | None = None
@@ -227,7 +227,7 @@ class _Stream:
         self._is_grpc = has_grpc_content_type(request.headers)
         self._is_head_request = request.method == b"HEAD"
         has_body = self._is_grpc or request.stream is not None or bool(request.body)
-        self._session.send_headers(self.id, _build_headers(request, self._is_grpc), end_stream=not has_body)
+        self._session.write_headers(self.id, _build_headers(request, self._is_grpc), end_stream=not has_body)
         if has_body:
             self.upload.start(lambda: connection.schedule_sending(self))
         else:
@@ -245,7 +245,7 @@ class _Stream:
             if upload.error:
                 self.fail(RequestFailure(FailureKind.CANCELLED, upload.error))
             elif data or upload.has_outcome:
-                session.send_data(self.id, data, end_stream=upload.has_outcome)
+                session.write_data(self.id, data, end_stream=upload.has_outcome)
             else:
                 return not upload.buffered_bytes
         return True
@@ -355,13 +355,13 @@ def _build_framing_headers(request: HttpRequest, is_grpc: bool) -> Headers:
 
 
 def _build_headers(request: HttpRequest, is_grpc: bool) -> Headers:
-    authority = next((value for name, value in request.headers if name.lower() == b"host"), b"localhost")
+    authority = get_header(request.headers, b"host")
     other_headers = [(name, value) for name, value in request.headers if name.lower() != b"host"]
     return [
         (b":method", request.method),
         (b":scheme", b"http"),
         (b":path", request.target),
-        (b":authority", authority),
+        (b":authority", b"localhost" if authority is None else authority),
         *_build_framing_headers(request, is_grpc),
         *other_headers,
     ]

@@ -10,15 +10,13 @@ DATA, tiny window updates, and requests that the client resets immediately or pr
 refills over time and with each response.
 """
 
-import logging
-import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from struct import Struct
 from typing import Any
 
 import msgspec
 from h2.config import H2Configuration
-from h2.connection import H2Connection
+from h2.connection import AllowedStreamIDs, ConnectionInputs, H2Connection, _decode_headers
 from h2.errors import ErrorCodes
 from h2.events import (
     ConnectionTerminated,
@@ -29,16 +27,16 @@ from h2.events import (
     StreamReset,
     TrailersReceived,
 )
-from h2.exceptions import DenialOfServiceError, FrameTooLargeError, ProtocolError
+from h2.exceptions import DenialOfServiceError, FlowControlError, FrameTooLargeError, ProtocolError
 from h2.frame_buffer import FrameBuffer
 from h2.settings import SettingCodes, Settings
-from hpack import Decoder, Encoder, HeaderTuple, HPACKDecodingError, OversizedHeaderListError
+from h2.stream import StreamInputs, StreamState
+from hpack import HPACKDecodingError, OversizedHeaderListError
 from hyperframe.frame import GoAwayFrame, RstStreamFrame
 
+from meshq.core.http import Headers
 from meshq.http.connection import HTTP2_PREFACE
-
-# At the debug level, hpack logs every header, including credentials.
-logging.getLogger("hpack").setLevel(logging.INFO)
+from meshq.http.http2_hpack import HeaderDecoder, HeaderEncoder
 
 MAX_STREAMS = 100
 """Concurrent requests per connection. RFC 9113 section 6.5.2 recommends no fewer."""
@@ -73,15 +71,16 @@ _WINDOW_UPDATE = 8
 _CONTINUATION = 9
 _END_STREAM = 0x1
 _END_HEADERS = 0x4
+_WINDOW_UPDATE_BYTES = 4
+_RECEIVING_STATES = (StreamState.OPEN, StreamState.HALF_CLOSED_LOCAL)
 _KNOWN_SETTINGS = frozenset(SettingCodes)
-# A header block needs at most two table size updates (RFC 7541 section 4.2). hpack would process any number.
-_TABLE_SIZE_UPDATE_FLOOD_PATTERN = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){16}")
 # h2's validation is off: `parse_http2_headers` applies the HTTP/1.1 rules too, and an error there fails only one
 # stream.
 _H2_OPTIONS: dict[str, Any] = {
     "validate_inbound_headers": False,
     "normalize_inbound_headers": False,
     "validate_outbound_headers": False,
+    "normalize_outbound_headers": False,  # `HeaderEncoder` does this in the same pass
 }
 
 
@@ -96,19 +95,17 @@ class _CompressionError(ProtocolError):
     error_code = ErrorCodes.COMPRESSION_ERROR
 
 
-class _RequestDecoder(Decoder):
+class _RequestDecoder(HeaderDecoder):
     """An HPACK decoder that stores the decoded headers in `headers` instead of returning them to h2.
 
     Even with validation off, h2 would close the whole connection on an invalid Content-Length.
     """
 
-    headers: list[HeaderTuple]
+    headers: Headers
 
-    def decode(self, data: bytes, raw: bool = False) -> list[HeaderTuple]:
-        if _TABLE_SIZE_UPDATE_FLOOD_PATTERN.match(data):
-            raise DenialOfServiceError("too many HPACK table size updates")
+    def decode(self, data: bytes, raw: bool = True) -> list[Any]:
         try:
-            self.headers = list(super().decode(data, raw))
+            self.headers = super().decode(data)
         except OversizedHeaderListError:
             raise
         except HPACKDecodingError:
@@ -116,31 +113,18 @@ class _RequestDecoder(Decoder):
         return []
 
 
-class _PlainEncoder(Encoder):
-    """An HPACK encoder that uses neither the dynamic table nor Huffman coding.
-
-    The peer controls the size of the dynamic table, and hpack's Huffman coding takes quadratic time.
-    """
-
-    header_table_size = 0  # replaces the property, through which h2 applies the peer's setting
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.header_table.maxsize = 0
-        self.table_size_changes = [0]
-
-    def encode(self, headers: Any, huffman: bool = False) -> bytes:
-        return super().encode(headers, huffman=False)
-
-
 class _Session(H2Connection):
-    """What the two ends of a connection have in common. The owner enforces the limit on concurrent streams."""
+    """What the two ends of a connection have in common. The owner enforces the limit on concurrent streams.
+
+    h2 spends most of its time on building frame objects. The ordinary frames of a call are therefore read and written
+    without them. They still pass through h2's stream state machine and its flow-control windows.
+    """
 
     MAX_CLOSED_STREAMS = 256  # the default takes megabytes per connection
 
     def __init__(self, *, client_side: bool) -> None:
         super().__init__(H2Configuration(client_side=client_side, **_H2_OPTIONS))
-        self.encoder = _PlainEncoder()
+        self.encoder = HeaderEncoder()
         self._stream_count_for_next_prune = 0
 
     def _open_streams(self, remainder: int) -> int:
@@ -152,6 +136,91 @@ class _Session(H2Connection):
         if len(self.streams) >= self._stream_count_for_next_prune:
             self._stream_count_for_next_prune = 2 * super()._open_streams(remainder)
         return 0
+
+    def receive_data(self, data: Any) -> list[Event]:
+        """Process the leading ordinary frames, and leave everything from the first other frame on to h2."""
+        if self.incoming_buffer._data or self.incoming_buffer._headers_buffer:  # an incomplete frame or header block
+            return super().receive_data(data)
+        events: list[Event] = []
+        offset = 0
+        while offset + _FRAME_HEADER.size <= len(data):
+            length_and_type, flags, stream_id = _FRAME_HEADER.unpack_from(data, offset)
+            start = offset + _FRAME_HEADER.size
+            end = start + (length_and_type >> 8)
+            if end > len(data) or end - start > self.max_inbound_frame_size:
+                break
+            new_events = self._receive_ordinary_frame(length_and_type & 0xFF, flags, stream_id, bytes(data[start:end]))
+            if new_events is None:
+                break
+            events += new_events
+            offset = end
+        if offset < len(data):
+            events += super().receive_data(data[offset:])
+        return events
+
+    def _receive_ordinary_frame(
+        self, frame_type: int, flags: int, stream_id: int, payload: bytes
+    ) -> list[Event] | None:
+        """Process a valid window update, or an open stream's data or whole header block without padding or priority.
+
+        Returns:
+            The frame's events, of which a window update has none. None for any other frame, which changes nothing.
+        """
+        stream = self.streams.get(stream_id)
+        if frame_type == _WINDOW_UPDATE and len(payload) == _WINDOW_UPDATE_BYTES:
+            owner = stream if stream_id else self
+            increment = int.from_bytes(payload)
+            if owner is None or (stream is not None and not stream.open):
+                return None
+            if not 0 < increment <= self.MAX_WINDOW_INCREMENT - max(0, owner.outbound_flow_control_window):
+                return None
+            owner.outbound_flow_control_window += increment
+            return []
+        if stream is None or stream.state_machine.state not in _RECEIVING_STATES:
+            return None
+        end_stream = bool(flags & _END_STREAM)
+        other_flags = flags & ~_END_STREAM
+        if frame_type == _DATA and not other_flags:
+            self._inbound_flow_control_window_manager.window_consumed(len(payload))
+            _, events = stream.receive_data(payload, end_stream, flow_control_len=len(payload))
+            return events
+        if frame_type == _HEADERS and other_flags == _END_HEADERS:
+            _, events = stream.receive_headers(_decode_headers(self.decoder, payload), end_stream, header_encoding=None)
+            return events
+        return None
+
+    def write_headers(self, stream_id: int, headers: Sequence[tuple[bytes, bytes]], *, end_stream: bool) -> None:
+        """Queue a stream's headers or trailers. An informational response needs `send_headers` instead."""
+        stream = self._get_stream_by_id(stream_id)
+        stream.state_machine.process_input(StreamInputs.SEND_HEADERS)
+        if end_stream:
+            stream.state_machine.process_input(StreamInputs.SEND_END_STREAM)
+        block = self.encoder.encode(headers)
+        frame_type = _HEADERS
+        flags = _END_STREAM if end_stream else 0
+        while len(block) > self.max_outbound_frame_size:
+            self._write_frame(frame_type, flags, stream_id, block[: self.max_outbound_frame_size])
+            block = block[self.max_outbound_frame_size :]
+            frame_type = _CONTINUATION
+            flags = 0
+        self._write_frame(frame_type, flags | _END_HEADERS, stream_id, block)
+
+    def write_data(self, stream_id: int, data: bytes | memoryview, *, end_stream: bool) -> None:
+        """Queue one DATA frame. Raises `FlowControlError` if it exceeds a window or the peer's frame size."""
+        stream = self._get_stream_by_id(stream_id)
+        window = min(self.outbound_flow_control_window, stream.outbound_flow_control_window)
+        if data and len(data) > min(window, self.max_outbound_frame_size):
+            raise FlowControlError(f"the peer does not accept a frame of {len(data)} bytes")
+        stream.state_machine.process_input(StreamInputs.SEND_DATA)
+        if end_stream:
+            stream.state_machine.process_input(StreamInputs.SEND_END_STREAM)
+        stream.outbound_flow_control_window -= len(data)
+        self.outbound_flow_control_window -= len(data)
+        self._write_frame(_DATA, _END_STREAM if end_stream else 0, stream_id, data)
+
+    def _write_frame(self, frame_type: int, flags: int, stream_id: int, payload: bytes | memoryview) -> None:
+        self._data_to_send += _FRAME_HEADER.pack(len(payload) << 8 | frame_type, flags, stream_id)
+        self._data_to_send += payload
 
     def replenish_connection_window(self) -> None:
         consumed_window_bytes = CONNECTION_WINDOW_BYTES - self.inbound_flow_control_window
@@ -169,8 +238,16 @@ class ClientSession(_Session):
     def __init__(self) -> None:
         super().__init__(client_side=True)
         self.local_settings = Settings(client=True, initial_values={SettingCodes.ENABLE_PUSH: 0})
-        self.decoder.max_header_list_size = CONNECTION_WINDOW_BYTES  # the owner's lower limit fails only one stream
+        self.decoder = HeaderDecoder(CONNECTION_WINDOW_BYTES)  # the owner's lower limit fails only one stream
         self.initiate_connection()
+
+    def open_stream(self, method: bytes) -> int:
+        """Return the ID of a new stream. Its headers must be written before the next stream is opened."""
+        self.state_machine.process_input(ConnectionInputs.SEND_HEADERS)
+        self._open_streams(AllowedStreamIDs.ODD)  # drops the closed streams
+        stream = self._begin_new_stream(self.get_next_available_stream_id(), AllowedStreamIDs.ODD)
+        stream.request_method = method  # h2 expects no body in the response to HEAD
+        return stream.stream_id
 
     def _stream_is_closed_by_reset(self, stream_id: int) -> bool:
         """Ignore a late response to any cancelled request. h2 would close the connection if it has forgotten it."""
@@ -365,7 +442,7 @@ class ServerSession(_Session):
         For each KiB sent, and for each smaller piece of a streamed response, the client may send two WINDOW_UPDATE
         frames (stream and connection) that do not count against its `FLOOD_BUDGET`.
         """
-        self.send_data(stream_id, data, end_stream)
+        self.write_data(stream_id, data, end_stream=end_stream)
         # Per KiB rather than per frame, because clients such as Go's send an update whenever the application reads a
         # few KiB.
         earned_update_pairs = len(data) // 1024
