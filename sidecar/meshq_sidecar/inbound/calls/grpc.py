@@ -8,6 +8,7 @@ waits for its first message, looks like a slow unary call, and can only be guess
 """
 
 import asyncio
+from collections.abc import Callable
 
 from msgspec.structs import replace
 
@@ -36,42 +37,48 @@ async def run_grpc_call(context: InboundContext, inner: Serve, message: Message,
     may_be_watch = context.admission.is_default_call_limit and timeout_ms is None
     if call is None or (upload is None and not may_be_watch):
         return await inner(message)
-    idle_task = context.tasks.start(_free_slot_when_idle(context, call, upload, message.source.topic), "watch a stream")
+    return await _run_freeing_idle_slot(context, inner, message, call)
+
+
+async def _run_freeing_idle_slot(context: InboundContext, inner: Serve, message: Message, call: InboundCall) -> Attempt:
+    """Run the call. Once it is idle, count it as an open stream instead of a running request.
+
+    A gRPC server sends its headers only with its first message, for which a stream may wait for hours.
+    """
+    loop = asyncio.get_running_loop()
+    topic = message.source.topic
+    is_open_stream = False
+
+    def free_slot() -> None:
+        nonlocal is_open_stream
+        is_open_stream = True
+        call.idle_since = context.clock.monotonic()
+        context.add_open_stream(topic)
+        call.place.leave()
+
+    idle_wait: asyncio.TimerHandle | asyncio.Task[None]
+    if message.body_stream is None:
+        idle_wait = loop.call_later(WATCH_AFTER_SECONDS, free_slot)
+    else:
+        idle_wait = context.tasks.start(_call_when_idle(message.body_stream, free_slot), "watch a stream")
     try:
         attempt = await inner(message)
     finally:
-        idle_task.cancel()
+        idle_wait.cancel()
+        if is_open_stream:
+            # A streamed response must be counted first, or a waiting call could take its place.
+            loop.call_soon(context.remove_open_stream, topic)
     if call.idle_since is not None and attempt.started_at is not None:
         attempt.duration_seconds = call.idle_since - attempt.started_at
     return attempt
 
 
-async def _free_slot_when_idle(
-    context: InboundContext, call: InboundCall, upload: BodyStream | None, topic: str
-) -> None:
-    """Once the call is idle, count it as an open stream instead of a running request, until cancelled.
-
-    A gRPC server sends its headers only with its first message, for which a stream may wait for hours.
-    """
-    if upload is None:
-        await asyncio.sleep(WATCH_AFTER_SECONDS)
-    elif not await _wait_until_idle(upload):
-        return
-    call.idle_since = context.clock.monotonic()
-    context.add_open_stream(topic)
-    call.place.leave()
-    try:
-        await asyncio.Event().wait()
-    finally:
-        context.remove_open_stream(topic)
-
-
-async def _wait_until_idle(upload: BodyStream) -> bool:
-    """Wait until the app has read all data and no more arrives. Return False if the upload ends first."""
+async def _call_when_idle(upload: BodyStream, callback: Callable[[], None]) -> None:
+    """Call `callback` once the app has read all data and no more arrives, unless the upload ends first."""
     previous_bytes = None
     while not (upload.is_starved and upload.written_bytes == previous_bytes):
         if upload.is_closed:
-            return False
+            return
         previous_bytes = upload.written_bytes
         await asyncio.sleep(STREAM_DELAY_SECONDS)
-    return True
+    callback()
