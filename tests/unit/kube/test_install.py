@@ -136,13 +136,13 @@ def test_dev_profile_has_one_replica_of_each_component_and_requests_under_1536_m
     assert "failurePolicy: Fail" not in result.stdout, "a single webhook pod must not block other pods"
 
 
-def test_production_profile_gives_every_pod_its_priority_class_and_raises_the_redis_limits() -> None:
+def test_production_profile_gives_every_pod_its_priority_class_and_redis_more_memory() -> None:
     manifests = parse_manifests(CliRunner().invoke(app, ["install", "--profile=production"]).stdout)
     (priority_class,) = (item["metadata"]["name"] for item in manifests if item["kind"] == "PriorityClass")
     workloads = [item for item in manifests if item["kind"] in ("Deployment", "StatefulSet")]
     pods = {item["metadata"]["name"]: item["spec"]["template"]["spec"] for item in workloads}
     assert {pod["priorityClassName"] for pod in pods.values()} == {priority_class}
-    assert pods["meshq-redis"]["containers"][0]["args"][-2:] == ["--maxclients", "30000"]
+    assert pods["meshq-redis"]["containers"][0]["args"][-2:] == ["--maxmemory", "2gb"]
 
 
 @pytest.mark.parametrize(("options", "exit_code"), [("", 1), ("--profile=dev", 1), ("--profile=production", 0)])

@@ -14,4 +14,4 @@ redis:
   # Twice `maxmemory`, because Redis forks to rewrite its append-only file.
   resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 4Gi}}
   storage: 16Gi
-  extraArgs: [--maxmemory, 2gb, --maxclients, "30000"]
+  extraArgs: [--maxmemory, 2gb]
