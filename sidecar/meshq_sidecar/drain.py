@@ -84,7 +84,14 @@ class DrainController:
         """Begin the drain, and wait up to `timeout_seconds` for it."""
         self.begin()
         if not await self.wait(timeout_seconds):
-            logger.warning("%d requests are still in flight after MESHQ_DRAIN_TIMEOUT", self.in_flight)
+            logger.warning("%s after MESHQ_DRAIN_TIMEOUT", self._describe_remaining_work())
+
+    def _describe_remaining_work(self) -> str:
+        if not self.is_draining:
+            return f"{self.in_flight} messages in flight and no drain requested (POST /v1/self/drain)"
+        if self.in_flight:
+            return f"{self.in_flight} messages still in flight"
+        return "the app is idle, but messages that wait for RabbitMQ or Redis are still in flight"
 
     async def wait(self, timeout_seconds: float) -> bool:
         """Wait up to `timeout_seconds` for the drain to settle every message, and return whether it did."""
@@ -153,8 +160,7 @@ class DrainController:
         if await self.wait(total_wait_seconds - first_wait_seconds):
             exchange.respond(drain_response(200, in_flight=0, drained=True))
         else:
-            reason = "still in flight" if self.is_draining else "in flight and no drain requested (POST /v1/self/drain)"
-            detail = f"{self.in_flight} messages {reason} after {total_wait_seconds:g} s"
+            detail = f"{self._describe_remaining_work()} after {total_wait_seconds:g} s"
             exchange.respond(Problem(Code.DEADLINE, detail, retryable=True).as_response())
 
 

@@ -760,6 +760,20 @@ async def test_call_that_outlasts_drain_timeout_is_requeued_without_counting_an_
     assert (await harness.depth(WORK), orders.broker.published) == ((1, 0), [])
 
 
+async def test_drain_timeout_names_the_servers_if_only_a_result_is_unconfirmed(
+    harness: Harness, caplog: pytest.LogCaptureFixture
+) -> None:
+    orders, checkout = await start(harness, MESHQ_DRAIN_TIMEOUT="2s")
+    await checkout.send("orders")
+    job = await orders.app.next_request()
+    harness.faults.hold_confirms(orders)
+    job.respond(200)
+
+    await orders.terminate()
+
+    assert "the app is idle, but messages that wait for RabbitMQ" in caplog.text
+
+
 # --- lost connections -------------------------------------------------------------------------------------------------
 
 
