@@ -153,7 +153,7 @@ groups:
           runbook_url: docs/how-to/runbook.md#meshqbrokerdisklow
       - alert: MeshqBrokerNodeDown
         # A pending pod is not a target, so this rule and the next expect at least three nodes.
-        expr: clamp_min(count(up{job="meshq-rabbitmq"}), 3) - sum(up{job="meshq-rabbitmq"}) >= 1
+        expr: (clamp_min(count(up{job="meshq-rabbitmq"}), 3) - sum(up{job="meshq-rabbitmq"}) or vector(3)) >= 1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -161,7 +161,7 @@ groups:
           description: "The loss of another node would stop the mesh. Do not drain or upgrade nodes until it is back."
           runbook_url: docs/how-to/runbook.md#meshqbrokernodedown
       - alert: MeshqBrokerQuorumLost
-        expr: clamp_min(count(up{job="meshq-rabbitmq"}), 3) - sum(up{job="meshq-rabbitmq"}) >= 2
+        expr: (clamp_min(count(up{job="meshq-rabbitmq"}), 3) - sum(up{job="meshq-rabbitmq"}) or vector(3)) >= 2
         for: 1m
         labels: {severity: critical}
         annotations:
