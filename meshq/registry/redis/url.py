@@ -122,13 +122,23 @@ def read_shared_login(environment: Mapping[str, str]) -> str:
     """Return the Redis URL that all sidecars share, or "" if each service gets its own user.
 
     Raises:
-        ValueError: The URL is invalid.
+        ValueError: The URL is invalid, or names another database than MESHQ_REGISTRY_URL.
     """
     url = environment.get(SHARED_LOGIN_VARIABLE, "").strip()
     if any(character.isspace() for character in url):  # it is copied into YAML files without quotes
         raise ValueError("the URL contains whitespace: encode a space as %20")
-    if url:
-        parse_redis_url(url)
+    if not url:
+        return ""
+    database = parse_redis_url(url).db
+    try:
+        control_database = parse_redis_url(environment.get("MESHQ_REGISTRY_URL", "")).db
+    except ValueError:  # the commands that need that variable report it
+        return url
+    if database != control_database:
+        raise ValueError(
+            f"the URL names database {database}, in which the control plane would not see the sidecars: "
+            f"use {control_database}, as in MESHQ_REGISTRY_URL"
+        )
     return url
 
 

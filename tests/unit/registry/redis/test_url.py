@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.registry.redis.url import RedisKind, RedisUrl, parse_redis_url
+from meshq.registry.redis.url import RedisKind, RedisUrl, parse_redis_url, read_shared_login
 
 
 @pytest.mark.parametrize(
@@ -70,3 +70,10 @@ def test_invalid_redis_url_error_omits_password(url: str, why: str) -> None:
     with pytest.raises(ValueError, match=why) as raised:
         parse_redis_url(url)
     assert "s3cret" not in str(raised.value)
+
+
+def test_shared_login_must_name_the_database_of_the_control_plane() -> None:
+    environment = {"MESHQ_SERVICE_REGISTRY_URL": "redis://redis.infra"}
+    assert read_shared_login(environment | {"MESHQ_REGISTRY_URL": "redis://localhost/0"}) == "redis://redis.infra"
+    with pytest.raises(ValueError, match="use 3, as in MESHQ_REGISTRY_URL"):
+        read_shared_login(environment | {"MESHQ_REGISTRY_URL": "redis://redis.infra/3"})
