@@ -282,7 +282,12 @@ class SignalsServer:
         variable = "MESHQ_SIGNALS_DIRECT" if self._settings.targets else "MESHQ_SIGNALS_MESH_SERVICES"
         cluster = self._connect_kubernetes(variable)
         self._election = LeaderElection(cluster, cluster.read_own_namespace(), LEASE_NAME)
-        self._start_task(self._election.run(lambda: self._scale_workloads(cluster)), "leader election")
+        self._start_task(self._run_election(self._election, cluster), "leader election")
+
+    async def _run_election(self, election: "LeaderElection", cluster: "KubernetesClient") -> None:
+        # A replica that starts while Redis is down can scale nothing, so it must leave the Lease to an older one.
+        await self._sampler.first_snapshot_event.wait()
+        await election.run(lambda: self._scale_workloads(cluster))
 
     async def _scale_workloads(self, cluster: "KubernetesClient") -> None:
         """Scale for one term as the leader. It starts afresh, because another leader may have changed the workloads."""

@@ -86,6 +86,8 @@ class Sampler:
     def __post_init__(self) -> None:
         self.evaluation_seconds: float | None = None
         """Duration of the last evaluation; None before the first."""
+        self.first_snapshot_event = asyncio.Event()
+        """Set once the registry has been read. Until then, this process knows no service."""
         self._registry_available_since: float | None = None
         self._sample_builder = SampleBuilder()
         self._aggregator = SampleAggregator()
@@ -185,6 +187,7 @@ class Sampler:
             self._registry_available_since = None
         else:
             self._recovery.on_snapshot(snapshot, self.clock.monotonic())
+            self.first_snapshot_event.set()
             if self._registry_available_since is None:
                 self._registry_available_since = self.clock.monotonic()
         if overflows is None:  # empty queues then prove nothing, and unknown reports prevent a scale-down

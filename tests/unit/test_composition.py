@@ -201,6 +201,25 @@ async def test_signals_server_sends_the_routes_of_a_stopped_service_while_redis_
     assert await harness.depth("meshq.orders.v1.work") == (1, 0)
 
 
+async def test_signals_server_that_starts_while_redis_is_down_does_not_take_the_lease(
+    harness: Harness, adapters: Mock
+) -> None:
+    cluster = AsyncMock(read_own_namespace=lambda: "meshq")
+    cluster.send.return_value = None
+    settings = signals.read_settings(SERVERS | {"MESHQ_SIGNALS_DIRECT": "shop/orders=orders@1"})
+    server = signals.SignalsServer(settings, harness.clock, adapters.environment, lambda _: cluster)
+    with harness.faults.outage("registry"):
+        await server.start("10.0.0.5", PORTS)
+        await asyncio.sleep(30)
+        cluster.send.assert_not_called()
+    await asyncio.sleep(10)
+
+    await server.close()
+    cluster.send.assert_any_call(
+        "GET", "/apis/coordination.k8s.io/v1/namespaces/meshq/leases/meshq-signals", ignored_statuses=ANY
+    )
+
+
 @pytest.mark.parametrize(
     ("setting", "value", "place"),
     [
