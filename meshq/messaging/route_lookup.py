@@ -11,9 +11,10 @@ import math
 import random
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import cache
 
 from meshq.core.errors import Code, Problem, ProblemError
-from meshq.core.names import get_namespace
+from meshq.core.names import OPERATOR_NAME, get_namespace
 from meshq.core.protocol.message import Response
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE, parse_reply_service, route_lookup_routing_key
@@ -133,6 +134,9 @@ def reply_to_lookup(sender: Sender, snapshot: Snapshot, lookup: Delivery) -> Non
     # The reply address must belong to the authenticated sender. Otherwise a caller could use this service's broker
     # permissions to publish to another service. That can be checked only if broker users are named after services.
     can_authenticate = sender.broker.user == sender.service
+    if sender.service == OPERATOR_NAME and not can_authenticate and caller and caller == lookup.user_id:
+        _warn_once_about_operator_user(sender.broker.user)  # this caller would report the reply as forged
+        return
     is_own_address = caller == lookup.user_id or not can_authenticate
     may_reply = caller and is_own_address and sender.denials.find(REPLIES_EXCHANGE, reply_to) is None
     if not may_reply or not snapshot.scope.covers(service) or snapshot.is_policy_unknown(service):
@@ -155,4 +159,14 @@ def reply_to_lookup(sender: Sender, snapshot: Snapshot, lookup: Delivery) -> Non
         Publication(
             exchange=REPLIES_EXCHANGE, routing_key=reply_to, body=reply, message_id=lookup.message_id, kind="reply"
         )
+    )
+
+
+@cache
+def _warn_once_about_operator_user(user: str) -> None:
+    logger.warning(
+        "cannot reply to route lookups as the broker user %r, so a stopped service gets no work from new callers "
+        "while Redis is down; use the user %s in MESHQ_BROKER_URL",
+        user,
+        OPERATOR_NAME,
     )

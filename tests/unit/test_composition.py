@@ -201,6 +201,23 @@ async def test_signals_server_sends_the_routes_of_a_stopped_service_while_redis_
     assert await harness.depth("meshq.orders.v1.work") == (1, 0)
 
 
+async def test_signals_server_warns_if_callers_would_reject_its_broker_user(
+    harness: Harness, adapters: Mock, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop = await harness.start_client("shop")
+    adapters.broker.side_effect = lambda *_, **__: harness.connect_broker("autoscaler")
+    server = signals.SignalsServer(signals.read_settings(SERVERS), harness.clock, adapters.environment)
+    await server.start("10.0.0.5", PORTS)
+    await asyncio.sleep(1)
+    harness.faults.outage("registry")
+
+    await shop.call("orders")
+
+    await server.close()
+    assert "use the user meshq-control" in caplog.text
+    assert "unexpected broker user" not in caplog.text
+
+
 async def test_signals_server_that_starts_while_redis_is_down_does_not_take_the_lease(
     harness: Harness, adapters: Mock
 ) -> None:
