@@ -20,7 +20,7 @@ from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.errors import ConflictError, UnavailableError, broker_not_ready_error
 from meshq.control.jobs import JobAdmin
 from meshq.control.purge import Purge
-from meshq.control.registry_cache import RegistryCache, SingleFlight, resolve_majors, translate_registry_errors
+from meshq.control.registry_cache import RegistryCache, resolve_majors, translate_registry_errors
 from meshq.control.retire import VersionRetirer
 from meshq.control.sidecar_client import AdminRequestSender
 from meshq.control.subscriptions import SubscriptionAdmin, get_subscription_queues
@@ -50,6 +50,7 @@ from meshq.interfaces import (
     Publication,
     QueueStats,
     Registry,
+    RegistryUnavailableError,
     Store,
     StoreUnavailableError,
     Tracer,
@@ -69,6 +70,7 @@ from meshq.messaging.queue_depths import report_all_queues
 from meshq.messaging.route_lookup import reply_to_lookup
 from meshq.messaging.sender import Sender
 from meshq.messaging.stacks import build_call_stack, build_event_stack
+from meshq.runtime.single_flight import SingleFlight
 from meshq.runtime.tasks import BackgroundTasks, noop
 from meshq.scaling.on_demand import OnDemandSampler
 
@@ -129,7 +131,7 @@ class ControlledMesh:
         self._queue_listing_error = ""
         self._reports: Sequence[InstanceReport] = ()
         self._reports_read_at = -inf
-        self._reports_single_flight = SingleFlight(self._read_reports)
+        self._reports_single_flight = SingleFlight(self._read_reports, RegistryUnavailableError)
         self._tasks = BackgroundTasks()
         self._claim_check = ClaimCheck(SERVICE, blob_store)
         self._sender: Sender | None = None

@@ -8,7 +8,7 @@ API request that waits for a new revision. Three things refresh the cache, throu
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -22,6 +22,7 @@ from meshq.core.registry.recovery import SnapshotRecovery
 from meshq.core.registry.tombstones import list_expired_names
 from meshq.interfaces import Registry, RegistryUnavailableError
 from meshq.registry.restorer import RegistryRestorer
+from meshq.runtime.single_flight import SingleFlight
 from meshq.runtime.tasks import BackgroundTasks
 
 POLL_INTERVAL_SECONDS = 5.0
@@ -51,49 +52,6 @@ def registry_unavailable_error(error: RegistryUnavailableError) -> UnavailableEr
     return UnavailableError(f"{error}; check that the registry is running and that its URL is correct")
 
 
-class SingleFlight:
-    """Coalesces concurrent registry requests, so that callers share one request and its failure.
-
-    A caller shares only a request that started after its own call, so it never gets outdated data.
-
-    Args:
-        request: Performs the request and stores its result.
-    """
-
-    def __init__(self, request: Callable[[], Awaitable[None]]) -> None:
-        self._request = request
-        self._lock = asyncio.Lock()
-        self._last_started_sequence = 0
-        """The sequence number of the most recently started request."""
-        self._last_finished_sequence = 0
-        """The sequence number of the most recent request that has succeeded or failed. A cancelled one has not."""
-        self._last_error: str | None = None
-
-    async def run(self, is_needed: Callable[[], bool]) -> None:
-        """Perform the request, coalescing concurrent calls. A call shares only a request that starts after it.
-
-        The request is skipped if `is_needed()` returns False once the lock is acquired.
-
-        Raises:
-            RegistryUnavailableError: The request failed.
-        """
-        sequence_at_entry = self._last_started_sequence
-        async with self._lock:
-            if self._last_finished_sequence > sequence_at_entry:  # another caller made the request meanwhile
-                if self._last_error:
-                    raise RegistryUnavailableError(self._last_error)
-            elif is_needed():
-                self._last_started_sequence += 1
-                try:
-                    await self._request()
-                except RegistryUnavailableError as error:
-                    self._last_finished_sequence = self._last_started_sequence
-                    self._last_error = str(error) or "the registry is unavailable"
-                    raise
-                self._last_finished_sequence = self._last_started_sequence
-                self._last_error = None
-
-
 class RegistryCache:
     """The latest registry snapshot, refreshed on demand and by background polling.
 
@@ -108,9 +66,9 @@ class RegistryCache:
         """An event that is set when the registry's revision changes, and is then replaced by a new event."""
         self._blocking_query_count = 0
         self._watch_task: asyncio.Task[None] | None = None
-        self._snapshot_single_flight = SingleFlight(self._read_snapshot)
+        self._snapshot_single_flight = SingleFlight(self._read_snapshot, RegistryUnavailableError)
         self._server_info: Mapping[str, int] = {}
-        self._server_info_single_flight = SingleFlight(self._read_server_info)
+        self._server_info_single_flight = SingleFlight(self._read_server_info, RegistryUnavailableError)
         self._recovery = SnapshotRecovery()
         """Tracks the polled snapshots to detect data that the registry has lost."""
         self._tasks = BackgroundTasks()

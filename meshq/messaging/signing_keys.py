@@ -8,7 +8,8 @@ the store, in which the others look if a signature is not their own.
 import math
 from collections.abc import Callable
 
-from meshq.interfaces import Clock, Store
+from meshq.interfaces import Clock, Store, StoreUnavailableError
+from meshq.runtime.single_flight import SingleFlight
 
 SHARE_INTERVAL_SECONDS = 10.0
 """Minimum time between two writes of a key. Repeating the write restores a key that the store has lost."""
@@ -23,6 +24,9 @@ class SigningKeys:
         self._store = store
         self._clock = clock
         self._shared_at = -math.inf
+        self._stored_keys: set[bytes] = set()
+        # Any client of a gateway can cause a read, by sending an invalid signature.
+        self._single_flight = SingleFlight(self._read_stored_keys, StoreUnavailableError)
 
     async def share(self, ttl_seconds: float) -> None:
         """Let the other instances verify this one's signatures for `ttl_seconds`."""
@@ -35,4 +39,8 @@ class SigningKeys:
         """Return the service's key for which `has_signed` is true. Nothing is cached, so deleting a key revokes it."""
         if has_signed(self.own_key):
             return self.own_key
-        return next(filter(has_signed, await self._store.list_signing_keys(self._service)), None)
+        await self._single_flight.run(lambda: True)
+        return next(filter(has_signed, self._stored_keys), None)
+
+    async def _read_stored_keys(self) -> None:
+        self._stored_keys = await self._store.list_signing_keys(self._service)

@@ -11,6 +11,7 @@ from meshq.core.protocol import topology
 from meshq.core.protocol.message import DurableOptions, ErrorReply, Record, Request, Response
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
+from meshq.messaging.signing_keys import SigningKeys
 from meshq_sidecar.inbound.admission.limits import compute_prefetch
 from tests.support.harness import Harness, Pod
 
@@ -350,3 +351,14 @@ async def test_result_and_callback_reach_an_instance_with_another_broker_passwor
 
     assert (await successor.result(job_id)).status == 201
     assert (await successor.app.next_request()).target == "/done?x=1"
+
+
+async def test_concurrent_invalid_signatures_share_their_reads_of_the_signing_keys(harness: Harness) -> None:
+    _, checkout = await start(harness)
+    signing_keys = SigningKeys(b"key", "checkout", checkout.store, harness.clock)
+    harness.faults.latency("store", seconds=0.1)
+
+    keys = await asyncio.gather(*(signing_keys.find(lambda _: False) for _ in range(50)))
+
+    assert set(keys) == {None}
+    assert checkout.store.calls.count("list_signing_keys") == 2
