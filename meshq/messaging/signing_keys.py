@@ -1,8 +1,9 @@
 """The keys with which a service signs its job IDs, and a gateway its status URLs.
 
 An instance derives its key from the broker password that it started with, so that it can send jobs without Redis. After
-a password rotation, the instances of a service therefore have different keys. Each one that sends jobs adds its key to
-the store, in which the others look if a signature is not their own.
+a password rotation, the instances of a service therefore have different keys. Each one adds its key to the store, in
+which the others look if a signature is not their own. It does so whenever it registers, so that the key is there before a
+Redis outage and returns after data loss. Sending jobs extends the key's lifetime.
 """
 
 import math
@@ -12,7 +13,7 @@ from meshq.interfaces import Clock, Store, StoreUnavailableError
 from meshq.runtime.single_flight import SingleFlight
 
 SHARE_INTERVAL_SECONDS = 10.0
-"""Minimum time between two writes of a key. Repeating the write restores a key that the store has lost."""
+"""Minimum time between two extensions of a key's lifetime."""
 
 
 class SigningKeys:
@@ -31,9 +32,13 @@ class SigningKeys:
     async def share(self, ttl_seconds: float) -> None:
         """Let the other instances verify this one's signatures for `ttl_seconds`."""
         now = self._clock.monotonic()
-        if now >= self._shared_at + SHARE_INTERVAL_SECONDS:
-            await self._store.add_signing_key(self._service, self.own_key, ttl_seconds + SHARE_INTERVAL_SECONDS)
-            self._shared_at = now
+        await self._store.add_signing_key(self._service, self.own_key, ttl_seconds + SHARE_INTERVAL_SECONDS)
+        self._shared_at = now
+
+    async def extend(self, ttl_seconds: float) -> None:
+        """Call `share`, unless a recent call still covers `ttl_seconds`."""
+        if self._clock.monotonic() >= self._shared_at + SHARE_INTERVAL_SECONDS:
+            await self.share(ttl_seconds)
 
     async def find(self, has_signed: Callable[[bytes], bool]) -> bytes | None:
         """Return the service's key for which `has_signed` is true. Nothing is cached, so deleting a key revokes it."""

@@ -579,6 +579,10 @@ class Sidecar:
         for event in settings.log_events:
             await self._broker.declare(log_topology(event.topic))
         await self._store.open()
+        if settings.durable:
+            self.registration.on_registered = lambda: self._tasks.start(
+                self.requests_api.share_signing_key(), "share the signing key"
+            )
         await self._membership.open(self._tasks)
         self._tasks.start(self._backlog_limiter.watch(), "monitor queue backlogs")
         self._tasks.start(self._backlog_limiter.watch_overflows(), "monitor other callers' overflows")

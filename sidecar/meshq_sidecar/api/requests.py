@@ -170,6 +170,10 @@ class RequestsApi:
         for stream in list(self._event_streams):
             stream.abort("the sidecar is stopping")
 
+    async def share_signing_key(self) -> None:
+        with suppress(StoreUnavailableError):  # recording a job tries again
+            await self._signing_keys.share(PENDING_CALL_TTL_SECONDS + self._result_ttl)
+
     def on_accepted(self, request: Request, topic: str) -> None:
         """Record a job that the broker or the spool has accepted."""
         self._job_writer.put_accepted(request, topic)
@@ -439,7 +443,7 @@ class RequestsApi:
             for job_id, job in batch.items():
                 job_ids_by_callee[job.callee].append(job_id)
             try:
-                await self._signing_keys.share(PENDING_CALL_TTL_SECONDS + self._result_ttl)
+                await self._signing_keys.extend(PENDING_CALL_TTL_SECONDS + self._result_ttl)
                 for callee, job_ids in job_ids_by_callee.items():
                     await self._store.record_accepted(self._service, callee, job_ids, PENDING_CALL_TTL_SECONDS)
             except StoreFullError:

@@ -85,6 +85,8 @@ class Registration:
         self.generation: int | None = None
         """The number that the registry assigned to this registration, for fencing; None while unregistered."""
         self.was_registered = False
+        self.on_registered: Callable[[], object] = lambda: None
+        """Called after the first registration, and after each later one, as when the registry has lost its data."""
         self.state_changed_at = self.clock.monotonic()
         """Monotonic time at which `instance.state` last changed, in seconds."""
         self._pause: ActivePause | None = None
@@ -230,6 +232,7 @@ class Registration:
         self.was_registered = True
         indefinite_pause = None if pause is None else ActivePause(pause.reason, ends_at=None)
         self._reported = _ReportedValues(instance.state, indefinite_pause, instance.metadata)
+        self.on_registered()
         return generation
 
     async def _push_changes(self, generation: int) -> None:

@@ -330,15 +330,20 @@ async def test_result_stored_during_broker_outage_is_not_stored_again(harness: H
 # --- password rotation ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("has_record", [True, False], ids=["recorded job", "unrecorded job"])
+@pytest.mark.parametrize("fault", ["none", "outage", "data loss"])
 async def test_result_and_callback_reach_an_instance_with_another_broker_password(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch, has_record: bool
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     orders, checkout = await start(harness)
-    if not has_record:
-        harness.faults.outage("store", method="record_accepted")
+    if fault == "outage":
+        harness.faults.outage("store", checkout)
     job_id = await checkout.send("orders", headers=CALLBACK)
     job = await orders.app.next_request()
+    if fault == "data loss":
+        await harness.settle()
+        harness.faults.lose_registry_data()
+        harness.faults.lose_store_data()
+        await asyncio.sleep(15)
     await checkout.terminate()
     rotated = harness.connect_broker("checkout")
     rotated.secret = b"of the new password"
