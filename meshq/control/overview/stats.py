@@ -37,6 +37,8 @@ from meshq.core.units import round_finite
 
 MIN_WINDOW_SECONDS = 1.0
 """Rates are averaged over at least this time, so that the first request of a new instance does not cause a spike."""
+MAX_SERIES_PER_NAMESPACE = 20_000
+"""Bounds the memory for invented callers and events. The instances of one version share their series."""
 PERCENTILES = (50, 95, 99)
 _INSTANCE_SUMMARY_FIELDS: tuple[str, ...] = ("instances", "ready", "subsets", "share")
 
@@ -101,11 +103,8 @@ class CaptureMetrics:
     def add_report(self, caller: str, report: LoadReport) -> None:
         if report.capture_problem:
             self.problem_by_service[caller] = report.capture_problem
-        if report.capture_stats:
-            with suppress(ValueError):
-                self._add_window(caller, decode_window(report.capture_stats))
 
-    def _add_window(self, caller: str, window: StatsWindow) -> None:
+    def add_window(self, caller: str, window: StatsWindow) -> None:
         seconds = max(window.seconds, MIN_WINDOW_SECONDS)
         for key, stats in window.series.items():
             if isinstance(key, CaptureKey):
@@ -165,6 +164,7 @@ class GoldenMetrics:
         self.pending_calls: defaultdict[tuple[str, str], int] = defaultdict(int)
         self.health: defaultdict[tuple[str, str], VersionHealth] = defaultdict(VersionHealth)
         self.capture = CaptureMetrics()
+        self._series_by_namespace: defaultdict[str, set[object]] = defaultdict(set)
         self._requests_by_version: defaultdict[VersionKey, Traffic] = defaultdict(Traffic)
         """The attempts of each version, plus the calls to it that got no reply."""
         self._requests_by_caller: defaultdict[VersionKey, defaultdict[tuple[str, str], Traffic]] = defaultdict(
@@ -212,16 +212,29 @@ class GoldenMetrics:
     def _add_report(self, instance: Instance, report: LoadReport) -> None:
         self.health[instance.service, str(instance.version)].add_report(instance, report)
         self.capture.add_report(instance.service, report)
+        if report.capture_stats:
+            with suppress(ValueError):
+                self.capture.add_window(instance.service, self._decode_within_quota(instance, report.capture_stats))
         for topic, outbound_stats in report.outbound_stats.items():
             self.pending_calls[instance.service, topic] += outbound_stats.pending_calls
         try:
-            window = decode_window(report.request_stats)
+            window = self._decode_within_quota(instance, report.request_stats)
         except ValueError:  # also for an instance that reports no statistics; its rates remain unknown
             return
         for key in _get_version_keys(instance):  # the rates are now known, even if they are 0
             self._requests_by_version[key].add(RequestStats(), MIN_WINDOW_SECONDS)
             self.attempts_by_version[key].add(RequestStats(), MIN_WINDOW_SECONDS)
         self._add_window(instance.service, str(instance.version), window)
+
+    def _decode_within_quota(self, instance: Instance, packed_window: bytes) -> StatsWindow:
+        """Raise ValueError if the window is malformed, or has more new series than its namespace has room for."""
+        window = decode_window(packed_window)
+        known_series = self._series_by_namespace[names.get_namespace(instance.service) or instance.service]
+        new_series = {(instance.service, instance.version, key) for key in window.series} - known_series
+        if len(known_series) + len(new_series) > MAX_SERIES_PER_NAMESPACE:
+            raise ValueError("the namespace has too many series")
+        known_series.update(new_series)
+        return window
 
     def _add_window(self, reporting_service: str, reporting_version: str, window: StatsWindow) -> None:
         seconds = max(window.seconds, MIN_WINDOW_SECONDS)

@@ -50,7 +50,7 @@ async def read_within_quota(
     sizes = {name: reply if isinstance(reply, int) else len(reply) for name, reply in replies.items()}
     for name in _find_services_over_quota(sizes, held_bytes, incremental, max_bytes):
         del replies[name]
-        owner = _get_quota_owner(name)
+        owner = get_quota_owner(name)
         scripts.warn_once(
             f"ignoring the registry data of {name}, because {owner} has more than {max_bytes} bytes of it"
         )
@@ -65,10 +65,10 @@ def _find_services_over_quota(
     """Charge the replies to their quotas, smallest first, and return the services whose replies do not fit."""
     used_bytes = Counter[str]()
     for service, size in held_bytes.items():
-        used_bytes[_get_quota_owner(service)] += size
+        used_bytes[get_quota_owner(service)] += size
     over_quota = []
     for service in sorted(reply_bytes, key=lambda name: reply_bytes[name]):
-        owner = _get_quota_owner(service)
+        owner = get_quota_owner(service)
         replaced_bytes = 0 if service in incremental else held_bytes.get(service, 0)
         size_change = reply_bytes[service] - replaced_bytes
         if size_change > 0 and used_bytes[owner] + size_change > max_bytes:
@@ -78,7 +78,7 @@ def _find_services_over_quota(
     return over_quota
 
 
-def _get_quota_owner(service: str) -> str:
+def get_quota_owner(service: str) -> str:
     """Return the service's namespace, in the words of a log message, or the service itself if it has none."""
     namespace = get_namespace(service)
     return f"the namespace {namespace}" if namespace else service

@@ -10,7 +10,7 @@ script's header lists its arguments, in which "" stands for an absent value.
 import asyncio
 import logging
 import random
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -32,7 +32,7 @@ from meshq.core.registry.instances import (
     ServicePause,
     Snapshot,
 )
-from meshq.core.registry.load_reports import InstanceReport, LoadReport, decode_report, encode_report
+from meshq.core.registry.load_reports import InstanceReport, LoadReport, encode_report
 from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
@@ -58,6 +58,7 @@ from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.leases import LeaseSweeper
 from meshq.registry.redis.overflows import read_overflows, write_overflows
 from meshq.registry.redis.quota import read_within_quota
+from meshq.registry.redis.reports import read_reports
 from meshq.registry.redis.scripts import (
     CALL_TIMEOUT_SECONDS,
     FunctionCall,
@@ -452,24 +453,13 @@ class RedisRegistry:
 
     async def get_reports(self, service: str | None = None) -> Sequence[InstanceReport]:
         services = await self._list_services() if service is None else [service]
-        calls = {name: FunctionCall("service/reports", self._keys.service_keys(name), args=()) for name in services}
-        replies = await read_within_quota(self._script_runner, calls)
-        return [report for name, reply in replies.items() for report in self._decode_reports(name, reply)]
+        return await read_reports(self._script_runner, self._keys, services, self._log_unreadable_report)
 
-    def _decode_reports(self, service: str, reply: bytes) -> Iterator[InstanceReport]:
-        for raw_id, text in records.pairs_to_dict(msgpack.unpackb(reply, raw=True)).items():
-            instance = raw_id.decode(errors="replace")
-            reported_at, _, content = text.partition(b" ")
-            try:
-                yield InstanceReport(service, instance, records.parse_int(reported_at), decode_report(content))
-            except ValueError as error:  # a newer version of meshq may have written the report
-                if self._report_error_deduplicator.is_new(service, instance):
-                    log.warning(
-                        "skipping an unreadable load report in Redis (service=%s, instance=%s): %s",
-                        service,
-                        instance,
-                        error,
-                    )
+    def _log_unreadable_report(self, service: str, instance: str, error: ValueError) -> None:
+        if self._report_error_deduplicator.is_new(service, instance):
+            log.warning(
+                "skipping an unreadable load report in Redis (service=%s, instance=%s): %s", service, instance, error
+            )
 
     async def get_server_info(self) -> Mapping[str, int]:
         info = await self._script_runner.execute(RedisCommand(self._keys.service_list_key, ("INFO",)))

@@ -4,11 +4,19 @@ import asyncio
 import logging
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol import topology
 from meshq.core.registry.instances import InstanceLoad, InstanceState
-from meshq.core.registry.load_reports import InboundStats, InstanceReport, LoadReport, NotReadyStatus, OutboundStats
+from meshq.core.registry.load_reports import (
+    InboundStats,
+    InstanceReport,
+    LoadReport,
+    NotReadyStatus,
+    OutboundStats,
+    encode_report,
+)
 from meshq.core.registry.overflows import Overflow
 from meshq.interfaces import BROADCAST_START, BroadcastChannel, Registry
 from tests.contract.registry.backends import (
@@ -300,6 +308,26 @@ async def test_corrupt_reports_key_does_not_hide_reports_of_other_services(
     async with backend.redis() as client:
         await client.set(KEY, "a stranger's")
     assert [item.service for item in await registry.get_reports()] == ["billing"]
+
+
+@pytest.mark.long
+@pytest.mark.redis
+@pytest.mark.parametrize(
+    ("report", "count"),
+    [(replace(REPORT, request_stats=bytes(2000)), 5000), (replace(REPORT, awaited_topics=("x" * 1000,)), 0)],
+    ids=["statistics", "parsed fields"],
+)
+async def test_reports_of_5000_instances_fit_the_quota_unless_their_parsed_fields_are_large(
+    backend: RedisServersRegistryBackend, report: LoadReport, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("registry", "scripts"):  # a busy machine needs longer for 11 MB
+        monkeypatch.setattr(f"meshq.registry.redis.{module}.CALL_TIMEOUT_SECONDS", 30)
+    registry = await backend.connect()
+    instances = [f"orders-7d9f8b6c5d-{number}" for number in range(5000)]
+    async with backend.redis() as client:
+        await client.zadd("mq:{test:orders}:lease", dict.fromkeys(instances, 2**50))
+        await client.hset(KEY, mapping=dict.fromkeys(instances, b"1 " + encode_report(report)))
+    assert len(await registry.get_reports("orders")) == count
 
 
 async def test_queue_depths_are_shared_between_clients(registries: RegistryBackend) -> None:

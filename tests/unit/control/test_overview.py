@@ -14,8 +14,8 @@ from meshq.control.overview.stats import GoldenMetrics
 from meshq.core.names import Version
 from meshq.core.protocol import topology
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, InstanceLoad, InstanceState, ServiceRecord, Snapshot
-from meshq.core.registry.load_reports import LoadReport, NotReadyStatus
-from meshq.core.registry.request_stats import StatsWindow
+from meshq.core.registry.load_reports import InstanceReport, LoadReport, NotReadyStatus
+from meshq.core.registry.request_stats import InboundKey, RequestStats, StatsWindow, encode_window
 from meshq.core.registry.views import format_unix_ms
 from tests.support.control import (
     register,
@@ -48,6 +48,21 @@ def test_oldest_message_age_of_a_topic_is_unknown_if_a_queue_with_messages_repor
     for work_depth, age in ((0, 2.0), (5, None)):
         rows = [_queue("call", "call", 1, oldestAgeSeconds=2.0), _queue("work", "work", work_depth)]
         assert build_topic_records(EMPTY_SNAPSHOT, rows)["shop.v1"]["oldestAgeSeconds"] == age
+
+
+def test_reports_with_new_series_are_ignored_above_the_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshq.control.overview.stats.MAX_SERIES_PER_NAMESPACE", 1)
+    callers = {"a": "web", "b": "invented", "c": "web"}
+    instances = [Instance("shop", name, Version(1, 0, 0), majors=(1,), state=InstanceState.READY) for name in callers]
+    reports = []
+    for name, caller in callers.items():
+        key = InboundKey(topic="shop.v1", caller=caller, event="")
+        window = encode_window(StatsWindow(seconds=60, series={key: RequestStats(requests=1)}))
+        reports.append(InstanceReport("shop", name, at_ms=0, report=LoadReport(request_stats=window)))
+
+    metrics = GoldenMetrics(_shop_snapshot(*instances), reports, now_ms=0, own_window=StatsWindow(seconds=0, series={}))
+
+    assert {caller: traffic.stats.requests for (caller, _), traffic in metrics.calls.items()} == {"web": 2}
 
 
 def test_overview_diff_has_only_added_changed_and_removed_records() -> None:
