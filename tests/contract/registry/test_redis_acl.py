@@ -439,6 +439,7 @@ async def test_watch_reads_a_capture_table_despite_a_forged_log_entry(users: Ser
     table = CaptureTable(ports=(port,), callers=())
     scope = Scope(frozenset({"orders_shop"}), table_prefix=TABLE_PREFIX)
     async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
+        await control.snapshot()  # loads the functions
         watch = registry.open_watch()
         await watch.snapshot(scope)
         with redis.Redis.from_url(users.url_for("evil")) as evil:
