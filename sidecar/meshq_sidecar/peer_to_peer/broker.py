@@ -169,11 +169,11 @@ class PeerBroker:
                 return
         match frame:
             case ConnectionRequest():
-                self._listener.on_request(frame.ticket, delivery)
+                self._listener.on_request(frame, delivery)
             case Invitation() if session := self._sessions.find(frame.ticket, delivery):
                 self._connector.on_invitation(session, frame)
             case Renewal() if session := self._sessions.find(frame.ticket, delivery):
-                session.on_renewal()
+                session.on_renewal(frame)
 
     def _on_peer_delivery(self, delivery: Delivery) -> None:
         self._message_counts["received"] += 1

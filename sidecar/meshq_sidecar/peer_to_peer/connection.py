@@ -14,6 +14,7 @@ half-close one.
 import asyncio
 import ssl
 import struct
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from typing import cast
@@ -25,6 +26,15 @@ from meshq_sidecar.peer_to_peer import tls
 
 CHUNK_BYTES = 32 * 1024
 """How much is encrypted or decrypted at a time. OpenSSL's memory buffers never shrink, so this bounds their size."""
+WRITE_BYTES = 2 * CHUNK_BYTES
+"""The most that a transport holds. The rest waits in the connection's own buffer, whose size can be counted.
+
+uvloop keeps the whole of a partly sent write, and nearly 1 KiB for each small one, but reports only the unsent bytes.
+"""
+TURN_BYTES = 512 * 1024
+"""How much all connections together read before they yield to the event loop. uvloop would read 1 MiB from each."""
+MESSAGE_COST_BYTES = 1024
+"""What each message counts toward `TURN_BYTES` besides its size."""
 MAX_MESSAGE_BYTES = 16 * 2**20
 """More than the largest MESHQ_MAX_BODY with its headers."""
 MAX_UNSENT_BYTES = MAX_MESSAGE_BYTES
@@ -38,18 +48,42 @@ OnMessage = Callable[[str, bytes], None]
 """Receives a message's routing key and body."""
 
 
+class ReadTurns:
+    """Limits the work of all connections in one iteration of the event loop, so that a flood cannot stall it.
+
+    A turn ends only when it is used up, which spares a quiet sidecar a callback for each message.
+    """
+
+    def __init__(self) -> None:
+        self.remaining_bytes = TURN_BYTES
+        self._waiters: deque[Callable[[], None]] = deque()
+        self._is_next_turn_scheduled = False
+
+    def call_in_later_turn(self, callback: Callable[[], None]) -> None:
+        self._waiters.append(callback)
+        self._schedule_next_turn()
+
+    def _schedule_next_turn(self) -> None:
+        if self._waiters and not self._is_next_turn_scheduled:
+            self._is_next_turn_scheduled = True
+            asyncio.get_running_loop().call_soon(self._start_turn)
+
+    def _start_turn(self) -> None:
+        self._is_next_turn_scheduled = False
+        self.remaining_bytes = TURN_BYTES
+        while self._waiters and self.remaining_bytes > 0:
+            self._waiters.popleft()()
+        self._schedule_next_turn()
+
+
 class SharedBuffers:
-    """The memory that all of a sidecar's peer connections share."""
+    """The memory and the reading time that all of a sidecar's peer connections share."""
 
     def __init__(self) -> None:
         self.read_buffer = memoryview(bytearray(CHUNK_BYTES))
+        self.read_turns = ReadTurns()
         self.incomplete_messages = MemoryBudget(MAX_INCOMPLETE_BYTES)
-        self.congested_transports: set[asyncio.Transport] = set()
-        """The transports whose write buffers exceed their high-water mark of 64 KiB."""
-
-    def can_write(self, size: int) -> bool:
-        unsent_bytes = sum(transport.get_write_buffer_size() for transport in self.congested_transports)
-        return unsent_bytes + size <= MAX_UNSENT_BYTES
+        self.unsent_bytes = 0
 
 
 class PeerConnection(asyncio.BufferedProtocol):
@@ -79,6 +113,9 @@ class PeerConnection(asyncio.BufferedProtocol):
         self._reservation: MemoryReservation | None = None
         self._on_message: OnMessage | None = None
         self._peer_service = ""
+        self._unsent = bytearray()
+        self._is_writing_paused = False
+        self._has_received_eof = False
 
     @property
     def peer_host(self) -> str:
@@ -127,21 +164,21 @@ class PeerConnection(asyncio.BufferedProtocol):
         transport = self._transport
         if self.sending_stopped.is_set() or transport.is_closing():
             return False
-        is_large = len(body) > CHUNK_BYTES
-        if (is_large or transport in self._buffers.congested_transports) and not self._buffers.can_write(len(body)):
+        is_buffered = len(body) > CHUNK_BYTES or self._is_writing_paused or len(self._unsent) > 0
+        if is_buffered and self._buffers.unsent_bytes + len(body) > MAX_UNSENT_BYTES:
             self.stop_sending()
             return False
         key = routing_key.encode()
         self._tls.write(_PREFIX.pack(len(key), len(body)) + key + body[:CHUNK_BYTES])
-        if not is_large:
+        if not is_buffered:
             transport.write(self._outgoing.read())
             return True
-        chunks = [self._outgoing.read()]
+        self._buffer(self._outgoing.read())
         view = memoryview(body)
         for start in range(CHUNK_BYTES, len(body), CHUNK_BYTES):
             self._tls.write(view[start : start + CHUNK_BYTES])
-            chunks.append(self._outgoing.read())
-        transport.write(b"".join(chunks))
+            self._buffer(self._outgoing.read())
+        self._flush()
         return True
 
     def send_keep_alive(self) -> None:
@@ -149,10 +186,8 @@ class PeerConnection(asyncio.BufferedProtocol):
 
     def stop_sending(self) -> None:
         """Half-close the connection. The peer closes it after reading to the end, so nothing in transit is lost."""
-        if not self.sending_stopped.is_set() and not self._transport.is_closing():
-            with suppress(OSError):
-                self._transport.write_eof()
         self.sending_stopped.set()
+        self._flush()
 
     def abort(self) -> None:
         if not self.closed.is_set():
@@ -160,7 +195,28 @@ class PeerConnection(asyncio.BufferedProtocol):
 
     def _write(self, data: bytes) -> None:
         if not self._transport.is_closing():
-            self._transport.write(data)
+            self._buffer(data)
+            self._flush()
+
+    def _buffer(self, data: bytes) -> None:
+        self._unsent += data
+        self._buffers.unsent_bytes += len(data)
+
+    def _flush(self) -> None:
+        """Write as much as the socket accepts. After the last message, half-close or close the connection."""
+        transport = self._transport
+        while self._unsent and not self._is_writing_paused and not transport.is_closing():
+            data = bytes(memoryview(self._unsent)[:WRITE_BYTES])
+            del self._unsent[:WRITE_BYTES]
+            self._buffers.unsent_bytes -= len(data)
+            transport.write(data)
+        if self._unsent or transport.is_closing():
+            return
+        if self._has_received_eof:
+            transport.close()
+        elif self.sending_stopped.is_set():
+            with suppress(OSError):
+                transport.write_eof()
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
@@ -177,6 +233,11 @@ class PeerConnection(asyncio.BufferedProtocol):
             self._read_messages(self._on_message)
 
     def _read_messages(self, on_message: OnMessage) -> None:
+        turns = self._buffers.read_turns
+        if turns.remaining_bytes <= 0:
+            self._wait_for_turn()
+            return
+        turns.remaining_bytes -= self._incoming.pending
         if not self._try_decrypt():
             self.abort()
             return
@@ -188,6 +249,10 @@ class PeerConnection(asyncio.BufferedProtocol):
             if len(plaintext) < body_end:
                 self._reserve_memory(body_size)
                 return
+            if turns.remaining_bytes <= 0:
+                self._wait_for_turn()
+                return
+            turns.remaining_bytes -= MESSAGE_COST_BYTES
             routing_key = plaintext[_PREFIX.size : body_start].decode("latin-1")
             body = bytes(memoryview(plaintext)[body_start:body_end])
             del plaintext[:body_end]
@@ -195,6 +260,10 @@ class PeerConnection(asyncio.BufferedProtocol):
             self.has_received = True
             if body:
                 call_logging_errors(on_message, routing_key, body)
+
+    def _wait_for_turn(self) -> None:
+        self._transport.pause_reading()
+        self._buffers.read_turns.call_in_later_turn(self._resume_reading)
 
     def _try_decrypt(self) -> bool:
         """Decrypt all complete TLS records. Return False if one is invalid, or ends the TLS session."""
@@ -230,6 +299,7 @@ class PeerConnection(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
+        self._transport.set_write_buffer_limits(high=0)
         self._on_connected(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
@@ -243,17 +313,21 @@ class PeerConnection(asyncio.BufferedProtocol):
         else:
             self._read_messages(self._on_message)
 
-    def eof_received(self) -> None:
-        self.sending_stopped.set()
+    def eof_received(self) -> bool:
+        self._has_received_eof = True
+        self.stop_sending()
+        return True  # `_flush` closes the transport
 
     def pause_writing(self) -> None:
-        self._buffers.congested_transports.add(self._transport)
+        self._is_writing_paused = True
 
     def resume_writing(self) -> None:
-        self._buffers.congested_transports.discard(self._transport)
+        self._is_writing_paused = False
+        self._loop.call_soon(self._flush)  # asyncio's transport must not be closed from this callback
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._buffers.congested_transports.discard(self._transport)
+        self._buffers.unsent_bytes -= len(self._unsent)
+        self._unsent = bytearray()
         self._buffers.incomplete_messages.stop_waiting(self._on_memory_available)
         self._on_message = None
         self._plaintext = bytearray()

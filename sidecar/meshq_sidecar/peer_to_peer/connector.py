@@ -58,6 +58,7 @@ class PeerConnector:
 
     def on_invitation(self, session: Session, invitation: Invitation) -> None:
         if session in self._invitations:
+            session.peer_challenge = invitation.challenge
             resolve_future(self._invitations[session], invitation)
 
     def _start_session(self, instance: Instance) -> None:
@@ -104,7 +105,7 @@ class PeerConnector:
     async def _request_invitation(self, session: Session) -> Invitation | None:
         self._invitations[session] = asyncio.get_running_loop().create_future()
         try:
-            session.send_through_broker(ConnectionRequest(ticket=session.ticket))
+            session.send_through_broker(ConnectionRequest(ticket=session.ticket, challenge=session.create_challenge()))
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 return await self._invitations[session]
         except TimeoutError:

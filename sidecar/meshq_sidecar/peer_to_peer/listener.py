@@ -7,7 +7,7 @@ import secrets
 from contextlib import ExitStack, suppress
 from functools import partial
 
-from meshq.core.protocol.introductions import KEY_BYTES, Invitation
+from meshq.core.protocol.introductions import KEY_BYTES, ConnectionRequest, Invitation
 from meshq.core.protocol.topology import REPLIES_EXCHANGE, parse_reply_service, results_routing_key
 from meshq.core.registry.peer_problems import PeerProblem
 from meshq.http.acceptor import PendingHandshakes
@@ -88,8 +88,9 @@ class PeerListener:
             self.problem = None
             await loop.create_future()
 
-    def on_request(self, ticket: bytes, delivery: Delivery) -> None:
-        """Invite the caller that has sent a `ConnectionRequest`, if the broker has vouched for its reply address."""
+    def on_request(self, request: ConnectionRequest, delivery: Delivery) -> None:
+        """Invite the caller, if the broker has vouched for its reply address."""
+        ticket = request.ticket
         reply_to = delivery.reply_to
         service = parse_reply_service(reply_to)
         is_instance_address = service != "" and reply_to != results_routing_key(service)
@@ -102,6 +103,7 @@ class PeerListener:
             destination=(REPLIES_EXCHANGE, reply_to),
         )
         if peer.has_sent(delivery) and (session := self._sessions.try_add(ticket, peer)):
+            session.peer_challenge = request.challenge
             self._expected_connections[ticket] = asyncio.get_running_loop().create_future()
             self._tasks.start(self._run_session(session, self._open_port), "serve a peer connection")
 
@@ -109,7 +111,8 @@ class PeerListener:
         key = secrets.token_bytes(KEY_BYTES)
         arrival = self._expected_connections[session.ticket]
         try:
-            session.send_through_broker(Invitation(ticket=session.ticket, port=port, key=key))
+            invitation = Invitation(ticket=session.ticket, challenge=session.create_challenge(), port=port, key=key)
+            session.send_through_broker(invitation)
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 connection = await arrival
                 await connection.shake_hands(key, is_server=True)
@@ -123,6 +126,9 @@ class PeerListener:
                 arrival.result().abort()
 
     def _on_connection(self, connection: PeerConnection) -> None:
+        if not connection.peer_host:  # it was reset before it was accepted, and could not be evicted by its address
+            connection.abort()
+            return
         task = self._tasks.start(self._identify(connection), "identify a peer connection")
         # The task can be cancelled before it starts, and then could not close the connection itself.
         task.add_done_callback(lambda task: connection.abort() if task.cancelled() else None)

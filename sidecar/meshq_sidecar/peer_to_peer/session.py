@@ -1,12 +1,19 @@
 """The life of a peer connection after its handshake, which is the same at both ends."""
 
 import asyncio
+import secrets
 from collections.abc import Callable
 from typing import Any
 
 from msgspec import Struct
 
-from meshq.core.protocol.introductions import CORRELATION_ID, IntroductionFrame, Renewal, encode_introduction
+from meshq.core.protocol.introductions import (
+    CHALLENGE_BYTES,
+    CORRELATION_ID,
+    IntroductionFrame,
+    Renewal,
+    encode_introduction,
+)
 from meshq.core.protocol.message_codec import CONTENT_TYPE
 from meshq.core.protocol.topology import CALLS_EXCHANGE, PEER_CONNECTION_QUEUE, REPLIES_EXCHANGE
 from meshq.interfaces import Broker, Delivery, Publication
@@ -97,11 +104,14 @@ class Session:
     def __init__(self, ticket: bytes, peer: Peer, broker: Broker, on_delivery: Callable[[Delivery], None]) -> None:
         self.ticket = ticket
         self.peer = peer
+        self.peer_challenge = b""
+        """The challenge in the latest frame from the peer."""
         self._broker = broker
         self._on_delivery = on_delivery
         self._get_time = asyncio.get_running_loop().time
         self._connection: PeerConnection | None = None
         self._lease_expires_at = self._get_time() + LEASE_SECONDS
+        self._lease_expiry_by_challenge: dict[bytes, float] = {}
         self._has_peer_switched = False
         self._is_ending = False
         self._message_count = 0
@@ -109,6 +119,16 @@ class Session:
     @property
     def is_open(self) -> bool:
         return self._connection is not None and not self._connection.sending_stopped.is_set()
+
+    def create_challenge(self) -> bytes:
+        """Return a challenge whose echo extends the lease until `LEASE_SECONDS` from now."""
+        now = self._get_time()
+        self._lease_expiry_by_challenge = {
+            challenge: expiry for challenge, expiry in self._lease_expiry_by_challenge.items() if expiry > now
+        }
+        challenge = secrets.token_bytes(CHALLENGE_BYTES)
+        self._lease_expiry_by_challenge[challenge] = now + LEASE_SECONDS
+        return challenge
 
     def send_through_broker(self, frame: IntroductionFrame) -> bool:
         exchange, routing_key = self.peer.destination
@@ -126,13 +146,16 @@ class Session:
         self._message_count += 1
         return self._connection is not None and self._connection.try_send(publication.routing_key, publication.body)
 
-    def on_renewal(self) -> None:
-        """Extend the lease.
+    def on_renewal(self, renewal: Renewal) -> None:
+        """Extend the lease, if the renewal echoes a challenge.
 
         The peer's first renewal is its last message through the broker. Reading the connection only from then on keeps
-        its messages in order.
+        its messages in order, and shuts out a peer that lost its permission before the introduction.
         """
-        self._lease_expires_at = self._get_time() + LEASE_SECONDS
+        if renewal.echo not in self._lease_expiry_by_challenge:
+            return
+        self._lease_expires_at = self._lease_expiry_by_challenge[renewal.echo]
+        self.peer_challenge = renewal.challenge
         self._has_peer_switched = True
         self._start_reading()
 
@@ -145,12 +168,11 @@ class Session:
     async def run(self, connection: PeerConnection) -> None:
         """Use a connection whose handshake is complete. Return when it has ended and been read to the end."""
         self._connection = connection
-        if not self._is_ending and self.send_through_broker(Renewal(ticket=self.ticket)):
-            if self._has_peer_switched:
-                self._start_reading()
-            await self._keep_alive(connection)
-        connection.stop_sending()
+        if self._is_ending or not self._send_renewal():
+            connection.stop_sending()
         self._start_reading()
+        await self._keep_alive(connection)
+        connection.stop_sending()
         await wait_for_event(connection.closed, DRAIN_SECONDS)
 
     async def _keep_alive(self, connection: PeerConnection) -> None:
@@ -167,11 +189,15 @@ class Session:
                 if self._message_count < BUSY_MESSAGES:
                     return
                 self._message_count = 0
-                self.send_through_broker(Renewal(ticket=self.ticket))
+                self._send_renewal()
             connection.send_keep_alive()
 
+    def _send_renewal(self) -> bool:
+        renewal = Renewal(ticket=self.ticket, challenge=self.create_challenge(), echo=self.peer_challenge)
+        return self.send_through_broker(renewal)
+
     def _start_reading(self) -> None:
-        if self._connection is not None:
+        if self._connection is not None and self._has_peer_switched:
             self._connection.start_reading(self._on_message, self.peer.service)
 
     def _on_message(self, routing_key: str, body: bytes) -> None:

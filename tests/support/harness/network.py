@@ -61,6 +61,9 @@ class MemoryTransport(InMemoryTransport):
         self.socket.is_peer_open = lambda: not self.peer.is_closing()
         self._extra = {"sockname": local, "peername": peer, "socket": self.socket}
 
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        assert high == 0, "this transport pauses its writer as soon as it has to buffer"
+
     def _deliver(self) -> None:
         for stall in self._network.stalls:
             if (stall.inbound and stall.port == self.port) or (
