@@ -76,7 +76,7 @@ test: $(test-packages) need-test-tools  ## Run the main test suite (starts Rabbi
 check-suite = $(if $(filter-out $(1),$(SUITE)),$(error unknown SUITE "$(SUITE)"; choose from: $(1)))
 
 # tests/conftest.py assigns each extended test to one part. A part that fails does not stop the others.
-test-suites := contract e2e capture faults broker-faults browser docker kubernetes
+test-suites := contract e2e capture faults broker-faults peers browser docker kubernetes
 test-all:  ## Run the extended suite, or a part: SUITE=faults
 	@$(call check-suite,$(test-suites)) status=0; summary=; \
 	for suite in $(or $(SUITE),$(test-suites)); do \
@@ -105,6 +105,13 @@ test-all-faults:
 
 test-all-broker-faults:
 	@$(call run-suite,$(call workers,2) tests/fault)
+
+# Peer connections need a newer Python than meshq's oldest, so these targets use the image's version.
+test-all-peers soak-chaos: pytest := build/bench/bin/python -m pytest
+test-all-peers soak-chaos: build/bench/.installed
+
+test-all-peers:
+	@$(call run-suite,$(call workers,3) --one-rabbitmq tests/fault tests/unit/sidecar/test_peer_connections.py)
 
 # Do not run this beside the docker part: starting or stopping a container changes the machine's addresses, and Chromium
 # then drops its requests, even to localhost (ERR_NETWORK_CHANGED).

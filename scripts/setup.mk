@@ -134,8 +134,8 @@ $(demo-packages) $(test-packages) $(check-packages) $(all-packages): .venv/.inst
 	@$(call install,.venv,$*,$(if $(filter build,$*),console,cli))
 	@touch $@
 
-# The benchmarks run on the image's Python version. It must be an optimized build, like the image's, so it comes from uv
-# or conda-forge and never from the PATH.
+# The benchmarks and the tests of peer connections run on the image's Python version. It must be an optimized build, like
+# the image's, so it comes from uv or conda-forge and never from the PATH.
 image-python := $(shell sed 's/^python:\([0-9.]*\).*/\1/' sidecar/base.lock)
 build/bench/.installed: requirements.lock sidecar/base.lock | .venv/.locked
 	@echo "make: installing Python $(image-python) into $(@D)"

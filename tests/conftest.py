@@ -61,7 +61,7 @@ typer.testing._get_command = functools.cache(typer.testing._get_command)
 
 collect_ignore = ["cluster"]  # destructive; only `make test-kubernetes` runs these tests
 
-SUITES = ("contract", "e2e", "capture", "faults", "broker-faults", "browser", "docker", "kubernetes")
+SUITES = ("contract", "e2e", "capture", "faults", "broker-faults", "peers", "browser", "docker", "kubernetes")
 
 NO_DOCKER_MESSAGE = "no Docker engine is available"
 
@@ -86,7 +86,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def _get_suite(item: pytest.Function) -> str | None:
     """Return the part of `make test-all` that runs a test, or None if `make test` is enough."""
     marks, folder = {mark.name for mark in item.iter_markers()}, item.path.relative_to(ROOT).parts[1]
-    for mark in ("browser", "kubernetes", "docker"):
+    for mark in ("browser", "kubernetes", "docker", "peers"):
         if mark in marks:
             return mark
     if folder == "contract":  # also the tests of `make test`, which may have run on other server versions

@@ -1,4 +1,4 @@
-"""Runs a fault test once for each path of request-reply calls: the shared queue and the fast path."""
+"""Runs a fault test once for each path of request-reply calls: the shared queue, the fast path, peer connections."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -6,10 +6,16 @@ from contextlib import contextmanager
 import pytest
 
 from meshq.core.registry.route_policy import Policy
+from tests.fault.peer_faults import PEER_MARKS, count_peer_messages, wait_for_peer_connection
 from tests.support.processes.pods import ProcessMesh, SidecarProcess
 from tests.support.registries import put_policies
 
 both_paths = pytest.mark.parametrize("fast_path", [False, True], ids=["shared queue", "fast path"])
+all_paths = pytest.mark.parametrize(
+    ("fast_path", "peer_to_peer"),
+    [(False, False), (True, False), pytest.param(True, True, marks=PEER_MARKS)],
+    ids=["shared queue", "fast path", "peer connections"],
+)
 
 
 def wait_for_call_path(caller: SidecarProcess, service: str, fast_path: bool) -> None:
@@ -27,10 +33,17 @@ def wait_for_call_path(caller: SidecarProcess, service: str, fast_path: bool) ->
 
 
 @contextmanager
-def call_path(mesh: ProcessMesh, caller: SidecarProcess, service: str, fast_path: bool) -> Iterator[None]:
+def call_path(
+    mesh: ProcessMesh, caller: SidecarProcess, service: str, fast_path: bool, peer_to_peer: bool = False
+) -> Iterator[None]:
     """Select the path of the calls to `service`, and assert that calls in the `with` block have taken it."""
-    put_policies(mesh.registry_url, "default", Policy(service, fast_path=fast_path))
+    put_policies(mesh.registry_url, "default", Policy(service, fast_path=fast_path, peer_to_peer=peer_to_peer))
     wait_for_call_path(caller, service, fast_path)
+    if peer_to_peer:
+        wait_for_peer_connection(caller, service)
+    peer_count = count_peer_messages(caller, "sent")
     count = caller.metric("fast_path_sent_total")
     yield
     assert (caller.metric("fast_path_sent_total") > count) == fast_path
+    if peer_to_peer:
+        assert count_peer_messages(caller, "sent") > peer_count

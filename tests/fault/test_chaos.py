@@ -3,8 +3,9 @@
 The durable load includes limited jobs and child jobs. Its service has a traffic split: the stable release has two healthy
 instances and one that always returns 500, and the canary has one instance.
 
-Besides the durable load, two identical services receive request-reply calls and suffer the same failures. One of them
-has `fastPath: false`, and the test prints the failed calls of both.
+Besides the durable load, three identical services receive request-reply calls and suffer the same failures. One of them
+has `fastPath: false`, and the test prints the failed calls of each. Another has `peerToPeer`, and its peer connections
+are also cut and blocked at random. That needs Python 3.13, which `make soak` uses.
 
 `make soak SUITE=chaos SECONDS=600 SEED=7` is the long run; CI does a short one. A failure prints the seed that reproduces it.
 """
@@ -25,6 +26,7 @@ from redis import OutOfMemoryError, Redis
 from meshq.core.job_limits import JobLimit
 from meshq.core.names import Version
 from meshq.core.registry.route_policy import Policy, RetryPolicy, Subset
+from meshq_sidecar.peer_to_peer import tls
 from tests.fault.call_paths import call_path, wait_for_call_path
 from tests.fault.deployment import (
     ORDERED_SENDERS,
@@ -46,6 +48,7 @@ from tests.fault.lifecycle import (
     find_store_outages,
     group_runs,
 )
+from tests.fault.peer_faults import count_peer_messages, random_peer_faults, wait_for_peer_connection
 from tests.support.processes.held_app import CHILD_PREFIX
 from tests.support.processes.load import BackgroundLoad, assert_no_duplicate_posts, background_load
 from tests.support.processes.pods import AppProcess, ProcessPod, Run, SidecarProcess
@@ -272,12 +275,12 @@ def _noop() -> None:
     """Undo a failure that needs no cleanup."""
 
 
-def print_side_by_side(shared: BackgroundLoad, fast: BackgroundLoad) -> None:
-    shared_failures, fast_failures = shared.count_failures(), fast.count_failures()
-    rows = [("request-reply", "shared queue", "fast path"), ("calls", len(shared.calls), len(fast.calls))]
-    rows += [(error, shared_failures[error], fast_failures[error]) for error in sorted(shared_failures + fast_failures)]
-    for row in rows:
-        print("chaos: {:<24}{:>14}{:>14}".format(*row))
+def print_side_by_side(loads: dict[str, BackgroundLoad]) -> None:
+    failures = [load.count_failures() for load in loads.values()]
+    rows = [("request-reply", *loads), ("calls", *(len(load.calls) for load in loads.values()))]
+    rows += [(error, *(counts[error] for counts in failures)) for error in sorted(sum(failures, Counter[str]()))]
+    for title, *cells in rows:
+        print(f"chaos: {title:<24}" + "".join(f"{cell:>14}" for cell in cells))
 
 
 def parent_target(pods: Sequence[ProcessPod]) -> Target:
@@ -407,7 +410,9 @@ def test_no_message_is_lost_under_random_overlapping_failures(
         failing = deployment.start_pod(instance="failing")
         failing.app.wait_ready().set_mode("500")
         orders = [*deployment.pods, canary, failing]
-        twins = {name: [mesh.pod(name, app_timeout="5s") for _ in deployment.pods] for name in ("shared", "fast")}
+        twins = {
+            name: [mesh.pod(name, app_timeout="5s") for _ in deployment.pods] for name in ("shared", "fast", "peers")
+        }
         caller = mesh.sidecar("caller").wait_ready()
         deployment.shop.wait_for_instances("orders", len(orders))
         for name, pods in twins.items():
@@ -416,10 +421,10 @@ def test_no_message_is_lost_under_random_overlapping_failures(
         wait_for_call_path(caller, "shared", fast_path=False)
         with (
             call_path(mesh, caller, "fast", fast_path=True),
+            call_path(mesh, caller, "peers", fast_path=True, peer_to_peer=tls.IS_SUPPORTED),
             ExitStack() as load,
         ):
-            shared_calls = load.enter_context(background_load(caller, "shared", fixed_rate=True))
-            fast_calls = load.enter_context(background_load(caller, "fast", fixed_rate=True))
+            calls = {name: load.enter_context(background_load(caller, name, fixed_rate=True)) for name in twins}
             extra_senders = {name: (shop, each._replace(interval=1)) for name, (shop, each) in extra_senders.items()}
             extra_senders["slow"] = deployment.shop, SLOW_JOBS
             extra_senders["limited 0"] = deployment.shop, LIMITED_JOBS
@@ -432,14 +437,20 @@ def test_no_message_is_lost_under_random_overlapping_failures(
             try:
                 history.wait_for_each_sender(1, timeout=90)
                 print(f"chaos: seconds until the first success: {history.reset_gaps()}")
-                monkey.run(DURATION_SECONDS)
+                peer_count = count_peer_messages(caller, "sent")
+                with random_peer_faults(
+                    [pod.sidecar for pod in twins["peers"]], is_enabled=tls.IS_SUPPORTED, seed=SEED
+                ):
+                    monkey.run(DURATION_SECONDS)
+                peer_count = count_peer_messages(caller, "sent") - peer_count
+                print(f"chaos: the caller sent {peer_count:.0f} messages on peer connections during the failures")
                 history.wait_for_each_sender(3, timeout=MAX_SUCCESS_GAP_SECONDS)
             finally:
                 load.close()
                 for since, until, name in monkey.injected:
                     print(f"chaos fault: {since:.1f} to {until:.1f}: {name}")
                 print(f"chaos: responses: {dict(history.responses)}")
-                print_side_by_side(shared_calls, fast_calls)
+                print_side_by_side(calls)
                 violations = check_lifecycles(deployment, orders, history, final_states, monkey.exemptions)
         violations |= check_split(canary.app) | check_failing_instance(failing.app)
         assert not violations, str(violations)
@@ -447,9 +458,12 @@ def test_no_message_is_lost_under_random_overlapping_failures(
             assert_in_order(history.order[sender], list_delivered_ids(deployment.one.app))
         wait_for_call_path(caller, "fast", fast_path=True)  # the caller has recovered
         wait_for_call_path(caller, "shared", fast_path=False)  # the policy has outlasted the failures
+        if tls.IS_SUPPORTED:
+            assert peer_count > 0
+            wait_for_peer_connection(caller, "peers")
         for pods in twins.values():
             assert_no_duplicate_posts(pods[0].app)
-        assert [call for call in (*shared_calls.calls, *fast_calls.calls) if call.error] == []
+        assert [call for each in calls.values() for call in each.calls if call.error] == []
     gaps = {sender: round(gap.seconds, 1) for sender, gap in history.longest_gaps.items()}
     print(f"chaos: seconds without a success, at most: {gaps}")
 

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.fault.call_paths import both_paths, call_path
+from tests.fault.call_paths import all_paths, call_path
+from tests.fault.peer_faults import random_peer_faults
 from tests.support.processes.load import assert_no_duplicate_posts, background_load
 from tests.support.processes.pods import PodResponse, ProcessMesh, ProcessPod, SidecarProcess, running_process_mesh
 from tests.support.servers.rabbitmq import Cluster
@@ -54,15 +55,15 @@ def wait_within_deadline(call: "Future[PodResponse]", started: float) -> PodResp
     return response
 
 
-@both_paths
+@all_paths
 def test_get_is_retried_but_post_fails_with_502_when_the_callee_sidecar_is_killed(
-    cluster_of_pods: ProcessMesh, threads: ThreadPoolExecutor, fast_path: bool
+    cluster_of_pods: ProcessMesh, threads: ThreadPoolExecutor, fast_path: bool, peer_to_peer: bool
 ) -> None:
     """The shared queue redelivers both calls to the second instance. On the fast path, both vanish silently."""
     victim, shop = cluster_of_pods.pod("orders"), cluster_of_pods.sidecar("shop")
     shop.wait_ready().wait_for_instances("orders", 1)
     calls = {}
-    with call_path(cluster_of_pods, shop, "orders", fast_path):
+    with call_path(cluster_of_pods, shop, "orders", fast_path, peer_to_peer):
         for method in ("GET", "POST"):
             calls[method] = start_held_call(threads, shop, method, method)
             victim.app.wait_handled(f"/hold/{method}")
@@ -77,10 +78,14 @@ def test_get_is_retried_but_post_fails_with_502_when_the_callee_sidecar_is_kille
 
 
 @pytest.mark.long
-@both_paths
-def test_rolling_restart_fails_no_call(cluster_of_pods: ProcessMesh, fast_path: bool) -> None:
+@all_paths
+def test_rolling_restart_fails_no_call(cluster_of_pods: ProcessMesh, fast_path: bool, peer_to_peer: bool) -> None:
+    """Peer connections stay intact here, because an instance that has exited cannot repeat a lost reply."""
     one, two, shop = start_two_orders_and_shop(cluster_of_pods)
-    with call_path(cluster_of_pods, shop, "orders", fast_path), background_load(shop, "orders", "orders@1") as calls:
+    with (
+        call_path(cluster_of_pods, shop, "orders", fast_path, peer_to_peer),
+        background_load(shop, "orders", "orders@1") as calls,
+    ):
         for pod in (one, two) * 3:
             calls.wait_for_more(100)
             pod.sidecar.terminate()
@@ -92,15 +97,24 @@ def test_rolling_restart_fails_no_call(cluster_of_pods: ProcessMesh, fast_path: 
 
 
 @pytest.mark.long
-@both_paths
+@all_paths
 def test_in_flight_calls_get_a_response_in_time_when_any_one_broker_node_is_killed(
-    fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path, threads: ThreadPoolExecutor, fast_path: bool
+    fault_cluster: Cluster,
+    vhost: str,
+    redis_url: str,
+    tmp_path: Path,
+    threads: ThreadPoolExecutor,
+    fast_path: bool,
+    peer_to_peer: bool,
 ) -> None:
     """The killed nodes include the queue's leader and the nodes that the sidecars are connected to."""
     with running_process_mesh(fault_cluster.url(vhost), redis_url, tmp_path / "mesh") as processes:
         one, two, shop = start_two_orders_and_shop(processes)
         for node in fault_cluster.nodes:
-            with call_path(processes, shop, "orders", fast_path), background_load(shop, "orders", "orders@1") as calls:
+            with (
+                call_path(processes, shop, "orders", fast_path, peer_to_peer),
+                background_load(shop, "orders", "orders@1") as calls,
+            ):
                 started = time.monotonic()
                 held = {
                     method: start_held_call(threads, shop, method, f"{method}-{node.name}")
@@ -108,9 +122,10 @@ def test_in_flight_calls_get_a_response_in_time_when_any_one_broker_node_is_kill
                 }
                 for method in held:
                     one.app.wait_handled(f"/hold/{method}-{node.name}")
-                node.kill()
-                killed = time.monotonic()
-                calls.wait_for_more(100)
+                with random_peer_faults([one.sidecar, two.sidecar], is_enabled=peer_to_peer):
+                    node.kill()
+                    killed = time.monotonic()
+                    calls.wait_for_more(100)
                 for pod in (one, two):
                     for method in held:
                         pod.app.release(f"{method}-{node.name}")

@@ -11,8 +11,11 @@ import grpc
 import pytest
 
 from meshq.core.grpc import HEALTH_PATH
+from meshq.core.registry.route_policy import Policy
+from tests.fault.peer_faults import PEER_MARKS, count_peer_messages, random_peer_faults
 from tests.support.processes import grpc_app
 from tests.support.processes.pods import ProcessMesh, environment, running_process_mesh
+from tests.support.registries import put_policies
 from tests.support.servers.processes import ServerProcess, free_port
 from tests.support.servers.rabbitmq import Cluster
 
@@ -44,6 +47,16 @@ class Scenario:
         self._chat = self.channel.stream_stream("/t.T/Chat")(iter(self._requests.get, None), **options)
         self._requests.put(b"a")
         assert (next(self._chat), next(self._download)) == (b"A", grpc_app.build_block(0))
+
+    def chat_until_peers_connect(self) -> None:
+        count = count_peer_messages(self.caller, "received")
+
+        def chat() -> bool:
+            self._requests.put(b"a")
+            assert next(self._chat) == b"A"
+            return count_peer_messages(self.caller, "received") > count
+
+        self.caller.wait(chat, "a frame on a peer connection")
 
     def finish_streams(self) -> list[Any]:
         self._requests.put(b"b")
@@ -84,6 +97,24 @@ def test_streams_end_with_unavailable_when_a_process_is_killed(scenario: Scenari
     assert scenario.finish_streams() == [UNAVAILABLE, UNAVAILABLE]
 
     getattr(scenario, victim).start()
+    scenario.assert_recovered()
+
+
+@pytest.mark.parametrize("is_killed", [pytest.param(value, marks=PEER_MARKS) for value in (False, True)])
+def test_streams_survive_peer_faults_unless_the_receiver_is_killed(
+    scenario: Scenario, redis_url: str, is_killed: bool
+) -> None:
+    put_policies(redis_url, "default", Policy("echo", peer_to_peer=True))
+    scenario.open_streams()
+    scenario.chat_until_peers_connect()
+
+    with random_peer_faults([scenario.receiver]):
+        if is_killed:
+            scenario.receiver.kill()
+        assert scenario.finish_streams() == [UNAVAILABLE if is_killed else OK] * 2
+
+    if is_killed:
+        scenario.receiver.start()
     scenario.assert_recovered()
 
 

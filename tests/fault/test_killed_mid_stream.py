@@ -7,12 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.fault.call_paths import both_paths, call_path
+from tests.fault.call_paths import all_paths, both_paths, call_path
+from tests.fault.peer_faults import random_peer_faults
 from tests.fault.transfers import TRANSFER_TYPES, VISIBLE_ERRORS, Transfer, Upload
 from tests.support.processes.pods import ProcessMesh, ProcessPod, SidecarProcess, running_process_mesh
 from tests.support.servers.rabbitmq import Cluster
 
-pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long, both_paths]
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long]
 
 BLOCK_COUNT = 1024
 """64 MiB, so that the app is still sending at the fault. Linux can grow a socket's receive buffer to 32 MiB."""
@@ -24,8 +25,9 @@ MAX_GROWTH_BYTES = 16 * 2**20
 class Scenario:
     """The sidecar of `shop`, which calls the pod of `files`."""
 
-    def __init__(self, mesh: ProcessMesh, cluster: Cluster, vhost: str, fast_path: bool) -> None:
+    def __init__(self, mesh: ProcessMesh, cluster: Cluster, vhost: str, fast_path: bool, peer_to_peer: bool) -> None:
         self.mesh, self._cluster, self._vhost, self._fast_path = mesh, cluster, vhost, fast_path
+        self._peer_to_peer = peer_to_peer
         self.files, self.shop = mesh.pod("files", **LIMITS), mesh.sidecar("shop", drain_timeout="60s")
 
     @property
@@ -48,13 +50,14 @@ class Scenario:
         self.shop.wait(lambda: self.shop.instances("files"), "files known")
         with ExitStack() as cleanup:
             transfers: list[Transfer] = []
-            with call_path(self.mesh, self.shop, "files", self._fast_path):
+            with call_path(self.mesh, self.shop, "files", self._fast_path, self._peer_to_peer):
                 for transfer_type in TRANSFER_TYPES:
                     transfers.append(transfer := transfer_type(self.shop, "files", BLOCK_COUNT))
                     cleanup.callback(transfer.close)
                     transfer.advance(BLOCK_COUNT // 8)
             self.shop.wait(lambda: self.files.app.count_open_streams() == len(transfers), "all streams open")
-            yield transfers
+            with random_peer_faults([self.files.sidecar], is_enabled=self._peer_to_peer):
+                yield transfers
         started = [record.headers.get("x-id") for record in self.files.app.handled() if "/uploaded/" not in record.path]
         assert [started.count(transfer.id) for transfer in transfers] == [1] * len(transfers)
 
@@ -92,14 +95,15 @@ class Scenario:
 
 @pytest.fixture
 def scenario(
-    request: pytest.FixtureRequest, vhost: str, redis_url: str, tmp_path: Path, fast_path: bool
+    request: pytest.FixtureRequest, vhost: str, redis_url: str, tmp_path: Path, fast_path: bool, peer_to_peer: bool
 ) -> Iterator[Scenario]:
     cluster = request.getfixturevalue("fault_cluster" if "fault_cluster" in request.fixturenames else "rabbitmq")
     with running_process_mesh(cluster.url(vhost), redis_url, tmp_path / "mesh") as mesh:
-        yield Scenario(mesh, cluster, vhost, fast_path)
+        yield Scenario(mesh, cluster, vhost, fast_path, peer_to_peer)
 
 
 @pytest.mark.parametrize("victim", ["caller", "receiver", "app"])
+@all_paths
 def test_streams_fail_visibly_and_leak_nothing_when_a_process_is_killed(scenario: Scenario, victim: str) -> None:
     with scenario.open_transfers() as transfers:
         {"caller": scenario.shop, "receiver": scenario.files.sidecar, "app": scenario.files.app}[victim].kill()  # type: ignore[attr-defined]
@@ -115,6 +119,8 @@ def test_streams_fail_visibly_and_leak_nothing_when_a_process_is_killed(scenario
     scenario.assert_recovered()
 
 
+@both_paths
+@pytest.mark.parametrize("peer_to_peer", [False], ids=["broker"])  # each round would wait 10 s for a new connection
 def test_repeatedly_broken_streams_leak_no_memory(scenario: Scenario) -> None:
     def break_streams(times: int) -> list[int]:
         for _ in range(times):
@@ -130,6 +136,7 @@ def test_repeatedly_broken_streams_leak_no_memory(scenario: Scenario) -> None:
         assert after - before < MAX_GROWTH_BYTES
 
 
+@all_paths
 def test_streams_complete_when_any_one_broker_node_is_killed(scenario: Scenario, fault_cluster: Cluster) -> None:
     """The killed nodes include the queue's leader and the nodes that the sidecars are connected to."""
     for node in fault_cluster.nodes:
@@ -147,6 +154,7 @@ def test_streams_complete_when_any_one_broker_node_is_killed(scenario: Scenario,
 
 
 @pytest.mark.parametrize("victim", ["caller", "receiver"])
+@all_paths
 def test_streams_complete_after_sigterm(scenario: Scenario, victim: str) -> None:
     sidecar = scenario.shop if victim == "caller" else scenario.files.sidecar
     with scenario.open_transfers() as transfers:

@@ -92,6 +92,8 @@ class SidecarProcess:
         self.service = service
         self.port, self.admin_port, self.dns_port = free_port(), free_port(), free_port()
         numbers = {"MESHQ_PORT": self.port, "MESHQ_ADMIN_PORT": self.admin_port, "MESHQ_DNS_PORT": self.dns_port}
+        self.peer_port = int(settings.get("MESHQ_PEER_PORT") or free_port())
+        numbers["MESHQ_PEER_PORT"] = self.peer_port
         ports = {name: str(port) for name, port in numbers.items()}
         env = environment({"MESHQ_SERVICE_VERSION": "1.0.0", **settings, **ports, "MESHQ_SERVICE": service})
         self._process = ServerProcess([sys.executable, "-m", *module_args], log, env)

@@ -9,6 +9,8 @@ from meshq_sidecar.peer_to_peer import table, tls
 from tests.support.harness import Harness, Pod
 from tests.support.harness.calls import chunk, stream_head
 
+pytestmark = pytest.mark.peers
+
 MEGABYTE = bytes(range(256)) * 4096
 
 
