@@ -19,7 +19,7 @@ import logging
 import math
 import secrets
 import ssl
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from hashlib import sha256
@@ -53,6 +53,7 @@ from meshq.core.protocol.declarations import (
     Topology,
     base_topology,
     reply_queue_topology,
+    select_destinations,
     subtract_topology,
 )
 from meshq.core.protocol.topology import CALLS_EXCHANGE, log_queue, reply_epoch, reply_queue_from_key, reply_routing_key
@@ -114,7 +115,7 @@ class ReplyQueue:
         """
         epoch = reply_epoch(secrets.token_hex(4), is_authenticated=declarer.user == self._service)
         reply_topology = reply_queue_topology(self._service, self._instance, epoch, self._call_keys)
-        errors = await declarer.declare_missing(reply_topology, declared_topology=Topology())
+        errors, _ = await declarer.declare_missing(reply_topology, declared_topology=Topology())
         if errors:
             raise ConnectionError(errors[0])
         queue = reply_topology.queues[0].name
@@ -571,9 +572,16 @@ class AmqpBroker:
             await self._reply_queue.open(connection, declarer)
             self._last_notified_state = None  # force a notification: callers wait for the new reply queue
         consume_errors = await self._consumer_manager.start_missing_consumers(connection)
-        if consume_errors:
+        if self._has_new_error(consume_errors.values()):
             self._declared_topology = Topology()
-        self._set_topology_errors(errors + consume_errors)
+        elif consume_errors:
+            rejected_parts = select_destinations(self._declared_topology, consume_errors)
+            self._declared_topology = subtract_topology(self._declared_topology, rejected_parts)
+        self._set_topology_errors([*errors, *consume_errors.values()])
+
+    def _has_new_error(self, errors: Iterable[str]) -> bool:
+        """A new error may result from the deletion of any other part, so all parts are then declared once more."""
+        return any(error not in self._topology_errors for error in errors)
 
     async def _declare_desired_topology(self, declarer: TopologyDeclarer) -> list[str]:
         """Return an error message for each declaration that the broker rejected."""
@@ -581,11 +589,10 @@ class AmqpBroker:
             desired_topology = self._desired_topology.combined_topology
             declared_topology = self._declared_topology
             self._declared_topology = desired_topology  # before waiting, because parts can be withdrawn meanwhile
-            errors = await declarer.declare_missing(desired_topology, declared_topology)
-            if errors and declared_topology != Topology():  # a new binding may need a part that has been deleted
-                errors = await declarer.declare_missing(desired_topology, declared_topology=Topology())
-        if errors:
-            self._declared_topology = Topology()
+            errors, rejected_parts = await declarer.declare_missing(desired_topology, declared_topology)
+            if self._has_new_error(errors) and declared_topology != Topology():
+                errors, rejected_parts = await declarer.declare_missing(desired_topology, declared_topology=Topology())
+        self._declared_topology = subtract_topology(self._declared_topology, rejected_parts)
         if any(queue.durable for queue in subtract_topology(desired_topology, declared_topology).queues):
             self._queue_check_interval = QUEUE_CHECK_INTERVAL_SECONDS
         # Each error message names its queue, and the names of all event logs share a prefix.

@@ -84,13 +84,14 @@ class ConsumerManager:
     def has_broker_cancellations(self) -> bool:
         return any(subscription.is_cancelled_by_broker for subscription in self._subscriptions)
 
-    async def start_missing_consumers(self, connection: FastConnection) -> list[str]:
-        """Start every missing consumer. Return an error message for each one that the broker rejected."""
+    async def start_missing_consumers(self, connection: FastConnection) -> dict[str, str]:
+        """Start every missing consumer. Return an error message for each queue whose consumer the broker rejected."""
         self._subscriptions = [s for s in self._subscriptions if not s.is_finished]
-        errors = []
+        errors = {}
         for subscription in self._subscriptions:
             if not (subscription.is_running or subscription.is_unsubscribed):
-                errors += await self._start_consumer(connection, subscription)
+                for error in await self._start_consumer(connection, subscription):
+                    errors[subscription.queue] = error
         return errors
 
     async def end_consumers_of_deleted_queues(self, declarer: TopologyDeclarer) -> None:

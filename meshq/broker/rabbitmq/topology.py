@@ -24,8 +24,9 @@ the queue: the broker must then report one consumer, and none afterwards.
 
 import asyncio
 import re
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 from meshq.broker.rabbitmq.channel import Channel, ChannelClosedError
 from meshq.broker.rabbitmq.connection import FastConnection
@@ -34,6 +35,7 @@ from meshq.core.protocol.declarations import (
     ExchangeSpec,
     QueueSpec,
     Topology,
+    select_destinations,
     shared_topology,
     subtract_topology,
 )
@@ -56,6 +58,13 @@ _UNUSABLE_EXCHANGE_PATTERN = re.compile(r"(?:no|publish to internal) exchange '(
 _INEQUIVALENT_ARG_PATTERN = re.compile(r"inequivalent arg '([^']+)' for \w+ '([^']+)' in vhost '[^']*': (.*)")
 
 
+class Rejections(NamedTuple):
+    """The error messages of rejected declarations, and the parts that must be declared again."""
+
+    errors: list[str]
+    parts: Topology
+
+
 class TopologyDeclarer:
     """Declares topology on a dedicated channel, which it reopens after each rejection.
 
@@ -70,15 +79,17 @@ class TopologyDeclarer:
         self.was_denied_access = False
         """Whether the broker has denied a passive declaration."""
 
-    async def declare_missing(self, desired_topology: Topology, declared_topology: Topology) -> list[str]:
-        """Declare the parts that `declared_topology` lacks. Return an error message for each rejected declaration."""
+    async def declare_missing(self, desired_topology: Topology, declared_topology: Topology) -> Rejections:
+        """Declare the parts that `declared_topology` lacks."""
         service_part = subtract_topology(desired_topology, _SHARED_TOPOLOGY)
         shared_part = subtract_topology(desired_topology, service_part)
         errors = []
         if subtract_topology(shared_part, declared_topology) != Topology():
             errors += await self._declare_shared(shared_part)  # only as a whole can it be checked for completeness
-        errors += await self._declare_service_part(subtract_topology(service_part, declared_topology))
-        return errors
+        rejected_parts = shared_part if errors else Topology()
+        errors_by_name = await self._declare_service_part(subtract_topology(service_part, declared_topology))
+        errors += [error for messages in errors_by_name.values() for error in messages]
+        return Rejections(errors, rejected_parts + select_destinations(service_part, errors_by_name))
 
     async def _declare_shared(self, shared_part: Topology) -> list[str]:
         """Declare the missing parts of the topology that all services share.
@@ -108,16 +119,17 @@ class TopologyDeclarer:
             errors += await self._declare_exchange(exchange)
         return errors
 
-    async def _declare_service_part(self, service_part: Topology) -> list[str]:
-        errors = []
+    async def _declare_service_part(self, service_part: Topology) -> dict[str, list[str]]:
+        """Return the error messages by the name of the exchange, the queue or the binding's destination."""
+        errors = defaultdict[str, list[str]](list)
         for exchange in service_part.exchanges:
             if await self.find_missing_exchange((exchange,)):
-                errors += await self._declare_exchange(exchange)
+                errors[exchange.name] += await self._declare_exchange(exchange)
         for queue in service_part.queues:
-            errors += await self._declare_queue(queue)
+            errors[queue.name] += await self._declare_queue(queue)
         for binding in service_part.bindings:
-            errors += await self._change_binding(binding, "bind")
-        return errors
+            errors[binding.destination] += await self._change_binding(binding, "bind")
+        return {name: messages for name, messages in errors.items() if messages}
 
     async def find_missing_exchange(self, exchanges: Sequence[ExchangeSpec]) -> str | None:
         """Return the name of the first of these exchanges that does not exist, or None if all exist."""

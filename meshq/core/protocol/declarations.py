@@ -12,7 +12,7 @@ No queue here has a maximum length, but managed brokers set one by policy. So ea
 behaviour, `OVERFLOW_REJECT_PUBLISH` or `OVERFLOW_DROP_HEAD`, which takes precedence over a policy.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -363,6 +363,15 @@ def subtract_topology(topology: Topology, excluded: Topology) -> Topology:
         _difference(topology.exchanges, excluded.exchanges),
         _difference(topology.queues, excluded.queues),
         _difference(topology.bindings, excluded.bindings),
+    )
+
+
+def select_destinations(topology: Topology, names: Container[str]) -> Topology:
+    """Return the named exchanges and queues with the bindings to them, which the broker deletes together."""
+    return Topology(
+        tuple(exchange for exchange in topology.exchanges if exchange.name in names),
+        tuple(queue for queue in topology.queues if queue.name in names),
+        tuple(binding for binding in topology.bindings if binding.destination in names),
     )
 
 

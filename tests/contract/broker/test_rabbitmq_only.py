@@ -388,7 +388,9 @@ async def test_undeclare_keeps_queues_that_another_declaration_needs(rabbit: Rab
 # --- server capabilities ----------------------------------------------------------------------------------------------
 
 
-async def test_declare_sends_only_the_new_parts(rabbit: RabbitVhost, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_declare_sends_only_the_new_and_the_rejected_parts(
+    rabbit: RabbitVhost, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client = await rabbit.connect()
     declared = shared_topology() + service_topology("orders.v1")
     await client.declare(declared)
@@ -403,6 +405,16 @@ async def test_declare_sends_only_the_new_parts(rabbit: RabbitVhost, monkeypatch
     await client.declare(declared + queue("meshq.orders.new"))
 
     assert queue_names == {"meshq.orders.new"}
+
+    await (await rabbit.connect()).declare(queue("meshq.orders.old", limit=1))
+    await client.declare(queue("meshq.orders.old"))
+    queue_names.clear()
+    await client.declare(declared)
+    assert queue_names - {None} == {"meshq.orders.old"}
+
+    rabbit.delete_queue("meshq.orders.old")
+    await client.declare(declared)
+    assert rabbit.inventory() == to_inventory(declared + queue("meshq.orders.new") + queue("meshq.orders.old"))
 
 
 async def test_forgotten_queue_is_declared_again(rabbit: RabbitVhost) -> None:
