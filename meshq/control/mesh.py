@@ -16,6 +16,7 @@ from math import inf
 from typing import Any
 
 from meshq.control import SERVICE, queues, trace
+from meshq.control.blob_sweeper import OperatorBlobSweeper
 from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.errors import ConflictError, UnavailableError, broker_not_ready_error
 from meshq.control.jobs import JobAdmin
@@ -56,7 +57,6 @@ from meshq.interfaces import (
     Tracer,
 )
 from meshq.messaging.activator import Activator
-from meshq.messaging.blob_sweeper import BlobSweeper
 from meshq.messaging.caller import Caller
 from meshq.messaging.calls.client import RequestReplyClient
 from meshq.messaging.directory import ServiceDirectory
@@ -224,9 +224,9 @@ class ControlledMesh:
             self._tasks.start(reporter, "report queue depths")
 
     def start_sweeping(self, sweep_state: Store) -> None:
-        """Periodically delete the operator's expired message bodies. `sweep_state` keeps earlier sweeps' results."""
+        """Periodically delete expired message bodies. `sweep_state` keeps earlier sweeps' results."""
         if self._broker is not None and self._claim_check.is_enabled:
-            sweeper = BlobSweeper(
+            sweeper = OperatorBlobSweeper(
                 service=SERVICE,
                 blob_store=self._claim_check.store,
                 get_queue_stats=self._broker.stats,
@@ -234,6 +234,7 @@ class ControlledMesh:
                 job_store=self._store,
                 clock=self.clock,
                 read_snapshot=self._get_recovered_snapshot,
+                list_queues=self._try_list_queues,
             )
             self._tasks.start(sweeper.run(), "delete expired objects")
 

@@ -54,6 +54,7 @@ class BlobSweeper:
         job_store: Holds the job history, if there is one.
         retention: The age below which an object is always kept, in seconds (MESHQ_BLOB_RETENTION).
         has_spooled_messages: Returns whether this instance holds messages that are not in any queue yet.
+        is_removed: Returns whether a service is known to have no queues. Its absence from the registry is no proof.
     """
 
     service: str
@@ -65,6 +66,7 @@ class BlobSweeper:
     job_store: Store | None = None
     retention: float = DEFAULT_RETENTION_SECONDS
     has_spooled_messages: Callable[[], bool] = lambda: False
+    is_removed: Callable[[str], bool] = lambda _: False
 
     async def run(self) -> None:
         owner = os.urandom(8).hex()
@@ -72,12 +74,16 @@ class BlobSweeper:
         while True:
             try:
                 if await self.store.acquire_lease(f"sweep:meshq.{self.service}.blobs", owner, SWEEP_INTERVAL_SECONDS):
-                    await self._sweep()
+                    await self._sweep_all()
             except (BlobError, RegistryUnavailableError, StoreUnavailableError) as error:
                 logger.warning("cannot delete expired objects: %s; retrying in an hour", error)
             await asyncio.sleep(SWEEP_INTERVAL_SECONDS)
 
-    async def _sweep(self) -> None:
+    async def _sweep_all(self) -> None:
+        """Do the work of the lease's holder, which a subclass can extend."""
+        await self.sweep()
+
+    async def sweep(self) -> None:
         is_quiet_by_group: dict[_BlobGroup, bool] = {}
         snapshot = None
         deleted_count = 0
@@ -116,7 +122,8 @@ class BlobSweeper:
         kind, recipient, may_be_delayed = group
         if not snapshot.scope.is_whole_mesh or snapshot.stale or self.has_spooled_messages():
             return False
-        if kind == BlobKind.CALL and (recipient not in snapshot.services or await self._has_waiting_jobs(recipient)):
+        is_unknown = recipient not in snapshot.services and not self.is_removed(recipient)
+        if kind == BlobKind.CALL and (is_unknown or await self._has_waiting_jobs(recipient)):
             return False
         queues = {*_list_queues(snapshot, kind, recipient), *_list_dead_letter_queues(snapshot, self.service)}
         if may_be_delayed:

@@ -8,8 +8,10 @@ from typing import Literal
 
 import pytest
 
+from meshq.core.protocol.declarations import results_topology
 from meshq.interfaces import Publication, PublishOutcome
 from meshq.messaging import blob_sweeper
+from tests.support.control import declare
 from tests.support.harness import Harness
 
 INTERVAL, DAY = 10, 86400
@@ -47,6 +49,17 @@ async def test_service_that_may_not_query_queues_sweeps_only_with_the_control_ap
     await harness.control_port()
     await asyncio.sleep(3 * INTERVAL)
     assert (unused.exists(), needed.exists()) == (False, True)
+
+
+async def test_control_api_sweeps_for_namespaces_without_queues(harness: Harness, add_object: AddObject) -> None:
+    await harness.start("orders")
+    await declare(harness, results_topology("cron_tools"))
+    expired = [add_object("web_gone/calls/api_gone"), add_object("web_gone/events/_gone.paid.v1")]
+    kept = [add_object("web_gone/calls/cron_tools"), add_object("cron_tools/events/_tools.ran.v1")]
+    kept.append(add_object("web_gone/calls/api_gone", days=20))
+    await harness.control_port()
+    await asyncio.sleep(3 * INTERVAL)
+    assert [path for path in expired + kept if path.exists()] == kept
 
 
 async def test_held_job_keeps_the_objects_for_its_service(harness: Harness, add_object: AddObject) -> None:

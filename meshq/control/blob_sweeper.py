@@ -1,0 +1,37 @@
+"""Sweeps the object store for the services of deleted namespaces, which can no longer do that themselves."""
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
+
+from meshq.core.delivery.claim_check import BlobKey
+from meshq.core.names import get_namespace
+from meshq.core.protocol.topology import get_queue_namespace
+from meshq.interfaces import QueueStats
+from meshq.messaging.blob_sweeper import BlobSweeper
+
+
+@dataclass(eq=False, kw_only=True)
+class OperatorBlobSweeper(BlobSweeper):
+    """Also sweeps the objects of every namespace that has neither a queue nor a registered service.
+
+    Attributes:
+        list_queues: Returns all of the mesh's queues, or None if the broker cannot list them.
+    """
+
+    list_queues: Callable[[], Awaitable[Sequence[QueueStats] | None]]
+
+    async def _sweep_all(self) -> None:
+        await self.sweep()
+        writers = {BlobKey.parse(info.key).writer async for info in self.blob_store.list(prefix="")}
+        all_queues = await self.list_queues()
+        if not all_queues:
+            return
+        snapshot = await self.read_snapshot()
+        used_namespaces = {"", *map(get_namespace, snapshot.services)}
+        used_namespaces.update(get_queue_namespace(stats.queue) for stats in all_queues)
+
+        def is_removed(service: str) -> bool:
+            return get_namespace(service) not in used_namespaces
+
+        for writer in filter(is_removed, writers):
+            await replace(self, service=writer, is_removed=is_removed).sweep()
