@@ -118,7 +118,12 @@ def test_inject_detects_and_reports_service_version_port_and_health_path() -> No
 
 def test_annotations_override_sidecar_settings() -> None:
     text = with_annotations(
-        service="bills", service_version="3.1.0", app_port="9090", retry="2:1s", sidecar_memory_limit="1Gi"
+        service="bills",
+        service_version="3.1.0",
+        app_port="9090",
+        retry="2:1s",
+        cluster="blue",
+        sidecar_memory_limit="1Gi",
     )
     pod = get_pod_spec(inject(text, SidecarDefaults()))
     found = get_sidecar_env(pod)
@@ -128,6 +133,7 @@ def test_annotations_override_sidecar_settings() -> None:
         "9090",
     )
     assert (found["MESHQ_RETRY"], found["MESHQ_MAX_MEMORY"]) == ("2:1s", str(2**29))
+    assert found["MESHQ_CLUSTER"] == "blue"
     assert "MESHQ_APP_HEALTH" not in found, "the probe is for another port"
     assert pod["initContainers"][0]["resources"]["limits"] == {"memory": "1Gi"}
     assert pod["volumes"][0]["secret"] == {"secretName": "meshq-bills"}

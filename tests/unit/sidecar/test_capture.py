@@ -187,9 +187,7 @@ async def test_split_applies_unless_the_service_selects_only_one_subset(
 # --- what is captured -------------------------------------------------------------------------------------------------
 
 
-async def test_nothing_is_captured_without_permission_or_while_clusters_overlap(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_nothing_is_captured_without_permission(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     shop, _ = await start_shop(harness, monkeypatch)
     await shop.set_table(
         ORDERS,
@@ -216,6 +214,8 @@ async def test_cluster_must_be_known_to_capture_in_a_mesh_of_two(
     shop, _ = await start_shop(harness, monkeypatch)
     await shop.set_table(ORDERS, cluster="b")
     assert not shop.captured
+    await asyncio.sleep(15)  # for the next load report
+    assert "meshq.io/cluster" in (await harness.cli("check")).out
     await harness.cli("route", "clear", f"{TABLE_PREFIX}b.shop", "--force")
     await harness.until(lambda: shop.captured)
 
