@@ -191,6 +191,9 @@ class Store(Protocol):
     async def list_signing_keys(self, service: str) -> set[bytes]:
         """Return the unexpired keys of `add_signing_key`."""
 
+    async def delete_signing_keys(self, service: str) -> None:
+        """Revoke all keys of `add_signing_key`."""
+
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         """Acquire or renew the leader lease `name` for `ttl_seconds`.
 
@@ -206,6 +209,9 @@ class Store(Protocol):
 
     async def get_offset(self, name: str) -> int | None:
         """Return the value stored by `put_offset`, or None if it is absent or has expired."""
+
+    async def delete_offset(self, name: str) -> None:
+        """Delete the value stored by `put_offset`, if there is one."""
 
     async def put_checkpoint(self, name: str, content: bytes, ttl_seconds: float) -> None:
         """Store the next attempt of an ordered message. Checkpoints and offsets must have different names."""

@@ -180,6 +180,9 @@ class BrokerAdmin:
         path = f"queues/{quote(vhost, safe='')}?columns=name&disable_stats=true"
         return [queue["name"] for queue in self.get_json(path, timeout=SLOW_REQUEST_TIMEOUT_SECONDS)]
 
+    def has_connections(self, user: str) -> bool:
+        return bool(self.get_json(f"connections/username/{quote(user, safe='')}"))
+
     def close_connections(self, user: str) -> None:
         self._endpoint.request(f"/api/connections/username/{quote(user, safe='')}", "DELETE")
 

@@ -136,7 +136,7 @@ class Controller:
 
         shared_snapshot = SharedSnapshot(self._registry)
         cluster = Cluster(api, metadata_api, on_change, self._cluster_name)
-        name_lease = NameLease(cluster, self._store, self._clock, on_change)
+        name_lease = NameLease(cluster, self._store, self._users, self._clock, on_change)
         deletions = DeletionLog(cluster, self._options.namespace, cleanup_due.set)
         provisioner = Provisioner(cluster, self._users, deletions, self._options, self._clock)
         splits = RouteSplits(cluster, lambda _: services_due.set())

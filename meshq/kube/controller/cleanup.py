@@ -10,18 +10,20 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import product
 
 from meshq.broker.rabbitmq.administration import BrokerAdmin
 from meshq.broker.rabbitmq.http_endpoint import run_in_daemon_thread
 from meshq.core.jobs import DUE_GRACE_MS, JobQuery
 from meshq.core.names import format_service, get_namespace
 from meshq.core.protocol.declarations import QueueSpec, Topology
-from meshq.core.protocol.topology import NAME_PREFIX, parse_subscription_queue
+from meshq.core.protocol.topology import NAME_PREFIX, parse_results_service, parse_subscription_queue
 from meshq.core.registry.capture import is_table_name
 from meshq.core.registry.instances import InstanceState, ServiceRecord, select_pauses
-from meshq.interfaces import Broker, Clock, RegistryUnavailableError, Store, StoreUnavailableError
+from meshq.core.subscriptions.replay_spec import ReplaySpec
+from meshq.interfaces import Broker, Clock, QueueStats, RegistryUnavailableError, Store, StoreUnavailableError
 from meshq.kube.controller.cluster import RESYNC_INTERVAL_SECONDS, RETRY_INTERVAL_SECONDS, Cluster, ErrorLog
-from meshq.kube.controller.deletions import DeletionLog
+from meshq.kube.controller.deletions import NOT_DELETED, DeletionLog
 from meshq.kube.controller.shared_snapshot import SharedSnapshot
 from meshq.kube.controller.users import ServerUsers
 
@@ -57,7 +59,9 @@ class NamespaceCleaner:
             remaining_seconds = (deleted_ms + self.retention_ms - self.clock.mesh_ms()) / 1000
             with self._errors.isolate(f"the clean-up of the deleted namespace {namespace}"):
                 if self.cluster.get_namespace_uid(namespace):
-                    await self.deletions.remove(namespace, deleted_ms)
+                    await self.deletions.add({namespace: NOT_DELETED})  # it may be deleted again without having users
+                elif deleted_ms == NOT_DELETED:
+                    await self.deletions.add({namespace: self.clock.mesh_ms()})
                 elif remaining_seconds > 0:
                     delay = min(delay, remaining_seconds)
                 elif namespace in map(get_namespace, self.users.list_local_services()):  # the provisioner goes first
@@ -101,14 +105,20 @@ class NamespaceCleaner:
         if not self.cluster.is_deleted(get_namespace(service)):
             return False
         try:
-            await self._deregister(service)  # first, so that callers stop sending
+            all_stats = await _require_unused(queues, broker)
+            record = await self._require_stopped(service)
+            # Each step needs the names that the later ones remove, and callers stop sending before the queues go.
+            await self._delete_replay_positions(record, queues)
+            if not any(stats.ready and parse_results_service(stats.queue) for stats in all_stats):
+                await self.store.delete_signing_keys(service)  # without them, a waiting result would count as forged
+            await self._deregister(record)
             await self._remove_queues(queues, broker)
         except _PostponedError as error:
             self._errors.add(f"postponing the removal of {format_service(service)}: {error}")
             return False
         return True
 
-    async def _deregister(self, service: str) -> None:
+    async def _require_stopped(self, service: str) -> ServiceRecord:
         waiting = await self.store.count_waiting_jobs(JobQuery(service=service), self.clock.mesh_ms() - DUE_GRACE_MS)
         if any(jobs.delayed for jobs in waiting):
             raise _PostponedError("it has delayed jobs")
@@ -116,6 +126,19 @@ class NamespaceCleaner:
         record = snapshot.services.get(service) or ServiceRecord(service, majors={})
         if any(instance.state is not InstanceState.DOWN for instance in record.instances):
             raise _PostponedError("it has instances")
+        return record
+
+    async def _delete_replay_positions(self, record: ServiceRecord, queues: list[str]) -> None:
+        """Delete the positions, from which a later namespace of the same name would otherwise continue."""
+        majors = {*record.majors, *(subscription.major for subscription in record.subscriptions)}
+        for queue, major in product(filter(parse_subscription_queue, queues), majors):
+            spec = ReplaySpec(log_stream="", queue=queue, event_topic="", start_position="first", major=major)
+            for key in spec.position_keys:
+                await self.store.delete_offset(key)
+
+    async def _deregister(self, record: ServiceRecord) -> None:
+        service = record.name
+        snapshot = await self.shared_snapshot.read()
         registry = self.shared_snapshot.registry
         # Even without a policy, this leaves a tombstone, with whose expiry all remaining keys of the service go.
         await registry.put_policy(service, policy=None)
@@ -131,8 +154,17 @@ class NamespaceCleaner:
         for queue in filter(parse_subscription_queue, queues):
             await run_in_daemon_thread(partial(self.broker_admin.unbind_from_events, self.vhost, queue))
         await broker.undeclare(Topology(queues=tuple(QueueSpec(queue, arguments=()) for queue in queues)))
-        for stats in await broker.stats(queues):
+        for stats in await _require_unused(queues, broker):
             if not stats.ready:
-                raise _PostponedError(f"the queue {stats.queue} has a consumer, or does not respond")
-        if not broker.state.can_consume:  # `stats` has then listed nothing
-            raise _PostponedError(broker.state.error)
+                raise _PostponedError(f"the queue {stats.queue} is not verifiably empty")
+
+
+async def _require_unused(queues: list[str], broker: Broker) -> list[QueueStats]:
+    """Return the statistics of the existing queues. A consumer reveals an instance that the registry has lost."""
+    all_stats = await broker.stats(queues)
+    if not broker.state.can_consume:  # `stats` has then listed nothing
+        raise _PostponedError(broker.state.error)
+    for stats in all_stats:
+        if stats.consumers != 0:
+            raise _PostponedError(f"the queue {stats.queue} has a consumer, or does not respond")
+    return all_stats

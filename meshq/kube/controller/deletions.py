@@ -1,17 +1,19 @@
-"""The record of the deleted namespaces that await their clean-up.
+"""The record of the namespaces that need a clean-up after their deletion.
 
-Only the markers of its users show that a namespace belonged to this cluster, and those users are removed at once. So
-the deletion is first recorded in a ConfigMap, which outlasts both the controller and a loss of Redis's data.
+Only the markers of its users show that a namespace belonged to this cluster, and those users are removed as soon as it
+is deleted or disabled. So it is first recorded in a ConfigMap, which outlasts the controller and a loss of Redis's data.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 
 from meshq.kube.controller.cluster import Cluster
 
 CONFIG_MAP_NAME = "meshq-deleted-namespaces"
 CLUSTER_ID_KEY = "cluster.id"
 """Identifies the writer, so that a cluster that is restored from a backup ignores the record. No namespace has a dot."""
+NOT_DELETED = 0
+"""Stored in place of the deletion time while the namespace exists."""
 
 
 class DeletionLog:
@@ -26,14 +28,16 @@ class DeletionLog:
         self._deletions: dict[str, int] | None = None
 
     async def read(self) -> Mapping[str, int]:
-        """Return the mesh time of each namespace's deletion."""
+        """Return the mesh time of each namespace's deletion, or `NOT_DELETED`."""
         async with self._lock:
             return await self._load()
 
-    async def add(self, namespaces: Collection[str], now_ms: int) -> None:
+    async def add(self, entries: Mapping[str, int]) -> None:
         async with self._lock:
-            await self._store(await self._load() | dict.fromkeys(namespaces, now_ms))
-        self._on_added()
+            deletions = await self._load()
+            if not entries.items() <= deletions.items():
+                await self._store({**deletions, **entries})
+                self._on_added()
 
     async def remove(self, namespace: str, deleted_ms: int) -> None:
         """Remove an entry, unless the namespace has been recreated and deleted again since `deleted_ms`."""

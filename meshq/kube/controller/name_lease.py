@@ -1,14 +1,17 @@
 """Guards the cluster's name with a lease in Redis. Two clusters with one name would overwrite each other's passwords.
 
 The lease belongs to the cluster and not to a replica. It is never released, so a restart of the controller does not
-hand the name to another cluster.
+hand the name to another cluster. A free lease does not prove that its holder is gone, because Redis may have lost it, or
+only the controller may have stopped. So a new cluster also waits until its predecessor's sidecars have left the broker.
 """
 
 import math
 from collections.abc import Callable
+from contextlib import suppress
 
 from meshq.interfaces import Clock, Store, StoreUnavailableError
 from meshq.kube.controller.cluster import Cluster, Condition, ErrorLog
+from meshq.kube.controller.users import ServerUsers
 
 LEASE_SECONDS = 40.0
 RENEW_INTERVAL_SECONDS = 5.0
@@ -22,14 +25,18 @@ PROBE_SECONDS = 0.001
 class NameLease:
     """Keeps `Cluster.name_failure` up to date, and calls `on_change` when it changes."""
 
-    def __init__(self, cluster: Cluster, store: Store, clock: Clock, on_change: Callable[[object], None]) -> None:
+    def __init__(
+        self, cluster: Cluster, store: Store, users: ServerUsers, clock: Clock, on_change: Callable[[object], None]
+    ) -> None:
         self._cluster = cluster
         self._store = store
+        self._users = users
         self._clock = clock
         self._on_change = on_change
         self._errors = ErrorLog()
         self._first_refused_at: float | None = None
         self._probe_until = -math.inf
+        self._has_live_predecessor = False
 
     async def reconcile(self) -> float:
         """Acquire or renew the lease, and return the time in seconds after which to do so again."""
@@ -57,7 +64,12 @@ class NameLease:
         now = self._clock.monotonic()
         is_probe = now < self._probe_until
         duration = PROBE_SECONDS if is_probe else LEASE_SECONDS
-        if await self._store.acquire_lease(f"cluster:{name}", self._cluster.id, duration):
+        if self._cluster.name_failure and (self._has_live_predecessor or not is_probe):
+            with suppress(OSError):  # the last result stands, because route policies must not depend on the broker
+                self._has_live_predecessor = await self._users.has_live_predecessor(name, self._cluster.id)
+        if not self._has_live_predecessor and await self._store.acquire_lease(
+            f"cluster:{name}", self._cluster.id, duration
+        ):
             if is_probe:
                 return self._cluster.name_failure
             self._first_refused_at = None
@@ -69,6 +81,6 @@ class NameLease:
             is_true=False,
             reason="ClusterNameInUse",
             message=f"another cluster of this mesh is named {name}: change the Helm value `cluster`, or stop the other "
-            "cluster's controller and wait for a minute",
+            "cluster's controller and sidecars, and wait for a minute",
             is_transient=now <= self._first_refused_at + LEASE_SECONDS,  # until then, the holder may be gone
         )

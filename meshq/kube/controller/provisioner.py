@@ -20,7 +20,6 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
-from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
 from meshq.core.names import GATEWAY_NAME, format_service, get_namespace, qualify, split_namespace
@@ -44,7 +43,7 @@ from meshq.kube.controller.cluster import (
     get_service_id,
     join_service,
 )
-from meshq.kube.controller.deletions import DeletionLog
+from meshq.kube.controller.deletions import NOT_DELETED, DeletionLog
 from meshq.kube.controller.users import ServerUsers
 from meshq.kube.errors import KubernetesApiError
 from meshq.kube.watch import KubeObject
@@ -58,7 +57,11 @@ RETRY_DELAY_SECONDS = 1.0
 MAX_DENIED_DELAY_SECONDS = 60.0
 """Maximum delay before a retry while meshq may not administer a server, which may log every attempt."""
 RECHECK_AFTER_SECONDS = 10.0
-"""Minimum time after which a Secret or Event is written again, in case it was deleted."""
+"""Minimum time after which a service without credentials has its Secret checked and its Events written again."""
+REWRITE_AFTER_SECONDS = 600.0
+"""Minimum time after which a Secret is written again. The controller may not read Secrets, so it cannot watch them."""
+UNBIND_AFTER_SECONDS = 60.0
+"""Minimum time after which the bindings to events are checked again, although no `share` block has changed."""
 MAX_RECHECKS_PER_RUN = 20
 """Limits the load of those writes in a large mesh, and the time by which they delay a new service."""
 MAX_WARNED_PODS = 5
@@ -89,7 +92,7 @@ class ControllerOptions(NamedTuple):
 
 
 class _RecentCall(NamedTuple):
-    called_at: float
+    expires_at: float
     inputs: object
     result: Any
 
@@ -141,6 +144,8 @@ class Provisioner:
         access = self.read_access_rules()
         revisions = {get_service_id(obj): get_revision(obj) for obj in self._cluster.list_mesh_services()}
         namespace_uids, results = self._select_services(pods_by_service)
+        for rejected_service in results:  # someone else may replace its Secret now
+            self._recent_calls.pop(("write", rejected_service), None)
         if not server_failure:
             server_failure = await self._prune_users_and_write_redis_users(namespace_uids)
 
@@ -149,7 +154,8 @@ class Provisioner:
         )
         if not server_failure:
             with self._errors.isolate("the bindings to shared events"):
-                await self._call_cached("unbind", access.shared, partial(self._remove_forbidden_bindings, access))
+                unbind = partial(self._remove_forbidden_bindings, access)
+                await self._call_cached("unbind", access.shared, unbind, success_ttl=UNBIND_AFTER_SECONDS)
         for service, pods in pods_by_service.items():
             with self._errors.isolate(f"the service {format_service(service)}"):
                 await self._warn_pods(service, pods, results.get(service, PENDING))
@@ -197,8 +203,8 @@ class Provisioner:
                     results[service] = server_failure or failure
         return server_failure
 
-    async def _remove_forbidden_bindings(self, access: AccessRules) -> None:
-        """Apply the `share` blocks to this cluster's subscribers. Those of other clusters follow their own."""
+    async def _remove_forbidden_bindings(self, access: AccessRules) -> bool:
+        """Apply the `share` blocks to this cluster's subscribers, and return whether all of them already complied."""
         remote_services = self._users.list_remote_services()
 
         def is_denied(destination: str, routing_key: str) -> bool:
@@ -206,7 +212,7 @@ class Provisioner:
             is_local = self._cluster.is_active(get_queue_namespace(destination)) and service not in remote_services
             return is_local and access.is_forbidden_binding(destination, routing_key)
 
-        await self._users.remove_bindings(is_denied)
+        return not await self._users.remove_bindings(is_denied)
 
     def _list_requested_services(self) -> dict[str, list[Pod]]:
         """Return the services that pods and MeshServices name, with their pods. The oldest come first."""
@@ -285,7 +291,7 @@ class Provisioner:
 
     async def _prune_users_and_write_redis_users(self, namespace_uids: Mapping[str, str]) -> Condition | None:
         """Remove obsolete users, and write all Redis users at once. Return the reason if that is not possible."""
-        retained_users = self._list_inherited_users() | await self._record_deletions()
+        retained_users = self._list_inherited_users() | await self._record_deletions(namespace_uids)
         try:
             await self._users.remove_obsolete_users({**retained_users, **namespace_uids})
             await self._users.put_redis_users(namespace_uids)
@@ -302,19 +308,24 @@ class Provisioner:
             if service in remote_services and not self._cluster.has_opted_out(get_namespace(service))
         }
 
-    async def _record_deletions(self) -> dict[str, str]:
-        """Record the deleted namespaces. If that fails, return their services and UIDs, whose users must then stay."""
-        deleted_services = {
-            service: uid
-            for service, uid in self._users.list_local_services().items()
-            if not self._cluster.get_namespace_uid(get_namespace(service))
+    async def _record_deletions(self, namespace_uids: Mapping[str, str]) -> dict[str, str]:
+        """Record the namespaces that are about to lose users.
+
+        If that fails, return the services and UIDs of the deleted ones, whose users must then stay. Revoking the
+        credentials of a namespace that still has pods must not wait.
+        """
+        services = self._users.list_local_services()
+        entries = {
+            namespace: NOT_DELETED if self._cluster.get_namespace_uid(namespace) else self._clock.mesh_ms()
+            for namespace in map(get_namespace, services.keys() - namespace_uids.keys())
         }
-        if deleted_services:
+        if entries:
             try:
-                await self._deletions.add(set(map(get_namespace, deleted_services)), self._clock.mesh_ms())
+                await self._deletions.add(entries)
             except KubernetesApiError as error:
-                self._errors.add(f"cannot record a deleted namespace, so its users remain: {error}; retrying")
-                return deleted_services
+                self._errors.add(f"cannot record a namespace for its clean-up: {error}")
+                deleted = {namespace for namespace, deleted_ms in entries.items() if deleted_ms != NOT_DELETED}
+                return {service: uid for service, uid in services.items() if get_namespace(service) in deleted}
         return {}
 
     def _report_unavailable(self, error: OSError) -> Condition:
@@ -357,9 +368,11 @@ class Provisioner:
         if not self._cluster.is_active(namespace):
             return PENDING
         # A new pod triggers a check, because it cannot start if the Secret was deleted.
-        inputs = (namespace_uid, pods[-1].uid if pods else "")
+        newest_pods = [pod.uid for pod in pods if pod.created == pods[-1].created]
+        files = self._users.build_secret_files(service, namespace_uid)
+        write = partial(self._write_secret, service, files)
         secret = await self._call_cached(
-            ("write", service), inputs, partial(self._write_secret, service, namespace_uid)
+            ("write", service), (files, newest_pods), write, success_ttl=REWRITE_AFTER_SECONDS
         )
         if secret is None:
             return Condition(
@@ -379,9 +392,9 @@ class Provisioner:
                     )
         return PROVISIONED
 
-    async def _write_secret(self, service: str, namespace_uid: str) -> KubeObject | None:
+    async def _write_secret(self, service: str, files: dict[str, str]) -> KubeObject | None:
         """Update or create the service's Secret, and return its metadata. Return None if another one has its name."""
-        secret, path = self._build_secret(service, self._users.build_secret_files(service, namespace_uid))
+        secret, path = self._build_secret(service, files)
         # Kubernetes rejects a change of the type with 422.
         written = await self._api.send(
             "PUT", f"{path}/{secret['metadata']['name']}", secret, ignored_statuses={404, 422}
@@ -448,16 +461,23 @@ class Provisioner:
             }
             await self._api.send("POST", f"/api/v1/namespaces/{pod.namespace}/events", event, ignored_statuses={409})
 
-    async def _call_cached(self, key: Hashable, inputs: object, call: Callable[[], Awaitable[_T]]) -> _T:
-        """Return the result of `call`, which is cached under `key` until `inputs` changes or the entry expires."""
+    async def _call_cached(
+        self, key: Hashable, inputs: object, call: Callable[[], Awaitable[_T]], success_ttl: float | None = None
+    ) -> _T:
+        """Return the result of `call`, which is cached under `key` until `inputs` changes or the entry expires.
+
+        It expires after `RECHECK_AFTER_SECONDS` or, if the result is truthy, after `success_ttl` seconds.
+        """
         if key not in self._recent_calls or self._recent_calls[key].inputs != inputs:
             self._recent_calls.pop(key, None)
             result = await call()
-            self._recent_calls[key] = _RecentCall(self._clock.monotonic(), inputs, result)
+            ttl = success_ttl if result and success_ttl is not None else RECHECK_AFTER_SECONDS
+            self._recent_calls[key] = _RecentCall(self._clock.monotonic() + ttl, inputs, result)
         recent_result: _T = self._recent_calls[key].result
         return recent_result
 
     def _expire_recent_calls(self) -> None:
-        for key, call in list(islice(self._recent_calls.items(), MAX_RECHECKS_PER_RUN)):
-            if self._clock.monotonic() - call.called_at >= RECHECK_AFTER_SECONDS:
-                del self._recent_calls[key]
+        now = self._clock.monotonic()
+        expired_keys = [key for key, call in self._recent_calls.items() if now >= call.expires_at]
+        for key in expired_keys[:MAX_RECHECKS_PER_RUN]:
+            del self._recent_calls[key]

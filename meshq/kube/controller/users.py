@@ -170,6 +170,22 @@ class ServerUsers:
         remote_services = self.list_remote_services()
         return {name: uid for name, uid in self.list_own_services().items() if name not in remote_services}
 
+    async def has_live_predecessor(self, cluster_name: str, cluster_id: str) -> bool:
+        """Return whether this cluster has no users yet, and a sidecar of another one with its name is connected.
+
+        It does not need `refresh`.
+        """
+        tags_by_user = await run_in_daemon_thread(self._broker.list_user_tags)
+        markers = {user: self._parse_marker(tags) for user, tags in tags_by_user.items()}
+        ids = {
+            user: marker.cluster_id
+            for user, marker in markers.items()
+            if marker and marker.cluster_name == cluster_name
+        }
+        if cluster_id in ids.values():
+            return False
+        return await run_in_daemon_thread(lambda: any(map(self._broker.has_connections, ids)))
+
     def find_foreign_user(self, service: str) -> str:
         """Return a description of a user with this service's name that the controller did not create, or ""."""
         if service in self._broker_users and not self._find_marker_uid(self._get_broker_tags(service)):
@@ -193,6 +209,7 @@ class ServerUsers:
             if is_own_user and uids != {namespace_uids.get(user.removeprefix(prefix))}:
                 obsolete_users.append(user)
         if obsolete_users:
+            self._expire_listing()  # another cluster may create users with the same names before the next `refresh`
             await self._redis.remove_users(obsolete_users)
         for name in list(self._broker_users):
             marker_uid = self._find_marker_uid(self._get_broker_tags(name))
@@ -248,20 +265,25 @@ class ServerUsers:
             await run_in_daemon_thread(lambda: self._broker.close_connections(service))
             self._users_to_disconnect.remove(service)
 
-    async def remove_bindings(self, is_denied: Callable[[str, str], bool]) -> None:
-        """Remove the denied bindings to events. The broker checks a binding only when it is created.
+    async def remove_bindings(self, is_denied: Callable[[str, str], bool]) -> int:
+        """Remove the denied bindings to events, and count their destinations.
+
+        The broker checks a binding only when it is created.
 
         `is_denied` takes a binding's destination and routing key. The next `put_broker_user` disconnects the owner of a
         removed binding, because a busy channel could otherwise bind again.
         """
         services = self.list_own_services()
         if not services:
-            return
+            return 0
+        count = 0
         for exchange in (EVENTS_EXCHANGE, RETURN_EXCHANGE):
             remove = partial(self._broker.remove_bindings, self._vhost, exchange, is_denied)
             for destination in await run_in_daemon_thread(remove):
                 logger.info("unbound %s from events that are no longer shared", destination)
                 self._users_to_disconnect |= {service for service in services if _may_own(service, destination)}
+                count += 1
+        return count
 
     def build_secret_files(self, name: str, namespace_uid: str) -> dict[str, str]:
         """Return the files with which the service's sidecars log in: their settings, and the servers' private CA."""

@@ -442,6 +442,9 @@ class EmbeddedStore:
     async def list_signing_keys(self, service: str) -> set[bytes]:
         return set(self._get_signing_key_expiries(service))
 
+    async def delete_signing_keys(self, service: str) -> None:
+        self._drop(f"signing:{service}")
+
     def _get_signing_key_expiries(self, service: str) -> dict[bytes, int]:
         expiries_ms = self._get(f"signing:{service}", dict) or {}
         return {key: until_ms for key, until_ms in expiries_ms.items() if until_ms > self._clock.mesh_ms()}
@@ -457,6 +460,9 @@ class EmbeddedStore:
 
     async def get_offset(self, name: str) -> int | None:
         return self._get(f"offset:{name}", int)
+
+    async def delete_offset(self, name: str) -> None:
+        self._drop(f"offset:{name}")
 
     async def put_checkpoint(self, name: str, content: bytes, ttl_seconds: float) -> None:
         self._put(f"checkpoint:{name}", _Checkpoint(content), ttl_seconds, on_disk=True)

@@ -329,6 +329,9 @@ class RedisStore:
         (signing_keys,) = await self._batcher.call("list_signing_keys", service, keys)
         return set(signing_keys)
 
+    async def delete_signing_keys(self, service: str) -> None:
+        await self._batcher.call("delete", service, [f"{self._key_prefix}:signing:{{{service}}}:keys"])
+
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         (is_acquired,) = await self._batcher.call(
             "acquire_lease", name, [f"{self._key_prefix}:leader:{{{name}}}"], (owner, _to_ms(ttl_seconds))
@@ -341,6 +344,9 @@ class RedisStore:
     async def get_offset(self, name: str) -> int | None:
         raw_offset = await self._get_named(name)
         return None if raw_offset is None else int(raw_offset)
+
+    async def delete_offset(self, name: str) -> None:
+        await self._batcher.call("delete", name, [f"{self._key_prefix}:offset:{{{name}}}"])
 
     async def put_checkpoint(self, name: str, content: bytes, ttl_seconds: float) -> None:
         await self._put_named(name, content, ttl_seconds)

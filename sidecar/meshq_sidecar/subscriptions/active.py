@@ -25,6 +25,7 @@ from meshq.core.subscriptions.model import (
     get_deduplication_scope,
 )
 from meshq.core.subscriptions.records import SubscriptionRecord
+from meshq.core.subscriptions.replay_spec import ReplaySpec, build_replay_spec
 from meshq.core.subscriptions.routing import EventRoutes, EventSplitter
 from meshq.interfaces import Broker
 from meshq.messaging.interop.formats import create_format
@@ -33,7 +34,6 @@ from meshq_sidecar.inbound.consumers import DurableConsumers
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.subscriptions.replay import ReplayCopier
-from meshq_sidecar.subscriptions.replay_spec import ReplaySpec, build_replay_spec
 
 BROKER_TIMEOUT_SECONDS = 10.0
 """Time to wait for the broker to declare or remove a subscription. After that, the work continues in the background."""

@@ -20,12 +20,12 @@ from meshq.core.protocol.message import DurableOptions, Request
 from meshq.core.protocol.message_codec import CONTENT_TYPE, decode, encode
 from meshq.core.protocol.wire import DecodeError
 from meshq.core.subscriptions.model import ReplayStart
+from meshq.core.subscriptions.replay_spec import ReplaySpec
 from meshq.interfaces import Broker, Clock, Delivery, Publication, PublishOutcome
 from meshq.messaging.interop.deliveries import to_request
 from meshq.messaging.publisher import Publisher
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.version_skew import wrap_delivery
-from meshq_sidecar.subscriptions.replay_spec import ReplaySpec
 
 logger = logging.getLogger(__name__)
 

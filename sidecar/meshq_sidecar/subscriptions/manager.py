@@ -22,6 +22,7 @@ from meshq.core.registry.instances import ServiceRecord, Snapshot
 from meshq.core.subscriptions import declarations
 from meshq.core.subscriptions.model import Subscription, build_subscription_topology
 from meshq.core.subscriptions.records import SubscriptionRecord
+from meshq.core.subscriptions.replay_spec import ReplaySpec
 from meshq.interfaces import Broker, BrokerState, Clock, Registry, RegistryUnavailableError, Store
 from meshq.messaging.directory import SnapshotSource
 from meshq.messaging.publisher import Publisher
@@ -38,7 +39,6 @@ from meshq_sidecar.subscriptions.active import (
 from meshq_sidecar.subscriptions.reconciler import QueueReconciler
 from meshq_sidecar.subscriptions.replay import ReplayCopier
 from meshq_sidecar.subscriptions.replay_position import OffsetCache
-from meshq_sidecar.subscriptions.replay_spec import ReplaySpec
 
 logger = logging.getLogger(__name__)
 

@@ -20,13 +20,13 @@ from zlib import crc32
 
 from meshq.core.names import format_topic
 from meshq.core.subscriptions.model import ReplayStart
+from meshq.core.subscriptions.replay_spec import ReplaySpec
 from meshq.core.units import format_timestamp
 from meshq.interfaces import Clock, RegistryUnavailableError, Store, StoreUnavailableError
 from meshq.messaging.publisher import Publisher
 from meshq.runtime.tasks import run_with_timeout, wait_for_event
 from meshq_sidecar.subscriptions.log_reader import LogReader, log_contains
 from meshq_sidecar.subscriptions.replay_position import OffsetCache, ReplayPosition
-from meshq_sidecar.subscriptions.replay_spec import ReplaySpec
 
 logger = logging.getLogger(__name__)
 

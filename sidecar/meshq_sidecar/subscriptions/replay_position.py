@@ -9,8 +9,8 @@ import asyncio
 import logging
 from typing import Protocol
 
+from meshq.core.subscriptions.replay_spec import ReplaySpec
 from meshq.interfaces import Store
-from meshq_sidecar.subscriptions.replay_spec import ReplaySpec
 
 logger = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ class ReplayPosition:
         the lower offset, because the leader may have reset it for a recreated event log.
         """
         spec = self._spec
-        keys = spec.offset_key, spec.started_at_key, spec.start_position_key, spec.fingerprint_key
+        keys = spec.position_keys
         stored = {}
         for key in keys:
             value = await self._store.get_offset(key)

@@ -106,6 +106,8 @@ async def use_leases_and_counters(store: Pair, timeline: Timeline, rng: Random) 
         await gather(*(store.acquire_lease("copy", rng.choice("abcd"), _draw_ttl(timeline, rng)) for _ in range(2)))
         if rng.random() < 0.3:
             await store.put_offset("copy", step % 3, rng.choice([None, _draw_ttl(timeline, rng)]))
+        if step % 10 == 0:
+            await store.delete_offset("copy")
         await store.get_offset("copy")
         usage = {name: rng.choice([0, 0.00025, 0.00125, 0.5]) for name in rng.sample("xyz", k=2)}
         levels = await store.add_usage("gateway", usage, normalize=round_levels)
@@ -118,6 +120,8 @@ async def rotate_signing_keys(store: Pair, timeline: Timeline, rng: Random) -> N
         await store.add_signing_key("shop", rng.choice([b"old", b"new", b"\x00\xff"]), _draw_ttl(timeline, rng))
         timeline.jump(far_probability=0.2)
         await gather(store.list_signing_keys("shop"), store.list_signing_keys("blog"))
+        if rng.random() < 0.1:
+            await store.delete_signing_keys("shop")
 
 
 class _LimitedTenant:

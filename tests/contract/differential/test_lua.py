@@ -41,7 +41,7 @@ STORE_WORKLOADS = [
     Workload(store.use_idempotency_keys, "claim_key complete_key release_key"),
     Workload(store.use_results, "record_accepted put_result extend_result get_request", store.SHORT_RESULTS),
     Workload(store.fill_quota, "reserve_quota", store.SMALL_QUOTA),
-    Workload(store.use_leases_and_counters, "acquire_lease put get add_usage"),
+    Workload(store.use_leases_and_counters, "acquire_lease put get delete add_usage"),
     Workload(store.rotate_signing_keys, "add_signing_key list_signing_keys"),
     Workload(store.use_job_limits, "use_allowances pop_freed_allowances"),
     Workload(jobs.merge_job_updates, "update_jobs count_waiting_jobs add_cancelled_parent pop_cancelled_parents"),

@@ -29,6 +29,7 @@ from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.scope import Scope
 from meshq.core.subscriptions.parser import parse_short_form
 from meshq.core.subscriptions.records import SubscriptionRecord
+from meshq.core.subscriptions.replay_spec import build_replay_spec
 from meshq.interfaces import (
     BROADCAST_START,
     BroadcastChannel,
@@ -43,7 +44,6 @@ from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.scripts import function_name
 from meshq.registry.redis.store import RedisStore
-from meshq_sidecar.subscriptions.replay_spec import build_replay_spec
 from tests.contract.registry.backends import (
     DOWN_AFTER_TTLS,
     LONG_TTL_MS,

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import yaml
+from redis import Redis
 from typer.testing import CliRunner
 
 from meshq.cli.main import app
@@ -76,6 +77,10 @@ class World:
 
         return asyncio.run(read())
 
+    def call_redis(self, *command: str) -> Any:
+        with Redis.from_url(self.processes.registry_url) as client:
+            return client.execute_command(*command)
+
     def list_users(self) -> set[str]:
         permissions = self.management.request("GET", f"vhosts/{self.vhost}/permissions")
         return {item["user"] for item in permissions if "_" in item["user"]}
@@ -99,6 +104,7 @@ def world(rabbitmq: Cluster, vhost: str, tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr("meshq.kube.controller.app.KubernetesClient", lambda cluster, **_: cluster)
     monkeypatch.setattr(provisioner, "RESYNC_INTERVAL_SECONDS", 1.0)
     monkeypatch.setattr(provisioner, "RECHECK_AFTER_SECONDS", 0.0)
+    monkeypatch.setattr(provisioner, "UNBIND_AFTER_SECONDS", 0.0)
     monkeypatch.setattr(cleanup, "RESYNC_INTERVAL_SECONDS", 2.0)
     for name, seconds in {"LEASE_SECONDS": 5, "RENEW_INTERVAL_SECONDS": 0.5, "VACANCY_SECONDS": 2}.items():
         monkeypatch.setattr(name_lease, name, seconds)
@@ -123,7 +129,8 @@ def list_warnings(cluster: FakeCluster) -> set[str]:
 
 
 def list_deletions(cluster: FakeCluster) -> set[str]:
-    return set(cluster.objects.get(DELETIONS, {}).get("data", ())) - {"cluster.id"}
+    entries = cluster.objects.get(DELETIONS, {}).get("data", {})
+    return {name for name in entries if ("namespaces", "", name) not in cluster.objects} - {"cluster.id"}
 
 
 def share_events(cluster: FakeCluster, *namespaces: str, resource: str = "shared") -> None:
@@ -195,7 +202,7 @@ def test_cluster_adopts_its_services_when_it_is_named_and_when_it_is_rebuilt(wor
     queues = world.list_queues()
 
     new = FakeCluster()
-    new.put(*DELETIONS, data={"cluster.id": unnamed["cluster"], "shop": "0"})
+    new.put(*DELETIONS, data={"cluster.id": unnamed["cluster"], "shop": "1"})
     new.add_pod("tools", "wiki")
     world.start(new, "prod")
     until(lambda: list_warnings(new) == {"ClusterNameInUse"})
@@ -249,7 +256,7 @@ def test_clean_up_spares_messages_delayed_jobs_and_recreated_namespaces(
     cluster.forbidden_kinds.add("configmaps")
     for namespace in ("preview", "delayed", "recreated"):
         cluster.delete_namespace(namespace)
-    until(lambda: "cannot record a deleted namespace" in caplog.text)
+    until(lambda: "cannot record a namespace" in caplog.text)
     cluster.forbidden_kinds.clear()
     until(lambda: world.list_users() == {"orders_shop", "shared_shop"})
     assert world.list_queues() == queues
@@ -265,3 +272,70 @@ def test_clean_up_spares_messages_delayed_jobs_and_recreated_namespaces(
     assert "meshq gc -n preview --delete-messages" in world.meshq("check")
     world.meshq("gc -n preview --delete-messages --yes")
     assert world.list_queues() == other_queues
+
+    cluster.delete_namespace("recreated")
+    until(lambda: not world.list_queues("_recreated"))
+
+
+def test_free_name_is_not_taken_from_a_cluster_whose_sidecars_run(world: World) -> None:
+    old = world.start(FakeCluster(), "prod")
+    orders = world.deploy(old, "shop", "orders")
+    world.controllers[old].close()
+    until(lambda: not world.call_redis("KEYS", "*cluster:prod*"))
+
+    new = world.start(FakeCluster(), "prod")
+    new.add_pod("shop", "orders")
+    until(lambda: list_warnings(new) == {"ClusterNameInUse"})
+    assert orders.sidecar.call("orders").status == 200
+
+    stop(orders)
+    read_secret(new, "shop", "orders")
+
+
+def test_namespace_that_is_disabled_and_then_deleted_leaves_no_queues_or_keys(world: World) -> None:
+    def find_keys() -> list[Any]:
+        return [world.call_redis("KEYS", pattern) for pattern in ("*:offset:*replay:*", "*:signing:*")]
+
+    cluster = world.start(FakeCluster(), "prod")
+    access = {"calls": "*", "subscribes": "*", "logs": ["web.opened"]}
+    cluster.put("meshservices", "preview", "web", spec={"access": access})
+    replay = json.dumps([{"name": "opened", "event": "web.opened@1", "mode": "replay", "path": "/opened"}])
+    web = world.deploy(cluster, "preview", "web", subscribe=replay, log_events="web.opened@1")
+    send_job(web.sidecar, "web")
+    until(lambda: all(find_keys()) and world.call_redis("KEYS", "*:result:*"))
+    stop(web)
+
+    cluster.put("namespaces", "", "preview", {"labels": {"meshq.io/inject": "disabled"}})
+    until(lambda: not world.list_users())
+    cluster.delete_namespace("preview")
+
+    until(lambda: not world.list_queues("web_preview"))
+    assert find_keys() == [[], []]
+
+
+def test_clean_up_spares_a_subscriber_that_the_registry_lacks(world: World, caplog: pytest.LogCaptureFixture) -> None:
+    cluster = world.start(FakeCluster(), "prod")
+    cluster.add_pod("shop", "orders")
+    read_secret(cluster, "shop", "orders")
+    # Under another mesh name, its registration is as invisible as one that Redis has lost.
+    world.processes.pod("mail", namespace="shop", subscribe=SUBSCRIPTION, mesh="other").sidecar.wait_ready()
+    bindings = world.list_bindings()
+
+    cluster.delete_namespace("shop")
+
+    until(lambda: "has a consumer" in caplog.text)
+    assert world.list_bindings() == bindings
+
+
+def test_secret_is_written_again_only_for_a_new_pod(world: World) -> None:
+    cluster = world.start(FakeCluster(), "prod")
+    cluster.add_pod("shop", "orders")
+    read_secret(cluster, "shop", "orders")
+    cluster.delete("secrets", "shop", "meshq-orders")
+    for service in ("mail", "wiki"):
+        cluster.add_pod("shop", service)
+        read_secret(cluster, "shop", service)
+    assert ("secrets", "shop", "meshq-orders") not in cluster.objects
+
+    cluster.put("pods", "shop", "another", {"labels": {"meshq.io/service": "orders"}}, spec={"containers": []})
+    read_secret(cluster, "shop", "orders")

@@ -196,7 +196,8 @@ def world(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -> 
     token_file.write_text(kube.kubectl("create", "token", "meshq-controller", "-n", HOME))
     with find.any_rabbitmq(1) as rabbitmq, find.dedicated_redis() as registry, pytest.MonkeyPatch.context() as patch:
         patch.setattr(provisioner, "RESYNC_INTERVAL_SECONDS", 1.0)
-        patch.setattr(provisioner, "RECHECK_AFTER_SECONDS", 2.0)
+        for name in ("RECHECK_AFTER_SECONDS", "REWRITE_AFTER_SECONDS", "UNBIND_AFTER_SECONDS"):
+            patch.setattr(provisioner, name, 2.0)
         patch.setattr("meshq.kube.client.LIST_PAGE_SIZE", 10)
         world = World(kube, rabbitmq, registry, token_file)
         with closing(world.redis), world.running:

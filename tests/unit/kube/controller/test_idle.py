@@ -34,12 +34,12 @@ async def test_shared_snapshot_notifies_only_of_a_change_a_recovery_or_data_loss
     assert len(notified_at) == 4
 
 
-async def test_users_are_listed_again_when_one_is_lost_or_adopted() -> None:
+async def test_users_are_listed_again_when_one_is_lost_adopted_or_removed() -> None:
     broker: Any = create_autospec(BrokerAdmin, instance=True)
     orders = {"name": "orders", "tags": []}
     broker.list_users.return_value = {"vhosts": ["/"], "users": [orders], "permissions": [], "topic_permissions": []}
     redis: Any = create_autospec(RedisUserAdmin, instance=True)
-    redis.list_users.return_value = {"orders": ["on", "on"]}
+    redis.list_users.return_value = {"orders": ["on &meshq-controller:default:prod:1:uid"] * 2}
     urls = {"MESHQ_BROKER_URL": "amqp://admin:x@rabbitmq/default", "MESHQ_REGISTRY_URL": "redis://redis"}
     users = ServerUsers(load_control_settings(urls).server, broker, redis, PasswordDeriver(["s" * 32]), ca=None)
 
@@ -53,3 +53,5 @@ async def test_users_are_listed_again_when_one_is_lost_or_adopted() -> None:
     assert await count_listings(tags=[], is_on_replica=True) == 1
     assert await count_listings(tags=[], is_on_replica=False) == 2
     assert await count_listings(tags=["meshq"], is_on_replica=True) == 3
+    await users.remove_obsolete_users({})  # another cluster then creates a Redis user with the same name
+    assert await count_listings(tags=[], is_on_replica=True) == 4

@@ -3,6 +3,7 @@
 import asyncio
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 from meshq.kube.controller.cluster import PENDING
 from meshq.kube.controller.name_lease import NameLease
@@ -10,8 +11,11 @@ from tests.support.harness import Harness
 
 
 async def test_second_cluster_gets_the_name_only_after_the_first_has_stopped(harness: Harness) -> None:
+    users = AsyncMock()
+    users.has_live_predecessor.return_value = False
+
     async def hold(cluster: Any) -> None:
-        lease = NameLease(cluster, harness.store, harness.clock, lambda _: None)
+        lease = NameLease(cluster, harness.store, users, harness.clock, lambda _: None)
         while True:  # noqa: ASYNC110
             await asyncio.sleep(await lease.reconcile())
 

@@ -46,6 +46,11 @@ class ReplaySpec(NamedTuple):
         """Store key of the time at which the stream replay started."""
         return f"started:{self.offset_key}"
 
+    @property
+    def position_keys(self) -> tuple[str, ...]:
+        """The store keys that make up the replay's position. They never expire."""
+        return self.offset_key, self.started_at_key, self.start_position_key, self.fingerprint_key
+
 
 def build_replay_spec(subscription: Subscription, queue: str, major: int) -> ReplaySpec:
     event_source = subscription.events
