@@ -1,4 +1,4 @@
-"""Writes lost route policies, pauses and versions back to the registry.
+"""Writes lost route policies, pauses, versions and subscriptions back to the registry.
 
 Running instances register again by themselves, but policies, service pauses and versions without an instance survive
 only in cached snapshots. Every process with write permission restores them. Newer data is never overwritten.
@@ -9,6 +9,7 @@ from collections.abc import Mapping
 
 from meshq.core.registry.capture import is_table_name
 from meshq.core.registry.recovery import LostServiceData
+from meshq.core.subscriptions.records import build_placeholder_record
 from meshq.interfaces import Registry, RegistryPermissionError, RegistryUnavailableError
 
 logger = logging.getLogger(__name__)
@@ -41,6 +42,9 @@ class RegistryRestorer:
                     await self._registry.put_current_version(service, lost_data.current_version_record)
                 if lost_data.majors or lost_data.policy_updated_ms or lost_data.pauses:
                     await self._registry.restore(service, lost_data)
+                if lost_data.subscriptions:
+                    records = [build_placeholder_record(declaration) for declaration in lost_data.subscriptions]
+                    await self._registry.sync_subscriptions(service, records)
             except RegistryUnavailableError as error:
                 reason = NO_PERMISSION_HINT if isinstance(error, RegistryPermissionError) else str(error)
                 if self._errors.get(service) != reason:
@@ -66,5 +70,7 @@ def _describe_lost_data(service: str, lost_data: LostServiceData) -> str:
         parts.append("the pause state")
     if lost_data.current_version_record is not None:
         parts.append("the current major version")
+    if lost_data.subscriptions:
+        parts.append("the subscriptions")
     parts += [f"v{major}" for major in lost_data.majors]
     return f"{' and '.join(parts)} of {service}"

@@ -53,6 +53,8 @@ class LostServiceData(NamedTuple):
     """The pause records that are newer than the registry's."""
     capture_table: CaptureTable | None = None
     """The capture table to restore, if the name is a table's. `policy_updated_ms` is also its time."""
+    subscriptions: tuple[SubscriptionDeclaration, ...] = ()
+    """The subscriptions of major versions that have no instance to declare them again."""
 
 
 class SnapshotRecovery:
@@ -164,7 +166,7 @@ class SnapshotRecovery:
     def lost_data(self) -> Mapping[str, LostServiceData]:
         """The lost data to write back to the registry, per service.
 
-        Major versions and current-version records are included only after the re-registration window has ended.
+        Major versions, subscriptions and current-version records are included only after the re-registration window.
         Removed policies and ended pauses are included, so that an older cache cannot revive them.
         """
         known = self._policy_snapshot
@@ -173,6 +175,8 @@ class SnapshotRecovery:
         if not self.is_recovering:
             for name, majors in self._lost_majors.items():
                 lost[name] = LostServiceData(majors)
+            for name, declarations in self._lost_subscriptions.items():
+                lost[name] = lost[name]._replace(subscriptions=declarations)
             for name, record in self._current_version_records.items():
                 service = stored.services.get(name)
                 if service is None or service.current is None or service.current < record:
@@ -287,9 +291,9 @@ def _keep_subscriptions_without_instances(
     retained_subscriptions = {}
     for name in lost_subscriptions.keys() & snapshot.services.keys():
         service = snapshot.services[name]
-        absent_majors = service.majors.keys() - {item.major for item in service.subscriptions}
-        absent_majors -= {item.version.major for item in service.instances}
-        if declarations := tuple(item for item in lost_subscriptions[name] if item.major in absent_majors):
+        absent_majors = service.majors.keys() - {item.version.major for item in service.instances}
+        missing = (item for item in lost_subscriptions[name] if item not in service.subscriptions)
+        if declarations := tuple(item for item in missing if item.major in absent_majors):
             retained_subscriptions[name] = declarations
     return retained_subscriptions
 

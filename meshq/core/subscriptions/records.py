@@ -4,9 +4,11 @@ The records reveal orphaned subscriptions: queues that still collect events alth
 subscription is identified by its `SubscriptionDeclaration`, so its path and filter may change.
 """
 
+import re
 from typing import Any, NamedTuple
 
-from meshq.core.subscriptions.model import Subscription, SubscriptionDeclaration
+from meshq.core.names import split_namespace
+from meshq.core.subscriptions.model import EventPattern, ExternalSource, Subscription, SubscriptionDeclaration
 from meshq.core.subscriptions.parser import parse_subscription
 
 ORPHANED_AFTER_MS = 30_000
@@ -46,6 +48,28 @@ class SubscriptionRecord(NamedTuple):
     @property
     def is_orphaned(self) -> bool:
         return self.idle_ms >= ORPHANED_AFTER_MS
+
+
+def build_placeholder_record(declaration: SubscriptionDeclaration) -> SubscriptionRecord:
+    """Return a substitute for a record that the registry has lost. The next instance's report replaces it.
+
+    Snapshots lack a subscription's path and options, which only a running instance needs. The record counts as created
+    by the app, so that the app gets time to subscribe again before it is removed as an orphan.
+    """
+    subscription = Subscription(declaration.name, _parse_source(declaration), path="/unknown", mode=declaration.mode)
+    return SubscriptionRecord(declaration.major, subscription, created_by_app=True)
+
+
+def _parse_source(declaration: SubscriptionDeclaration) -> EventPattern | ExternalSource:
+    """Invert `Subscription.source`. Never raise, because a service can store any text as a source."""
+    if match := re.fullmatch(r"([^ ]+)\.v([0-9]{1,9})", declaration.source):
+        pattern, namespace = split_namespace(match[1])
+        return EventPattern(pattern, int(match[2]), namespace)
+    kind, _, name = declaration.source.partition(" ")
+    if kind == "exchange":
+        exchange, _, key = name.partition(" key ")
+        return ExternalSource(exchange=exchange, key=key)
+    return ExternalSource(stream=name) if kind == "stream" else ExternalSource(queue=name)
 
 
 def record_as_json(record: SubscriptionRecord) -> dict[str, Any]:

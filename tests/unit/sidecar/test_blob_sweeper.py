@@ -246,3 +246,18 @@ async def test_sweeps_in_quick_succession_delete_nothing(
     await harness.start("shop")
 
     await assert_is_kept(add_object("shop/calls/shop"))
+
+
+async def test_stopped_subscriber_keeps_its_objects_after_registry_data_loss(
+    harness: Harness, add_object: AddObject
+) -> None:
+    await (await harness.start("orders", MESHQ_SUBSCRIBE="paid:paid@1=/events")).terminate()
+    await (await harness.start_client("shop")).publish("paid@1")
+    await harness.control_port()
+    await asyncio.sleep(1)
+    harness.faults.lose_registry_data()
+    await asyncio.sleep(3 * INTERVAL)
+    unrelated = add_object("shop/events/shipped.v1")
+
+    await assert_is_kept(add_object("shop/events/paid.v1"))
+    assert not unrelated.exists()

@@ -12,6 +12,7 @@ from meshq.core.registry.instances import CurrentVersionRecord, Instance, Instan
 from meshq.core.registry.recovery import REREGISTRATION_WINDOW_SECONDS, SnapshotRecovery
 from meshq.core.registry.route_policy import Policy, WhenAbsent
 from meshq.core.subscriptions.model import SubscriptionDeclaration, SubscriptionMode
+from meshq.core.subscriptions.records import build_placeholder_record, parse_record, record_as_json
 from meshq.core.subscriptions.routing import EventRoutes, EventSplitter, queues_to_activate
 
 SOURCE = "payments.settled.v1"
@@ -161,3 +162,13 @@ def test_subscriptions_of_version_without_instances_survive_registry_data_loss()
     assert declaring_after(make_service(V1, declaring=()), 1) == {1, 2}
     assert declaring_after(make_service(V1, declaring=()), 1 + REREGISTRATION_WINDOW_SECONDS) == {2}
     assert declaring_after(make_service(V1, V2, declaring=()), 2 + REREGISTRATION_WINDOW_SECONDS) == set()
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["replay a.v2.v1", "ordered _shop.#.*.v2", "shared queue a.v1", "shared exchange a b key #", "replay stream a"],
+)
+def test_placeholder_record_is_stored_with_the_lost_declaration(text: str) -> None:
+    declaration = SubscriptionDeclaration.parse(f"3 name {text}")
+
+    assert parse_record(record_as_json(build_placeholder_record(declaration))).declaration == declaration
