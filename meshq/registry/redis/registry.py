@@ -69,7 +69,7 @@ from meshq.registry.redis.scripts import (
 )
 from meshq.registry.redis.snapshot import SnapshotReader
 from meshq.registry.redis.url import Password, parse_redis_url
-from meshq.registry.redis.watch import MeshWatch, RedisWatch
+from meshq.registry.redis.watch import ScopedWatch, WholeMeshWatch
 
 log = logging.getLogger(__name__)
 CALLERS_TTL_MS = 24 * 3_600_000
@@ -150,7 +150,7 @@ class RedisRegistry:
         self._change_log = ChangeLog(self._script_runner, self._blocking_runner, self._keys)
         self._sweeper = LeaseSweeper(self._script_runner, self._keys, self._change_log, ttl_ms)
         self._snapshot_reader = SnapshotReader(self._script_runner, self._keys, self._sweeper)
-        self._mesh_watch = MeshWatch(self._snapshot_reader, self._sweeper)
+        self._whole_mesh_watch = WholeMeshWatch(self._snapshot_reader, self._sweeper)
         self._report_error_deduplicator = LogDeduplicator()
         self._write_counts: dict[_RegistrationKey, int] = {}
         """Write counts of this process's instances.
@@ -300,14 +300,14 @@ class RedisRegistry:
             if key.service == service and key.instance == instance:
                 del self._write_counts[key]
 
-    def open_watch(self) -> RedisWatch:
-        return RedisWatch(SnapshotReader(self._script_runner, self._keys, self._sweeper), self._sweeper)
+    def open_watch(self) -> ScopedWatch:
+        return ScopedWatch(SnapshotReader(self._script_runner, self._keys, self._sweeper), self._sweeper)
 
     async def snapshot(self) -> Snapshot:
-        return await self._mesh_watch.snapshot()
+        return await self._whole_mesh_watch.snapshot()
 
     async def wait_for_change(self, revision: int, timeout: float) -> int:
-        return await self._mesh_watch.wait_for_change(revision, timeout)
+        return await self._whole_mesh_watch.wait_for_change(revision, timeout)
 
     async def put_policy(self, service: str, policy: Policy | None, unchanged_since_ms: int | None = None) -> bool:
         content = records.encode_route_policy(policy)

@@ -1,7 +1,7 @@
 """Waits for changes to the registry, by blocking on the change log over a dedicated connection.
 
-A sidecar has a `RedisWatch`, which skips the changes outside its scope. The control plane has a `MeshWatch`, which
-reports every new revision, and wakes up in time for each lease sweep.
+A sidecar has a `ScopedWatch`, which skips the changes outside its scope. The control plane has a `WholeMeshWatch`,
+which reports every new revision, and wakes up in time for each lease sweep.
 """
 
 import asyncio
@@ -24,12 +24,12 @@ READ_PAUSE_FACTOR = 10
 """After a read, a sidecar pauses for this multiple of its duration, so that a busy Redis gets fewer reads."""
 MAX_READ_PAUSE_SECONDS = 1.5
 MIN_NOTIFY_INTERVAL_SECONDS = 0.1
-"""Minimum interval between two notifications of a `MeshWatch`."""
+"""Minimum interval between two notifications of a `WholeMeshWatch`."""
 FULL_READ_INTERVAL_SECONDS = 60.0
-"""How long a `MeshWatch` continues with incremental reads, which do not refresh load values and heartbeat times."""
+"""How long a `WholeMeshWatch` reads incrementally, which does not refresh load values and heartbeat times."""
 
 
-class RedisWatch:
+class ScopedWatch:
     """Redis implementation of `interfaces.RegistryWatch`."""
 
     def __init__(self, reader: SnapshotReader, sweeper: LeaseSweeper) -> None:
@@ -77,7 +77,7 @@ class RedisWatch:
         )
 
 
-class MeshWatch:
+class WholeMeshWatch:
     """Implements `Registry.snapshot` and `Registry.wait_for_change`. The read after a reported change is incremental."""
 
     def __init__(self, reader: SnapshotReader, sweeper: LeaseSweeper) -> None:
