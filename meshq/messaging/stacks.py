@@ -12,7 +12,7 @@ from meshq.core.http import HttpResponse
 from meshq.messaging.calls import problems
 from meshq.messaging.calls.client import RequestReplyClient
 from meshq.messaging.durable.bodies import StoreLargeBody
-from meshq.messaging.durable.layers import RecordJob, activate_subscribers, publish, record_job, resend_unroutable
+from meshq.messaging.durable.layers import ActivateSubscribers, RecordJob, publish, record_job, resend_unroutable
 from meshq.messaging.durable.queue_lookup import RequireQueue
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.durable.submit import JobSubmitter, check_job
@@ -89,7 +89,7 @@ def build_event_stack(
         # First: an event for a sink activates no subscriber, and a sink cannot read the object store.
         divert_to_sinks,
         # Above the upload, during which the subscribers can already start.
-        partial(activate_subscribers, sender),
+        ActivateSubscribers(sender),
         StoreLargeBody(sender) if sender.claim_check.is_enabled else None,
         to=partial(publish, durable_sender),
     )

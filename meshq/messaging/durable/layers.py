@@ -5,6 +5,7 @@ binds their leading arguments. `publish` is the last handler of each chain.
 """
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 
 from meshq.core.errors import Code, problem_error
@@ -13,9 +14,13 @@ from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import get_partition, results_routing_key
 from meshq.core.subscriptions.routing import format_event_activation
 from meshq.interfaces import Publication
+from meshq.messaging.activator import MAX_TOPICS
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.message import Acceptance, DurableMessage, SendDurable
 from meshq.messaging.sender import Sender
+
+ACTIVATION_GAP_SECONDS = 10.0
+"""An event is announced if its topic and partition have had no event for this long."""
 
 RecordJob = Callable[[Request, str], None]
 """Records an accepted job, given its request and the topic that it was sent to."""
@@ -42,11 +47,29 @@ async def resend_unroutable(sender: Sender, inner: SendDurable, message: Durable
     return acceptance
 
 
-def activate_subscribers(sender: Sender, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
-    """Announce the event to `meshq signals`, which knows its subscribers, and scales them from zero if necessary."""
-    if not message.request.durable.delay_seconds:  # otherwise the subscribers are not needed yet
-        sender.activate(format_event_activation(message.topic, get_partition(message.request.key)))
-    return inner(message)
+class ActivateSubscribers:
+    """A layer that announces events to `meshq signals`, which knows their subscribers, and scales them from zero.
+
+    Subscribers scale to zero only when they are idle, so only the first event after a gap is announced. If one stops
+    for another reason, the next sample of its queue activates it.
+    """
+
+    def __init__(self, sender: Sender) -> None:
+        self._sender = sender
+        self._published_at: dict[str, float] = {}
+        """The monotonic time of the latest event, by `format_event_activation`."""
+
+    def __call__(self, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
+        if message.request.durable.delay_seconds:  # the subscribers are not needed yet
+            return inner(message)
+        activation = format_event_activation(message.topic, get_partition(message.request.key))
+        now = self._sender.clock.monotonic()
+        if now - self._published_at.get(activation, -math.inf) >= ACTIVATION_GAP_SECONDS:
+            self._sender.activate(activation)
+            if len(self._published_at) >= MAX_TOPICS:
+                self._published_at.clear()
+        self._published_at[activation] = now
+        return inner(message)
 
 
 def publish(durable_sender: DurableSender, message: DurableMessage) -> Awaitable[Acceptance]:

@@ -129,3 +129,12 @@ async def test_number_of_topics_with_scale_from_zero_signals_is_limited(
     await asyncio.sleep(1.1)
     await checkout.send("orders")
     assert await activated() == ["orders.v2"]
+
+
+async def test_only_the_first_event_after_a_gap_is_announced(harness: Harness) -> None:
+    checkout, activated = await start_caller(harness)
+
+    for pause, expected in [(0, ["paid.v1/0"]), (6, []), (6, []), (11, ["paid.v1/0"])]:
+        await asyncio.sleep(pause)
+        await checkout.publish("paid@1")
+        assert await activated() == expected
