@@ -19,7 +19,7 @@ from meshq.core.http import HttpRequest, HttpResponse
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
 from meshq.http.request import CHUNKED, Limits, RequestHead
-from meshq.interfaces import HttpHandler, RejectionFilter, StreamFilter, UpgradedConnection
+from meshq.interfaces import HttpHandler, RejectionFilter, StreamFilter, StreamUndecidedError, UpgradedConnection
 from meshq.runtime.tasks import noop
 
 LARGE_BODY_BYTES = 256 * 1024
@@ -141,12 +141,15 @@ class ClientContext(NamedTuple):
     """Whether to accept harmless deviations from the HTTP grammar; see `RequestReader`."""
     on_http1_close: Callable[[], None] = noop
 
-    def offer_stream(self, head: RequestHead) -> BodyStream | None:
-        """Return a stream for a body that arrives slowly, or None if the handler needs the complete body."""
+    def offer_stream(self, head: RequestHead, retry_later: Callable[[], None]) -> BodyStream | None:
+        """Return a stream for a body that arrives slowly, or None if the server must keep buffering it."""
         stream = BodyStream(None if head.body_length == CHUNKED else head.body_length)
         request = HttpRequest(head.method, head.target, head.headers, body=None, stream=stream)
         try:
             return stream if self.stream_filter is not None and self.stream_filter(request) else None
+        except StreamUndecidedError:
+            retry_later()
+            return None
         except ProblemError:
             return None
 

@@ -524,6 +524,9 @@ class Http1Connection(HttpConnection):
             stream.on_cancel = self._on_stream_event
         self._deferred_exchange = exchange
 
+    def _start_slow_body_timer(self, head: RequestHead) -> None:
+        self._server.call_later(STREAM_DELAY_SECONDS, partial(self._stream_slow_body, head))
+
     def _stream_slow_body(self, head: RequestHead) -> None:
         """Stream the body of `head` if it is still being buffered, unless the server itself is holding it up."""
         reader = self._reader
@@ -534,7 +537,7 @@ class Http1Connection(HttpConnection):
             or self._is_closed
         ):
             return
-        if (stream := self._context.offer_stream(head)) is not None:
+        if (stream := self._context.offer_stream(head, partial(self._start_slow_body_timer, head))) is not None:
             self._on_streamed_request(head, reader.start_stream(stream))
             self.advance_state_machine()
 
@@ -930,7 +933,7 @@ class Http1Connection(HttpConnection):
             self._phase_received_bytes = 0
             head = self._reader.head_awaiting_body
             if phase is _BODY and head is not None and self._reader.is_buffering_body:
-                self._server.call_later(STREAM_DELAY_SECONDS, partial(self._stream_slow_body, head))
+                self._start_slow_body_timer(head)
 
     def check_timeouts(self, now: float) -> None:
         """Enforce the timeout that currently applies: idle, request head, request body, write or lingering close."""

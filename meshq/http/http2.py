@@ -431,7 +431,8 @@ class Http2Connection(HttpConnection):
             return
         if not self._is_waiting_for_body(stream):
             return
-        upload = BodyStream() if stream.is_grpc else self._context.offer_stream(stream.head_awaiting_body)
+        retry_later = partial(self._start_slow_body_timer, stream_id)
+        upload = BodyStream() if stream.is_grpc else self._context.offer_stream(stream.head_awaiting_body, retry_later)
         if upload is not None:
             self._begin_upload(stream, upload)
             self._dispatch_streams()

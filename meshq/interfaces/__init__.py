@@ -40,6 +40,7 @@ from meshq.interfaces.http import (
     HttpServer,
     RejectionFilter,
     StreamFilter,
+    StreamUndecidedError,
     UpgradedConnection,
 )
 from meshq.interfaces.registry import (
@@ -107,6 +108,7 @@ __all__ = [
     "StoreFullError",
     "StoreUnavailableError",
     "StreamFilter",
+    "StreamUndecidedError",
     "Tracer",
     "UpgradedConnection",
 ]

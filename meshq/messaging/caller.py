@@ -7,6 +7,7 @@ to the client. The first calls to a service wait until its registry data has bee
 
 import asyncio
 import logging
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
@@ -20,13 +21,15 @@ from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import HttpResponse, get_error_code
 from meshq.core.protocol.call import Call, JobOptions, without_headers_and_body
 from meshq.core.protocol.job_ids import make_nonce
+from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.registry.request_stats import NoReplyKey
 from meshq.core.selectors import Address
 from meshq.core.traffic.routing import NoInstanceProblem, Route, RouteTable, add_deprecation_headers, resolve_route
 from meshq.core.traffic.sinks import ExternalWorker
+from meshq.interfaces import StreamUndecidedError
 from meshq.messaging.calls.client import CallWithdrawnError, RequestReplyClient
 from meshq.messaging.calls.table import MAX_PENDING_CALLS
-from meshq.messaging.message import OutboundCall, SendCall, build_job_request
+from meshq.messaging.message import DEADLINE_PASSED_PROBLEM, OutboundCall, SendCall, build_job_request
 from meshq.messaging.mirror import send_mirrored_call
 from meshq.messaging.route_lookup import ServiceLoader
 from meshq.messaging.sender import Sender
@@ -58,6 +61,11 @@ class _HttpClient:
 class _UnroutedCall(Struct, frozen=True):
     call: Call
     arrived_at: float
+    deadline_timer: asyncio.TimerHandle | None
+
+    def cancel_timer(self) -> None:
+        if self.deadline_timer is not None:
+            self.deadline_timer.cancel()
 
 
 class _CallIdentity(Struct, frozen=True):
@@ -125,7 +133,9 @@ class Caller:
             self._tasks.start(self._load_and_start(service), "send the first calls to a service")
         waiting = self._unrouted[service]
         if len(waiting) < MAX_PENDING_CALLS:
-            waiting[client] = _UnroutedCall(call, self.sender.clock.monotonic())
+            waiting[client] = _UnroutedCall(
+                call, self.sender.clock.monotonic(), self._start_deadline_timer(call, client)
+            )
         else:
             detail = f"{len(waiting)} calls are already waiting for the routes of {call.address}"
             self._start_task(call, client, Problem(Code.OVERLOADED, detail))
@@ -133,16 +143,32 @@ class Caller:
 
         def disconnect() -> None:
             client.disconnect()
-            if not is_job:
-                waiting.pop(client, None)
+            if not is_job and client in waiting:
+                waiting.pop(client).cancel_timer()
 
         return disconnect
+
+    def _start_deadline_timer(self, call: Call, client: _HttpClient) -> asyncio.TimerHandle | None:
+        """Enforce an unrouted call's own timeout or deadline. That of its route policy is not known yet."""
+        timeout_ms = call.timeout_ms or math.inf
+        if call.deadline_ms is not None:
+            timeout_ms = min(timeout_ms, call.deadline_ms - self.sender.clock.mesh_ms())
+        if call.durable is not None or timeout_ms == math.inf:
+            return None
+
+        def expire() -> None:
+            unrouted = self._unrouted[call.address.service].pop(client)
+            self._start_task(call, client, DEADLINE_PASSED_PROBLEM, unrouted.arrived_at)
+
+        return asyncio.get_running_loop().call_later(timeout_ms / 1000, expire)
 
     async def _load_and_start(self, service: str) -> None:
         try:
             problem = await self.load_service(service)
         finally:
             waiting = self._unrouted.pop(service)
+            for unrouted in waiting.values():
+                unrouted.cancel_timer()
         for client in list(waiting):
             unrouted = waiting.pop(client)
             selector = unrouted.call.address.selector
@@ -191,10 +217,19 @@ class Caller:
 
         Jobs, external workers and mirrored copies need the whole body in a message. An idempotency key is claimed with
         the body's hash, which must not depend on how fast a duplicate arrives.
+
+        Raises:
+            StreamUndecidedError: The service's route policy is being read from the registry.
         """
         if call.durable is not None or call.idempotency_key is not None:
             return False
-        route = self._routes.find(call, self.sender.snapshots.snapshot, self.sender.random_bytes(16))
+        snapshot = self.sender.snapshots.snapshot
+        is_known = snapshot.scope.covers(call.address.service) or self._routes.is_worker(call.address)
+        # A failed read makes the snapshot stale, which ends the wait.
+        if not is_known and snapshot is not EMPTY_SNAPSHOT and not snapshot.stale:
+            self._tasks.start(self.load_service(call.address.service), "load the routes for a slow body")
+            raise StreamUndecidedError
+        route = self._routes.find(call, snapshot, self.sender.random_bytes(16))
         return isinstance(route, Problem) or (route.worker is None and route.mirror is None)
 
     def mirror(self, call: Call) -> None:

@@ -23,16 +23,21 @@ from meshq.core.registry.instances import InstanceState, Snapshot
 from meshq.core.registry.snapshot_codec import decode_snapshot, encode_snapshot
 from meshq.interfaces import Delivery, Publication, PublishOutcome
 from meshq.messaging.calls.client import RequestReplyClient
+from meshq.messaging.calls.inbox import ExpectedReplies
 from meshq.messaging.sender import Sender
 from meshq.runtime.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 
 LOOKUP_TIMEOUT_SECONDS = 2.0
+RESEND_INTERVAL_SECONDS = 0.7
+"""Lookups and their replies are transient, so a lookup is repeated until its timeout."""
 NO_WAIT_SECONDS = 5.0
 """For this long after a lookup has timed out, the next lookups for its service run without delaying any call."""
 EXPECTED_REPLIES = 8
 """How many instances of a large service reply, on average. Each reply lists all instances."""
+_FINAL_OUTCOMES = (PublishOutcome.UNROUTABLE, PublishOutcome.DENIED, PublishOutcome.UNAVAILABLE)
+"""Waiting for the broker would delay the jobs that can be spooled, and the captured calls that can pass through."""
 
 
 class ServiceLoader:
@@ -116,13 +121,19 @@ async def _request_snapshot(sender: Sender, client: RequestReplyClient, service:
     )
     with suppress(ProblemError), closing(client.inbox.expect_replies(lookup_id, service)) as replies:
         async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
-            if not reply_to or await sender.publisher.publish_once(lookup) is not PublishOutcome.CONFIRMED:
-                return None
-            while isinstance(reply := await replies.get(), Response):
-                try:
-                    return decode_snapshot(reply.body).snapshot
-                except ValueError as error:
-                    logger.warning("ignoring an invalid route lookup reply from %s: %r", reply.served_by, error)
+            while reply_to and await sender.publisher.publish_once(lookup) not in _FINAL_OUTCOMES:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(RESEND_INTERVAL_SECONDS):
+                        return await _receive_snapshot(replies)
+    return None
+
+
+async def _receive_snapshot(replies: ExpectedReplies) -> Snapshot | None:
+    while isinstance(reply := await replies.get(), Response):
+        try:
+            return decode_snapshot(reply.body).snapshot
+        except ValueError as error:
+            logger.warning("ignoring an invalid route lookup reply from %s: %r", reply.served_by, error)
     return None
 
 

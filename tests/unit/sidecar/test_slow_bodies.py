@@ -138,11 +138,10 @@ async def test_destinations_that_need_a_complete_body_accept_a_slow_one(harness:
     assert [request.body for request in llm.app.requests] == [b"{}"]
 
 
-async def test_slow_call_is_mirrored(harness: Harness) -> None:
+async def test_first_slow_call_is_mirrored(harness: Harness) -> None:
     v1, v2 = await harness.start("llm", "1.0.0"), await harness.start("llm", "2.0.0")
     web = await harness.start_client("web")
     await harness.set_route("llm", weights={1: 1}, mirror={"to": 2, "percent": 100})
-    await web.look_up("llm")
     v1.app.respond_with(200)
 
     assert await post_slowly(web, CALL) == 200

@@ -1,6 +1,7 @@
 """A sidecar reads only the services that it uses, and never mistakes an unread service for an absent one."""
 
 import asyncio
+from pathlib import Path
 
 import pytest
 
@@ -28,13 +29,15 @@ async def test_first_calls_share_one_read_and_keep_their_order(harness: Harness)
     assert (web.registry.calls.count("snapshot"), await count_known_instances(web)) == (1, 2)
 
 
-async def test_first_call_does_not_start_if_the_read_has_used_up_its_timeout(harness: Harness) -> None:
+async def test_first_call_fails_on_time_and_never_starts_if_the_read_outlasts_its_timeout(harness: Harness) -> None:
     orders = await harness.start("orders")
     web = await harness.start_client("web")
     harness.faults.latency("registry", 1, web)
+    started_at = harness.now
 
     assert (await web.call("orders", headers={"Meshq-Timeout": "500ms"})).error == "deadline"
-    await harness.settle()
+    assert harness.now - started_at < 0.6
+    await asyncio.sleep(2)
     assert orders.app.requests == []
 
 
@@ -87,6 +90,33 @@ async def test_first_call_succeeds_while_the_registry_is_coming_back(harness: Ha
         await asyncio.sleep(1.5)
 
     assert (await call).status == 200
+
+
+async def test_route_lookup_is_repeated_if_its_reply_is_lost(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    orders.app.respond_with(200)
+    web = await harness.start_client("web")
+    harness.faults.outage("registry")
+
+    with harness.faults.lose_messages(orders):
+        call = web.call("orders")
+        await asyncio.sleep(0.5)
+
+    assert (await call).status == 200
+
+
+async def test_first_job_without_registry_and_broker_is_spooled_only_with_a_major_version(
+    harness: Harness, tmp_path: Path
+) -> None:
+    orders = await harness.start("orders")
+    web = await harness.start_client("web", MESHQ_ACK="spool", MESHQ_SPOOL_DIR=str(tmp_path))
+    harness.faults.outage("registry")
+
+    with harness.faults.outage("broker", web):
+        assert (await web.call("orders", headers={"Meshq-Async": "1"})).error == "unavailable"
+        await web.send("orders@1")
+
+    (await orders.app.next_request()).respond()
 
 
 async def test_unanswered_route_lookups_delay_only_the_first_job(harness: Harness) -> None:
