@@ -65,6 +65,7 @@ ENTRYPOINT ["meshq"]
 
 FROM installed
 # Only the admin port is exposed. Ports 3600, 3602 and 3603 serve the local app and listen on loopback only.
+# Port 3604 is closed unless the route policy has `peerToPeer`.
 EXPOSE 3601
 HEALTHCHECK --interval=10s --timeout=3s --start-period=10s --retries=3 CMD ["python", "-c", "import os, http.client as h; c = h.HTTPConnection('127.0.0.1', int(os.environ.get('MESHQ_ADMIN_PORT', '3601')), timeout=2); c.request('GET', '/livez'); raise SystemExit(c.getresponse().status != 200)"]
 ENTRYPOINT ["meshq-sidecar"]

@@ -322,7 +322,8 @@ class _ReplicaPlanner:
             intercept = app.intercept | intercept
         configured_settings = sidecars.merge_settings(app, self.inherited_settings, self.config_dir, ordinal)
         configured_settings["intercept"] = intercept
-        listener_ports = _get_listener_ports(app, ordinal, sidecar_port)
+        # Any free peer port will do, because callers learn it from the sidecar.
+        listener_ports = {"peer_port": 0} | _get_listener_ports(app, ordinal, sidecar_port)
         return PlannedReplica(
             label=label,
             app_name=_get_app_name(app, apps),
@@ -381,10 +382,10 @@ def add_python_to_path(environment: Mapping[str, str], python: Path) -> dict[str
 
 
 def _get_listener_ports(app: App, ordinal: int, sidecar_port: int) -> dict[str, int]:
-    """Return a sidecar's ports by `Settings` field. The admin and DNS ports default to `sidecar_port` + 1 and + 2."""
+    """Return a sidecar's fixed ports by `Settings` field. Admin and DNS default to `sidecar_port` + 1 and + 2."""
     ports = {"port": sidecar_port, "admin_port": sidecar_port + 1, "dns_port": sidecar_port + 2}
-    for name in ("admin_port", "dns_port"):
-        if name in app.sidecar.values:
+    for name in ("admin_port", "dns_port", "peer_port"):
+        if app.sidecar.values.get(name):
             ports[name] = app.sidecar.values[name] + REPLICA_PORT_STEP * ordinal
     return ports
 

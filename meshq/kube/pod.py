@@ -412,6 +412,8 @@ def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, ke
 def _allow_privileged_ports(spec: dict[str, Any], settings: Settings, kept_entries: list[str]) -> None:
     """Allow the non-root sidecar to bind ports below 1024, using a sysctl that Kubernetes considers safe."""
     lowest_port = min(settings.port, settings.admin_port, settings.dns_port, *settings.intercept, *settings.host_ports)
+    if settings.peer_port:
+        lowest_port = min(lowest_port, settings.peer_port)
     existing_sysctls = [
         item
         for item in get_mapping(spec, "securityContext").get("sysctls") or ()

@@ -24,6 +24,7 @@ from meshq.core.blobs import parse_blob_url
 from meshq.core.delivery.timeouts import DEFAULT_CONSUMER_TIMEOUT_SECONDS, parse_app_timeout
 from meshq.core.hosts import split_server_url
 from meshq.core.names import Version, parse_event
+from meshq.core.registry.capture import CAPTURE_PORT
 from meshq.core.registry.instance_updates import merge_metadata
 from meshq.core.registry.route_policy_codec import parse_retry_policy
 from meshq.core.selectors import Address, parse_address
@@ -464,6 +465,8 @@ def load_settings(environment: Mapping[str, str], **defaults: str) -> Settings:
     with collect_errors(errors, "MESHQ_NAMESPACE"):
         settings = _qualify_names(settings)
     errors += find_conflicts(settings)
+    if "peer_port" in values:  # the default must not stop a sidecar that may never open this port
+        errors += _find_peer_port_conflicts(settings)
     if errors:
         raise InvalidSettingsError(errors)
     return replace(settings, app_port=settings.app_port or settings.app_grpc_port)
@@ -581,9 +584,19 @@ def find_conflicts(settings: Settings) -> list[SettingError]:
     return errors
 
 
-def _find_port_conflicts(settings: Settings) -> Iterator[SettingError]:
+def _list_fixed_ports(settings: Settings) -> list[int]:
+    """Return the ports that the sidecar opens at startup, without 0, which stands for any free port."""
     ports = (settings.port, settings.admin_port, settings.dns_port, *settings.intercept, *settings.host_ports)
-    used_ports = [port for port in ports if port]  # 0 stands for any free port
+    return [port for port in ports if port]
+
+
+def _find_peer_port_conflicts(settings: Settings) -> Iterator[SettingError]:
+    if settings.peer_port in (*_list_fixed_ports(settings), CAPTURE_PORT):
+        yield SettingError("MESHQ_PEER_PORT", f"the sidecar already uses port {settings.peer_port}: choose another one")
+
+
+def _find_port_conflicts(settings: Settings) -> Iterator[SettingError]:
+    used_ports = _list_fixed_ports(settings)
     for port in sorted(set(used_ports)):
         if used_ports.count(port) > 1:
             yield SettingError(

@@ -174,7 +174,7 @@ class Settings:
     """
     peer_port: int = 3604
     """The port for encrypted connections from other sidecars, on all interfaces. It is open only while the service's
-    route policy has `peerToPeer`.
+    route policy has `peerToPeer`. 0 selects a free port, which is the default in `meshq dev`.
     """
     intercept: Mapping[int, Address] = field(default_factory=dict)
     """Loopback ports that each forward to one service, such as `8081=billing@1,8082=orders`."""

@@ -57,6 +57,15 @@ def test_example_mesh_files_are_valid_without_warnings(example: str) -> None:
     assert result.mesh == example
 
 
+def test_each_sidecar_has_its_own_peer_port() -> None:
+    def list_ports(more: str) -> list[int]:
+        return [replica.settings.peer_port for replica in build_plan(mesh_with_app(more)).replicas]
+
+    assert list_ports("port: 3604") == [0]
+    assert list_ports("replicas: 2, sidecar: {peerPort: 4000}") == [4000, 4010]
+    assert "port 3601 is also used" in plan_errors(mesh_with_app("sidecar: {peerPort: 3601}"))[0]
+
+
 def test_omitted_keys_have_defaults() -> None:
     mesh = meshfile.parse_mesh_file(f"apps:\n{APP}}}\n")
     assert (mesh.mesh, mesh.broker, mesh.registry) == ("default", "embedded:", "embedded:")
@@ -393,6 +402,7 @@ def test_sidecar_settings_combine_mesh_file_and_environment() -> None:
             "MESHQ_BROKER_URL": "embedded:",
             "MESHQ_REGISTRY_URL": "embedded:",
             "MESHQ_APP_PORT": "3605",
+            "MESHQ_PEER_PORT": "0",
             "MESHQ_INTERCEPT": "8081=b@1",
         }
     )

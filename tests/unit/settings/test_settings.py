@@ -277,10 +277,18 @@ def test_all_setting_errors_are_reported_together() -> None:
         ({"MESHQ_HOST_PORTS": "80", "MESHQ_APP_PORT": "80"}, "MESHQ_HOST_PORTS"),
         ({"MESHQ_APP_PORT": "3600"}, "MESHQ_APP_PORT"),
         ({"MESHQ_APP_PORT": "8081", "MESHQ_INTERCEPT": "8081=orders"}, "MESHQ_APP_PORT"),
+        ({"MESHQ_PEER_PORT": "3601"}, "MESHQ_PEER_PORT"),
+        ({"MESHQ_PEER_PORT": "3603"}, "MESHQ_PEER_PORT"),
+        ({"MESHQ_PEER_PORT": "3604", "MESHQ_PORT": "3604"}, "MESHQ_PEER_PORT"),
     ],
 )
 def test_duplicate_port_is_rejected(more: dict[str, str], name: str) -> None:
     assert [error.location for error in load_errors(REQUIRED | more)] == [name]
+
+
+@pytest.mark.parametrize("variable", ["MESHQ_APP_PORT", "MESHQ_PORT"])
+def test_default_peer_port_is_not_reserved(variable: str) -> None:
+    assert load_settings(REQUIRED | {variable: "3604"}).peer_port == 3604
 
 
 def test_port_zero_may_be_used_twice() -> None:
