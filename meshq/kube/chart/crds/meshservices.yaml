@@ -288,6 +288,11 @@ spec:
                     nullable: true
                     description: Send request-reply calls to a ready instance's
                       own queue, and to the shared queue only if they must wait.
+                  peerToPeer:
+                    type: boolean
+                    nullable: true
+                    description: Let calls that need not wait bypass the broker,
+                      on encrypted connections to the sidecars' port 3604.
                   allow:
                     type: array
                     maxItems: 1000
