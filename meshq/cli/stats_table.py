@@ -78,6 +78,7 @@ def _build_table(rows: Iterable[Row], key_columns: tables.Columns) -> Table:
         ">READY": lambda row: tables.ready_cell(row.get("ready"), row.get("instances"), is_scaled_to_zero=False),
         ">WEIGHT": lambda row: tables.format_share(row.get("share")),
         **metric_columns,
+        ">PEER": lambda row: tables.format_share(row.get("peerShare")),
         "NOTE": _format_note,
     }
     return tables.build_table(rows, "no running instances", columns, DROP_ORDER)

@@ -461,7 +461,12 @@ class Sidecar:
         )
         self._status.register_gauges(self.metrics)
         self._load_reporter = LoadReporter(
-            self._status, self._counters, self._sender.stats_recorder, self._clock, lambda: self._capture
+            status=self._status,
+            inbound_counters=self._counters,
+            stats_recorder=self._sender.stats_recorder,
+            clock=self._clock,
+            peer_broker=self._broker,
+            get_capture=lambda: self._capture,
         )
 
     def _init_api(self, listeners: SidecarPorts | None) -> None:

@@ -17,6 +17,7 @@ from meshq_sidecar.api.status import SidecarStatus
 from meshq_sidecar.capture.direct_traffic import DirectTraffic
 from meshq_sidecar.capture.listener import Capture
 from meshq_sidecar.inbound.load_counters import InboundCounters
+from meshq_sidecar.peer_to_peer.broker import PeerBroker
 
 
 @dataclass
@@ -27,6 +28,7 @@ class LoadReporter:
     inbound_counters: InboundCounters
     stats_recorder: StatsRecorder
     clock: Clock
+    peer_broker: PeerBroker
     get_capture: Callable[[], Capture]
 
     def __post_init__(self) -> None:
@@ -55,6 +57,8 @@ class LoadReporter:
             ejected=status.request_reply_client.balancer.list_ejected(),
             capture_problem=self.get_capture().problem,
             capture_stats=self.get_capture().stats.encode(),
+            peer_listener_problem=self.peer_broker.listener_problem or "",
+            peer_caller_problems=self.peer_broker.caller_problems,
             # Reading the socket tables takes milliseconds, and matters only while the mesh has no work for the app.
             has_direct_traffic=not load.in_flight and self._has_direct_traffic(),
         )

@@ -156,6 +156,7 @@ def _check_mesh(control: str | None) -> "tuple[dict[str, list[Finding]], MeshSiz
     Capture is the transparent redirection of a pod's outgoing connections to its sidecar.
     """
     from meshq.control.checks import MeshSize, check_capture, check_mesh, check_orphans, get_mesh_size
+    from meshq.control.peer_checks import check_peer_connections
 
     with closing(create_client(control)) as mesh_client:
         overview = request_json(mesh_client, build_request("GET", "/v1/overview"))["overview"]
@@ -163,7 +164,11 @@ def _check_mesh(control: str | None) -> "tuple[dict[str, list[Finding]], MeshSiz
         with suppress(client.ApiError, client.MeshUnreachableError):  # the overview shows the servers' problems
             orphans = request_json(mesh_client, build_request("GET", "/v1/gc", deleteMessages=True))
     services, instances = get_mesh_size(overview)
-    findings = {"Mesh": [*check_mesh(overview), *check_orphans(orphans)], "Capture": list(check_capture(overview))}
+    findings = {
+        "Mesh": [*check_mesh(overview), *check_orphans(orphans)],
+        "Capture": list(check_capture(overview)),
+        "Peer connections": list(check_peer_connections(overview)),
+    }
     mesh_size = MeshSize(max(1, services), max(1, instances))
     return {group: items for group, items in findings.items() if items}, mesh_size
 

@@ -50,7 +50,8 @@ def stat(
     """Show success rate, request rate and latency percentiles.
 
     The table has one row per service version and covers the last minute. With SERVICE, it also has a row per caller.
-    WEIGHT is the release's share in the route policy's `split`.
+    WEIGHT is the release's share in the route policy's `split`. For a service with `peerToPeer`, PEER is the share of
+    request-reply calls that arrived on a peer connection.
 
     A request-reply call fails if it times out or gets a 5xx status. A job or an event fails once for each
     attempt that is retried or dead-lettered.

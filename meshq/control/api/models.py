@@ -238,6 +238,8 @@ class _GoldenMetrics(_Model):
     """The time until the app received the request. Requested delays, retries and replays are not included."""
     processing_seconds: Percentiles
     """The time that the app took to respond."""
+    peer_share: Number | None = optional_field()
+    """The fraction of request-reply calls that arrived on a peer connection. Absent without `peerToPeer` or calls."""
 
 
 class CallerStats(_GoldenMetrics):

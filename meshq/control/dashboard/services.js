@@ -156,6 +156,7 @@ export function servicePage(render, name) {
         h("h2", null, "Versions"),
         h("p.muted", null, `Latency is the queue wait plus the app's processing time. ${METRICS_NOTE}`),
         drawVersions(versions),
+        record.peerConnections?.calls > 0 && drawPeerShare(record.peerConnections),
         h("h2", null, "Callers"),
         callers.length ? drawCallers(callers) : h("p.empty", null, "No requests were reported in the last minute."),
         instances.draw(isScaledToZero(record.versions) ? "The service is scaled to zero." : "No instances are registered."),
@@ -165,6 +166,9 @@ export function servicePage(render, name) {
     },
   };
 }
+
+const drawPeerShare = ({ calls, peerCalls }) =>
+  h("p.muted", null, `${formatPercent(peerCalls / calls)} of the calls arrived on peer connections.`);
 
 const drawCaller = ({ caller, event }) => [
   caller ? serviceLink(caller) : h("span.muted", null, "unknown"),

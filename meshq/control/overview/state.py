@@ -110,6 +110,8 @@ def _service_record(service: ServiceRecord, snapshot: Snapshot, stats: GoldenMet
     reported_errors = {instance.metadata["error"] for instance in service.instances if instance.metadata.get("error")}
     if reported_errors:
         service_json["errors"] = sorted(reported_errors)
+    if peer_summary := stats.peer_summaries.get(service.name):
+        service_json["peerConnections"] = peer_summary.as_json()
     return service_json
 
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from meshq.control import SERVICE
+from meshq.control.overview.peer_connections import PeerSummary
 from meshq.core import names
 from meshq.core.registry.instances import Instance, Snapshot
 from meshq.core.registry.load_reports import InstanceReport, LoadReport, NotReadyStatus
@@ -154,6 +155,7 @@ class GoldenMetrics:
         pending_calls: The number of request-reply calls that are waiting for a reply, keyed like `calls`.
         health: The health of each version, keyed by (service, version).
         capture: The intercepted calls that did not use the mesh.
+        peer_summaries: An entry for each service with `peerToPeer`.
     """
 
     def __init__(
@@ -165,6 +167,7 @@ class GoldenMetrics:
         self.health: defaultdict[tuple[str, str], VersionHealth] = defaultdict(VersionHealth)
         self.capture = CaptureMetrics()
         self._series_by_namespace: defaultdict[str, set[object]] = defaultdict(set)
+        self.peer_summaries = {name: PeerSummary() for name, policy in snapshot.policies.items() if policy.peer_to_peer}
         self._requests_by_version: defaultdict[VersionKey, Traffic] = defaultdict(Traffic)
         """The attempts of each version, plus the calls to it that got no reply."""
         self._requests_by_caller: defaultdict[VersionKey, defaultdict[tuple[str, str], Traffic]] = defaultdict(
@@ -215,6 +218,7 @@ class GoldenMetrics:
         if report.capture_stats:
             with suppress(ValueError):
                 self.capture.add_window(instance.service, self._decode_within_quota(instance, report.capture_stats))
+        self._add_peer_problems(instance, report)
         for topic, outbound_stats in report.outbound_stats.items():
             self.pending_calls[instance.service, topic] += outbound_stats.pending_calls
         try:
@@ -236,6 +240,13 @@ class GoldenMetrics:
         known_series.update(new_series)
         return window
 
+    def _add_peer_problems(self, instance: Instance, report: LoadReport) -> None:
+        if report.peer_listener_problem and (summary := self.peer_summaries.get(instance.service)):
+            summary.add_instance_problem(instance.id, report.peer_listener_problem)
+        for service, problem in report.peer_caller_problems.items():
+            if summary := self.peer_summaries.get(service):
+                summary.add_caller_problem(names.format_service(instance.service), problem)
+
     def _add_window(self, reporting_service: str, reporting_version: str, window: StatsWindow) -> None:
         seconds = max(window.seconds, MIN_WINDOW_SECONDS)
         for series, stats in window.series.items():
@@ -246,6 +257,8 @@ class GoldenMetrics:
                 key = VersionKey(series.topic, reporting_version)
                 self.attempts_by_version[key].add(stats, seconds)
                 self._add_requests(key, stats, seconds, caller=series.caller, event=series.event)
+                if summary := self.peer_summaries.get(reporting_service):
+                    summary.stats.merge(stats)
 
     def _is_topic_of(self, service: str, topic: str) -> bool:
         return topic in self._versions_by_topic and names.get_topic_service(topic) == service
@@ -271,7 +284,11 @@ class GoldenMetrics:
         service = names.get_topic_service(key.topic)
         namespace = names.get_namespace(key.topic)
         callers = [
-            {"caller": names.format_sender(caller, namespace) or None, "event": event or None, **traffic.as_json()}
+            {
+                "caller": names.format_sender(caller, namespace) or None,
+                "event": event or None,
+                **self._traffic_as_json(service, traffic),
+            }
             for (caller, event), traffic in sorted(self._requests_by_caller.get(key, {}).items())
         ]
         return {
@@ -279,9 +296,15 @@ class GoldenMetrics:
             "topic": key.topic,
             "version": key.version or None,
             **self._instance_summaries.get((service, key.version), {}),
-            **self._requests_by_version[key].as_json(),
+            **self._traffic_as_json(service, self._requests_by_version[key]),
             "callers": callers,
         }
+
+    def _traffic_as_json(self, service: str, traffic: Traffic) -> dict[str, Any]:
+        fields = traffic.as_json()
+        if service in self.peer_summaries and traffic.stats.calls:
+            fields["peerShare"] = round(traffic.stats.peer_calls / traffic.stats.calls, 3)
+        return fields
 
 
 def _get_version_keys(instance: Instance) -> Iterator[VersionKey]:

@@ -91,7 +91,7 @@ class NotReadyStatus(Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class LoadReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One sidecar's load report. The maps are keyed by topic, except for `replay_progress`."""
+    """One sidecar's load report. The maps are keyed by topic, unless their descriptions name another key."""
 
     inbound_stats: Mapping[str, InboundStats] = {}
     outbound_stats: Mapping[str, OutboundStats] = {}
@@ -126,6 +126,10 @@ class LoadReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether clients reach its app without the mesh."""
     capture_stats: bytes = b""
     """Like `request_stats`, for the captured calls that did not use the mesh. Each series has a `CaptureKey`."""
+    peer_listener_problem: str = ""
+    """Why it accepts no peer connections: a `PeerProblem`, possibly from a newer version of meshq, or ""."""
+    peer_caller_problems: Mapping[str, str] = {}
+    """Maps each service to which it has recently failed to open a peer connection to the `PeerProblem`."""
 
 
 class InstanceReport(NamedTuple):
@@ -172,6 +176,11 @@ def truncate_report(report: LoadReport) -> LoadReport:
         not_ready_status=not_ready_status,
         ejected=report.ejected[:MAX_TOPICS],
         capture_problem=_truncate_text(report.capture_problem),
+        peer_listener_problem=_truncate_text(report.peer_listener_problem),
+        peer_caller_problems={
+            service: _truncate_text(problem)
+            for service, problem in islice(report.peer_caller_problems.items(), MAX_TOPICS)
+        },
     )
 
 

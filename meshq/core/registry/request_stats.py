@@ -104,12 +104,25 @@ class RequestStats(Struct, kw_only=True, array_like=True):
     """The sum of queue wait and processing time."""
     queue_wait: Histogram = field(default_factory=dict)
     processing: Histogram = field(default_factory=dict)
+    queued_calls: Count = 0
+    """The request-reply calls that arrived through their topic's queue."""
+    inbox_calls: Count = 0
+    """The request-reply calls that arrived through the instance's own queue."""
+    peer_calls: Count = 0
+    """The request-reply calls that arrived on a peer connection."""
+
+    @property
+    def calls(self) -> int:
+        return self.queued_calls + self.inbox_calls + self.peer_calls
 
     def merge(self, other: "RequestStats") -> None:
         """Add the counts of `other`, whose last failure is taken to be the more recent one."""
         self.requests += other.requests
         self.failures += other.failures
         self.timeouts += other.timeouts
+        self.queued_calls += other.queued_calls
+        self.inbox_calls += other.inbox_calls
+        self.peer_calls += other.peer_calls
         self.last_failure = other.last_failure or self.last_failure
         for histogram, other_histogram in (
             (self.latency, other.latency),

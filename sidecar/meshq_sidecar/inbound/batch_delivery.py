@@ -27,6 +27,7 @@ class _BatchDelivery:
         self._should_requeue = False
         self.attachment: object = None
         # Copied because every message of the batch reads them, and `__getattr__` is ten times slower.
+        self.queue = delivery.queue
         self.reply_to = delivery.reply_to
         self.redelivered = delivery.redelivered
 

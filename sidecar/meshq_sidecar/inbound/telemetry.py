@@ -30,7 +30,8 @@ from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.protocol.cause import describe_failure
 from meshq.core.protocol.frames import ReleaseReason
 from meshq.core.protocol.message import Request
-from meshq.core.registry.request_stats import InboundKey, add_sample
+from meshq.core.protocol.topology import PEER_CONNECTION_QUEUE
+from meshq.core.registry.request_stats import InboundKey, RequestStats, add_sample
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.messaging.sender import Sender
 from meshq_sidecar.inbound.admission.controller import Admission
@@ -51,6 +52,8 @@ class AttemptRecord(Struct, frozen=True, kw_only=True):
     """The key under which the layer `trace` has started the attempt's span."""
     request: Request
     source: QueueSource
+    delivery_queue: str
+    """The `Delivery.queue` of the message. For a fast-path call, it differs from that of `source`."""
     sender: SenderIdentity
     received_at: float
     started_at: float | None
@@ -196,6 +199,8 @@ class Telemetry:
             failure = _describe_outcome_or_decision(outcome, result)
         series = InboundKey(topic=record.source.topic, caller=record.sender.name, event=request.event)
         stats = self._stats.get_series(series, now)
+        if has_waiting_caller:
+            _count_call_path(stats, record)
         if outcome is not None:
             add_sample(stats.processing, record.duration_seconds)
         if has_timed_out:
@@ -224,6 +229,15 @@ class Telemetry:
         elif grpc_status is not None and grpc_status.http_status >= _SERVER_ERROR:
             stats.failures += 1
             stats.last_failure = grpc_status.name
+
+
+def _count_call_path(stats: RequestStats, record: AttemptRecord) -> None:
+    if record.delivery_queue == PEER_CONNECTION_QUEUE:
+        stats.peer_calls += 1
+    elif record.delivery_queue == record.source.queue:
+        stats.queued_calls += 1
+    else:
+        stats.inbox_calls += 1
 
 
 def _measure_latency(record: AttemptRecord, now: float, now_ms: int) -> float | None:

@@ -79,8 +79,8 @@ class PeerBroker:
 
     @property
     def caller_problems(self) -> Mapping[str, PeerProblem]:
-        """For each called service with `peerToPeer`, why the latest attempt to connect has failed, if it has."""
-        return self._connector.problems
+        """For each called service with `peerToPeer`, why a recent attempt to connect has failed, if one has."""
+        return self._connector.failures.get_problems()
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
         """Follow the route policies."""

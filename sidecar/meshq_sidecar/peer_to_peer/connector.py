@@ -17,6 +17,7 @@ from meshq.core.registry.peer_problems import PeerProblem
 from meshq.runtime.tasks import BackgroundTasks, resolve_future
 from meshq_sidecar.peer_to_peer import tls
 from meshq_sidecar.peer_to_peer.connection import PeerConnection
+from meshq_sidecar.peer_to_peer.failures import ConnectionFailures
 from meshq_sidecar.peer_to_peer.session import BUSY_MESSAGES, BUSY_SECONDS, HANDSHAKE_SECONDS, Peer, Session
 from meshq_sidecar.peer_to_peer.table import SessionTable
 
@@ -28,8 +29,7 @@ class PeerConnector:
 
     def __init__(self, sessions: SessionTable, tasks: BackgroundTasks) -> None:
         self.enabled_services: frozenset[str] = frozenset()
-        self.problems: dict[str, PeerProblem] = {}
-        """For each enabled service, why the latest attempt to connect has failed, if it has."""
+        self.failures = ConnectionFailures()
         self._sessions = sessions
         self._tasks = tasks
         self._snapshot = EMPTY_SNAPSHOT
@@ -40,7 +40,7 @@ class PeerConnector:
     def on_snapshot(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
         self.enabled_services = frozenset(name for name, policy in snapshot.policies.items() if policy.peer_to_peer)
-        self.problems = {name: problem for name, problem in self.problems.items() if name in self.enabled_services}
+        self.failures.on_snapshot(snapshot)
 
     def count_message(self, service: str, inbox: int) -> None:
         """Count a message to an instance that has no session. This connects at most once per `BUSY_SECONDS`."""
@@ -64,7 +64,7 @@ class PeerConnector:
     def _start_session(self, instance: Instance) -> None:
         service = instance.service
         if not tls.IS_SUPPORTED:
-            self._report(service, PeerProblem.UNSUPPORTED, "this sidecar needs Python 3.13 or later")
+            self._report(instance, PeerProblem.UNSUPPORTED, "this sidecar needs Python 3.13 or later")
             return
         peer = Peer(
             service=service,
@@ -74,7 +74,7 @@ class PeerConnector:
         )
         session = self._sessions.try_add(secrets.token_bytes(TICKET_BYTES), peer)
         if session is None:
-            self._report(service, PeerProblem.CONNECTION_LIMIT, "this sidecar has too many peer connections")
+            self._report(instance, PeerProblem.CONNECTION_LIMIT, "this sidecar has too many peer connections")
         else:
             self._tasks.start(self._run_session(session, instance), "use a peer connection")
 
@@ -84,7 +84,7 @@ class PeerConnector:
             cleanup.callback(self._sessions.remove, session)
             invitation = await self._request_invitation(session)
             if invitation is None:
-                self._report(instance.service, PeerProblem.NOT_INVITED, f"instance {instance.id} sent no invitation")
+                self._report(instance, PeerProblem.NOT_INVITED, f"instance {instance.id} sent no invitation")
                 return
             try:
                 async with asyncio.timeout(HANDSHAKE_SECONDS):
@@ -97,9 +97,9 @@ class PeerConnector:
                     await connection.shake_hands(invitation.key, is_server=False)
             except OSError as error:
                 cause = f"port {invitation.port} of instance {instance.id} is unreachable ({str(error) or 'timed out'})"
-                self._report(instance.service, PeerProblem.UNREACHABLE, cause)
+                self._report(instance, PeerProblem.UNREACHABLE, cause)
                 return
-            self.problems.pop(instance.service, None)
+            self.failures.discard(instance)
             await session.run(connection)
 
     async def _request_invitation(self, session: Session) -> Invitation | None:
@@ -113,9 +113,9 @@ class PeerConnector:
         finally:
             del self._invitations[session]
 
-    def _report(self, service: str, problem: PeerProblem, cause: str) -> None:
-        if service in self.enabled_services and self.problems.get(service) is not problem:
-            self.problems[service] = problem
+    def _report(self, instance: Instance, problem: PeerProblem, cause: str) -> None:
+        service = instance.service
+        if service in self.enabled_services and self.failures.add(instance, problem):
             logger.warning(
                 "failed to open a peer connection to %s: %s; using the broker", format_service(service), cause
             )

@@ -1,6 +1,7 @@
 """With `peerToPeer`, busy sidecars bypass the broker, and any failure of their connection costs only time."""
 
 import asyncio
+import json
 
 import pytest
 
@@ -48,6 +49,12 @@ def count_broker_messages(*pods: Pod) -> int:
     return sum(message.message_id != CORRELATION_ID for pod in pods for message in pod.broker.published)
 
 
+async def run_cli(harness: Harness, *arguments: str) -> str:
+    """Run `meshq` after the next load reports, and return its output as one line."""
+    await asyncio.sleep(10)
+    return " ".join((await harness.cli(*arguments)).out.split())
+
+
 def is_listening(pod: Pod) -> bool:
     return ("0.0.0.0", pod.peer_port) in pod.harness.network.listening
 
@@ -85,6 +92,57 @@ async def test_rare_caller_stays_on_the_broker(harness: Harness) -> None:
     shop, orders = await start_mesh(harness)
     await make_calls(shop, orders, interval=2)
     assert await count_connections(shop, orders) == [0, 0]
+    assert "√ orders uses no peer connections: no caller is busy enough" in await run_cli(harness, "check")
+
+
+async def test_stat_and_check_show_the_share_of_calls_only_with_the_option(harness: Harness) -> None:
+    shop, orders = await start_mesh(harness)
+    await make_calls(shop, orders, count=40)
+    orders.app.respond_with()
+    await shop.send("orders")
+
+    (row,) = json.loads(await run_cli(harness, "stat", "orders", "--output=json"))
+    assert (row["requests"], row["peerShare"], row["callers"][0]["peerShare"]) == (41, 0.75, 0.75)
+    assert {"PEER", "75%"} <= set((await run_cli(harness, "stat")).split())
+    assert "√ 75% of the calls to orders used peer connections" in await run_cli(harness, "check")
+
+    await harness.set_route("orders")
+    assert "PEER" not in await run_cli(harness, "stat")
+    assert "Peer connections" not in await run_cli(harness, "check")
+
+
+async def test_check_explains_that_calls_wait(harness: Harness) -> None:
+    shop, orders = await start_mesh(harness, MESHQ_APP_CONCURRENCY="1")
+    orders.app.respond_with(after=1)
+    await asyncio.gather(*(shop.call("orders") for _ in range(8)))
+    assert "√ orders uses no peer connections: its calls wait in the queue" in await run_cli(harness, "check")
+
+
+@pytest.mark.parametrize("ending", ["unblocked", "idle", "stopped"])
+async def test_check_warns_about_one_blocked_instance_only_while_it_matters(harness: Harness, ending: str) -> None:
+    async def call_both_instances() -> None:
+        for _ in range(40):
+            await shop.call("orders")
+
+    shop, blocked = await start_mesh(harness)
+    with harness.network.stall(blocked.peer_port):
+        await make_calls(shop, blocked)
+        await asyncio.sleep(5)
+        reachable = await harness.start("orders")
+        blocked.app.respond_with()
+        reachable.app.respond_with()
+        await call_both_instances()
+        report = await run_cli(harness, "check")
+    assert await count_connections(blocked, reachable) == [0, 1]
+    assert "‼ shop cannot open peer connections to orders the peer port is unreachable" in report
+
+    if ending == "unblocked":
+        await call_both_instances()
+    elif ending == "idle":
+        await asyncio.sleep(60)
+    else:
+        blocked.terminate()
+    assert "cannot open" not in await run_cli(harness, "check")
 
 
 async def test_service_can_call_itself(harness: Harness) -> None:
@@ -165,6 +223,10 @@ async def test_port_of_the_app_is_left_to_the_app(harness: Harness) -> None:
     await make_calls(shop, orders)
     assert not is_listening(orders)
     assert any("Set MESHQ_PEER_PORT" in record.getMessage() for record in harness.logs)
+    report = await run_cli(harness, "check")
+    assert "‼ 1 instance of orders cannot accept peer connections" in report
+    assert "set MESHQ_PEER_PORT" in report
+    assert "cannot open" not in report
 
 
 async def test_python_without_pre_shared_keys_uses_the_broker(harness: Harness) -> None:

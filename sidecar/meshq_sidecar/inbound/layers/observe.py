@@ -19,6 +19,7 @@ async def observe(context: InboundContext, inner: Serve, message: Message) -> At
         span_key=message.call or message.lease,
         request=attempt.request,
         source=message.source,
+        delivery_queue=message.lease.delivery.queue,
         sender=message.sender,
         received_at=message.received_at,
         started_at=attempt.started_at,
