@@ -32,7 +32,7 @@ from tests.cluster.commands import (
     wait_for_rollouts,
     wait_until_empty,
 )
-from tests.cluster.workloads import APP_SOURCE, OUTSIDE, SHOP, make_app, make_app_source, shop
+from tests.cluster.workloads import APP_SOURCE, OUTSIDE, SHOP, make_app, make_app_source, make_pod_template, shop
 from tests.support.servers.kubernetes import GATEWAY_API_CRDS
 
 MESHQ = "meshq"
@@ -131,9 +131,19 @@ def deploy_shop() -> None:
     shop.wait_for_call("orders")
 
 
+def wait_for_injection() -> None:
+    """Wait until new pods get a sidecar. The dev profile's webhook fails open, so earlier pods would start without."""
+    pod: Object = {"apiVersion": "v1", "kind": "Pod", **make_pod_template("probe")}
+    pod["metadata"]["name"] = "probe"
+    command = ("kubectl", "create", "-n", SHOP, "--dry-run=server", "--output=json", "-f", "-")
+    wait_for_rollouts(MESHQ)
+    wait_for(lambda: execute(command, json.dumps(pod)), "a sidecar", lambda result: "MESHQ_SERVICE" in result.stdout)
+
+
 def install_dev_profile() -> None:
     kubectl("apply", "-f", "-", stdin=meshq("install", "--profile=dev", *get_chart_options()))
     enable_injection(SHOP)
+    wait_for_injection()
     deploy_shop()
 
 

@@ -260,7 +260,7 @@ def test_restricted_namespace_is_captured_only_with_the_cni_plugin(staging: None
     def set_chart(values: dict[str, str]) -> None:
         manifests = meshq("install", "--profile=dev", *installations.get_chart_options(values))
         kubectl("apply", "-f", "-", stdin=manifests)
-        wait_for_rollouts(MESHQ)
+        installations.wait_for_injection()
 
     def restart_caller() -> Object:
         kubectl("rollout", "restart", "-n", STAGING, "deployment/web")
