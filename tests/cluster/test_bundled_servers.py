@@ -104,6 +104,12 @@ def start_load(undo: ExitStack, *arguments: Any) -> Load:
     return load
 
 
+def read_caller_metric(name: str) -> float:
+    """Return the sum of a metric's series in the sidecar of `shop`."""
+    metrics = shop.send("http://localhost:3601/metrics").body
+    return sum(map(float, re.findall(rf"^{name}\S* (\S+)$", metrics, re.MULTILINE)))
+
+
 # --- Installation -----------------------------------------------------------------------------------------------------
 
 
@@ -370,6 +376,59 @@ def test_allow_list_closes_the_app_port_unless_another_network_policy_applies(me
     deploy(undo, make_object("networking.k8s.io/v1", "NetworkPolicy", "ledger", SHOP, spec=spec))
     wait_for(lambda: not find("networkpolicy/meshq-allow-ledger", "-n", SHOP), "meshq to remove its NetworkPolicy")
     assert f"callers may bypass the allow list of {SHOP}/ledger" in execute(meshq_command("check")).stdout
+
+
+def test_peer_connections_cross_nodes_and_fall_back_under_a_network_policy(
+    mesh: None, undo: ExitStack, report: Report
+) -> None:
+    def get_peer_share() -> float:
+        rows = json.loads(meshq("stat", f"pricing.{SHOP}", "--output=json"))
+        return float(max((row.get("peerShare", 0) for row in rows), default=0))
+
+    def wait_for_connections(count: int) -> None:
+        wait_for(lambda: read_caller_metric("meshq_peer_connections") == count, f"{count} peer connections")
+
+    def wait_for_finding(text: str) -> None:
+        def read_findings() -> str:  # another test may have left a problem that fails the command
+            _, _, findings = execute(meshq_command("check")).stdout.partition("Peer connections")
+            return " ".join(findings.split())
+
+        wait_for(read_findings, f"the finding {text!r}", lambda findings: text in findings)
+
+    service, deployment = make_app("pricing")
+    anti_affinity = deployment["spec"]["template"]["spec"]["affinity"]["podAntiAffinity"]
+    (term,) = anti_affinity["requiredDuringSchedulingIgnoredDuringExecution"]
+    term["labelSelector"] = {"matchLabels": {"app": "shop"}}
+    deploy(undo, service, deployment)
+    assert set(get_pod_nodes(SHOP, "app=pricing")).isdisjoint(get_pod_nodes(SHOP, "app=shop"))
+    direct_url = f"http://pricing.{SHOP}/work"
+    outside.wait_for_status(200, direct_url)
+    shop.wait_for_call("pricing")
+
+    apply_mesh_service(undo, "pricing", route={"peerToPeer": True})
+    wait_for_condition("pricing", "Ready")
+    load = start_load(undo, shop, f"{CALL_URL}/pricing", ["GET", "POST"])
+    wait_for_connections(1)
+    wait_for(get_peer_share, "most calls to use the connection", lambda share: share > 0.5)
+    wait_for_finding(f"of the calls to pricing.{SHOP} used peer connections")
+
+    deny_all = {"podSelector": {"matchLabels": {"app": "pricing"}}}
+    network_policy = make_object("networking.k8s.io/v1", "NetworkPolicy", "pricing", SHOP, spec=deny_all)
+    deploy(undo, network_policy)
+    outside.wait_for_status(0, direct_url, timeout=3)
+    # Most network plugins apply a new policy only to new connections, so end the existing one.
+    apply_mesh_service(undo, "pricing", route={"peerToPeer": False})
+    wait_for_connections(0)
+    apply_mesh_service(undo, "pricing", route={"peerToPeer": True})
+    wait_for_finding(f"shop.{SHOP} cannot open peer connections to pricing.{SHOP} the peer port is unreachable")
+    assert read_caller_metric("meshq_peer_connections") == 0
+
+    # The rule from docs/how-to/enable-peer-connections.md.
+    callers = {"podSelector": {"matchLabels": {"meshq.io/service": "shop"}}}
+    network_policy["spec"]["ingress"] = [{"from": [callers], "ports": [{"port": 3604, "protocol": "TCP"}]}]
+    apply(network_policy)
+    wait_for_connections(1)
+    load.assert_no_failures(report)
 
 
 LARGE_REVIEWS = f"""
@@ -734,11 +793,6 @@ def connect_caller_to(broker: int) -> None:
     shop.wait_for_call("orders")
 
 
-def count_fast_path_calls() -> float:
-    metrics = shop.send("http://localhost:3601/metrics").body
-    return sum(map(float, re.findall(r"^meshq_fast_path_sent_total\S* (\S+)$", metrics, re.MULTILINE)))
-
-
 @pytest.mark.skipif(
     not (os.environ.get("STOP_NODE") and os.environ.get("START_NODE")),
     reason="needs STOP_NODE and START_NODE: commands that cut and restore the power of the node that they are given",
@@ -758,7 +812,7 @@ def test_node_loss_loses_nothing_and_recovers_within_15_seconds(
     connect_caller_to(broker)
     log(kubectl("get", "pods", "--all-namespaces", f"--field-selector=spec.nodeName={node}"))
     load = start_load(undo)
-    fast_path_count = count_fast_path_calls()
+    fast_path_count = read_caller_metric("meshq_fast_path_sent_total")
 
     with ExitStack() as outage:
         outage.callback(run_hook, "START_NODE", node)
@@ -777,7 +831,7 @@ def test_node_loss_loses_nothing_and_recovers_within_15_seconds(
     report(f"{node} was down for {restarted - stopped:.0f} s; calls were normal after {recovery:.1f} s; {result}")
     affected_per_second = Counter(round(call.started - stopped) for call in affected)
     log(f"slow or failed calls by second since the stop at {stopped:.1f} s: {sorted(affected_per_second.items())}")
-    assert (count_fast_path_calls() > fast_path_count) == fast_path
+    assert (read_caller_metric("meshq_fast_path_sent_total") > fast_path_count) == fast_path
     assert [call for call in result.failures if call.kind in IDEMPOTENT_METHODS] == []
     assert len(result.failures) <= MAX_FAILED_POSTS
     assert recovery <= MAX_RECOVERY_SECONDS
