@@ -119,6 +119,7 @@ nav:
           - Release a canary: how-to/release-a-canary.md
           - Manage jobs and dead letters: how-to/operate-jobs.md
           - Autoscale a service: how-to/autoscale.md
+          - Enable peer connections: how-to/enable-peer-connections.md
           - Monitor: how-to/monitor.md
           - Respond to alerts: how-to/runbook.md
           - Trace messages: how-to/trace-messages.md
