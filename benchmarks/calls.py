@@ -19,6 +19,7 @@ from benchmarks.rounds import (
     MESH,
     MOLECULER,
     NGINX,
+    PEER_TO_PEER,
     PIKA,
     QUEUED,
     SDK,
@@ -37,7 +38,11 @@ from tests.support.servers.processes import LOOPBACK, free_port, is_listening
 MOLECULER_PACKAGES = ROOT / "build" / "moleculer" / "node_modules"
 MOLECULER_COMMAND = ("env", f"NODE_PATH={MOLECULER_PACKAGES}", "node", str(ROOT / "benchmarks/moleculer/peer.js"))
 ECHO, FASTAPI, UNEQUAL, RESTART, BURST = "echo", "fastapi", "unequal", "restart", "burst"
+GRPC = "grpc"
 ECHO_APP = ("benchmarks.echo",)
+GRPC_APP = ("tests.support.processes.grpc_app", "serve")
+MIN_PEER_SHARE = 0.9
+"""The share of calls that must take the fast path in a `peerToPeer` case. A new caller queues its first burst."""
 UNEQUAL_SECONDS = (0.1, 0.1, 0.1, 0.5)
 """The service times of four workers that serve one call at a time, like GPUs."""
 UNEQUAL_RATE = 0.7 * sum(1 / seconds for seconds in UNEQUAL_SECONDS)
@@ -59,6 +64,8 @@ class Load(NamedTuple):
     """The calls per second of an open loop, which ignores `concurrency`."""
     seconds: float = 0
     """The duration of an open loop."""
+    calls_per_page: int = 1
+    """The number of sequential calls to the gRPC app that are measured as one message."""
 
     def to_arguments(self, bench: BenchEnvironment) -> list[str]:
         if self.rate:
@@ -84,6 +91,20 @@ def _measure_http(
         with _start_app_to_restart(bench).restarting():
             return run_client(command, {**pids, "apps": []})
     return run_client(command, pids)
+
+
+def _measure_grpc(load: Load, port: int, service: str, pids: Mapping[str, Sequence[int]], seconds: float) -> Sample:
+    arguments = (port, service, load.concurrency, seconds, load.calls_per_page)
+    return run_client(python_command("benchmarks.grpc_load", *map(str, arguments)), pids)
+
+
+def _prepare_client(
+    bench: BenchEnvironment, load: Load, ports: Sequence[int], pids: Mapping[str, Sequence[int]], service: str = ""
+) -> Measurement:
+    """Select the client for the load's app. `service` is the name to call if the ports belong to sidecars."""
+    if load.app == GRPC:
+        return partial(_measure_grpc, load, ports[0], service or GRPC, pids, bench.seconds)
+    return partial(_measure_http, bench, load, ports, f"/v1/call/{service}@1/echo" if service else "/echo", pids)
 
 
 class RestartableApp:
@@ -118,6 +139,8 @@ def _start_app(bench: BenchEnvironment, name: str) -> App:
     uvicorn = ("uvicorn", "benchmarks.fastapi_app:app", "--log-level=warning", "--timeout-keep-alive=3600", "--port")
     if name == BURST:
         return _run_app(bench, ECHO_APP, *map(str, (BURST_SERVICE_SECONDS, BURST_SLOTS, BURST_MAX_REQUESTS)))
+    if name == GRPC:
+        return _run_app(bench, GRPC_APP)
     if name == RESTART:
         return App(_start_app_to_restart(bench).port, 0)
     return _run_app(bench, uvicorn if name == FASTAPI else ECHO_APP)
@@ -152,37 +175,59 @@ def _wait_for_call_queue(bench: BenchEnvironment, service: str) -> None:
 
 
 @cache
-def _start_caller(bench: BenchEnvironment, number: int) -> SidecarProcess:
+def _start_caller(bench: BenchEnvironment, number: int, reserved_for: str) -> SidecarProcess:
+    """`reserved_for` is the only service that the sidecar calls, or "" for a shared sidecar."""
     return _add_sidecar(bench, {"MESHQ_SERVICE": mesh.CALLER})
 
 
 @cache
-def _start_callee(bench: BenchEnvironment, service: str, app: App, slots: int, is_queued: bool) -> SidecarProcess:
+def _start_callee(bench: BenchEnvironment, service: str, app: App, slots: int, mode: str) -> SidecarProcess:
     limit = {"MESHQ_APP_CONCURRENCY": str(slots)} if slots else {}
-    sidecar = _add_sidecar(bench, mesh.app_settings(app.port, service) | limit)
-    if is_queued:
-        mesh.disable_fast_path(_create_mesh(bench), service)
+    settings = _create_mesh(bench) | mesh.app_settings(app.port, service) | limit
+    sidecar = bench.stack.enter_context(mesh.start_callee(settings, mode))
     _wait_for_call_queue(bench, service)
     return sidecar
 
 
-def _prepare_mesh(load: Load, bench: BenchEnvironment, is_queued: bool = False) -> Measurement:
+def _prepare_mesh(load: Load, bench: BenchEnvironment, mode: str = MESH) -> Measurement:
     apps = _start_workers(bench) if load.app == UNEQUAL else [_start_app(bench, load.app)]
-    service = load.app + (f"-{load.slots}" if load.slots else "") + ("-queued" if is_queued else "")
-    callees = [_start_callee(bench, service, app, load.slots, is_queued) for app in apps]
-    callers = [_start_caller(bench, number) for number in range(load.callers)]
+    service = load.app + (f"-{load.slots}" if load.slots else "") + ("" if mode == MESH else f"-{mode}")
+    callees = [_start_callee(bench, service, app, load.slots, mode) for app in apps]
+    # The shared callers neither import the HTTP/2 library nor have peer connections.
+    reserved_for = service if load.app == GRPC or mode == PEER_TO_PEER else ""
+    callers = [_start_caller(bench, number, reserved_for=reserved_for) for number in range(load.callers)]
     pids = {"sidecars": [sidecar.pid for sidecar in (*callers, *callees)], "apps": [app.pid for app in apps]}
-    measure = partial(
-        _measure_http, bench, load, [caller.port for caller in callers], f"/v1/call/{service}@1/echo", pids
-    )
+    measure = _prepare_client(bench, load, [caller.port for caller in callers], pids, service)
+    measure_fast_path = partial(_measure_fast_path, measure, load, callers)
+    if mode == PEER_TO_PEER:
+        return partial(_measure_peer_to_peer, measure_fast_path, load, callers, service)
+    return measure if mode == QUEUED or load.rate else measure_fast_path
 
-    def measure_fast_path() -> Sample:
-        before = sum(caller.count_fast_path_calls() for caller in callers)
+
+def _measure_fast_path(measure: Measurement, load: Load, callers: Sequence[SidecarProcess]) -> Sample:
+    def count_calls() -> float:
+        return sum(caller.read_metric("meshq_fast_path_sent_total") for caller in callers)
+
+    before = count_calls()
+    sample = measure()
+    # An open loop does not report its few warm-up calls.
+    sample.fast_path_share = min(1, (count_calls() - before) / (sample.messages * load.calls_per_page))
+    return sample
+
+
+def _measure_peer_to_peer(measure: Measurement, load: Load, callers: Sequence[SidecarProcess], service: str) -> Sample:
+    def warm_up(caller: SidecarProcess) -> None:
+        if load.app == GRPC:
+            _measure_grpc(load, caller.port, service, pids={}, seconds=0.1)
+        else:
+            mesh.send_warm_up_calls(service, caller)
+
+    with mesh.require_peer_connections(callers, warm_up):
         sample = measure()
-        sample.fast_path_share = (sum(caller.count_fast_path_calls() for caller in callers) - before) / sample.messages
-        return sample
-
-    return measure if is_queued or load.rate else measure_fast_path
+    share = sample.fast_path_share or 0
+    if share < MIN_PEER_SHARE:
+        raise RuntimeError(f"only {share:.0%} of the calls to {service} used a peer connection; the others were queued")
+    return sample
 
 
 @cache
@@ -199,7 +244,7 @@ def _start_sdk_callee(bench: BenchEnvironment) -> tuple[SidecarProcess, int]:
 
 
 def _prepare_sdk(load: Load, bench: BenchEnvironment) -> Measurement:
-    (callee, app_pid), caller = _start_sdk_callee(bench), _start_caller(bench, 0)
+    (callee, app_pid), caller = _start_sdk_callee(bench), _start_caller(bench, 0, reserved_for="")
     options = (f"--concurrency={load.concurrency}", f"--seconds={bench.seconds}")
     command = python_command("benchmarks.sdk", "call", caller.url, SDK, *options)
     return partial(run_client, command, {"sidecars": [caller.pid, callee.pid], "apps": [app_pid]})
@@ -214,19 +259,13 @@ def _start_gateway(bench: BenchEnvironment) -> App:
 
 def _prepare_gateway(options: Sequence[str], load: Load, bench: BenchEnvironment) -> Measurement:
     app = _start_app(bench, ECHO)
-    callee, gateway = _start_callee(bench, ECHO, app, 0, False), _start_gateway(bench)
+    callee, gateway = _start_callee(bench, ECHO, app, 0, MESH), _start_gateway(bench)
     pids = {"sidecars": [gateway.pid, callee.pid], "apps": [app.pid]}
     return partial(_measure_http, bench, load, [gateway.port], "/echo", pids, *options)
 
 
 def _prepare_grpc(load: Load, bench: BenchEnvironment) -> Measurement:
-    """Use sidecars of its own, so that the others never import the HTTP/2 library."""
-    app = _run_app(bench, ("tests.support.processes.grpc_app", "serve"))
-    callee, caller = _start_callee(bench, "grpc", app, 0, False), _add_sidecar(bench, {"MESHQ_SERVICE": mesh.CALLER})
-    command = python_command(
-        "benchmarks.grpc_load", str(caller.port), "grpc", str(load.concurrency), str(bench.seconds)
-    )
-    return partial(run_client, command, {"sidecars": [caller.pid, callee.pid], "apps": [app.pid]})
+    return _prepare_mesh(load._replace(app=GRPC), bench)
 
 
 def _prepare_tracing(percent: int, load: Load, bench: BenchEnvironment) -> Measurement:
@@ -258,7 +297,7 @@ def start_idle_sidecar(bench: BenchEnvironment) -> tuple[SidecarProcess, float]:
     """Start a sidecar whose app receives no calls. Return it, and the seconds until it was ready."""
     app = _start_app(bench, ECHO)
     # The first sidecar of a new environment writes bytecode caches, which takes time and memory. The image has them.
-    _start_callee(bench, ECHO, app, 0, False)
+    _start_callee(bench, ECHO, app, 0, MESH)
     sidecar = bench.stack.enter_context(mesh.start_sidecar(_create_mesh(bench) | mesh.app_settings(app.port, "idle")))
     return sidecar, sidecar.wait_ready()
 
@@ -283,31 +322,34 @@ def _prepare_amqp_client(
 
 
 @cache
-def _start_nginx(bench: BenchEnvironment, upstream_ports: tuple[int, ...], number: int, role: str = "") -> Nginx:
+def _start_nginx(
+    bench: BenchEnvironment, upstream_ports: tuple[int, ...], number: int, role: str = "", is_grpc: bool = False
+) -> Nginx:
     """`role` is the end of a mutual TLS connection, `client` or `server`, or "" for a proxy without TLS."""
     folder = Path(bench.stack.enter_context(TemporaryDirectory()))
     tls = {f"{role}_tls": bench.certificates} if role else {}
-    return bench.stack.enter_context(running_nginx(upstream_ports, folder, max_conns=0, **tls))
+    return bench.stack.enter_context(running_nginx(upstream_ports, folder, max_conns=0, is_grpc=is_grpc, **tls))
 
 
 def _prepare_nginx(load: Load, bench: BenchEnvironment) -> Measurement:
     app = _start_app(bench, load.app)
-    callee = _start_nginx(bench, (app.port,), 0, "server")
-    callers = [_start_nginx(bench, (callee.port,), number, "client") for number in range(load.callers)]
+    is_grpc = load.app == GRPC
+    callee = _start_nginx(bench, (app.port,), 0, "server", is_grpc)
+    callers = [_start_nginx(bench, (callee.port,), number, "client", is_grpc) for number in range(load.callers)]
     pids = {"sidecars": [proxy.pid for proxy in (*callers, callee)], "apps": [app.pid], **NO_SERVERS}
-    return partial(_measure_http, bench, load, [caller.port for caller in callers], "/echo", pids)
+    return _prepare_client(bench, load, [caller.port for caller in callers], pids)
 
 
 def _prepare_least_conn(load: Load, bench: BenchEnvironment) -> Measurement:
     workers = _start_workers(bench)
     callers = [_start_nginx(bench, tuple(each.port for each in workers), number) for number in range(load.callers)]
     pids = {"sidecars": [proxy.pid for proxy in callers], "apps": [each.pid for each in workers], **NO_SERVERS}
-    return partial(_measure_http, bench, load, [caller.port for caller in callers], "/echo", pids)
+    return _prepare_client(bench, load, [caller.port for caller in callers], pids)
 
 
 def _prepare_direct(load: Load, bench: BenchEnvironment) -> Measurement:
     app = _start_app(bench, load.app)
-    return partial(_measure_http, bench, load, [app.port], "/echo", {"apps": [app.pid], **NO_SERVERS})
+    return _prepare_client(bench, load, [app.port], {"apps": [app.pid], **NO_SERVERS})
 
 
 # --- the workloads ----------------------------------------------------------------------------------------------------
@@ -315,15 +357,16 @@ def _prepare_direct(load: Load, bench: BenchEnvironment) -> Measurement:
 _CASES: dict[str, tuple[str, Callable[[Load, BenchEnvironment], Measurement]]] = {
     PIKA: ("Plain pika", partial(_prepare_amqp_client, python_command(baseline.__name__), [baseline.QUEUE])),
     MESH: ("meshq", _prepare_mesh),
-    QUEUED: ("meshq with `fastPath: false`", partial(_prepare_mesh, is_queued=True)),
+    QUEUED: ("meshq with `fastPath: false`", partial(_prepare_mesh, mode=QUEUED)),
+    PEER_TO_PEER: ("meshq with `peerToPeer: true`", partial(_prepare_mesh, mode=PEER_TO_PEER)),
     SDK: ("meshq, SDK at both ends", _prepare_sdk),
     MOLECULER: ("Moleculer, tuned", partial(_prepare_amqp_client, MOLECULER_COMMAND, [])),
     NGINX: ("nginx sidecars, mutual TLS", _prepare_nginx),
     "least-conn": ("nginx with `least_conn`", _prepare_least_conn),
-    "direct": ("Direct HTTP", _prepare_direct),
+    "direct": ("Direct connection", _prepare_direct),
     "http1": ("Gateway, HTTP/1.1", partial(_prepare_gateway, [])),
     "http2": ("Gateway, HTTP/2", partial(_prepare_gateway, ["--http2"])),
-    "grpc": ("meshq, unary gRPC with grpcio", _prepare_grpc),
+    GRPC: ("meshq, unary gRPC with grpcio", _prepare_grpc),
     "sampled": ("meshq, 1% of calls traced", partial(_prepare_tracing, 1)),
     "all": ("meshq, all calls traced", partial(_prepare_tracing, 100)),
 }
@@ -340,8 +383,8 @@ def _build_rate_workload(rate: int, seconds: float, *names: str) -> Workload:
 
 WORKLOADS = (
     _build_rate_workload(20, 4, NGINX, MESH),
-    _build_rate_workload(200, 2, NGINX, MESH, QUEUED),
-    _build_rate_workload(1000, 1.5, NGINX, MESH),
+    _build_rate_workload(200, 2, NGINX, MESH, PEER_TO_PEER, QUEUED),
+    _build_rate_workload(1000, 1.5, NGINX, MESH, PEER_TO_PEER),
     Workload(
         RESTART,
         f"An app that restarts for {RESTART_SECONDS:g} s, at 50 calls a second",
@@ -363,19 +406,30 @@ WORKLOADS = (
         is_open_loop=True,
     ),
     Workload(
-        "sequential", "Request-reply, sequential", _build_cases(Load(1), PIKA, MESH, QUEUED, SDK, MOLECULER, NGINX)
+        "sequential",
+        "Request-reply, sequential",
+        _build_cases(Load(1), PIKA, MESH, PEER_TO_PEER, QUEUED, SDK, MOLECULER, NGINX),
     ),
     Workload(
         "concurrent",
         "Request-reply, 32 concurrent, one caller",
-        _build_cases(Load(32), PIKA, MESH, QUEUED, SDK, "grpc", MOLECULER, NGINX),
+        _build_cases(Load(32), PIKA, MESH, PEER_TO_PEER, QUEUED, SDK, GRPC, MOLECULER, NGINX),
     ),
     Workload(
         "callers",
         "Request-reply, 32 concurrent, eight callers",
-        _build_cases(Load(32, callers=8), PIKA, MESH, MOLECULER, NGINX),
+        _build_cases(Load(32, callers=8), PIKA, MESH, PEER_TO_PEER, MOLECULER, NGINX),
     ),
-    Workload("large", "Request-reply, 1 MB bodies", _build_cases(Load(8, body_bytes=1_000_000), PIKA, MESH, NGINX)),
+    Workload(
+        "large",
+        "Request-reply, 1 MB bodies",
+        _build_cases(Load(8, body_bytes=1_000_000), PIKA, MESH, PEER_TO_PEER, NGINX),
+    ),
+    Workload(
+        "page",
+        "A page of ten sequential gRPC calls",
+        _build_cases(Load(1, app=GRPC, calls_per_page=10), "direct", NGINX, MESH, PEER_TO_PEER),
+    ),
     Workload("fastapi", "Request-reply, FastAPI app", _build_cases(Load(32, app=FASTAPI), "direct", MESH, NGINX)),
     Workload("saturated", "256 concurrent calls, 16 slots", _build_cases(Load(256, slots=16), PIKA, MESH, QUEUED)),
     Workload("gateway", "Gateway", _build_cases(Load(32), MESH, "http1", "http2")),

@@ -5,20 +5,23 @@ import os
 import re
 import subprocess
 import urllib.request
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from urllib.error import URLError
 
-from benchmarks.measure import python_command, wait_until
-from benchmarks.rounds import BenchEnvironment
+from benchmarks.measure import BODY, python_command, wait_until
+from benchmarks.rounds import MESH, PEER_TO_PEER, QUEUED, BenchEnvironment
 from benchmarks.vhosts import new_vhost
 from meshq.core.acl.definitions import topology_definitions
 from meshq.core.protocol.declarations import shared_topology
+from meshq_sidecar.peer_to_peer.session import BUSY_MESSAGES
 from tests.support.servers.processes import free_port
 
 SERVICE = "echo"
 CALLER = "caller"
+ROUTE_POLICIES = {QUEUED: {"fastPath": False}, PEER_TO_PEER: {"peerToPeer": True}}
+"""The called service's route policy in each mode other than the default, `MESH`."""
 
 
 @contextmanager
@@ -42,10 +45,10 @@ def _build_environment(settings: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def disable_fast_path(settings: Mapping[str, str], service: str) -> None:
+def _set_route_policy(settings: Mapping[str, str], policy: Mapping[str, object]) -> None:
     subprocess.run(
-        python_command("meshq", "route", "set", service, "--file", "-"),
-        input=b'{"fastPath": false}',
+        python_command("meshq", "route", "set", settings["MESHQ_SERVICE"], "--file", "-"),
+        input=json.dumps(policy).encode(),
         env=_build_environment(settings),
         stdout=subprocess.DEVNULL,
         check=True,
@@ -74,10 +77,10 @@ class SidecarProcess:
     def scrape_metrics(self) -> str:
         return _get(self.admin_port, "/metrics")
 
-    def count_fast_path_calls(self) -> float:
-        """Return the number of calls that the sidecar has sent on the fast path."""
-        counts = re.findall(r"^meshq_fast_path_sent_total\b.* (\S+)$", self.scrape_metrics(), re.MULTILINE)
-        return sum(map(float, counts))
+    def read_metric(self, name: str, label: str = "") -> float:
+        """Return the sum of a metric's series, or only of those with `label`, which is written as `key="value"`."""
+        values = re.findall(rf"^{name}\b.*{label}.* (\S+)$", self.scrape_metrics(), re.MULTILINE)
+        return sum(map(float, values))
 
     def wait_ready(self) -> float:
         """Wait until the sidecar is ready, and return the elapsed seconds."""
@@ -117,6 +120,57 @@ def start_ready_sidecar(settings: Mapping[str, str], *module: str) -> Iterator[S
     with start_sidecar(settings, *module) as sidecar:
         sidecar.wait_ready()
         yield sidecar
+
+
+@contextmanager
+def start_callee(settings: Mapping[str, str], mode: str) -> Iterator[SidecarProcess]:
+    """Start a ready sidecar, and give its service the route policy of `mode`."""
+    if mode == PEER_TO_PEER:
+        settings = {**settings, "MESHQ_PEER_PORT": str(free_port())}
+    with start_ready_sidecar(settings) as sidecar:
+        if mode != MESH:
+            _set_route_policy(settings, ROUTE_POLICIES[mode])
+        yield sidecar
+
+
+def send_warm_up_calls(service: str, caller: SidecarProcess) -> None:
+    """Make enough calls to an HTTP echo app to open a peer connection, or to keep it open."""
+    for _ in range(BUSY_MESSAGES):
+        with urllib.request.urlopen(f"{caller.url}/v1/call/{service}@1/echo", data=BODY, timeout=30) as response:
+            response.read()
+
+
+@contextmanager
+def require_peer_connections(
+    callers: Sequence[SidecarProcess], warm_up: Callable[[SidecarProcess], object]
+) -> Iterator[None]:
+    """Repeat `warm_up` until each caller has a peer connection, and check that the block uses it.
+
+    An idle connection closes, so every measurement needs this. Each caller must call only one instance.
+
+    Raises:
+        RuntimeError: After the block, a connection is closed, or has not carried messages in both directions.
+    """
+
+    def are_connected() -> bool:
+        return all(caller.read_metric("meshq_peer_connections") for caller in callers)
+
+    def try_connect() -> bool:
+        for caller in callers:
+            warm_up(caller)
+        return are_connected()
+
+    def count_messages() -> list[float]:
+        labels = ('direction="sent"', 'direction="received"')
+        return [caller.read_metric("meshq_peer_messages_total", label) for caller in callers for label in labels]
+
+    wait_until(try_connect, "a peer connection from each caller")
+    counts_before = count_messages()
+    yield
+    if not are_connected():
+        raise RuntimeError("a peer connection closed during the measurement, so calls have crossed the broker")
+    if any(before == after for before, after in zip(counts_before, count_messages(), strict=True)):
+        raise RuntimeError("a peer connection was open, but the measured calls or their replies did not use it")
 
 
 def _get(port: int, path: str) -> str:

@@ -16,7 +16,7 @@ from subprocess import run
 import redis
 
 from benchmarks import report
-from benchmarks.rounds import MESH, QUEUED, SDK, BenchEnvironment, Samples, Workload
+from benchmarks.rounds import MESH, PEER_TO_PEER, QUEUED, SDK, BenchEnvironment, Samples, Workload
 from tests.support import ROOT
 
 PAGE = ROOT / "docs" / "reference" / "benchmarks.md"
@@ -80,7 +80,7 @@ def _write_plot(workload: Workload, samples: Samples) -> None:
         [case.label.replace("`", "") for case in workload.cases.values()],
         [median(each) for each in rates],
         xerr=[[median(each) - min(each) for each in rates], [max(each) - median(each) for each in rates]],
-        color=["#2f6fde" if name in (MESH, QUEUED, SDK) else "#9aa5b1" for name in workload.cases],
+        color=["#2f6fde" if name in (MESH, PEER_TO_PEER, QUEUED, SDK) else "#9aa5b1" for name in workload.cases],
         capsize=3,
     )
     axes.invert_yaxis()

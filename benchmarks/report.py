@@ -76,7 +76,7 @@ def format_workload(workload: Workload, samples: Samples) -> str:
         share = _format_median((sample.fast_path_share for sample in rounds), ".0%")
         rows.append(
             (
-                case.label + (f" ({share} of calls sent directly)" if share else ""),
+                case.label + (f" ({share} of calls on the fast path)" if share else ""),
                 _format_median((sample.rate for sample in rounds), ",.0f"),
                 "1" if name == workload.baseline else format_spread(_compute_ratios(workload, name, samples)),
                 _format_median((sample.p50_ms for sample in rounds), ".1f"),

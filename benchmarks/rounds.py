@@ -22,6 +22,7 @@ from tests.support.servers.redis import RedisServer
 
 PIKA, MESH, QUEUED, SDK, MOLECULER, NGINX = "pika", "mesh", "queued", "sdk", "moleculer", "nginx"
 """The names of the cases that several workloads have."""
+PEER_TO_PEER = "peer-to-peer"
 
 
 @dataclass(frozen=True, eq=False)

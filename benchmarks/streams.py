@@ -6,7 +6,8 @@ import signal
 import sys
 import time
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
@@ -17,7 +18,7 @@ from aiohttp import ClientSession, ClientTimeout, TCPConnector
 from benchmarks import mesh, page, report, stream_peers
 from benchmarks.baseline import await_callback, open_channel
 from benchmarks.measure import BODY, WARM_UP_SECONDS, Host, python_command
-from benchmarks.rounds import BenchEnvironment, start_environment
+from benchmarks.rounds import MESH, PEER_TO_PEER, BenchEnvironment, start_environment
 from benchmarks.stream_peers import BASELINE_QUEUE, BASELINE_WINDOW, compute_checksum, generate_body
 from benchmarks.vhosts import get_first_node_url
 from meshq.broker.rabbitmq.publisher import FORCED_CONFIRM_PERIOD_SECONDS
@@ -45,11 +46,19 @@ class StreamBenchmark:
         broker_url: The URL of the sidecars' virtual host.
         caller: The calling sidecar.
         callee: The sidecar of the app in stream_peers.py.
+        mode: `MESH` or `PEER_TO_PEER`, as the callee was started.
     """
 
     def __init__(
-        self, bench: BenchEnvironment, broker_url: str, caller: mesh.SidecarProcess, callee: mesh.SidecarProcess
+        self,
+        bench: BenchEnvironment,
+        broker_url: str,
+        caller: mesh.SidecarProcess,
+        callee: mesh.SidecarProcess,
+        mode: str,
     ) -> None:
+        self._caller = caller
+        self._mode = mode
         self._url = f"{caller.url}/v1/call/{mesh.SERVICE}@1/"
         self._sidecar_pids = [caller.pid, callee.pid]
         self._broker_url = broker_url
@@ -66,19 +75,33 @@ class StreamBenchmark:
         async with self._http:
             await asyncio.sleep(FORCED_CONFIRM_PERIOD_SECONDS)  # a new connection uses publisher confirms for calls
             await self._time_calls(WARM_UP_SECONDS)
-            call_ms = await self._time_calls(self._seconds)
-            self._add("Event, one stream", "ms, p50", await self._time_events(1, 0.02), call_ms)
-            self._add("Queue depth with a 10 KB/s reader", "messages", *await self._read_slowly(slow_seconds))
+            with self._require_path():
+                call_ms = await self._time_calls(self._seconds)
+            with self._require_path():
+                self._add("Event, one stream", "ms, p50", await self._time_events(1, 0.02), call_ms)
+            if self._mode == MESH:  # so few messages would not keep a peer connection open
+                self._add("Queue depth with a 10 KB/s reader", "messages", *await self._read_slowly(slow_seconds))
             pika_rate = await self._transfer_with_pika(size)
-            self._add(f"Upload of {mebibytes:,} MiB", "MB/s", await self._upload(size), pika_rate)
-            self._add(f"Download of {mebibytes:,} MiB", "MB/s", await self._download(size), pika_rate)
-            self._add("Small call during a download", "ms, p50", await self._time_calls_during_download(), call_ms)
-            self._add(
-                f"Event, {streams:,} streams of 1 event/s", "ms, p50", await self._time_events(streams, 1), call_ms
-            )
+            with self._require_path():
+                self._add(f"Upload of {mebibytes:,} MiB", "MB/s", await self._upload(size), pika_rate)
+            with self._require_path():
+                self._add(f"Download of {mebibytes:,} MiB", "MB/s", await self._download(size), pika_rate)
+            with self._require_path():
+                self._add("Small call during a download", "ms, p50", await self._time_calls_during_download(), call_ms)
+            with self._require_path():
+                event_ms = await self._time_events(streams, 1)
+                self._add(f"Event, {streams:,} streams of 1 event/s", "ms, p50", event_ms, call_ms)
         return self._rows
 
+    def _require_path(self) -> AbstractContextManager[None]:
+        """Return a context that fails if its calls should use a peer connection, but do not."""
+        if self._mode == MESH:
+            return nullcontext()
+        return mesh.require_peer_connections([self._caller], partial(mesh.send_warm_up_calls, mesh.SERVICE))
+
     def _add(self, case: str, unit: str, value: float, baseline: float) -> None:
+        if self._mode == PEER_TO_PEER:
+            case += ", with `peerToPeer`"
         self._rows.append(Row(case, unit, value, baseline, [Host.rss_mb(pid, "VmHWM") for pid in self._sidecar_pids]))
         print(f"{case}: {value:.1f} {unit}, baseline {baseline:.1f}", file=sys.stderr, flush=True)
         for pid in self._sidecar_pids:
@@ -198,15 +221,15 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     rows, port = [], free_port()
     with start_environment(arguments.seconds) as bench:
-        for _ in range(arguments.rounds):
+        for mode in (MESH, PEER_TO_PEER) * arguments.rounds:
             with (
                 mesh.new_mesh(bench) as settings,
                 Host.start_process(python_command(stream_peers.__name__, str(port)), "ready"),
-                mesh.start_ready_sidecar(settings | mesh.app_settings(port)) as callee,
+                mesh.start_callee(settings | mesh.app_settings(port), mode) as callee,
                 mesh.start_ready_sidecar(settings | {"MESHQ_SERVICE": mesh.CALLER}) as caller,
             ):
                 vhost = settings["MESHQ_BROKER_URL"].rpartition("/")[2]
-                benchmark = StreamBenchmark(bench, get_first_node_url(bench.cluster, vhost), caller, callee)
+                benchmark = StreamBenchmark(bench, get_first_node_url(bench.cluster, vhost), caller, callee, mode)
                 rows += uvloop.run(benchmark.run(arguments.streams, arguments.transfer_mib, arguments.slow_seconds))
     text = f"{format_table(rows)}\n\nMeasured on {time.strftime('%Y-%m-%d')}, on {page.describe_hardware()}."
     print(text)

@@ -21,12 +21,13 @@ http {{
   server {{
     listen 127.0.0.1:{port} {listen};
     {tls}
-    location / {{ proxy_pass {scheme}://app; proxy_http_version 1.1; proxy_set_header Connection ""; }}
+    location / {{ {module}_pass {scheme}://app; proxy_http_version 1.1; proxy_set_header Connection ""; }}
   }}
 }}
 """
-CLIENT_TLS = """proxy_ssl_certificate {0}/mutual.crt; proxy_ssl_certificate_key {0}/mutual.key; proxy_ssl_protocols TLSv1.3;
-    proxy_ssl_trusted_certificate {0}/mutual.crt; proxy_ssl_verify on; proxy_ssl_name localhost;"""
+CLIENT_TLS = """{module}_ssl_certificate {0}/mutual.crt; {module}_ssl_certificate_key {0}/mutual.key;
+    {module}_ssl_protocols TLSv1.3; {module}_ssl_trusted_certificate {0}/mutual.crt; {module}_ssl_verify on;
+    {module}_ssl_name localhost;"""
 SERVER_TLS = """ssl_certificate {0}/mutual.crt; ssl_certificate_key {0}/mutual.key; ssl_protocols TLSv1.3;
     ssl_client_certificate {0}/mutual.crt; ssl_verify_client on;"""
 
@@ -43,18 +44,27 @@ def running_nginx(
     client_tls: Path | None = None,
     server_tls: Path | None = None,
     max_conns: int = 0,
+    is_grpc: bool = False,
 ) -> Iterator[Nginx]:
     """Run a single nginx process with keep-alive connections to the app's instances. Its files are written to `folder`.
 
     `client_tls` and `server_tls` enable mutual TLS toward the instances or on the listener. Each is a folder with a
     self-signed mutual.crt for `localhost`, and mutual.key. `max_conns` limits the concurrent requests to each instance,
-    unless it is 0. nginx returns 502 while all instances are at the limit.
+    unless it is 0. nginx returns 502 while all instances are at the limit. With `is_grpc`, both sides use HTTP/2.
     """
     port = free_port()
     servers = " ".join(f"server 127.0.0.1:{app_port} max_conns={max_conns};" for app_port in app_ports)
-    tls = (CLIENT_TLS.format(client_tls) if client_tls else "") + (SERVER_TLS.format(server_tls) if server_tls else "")
-    listen, scheme = "ssl" if server_tls else "", "https" if client_tls else "http"
-    config = CONFIG_TEMPLATE.format(port=port, servers=servers, listen=listen, tls=tls, scheme=scheme)
+    module = "grpc" if is_grpc else "proxy"
+    scheme = "grpc" if is_grpc else "http"
+    listen = "http2" if is_grpc else ""
+    tls = ""
+    if client_tls:
+        scheme += "s"
+        tls += CLIENT_TLS.format(client_tls, module=module)
+    if server_tls:
+        listen += " ssl"
+        tls += SERVER_TLS.format(server_tls)
+    config = CONFIG_TEMPLATE.format(port=port, servers=servers, listen=listen, tls=tls, module=module, scheme=scheme)
     (folder / "nginx.conf").write_text(config)
     server = ServerProcess(
         [require_program("nginx"), "-p", str(folder), "-c", "nginx.conf"], folder / "nginx.log", folder=folder
