@@ -114,6 +114,9 @@ class PeerBroker:
     def max_message_bytes(self) -> int | None:
         return self._broker.max_message_bytes
 
+    def accepts_size(self, size: int) -> bool:
+        return self._broker.accepts_size(size)
+
     def open_reply_queue(
         self, service: str, instance: str, handler: ReplyHandler, call_keys: Sequence[str] = ()
     ) -> None:
