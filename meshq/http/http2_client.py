@@ -166,17 +166,19 @@ class Http2Client:
 
     async def _receive(self, stream: "_Stream", request: HttpRequest, timeout: float) -> Outcome:
         """Wait for the response's headers, and then return the response whole or with a stream."""
-        upload = stream.upload
         download = stream.download
-        sent_bytes = stream.upload.read_bytes
-        # A streamed request gets another `timeout` if its body has advanced, or is waiting for its sender ("starved").
-        # `fail` sets `headers_or_end_event`, which ends the loop.
-        while not await wait_for_event(stream.headers_or_end_event, timeout):
-            if request.stream is None or (not upload.is_starved and upload.read_bytes == sent_bytes):
-                stream.fail(RequestFailure(FailureKind.TIMEOUT, f"the app did not respond within {timeout:g} s"))
-            sent_bytes = upload.read_bytes
-        if request.stream is None and not download.is_closed:
-            await wait_for_event(stream.window_full_or_end_event, UNARY_SECONDS)
+        if request.stream is None:
+            await _wait_with_timer(stream.headers_or_end_event, timeout, lambda: stream.time_out(timeout))
+            if not download.is_closed:
+                body_event = stream.window_full_or_end_event
+                await _wait_with_timer(body_event, UNARY_SECONDS, body_event.set)
+        else:
+            # A streamed request gets another `timeout` if its body has advanced, or is waiting for its sender.
+            sent_bytes = stream.upload.read_bytes
+            while not await wait_for_event(stream.headers_or_end_event, timeout):
+                if not stream.upload.is_starved and stream.upload.read_bytes == sent_bytes:
+                    stream.time_out(timeout)
+                sent_bytes = stream.upload.read_bytes
         if stream.failure is not None and not (stream.headers and request.accepts_stream):
             return stream.failure
         if download.is_closed and not download.error:
@@ -200,12 +202,22 @@ class Http2Client:
         return HttpResponse(stream.status, stream.headers, bytes(body), trailers=stream.download.trailers)
 
 
+async def _wait_with_timer(event: asyncio.Event, seconds: float, on_timeout: Callable[[], None]) -> None:
+    """Wait for the event, which `on_timeout` must set. This costs much less than `wait_for_event`."""
+    timer = asyncio.get_running_loop().call_later(seconds, on_timeout)
+    try:
+        await event.wait()
+    finally:
+        timer.cancel()
+
+
 class _Stream:
     """One request and its response. Creating it sends the request's headers.
 
     Attributes:
         headers_or_end_event: Set when the response's headers have arrived, or the stream has ended.
-        window_full_or_end_event: Set when the response has filled its window, or the stream has ended.
+        window_full_or_end_event: Set when the response has filled its window or used up `UNARY_SECONDS`, or the
+            stream has ended.
     """
 
     def __init__(self, connection: "_Connection", request: HttpRequest) -> None:
@@ -314,6 +326,11 @@ class _Stream:
     def _end(self, trailers: Headers) -> None:
         self.close()
         self.download.end(trailers)
+
+    def time_out(self, seconds: float) -> None:
+        """Fail the request, which sets `headers_or_end_event`, unless the response has just begun."""
+        if not self.headers_or_end_event.is_set():
+            self.fail(RequestFailure(FailureKind.TIMEOUT, f"the app did not respond within {seconds:g} s"))
 
     def fail(self, failure: RequestFailure) -> None:
         self.failure = failure

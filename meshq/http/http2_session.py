@@ -30,7 +30,7 @@ from h2.events import (
 from h2.exceptions import DenialOfServiceError, FlowControlError, FrameTooLargeError, ProtocolError
 from h2.frame_buffer import FrameBuffer
 from h2.settings import SettingCodes, Settings
-from h2.stream import StreamInputs, StreamState
+from h2.stream import H2Stream, StreamInputs, StreamState
 from hpack import HPACKDecodingError, OversizedHeaderListError
 from hyperframe.frame import GoAwayFrame, RstStreamFrame
 
@@ -161,33 +161,49 @@ class _Session(H2Connection):
     def _receive_ordinary_frame(
         self, frame_type: int, flags: int, stream_id: int, payload: bytes
     ) -> list[Event] | None:
-        """Process a valid window update, or an open stream's data or whole header block without padding or priority.
+        """Process a valid window update, or expected data or a whole header block without padding or priority.
 
         Returns:
             The frame's events, of which a window update has none. None for any other frame, which changes nothing.
         """
         stream = self.streams.get(stream_id)
         if frame_type == _WINDOW_UPDATE and len(payload) == _WINDOW_UPDATE_BYTES:
-            owner = stream if stream_id else self
-            increment = int.from_bytes(payload)
-            if owner is None or (stream is not None and not stream.open):
-                return None
-            if not 0 < increment <= self.MAX_WINDOW_INCREMENT - max(0, owner.outbound_flow_control_window):
-                return None
-            owner.outbound_flow_control_window += increment
-            return []
-        if stream is None or stream.state_machine.state not in _RECEIVING_STATES:
-            return None
+            return [] if self._try_increase_send_window(stream_id, int.from_bytes(payload)) else None
         end_stream = bool(flags & _END_STREAM)
         other_flags = flags & ~_END_STREAM
+        is_header_block = frame_type == _HEADERS and other_flags == _END_HEADERS
+        is_unused_id = stream_id % 2 and self.highest_inbound_stream_id < stream_id <= self.HIGHEST_ALLOWED_STREAM_ID
+        if stream is None and is_header_block and is_unused_id and not self.config.client_side:
+            headers = _decode_headers(self.decoder, payload)
+            stream = self._add_stream(stream_id, ConnectionInputs.RECV_HEADERS)
+            _, events = stream.receive_headers(headers, end_stream, header_encoding=None)
+            return events
+        if stream is None or stream.state_machine.state not in _RECEIVING_STATES:
+            return None
         if frame_type == _DATA and not other_flags:
             self._inbound_flow_control_window_manager.window_consumed(len(payload))
             _, events = stream.receive_data(payload, end_stream, flow_control_len=len(payload))
             return events
-        if frame_type == _HEADERS and other_flags == _END_HEADERS:
+        if is_header_block:
             _, events = stream.receive_headers(_decode_headers(self.decoder, payload), end_stream, header_encoding=None)
             return events
         return None
+
+    def _try_increase_send_window(self, stream_id: int, increment: int) -> bool:
+        """Apply a window update, unless it is invalid or its stream is not open. Stream 0 is the connection."""
+        stream = self.streams.get(stream_id)
+        if stream_id and (stream is None or not stream.open):
+            return False
+        owner = stream or self
+        if not 0 < increment <= self.MAX_WINDOW_INCREMENT - max(0, owner.outbound_flow_control_window):
+            return False
+        owner.outbound_flow_control_window += increment
+        return True
+
+    def _add_stream(self, stream_id: int, cause: ConnectionInputs) -> H2Stream:
+        self.state_machine.process_input(cause)
+        self._open_streams(AllowedStreamIDs.ODD)  # drops the closed streams
+        return self._begin_new_stream(stream_id, AllowedStreamIDs.ODD)
 
     def write_headers(self, stream_id: int, headers: Sequence[tuple[bytes, bytes]], *, end_stream: bool) -> None:
         """Queue a stream's headers or trailers. An informational response needs `send_headers` instead."""
@@ -243,9 +259,7 @@ class ClientSession(_Session):
 
     def open_stream(self, method: bytes) -> int:
         """Return the ID of a new stream. Its headers must be written before the next stream is opened."""
-        self.state_machine.process_input(ConnectionInputs.SEND_HEADERS)
-        self._open_streams(AllowedStreamIDs.ODD)  # drops the closed streams
-        stream = self._begin_new_stream(self.get_next_available_stream_id(), AllowedStreamIDs.ODD)
+        stream = self._add_stream(self.get_next_available_stream_id(), ConnectionInputs.SEND_HEADERS)
         stream.request_method = method  # h2 expects no body in the response to HEAD
         return stream.stream_id
 

@@ -9,7 +9,8 @@ from h2.exceptions import FlowControlError, ProtocolError
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from meshq.http.http2_session import ClientSession
+from meshq.http.connection import HTTP2_PREFACE
+from meshq.http.http2_session import ClientSession, ServerSession
 from tests.support.http2_client import (
     CONTINUATION,
     DATA,
@@ -36,16 +37,27 @@ PAYLOADS = {
 @st.composite
 def frames(draw: st.DrawFn) -> bytes:
     frame_type = draw(st.sampled_from(list(PAYLOADS)))
-    stream_id = draw(st.sampled_from([1, 3, 0, 5, 2**31 + 1]))
+    stream_id = draw(st.sampled_from([1, 3, 0, 2, 5, 2**31 + 1]))
     flags = draw(st.sampled_from([0, END_STREAM, END_HEADERS, END_HEADERS | END_STREAM, PADDED]))
     return frame(frame_type, draw(st.sampled_from(PAYLOADS[frame_type])), stream_id, flags)
 
 
-def observe(receive: Callable[[ClientSession, bytes], list[Event]], pieces: list[bytes]) -> object:
-    """Return the error code, or else the events, output and windows of a session with streams 1 and 3."""
+def create_client() -> H2Connection:
+    """Return a session that has opened the streams 1 and 3."""
     session = ClientSession()
     for end_stream in (False, True):
         session.write_headers(session.open_stream(b"GET"), request_headers(), end_stream=end_stream)
+    return session
+
+
+def create_server() -> H2Connection:
+    session = ServerSession(max_header_bytes=1000, max_streams=100, flood_budget=100)
+    session.receive_data(HTTP2_PREFACE)
+    return session
+
+
+def observe(session: H2Connection, receive: Callable[..., list[Event]], pieces: list[bytes]) -> object:
+    """Return the error code, or else the session's events, output and windows."""
     try:
         events = [event for piece in pieces for event in receive(session, piece)]
     except ProtocolError as error:
@@ -61,7 +73,10 @@ def observe(receive: Callable[[ClientSession, bytes], list[Event]], pieces: list
 def test_received_frames_have_the_same_effect_as_in_h2(received: list[bytes], cut: int) -> None:
     data = b"".join([frame(HEADERS, STATUS_200, 1, END_HEADERS), *received])
     pieces = [data[:cut], data[cut:]]
-    assert observe(ClientSession.receive_data, pieces) == observe(H2Connection.receive_data, pieces)
+    for create in (create_client, create_server):
+        session = create()
+        expected = observe(create(), H2Connection.receive_data, pieces)
+        assert observe(session, type(session).receive_data, pieces) == expected
 
 
 @pytest.mark.parametrize("value_bytes", [1, 2**14 - 6, 40_000], ids=["small", "one full frame", "three frames"])
