@@ -24,7 +24,7 @@ def run_demo(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
 def test_demo_plays_the_scenes_that_fit_in_plain_lines_and_exits(options: tuple[str, ...], played: int) -> None:
     result = run_demo(DEMO, *options)
 
-    assert (result.returncode, result.stderr) == (0, "")
+    assert (result.returncode, result.stderr) == (0, ""), result.stdout + result.stderr
     assert (result.stdout.count("√"), result.stdout.count("skipped")) == (played, 4 - played)
     assert "\x1b" not in result.stdout
 
