@@ -64,7 +64,6 @@ from tests.cluster.workloads import (
     run_job,
     shop,
 )
-from tests.fault.call_paths import both_paths
 from tests.support.processes.dev_mesh import meshq_command
 from tests.support.processes.example_mesh import EXAMPLES
 
@@ -681,7 +680,7 @@ def select_call_path(undo: ExitStack, fast_path: bool) -> None:
     wait_for_condition("orders", "Ready")
 
 
-@both_paths
+@pytest.mark.parametrize("fast_path", [False, True], ids=["shared queue", "fast path"])
 def test_node_drain_fails_no_call(mesh: None, undo: ExitStack, report: Report, fast_path: bool) -> None:
     select_call_path(undo, fast_path)
     node = min(set(get_pod_nodes(SHOP, "app=orders")) - set(get_pod_nodes(SHOP, "app=shop")))
@@ -694,7 +693,7 @@ def test_node_drain_fails_no_call(mesh: None, undo: ExitStack, report: Report, f
     load.assert_no_failures(report)
 
 
-@both_paths
+@pytest.mark.parametrize("fast_path", [False, True], ids=["shared queue", "fast path"])
 def test_broker_rollout_fails_no_call(mesh: None, undo: ExitStack, report: Report, fast_path: bool) -> None:
     select_call_path(undo, fast_path)
     load = start_load(undo)
@@ -797,7 +796,7 @@ def connect_caller_to(broker: int) -> None:
     not (os.environ.get("STOP_NODE") and os.environ.get("START_NODE")),
     reason="needs STOP_NODE and START_NODE: commands that cut and restore the power of the node that they are given",
 )
-@both_paths
+@pytest.mark.parametrize("fast_path", [False, True], ids=["shared queue", "fast path"])
 @pytest.mark.parametrize("broker", range(BROKER_NODES))
 def test_node_loss_loses_nothing_and_recovers_within_15_seconds(
     mesh: None, undo: ExitStack, report: Report, broker: int, fast_path: bool
