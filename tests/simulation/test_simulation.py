@@ -20,6 +20,7 @@ SCENARIOS = [
     Scenario.parse(seed=22, options="calls,jobs,failing-instance,pause,purge"),
     Scenario.parse(seed=24, options="calls,grpc,peers,peer-faults,rollout"),
     Scenario.parse(seed=23, options="calls,jobs,slow,autoscaler,autoscaler-restart"),
+    Scenario.parse(seed=183, options="calls,app-crash,overload"),
 ]
 
 

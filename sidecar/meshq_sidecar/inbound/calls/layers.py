@@ -246,7 +246,10 @@ class IsolatePoisonRequests:
             return []
         if cleared := [suspect for suspect, score in scores.items() if not score]:
             return cleared
-        least_blamed = min(scores, key=lambda suspect: scores[suspect])
+        # Among equals, take the newest that has waited long enough. In an overload, the oldest would time out before its
+        # response could clear the others.
+        cutoff = self._clock.monotonic() - SUSPECT_DELAY_SECONDS
+        least_blamed = min(reversed(scores), key=lambda suspect: (scores[suspect], suspect.arrived_at > cutoff))
         return [least_blamed] if self._may_start_suspect(least_blamed) else []
 
     def _may_start_suspect(self, suspect: _Suspect) -> bool:
