@@ -14,6 +14,7 @@ __version__ = "0.1.0"
 
 if TYPE_CHECKING:
     from meshq.core.errors import Code as Code
+    from meshq.sdk.batching import batch as batch
     from meshq.sdk.errors import AppError as AppError
     from meshq.sdk.errors import CallError as CallError
     from meshq.sdk.errors import MeshError as MeshError
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from meshq.sdk.job import Job as Job
     from meshq.sdk.job import JobStatus as JobStatus
     from meshq.sdk.mesh import Mesh as Mesh
+    from meshq.sdk.operation import Operation as Operation
     from meshq.sdk.reply import Reply as Reply
     from meshq.sdk.retry import Retry as Retry
     from meshq.sdk.server import run as run
@@ -44,6 +46,7 @@ _EXPORT_MODULES = {
     "JobStatus": "meshq.sdk.job",
     "Mesh": "meshq.sdk.mesh",
     "MeshError": "meshq.sdk.errors",
+    "Operation": "meshq.sdk.operation",
     "Problem": "meshq.sdk.errors",
     "Published": "meshq.sdk.events",
     "Reply": "meshq.sdk.reply",
@@ -58,6 +61,7 @@ _EXPORT_MODULES = {
     "SyncJob": "meshq.sdk.sync",
     "Job": "meshq.sdk.job",
     "VersionView": "meshq.sdk.views",
+    "batch": "meshq.sdk.batching",
     "run": "meshq.sdk.server",
 }
 

@@ -135,6 +135,14 @@ class BaseHttpExchange(Generic[ConnectionT]):
         return False
 
 
+def decode_header_value(value: bytes) -> str:
+    """Decode a header value as UTF-8, or else as Latin-1, which many HTTP clients still send."""
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return value.decode("latin-1")
+
+
 def get_header(headers: Headers, name: bytes) -> bytes | None:
     """Return the first value of a header, or None if it is missing. `name` must be in lower case."""
     size = len(name)

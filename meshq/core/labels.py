@@ -9,8 +9,8 @@ MAX_LABELS_LENGTH = 256
 
 LABEL_NAME_PATTERN = "[A-Za-z0-9][A-Za-z0-9_./-]*"
 
-_VALUE_CHARS = r"!-+\--~"  # printable ASCII, except the space and the comma
-_VALUE_PATTERN = rf"[{_VALUE_CHARS}](?:[ {_VALUE_CHARS}]*[{_VALUE_CHARS}])?"
+_FORBIDDEN_CHARS = r",\x00-\x1f\x7f-\x9f\ud800-\udfff"  # the separator, control characters and lone surrogates
+_VALUE_PATTERN = rf"[^ {_FORBIDDEN_CHARS}][^{_FORBIDDEN_CHARS}]*"
 _LABEL = re.compile(rf"({LABEL_NAME_PATTERN}) *= *({_VALUE_PATTERN})")
 
 
@@ -28,7 +28,7 @@ def parse_labels(text: str) -> str:
         if (match := _LABEL.fullmatch(item)) is None:
             raise ValueError(
                 f"{item[:64]!r} is not a label such as order=7: a name has letters, digits and _ . / -, and a value "
-                "has printable ASCII characters other than commas"
+                "is text without commas or control characters"
             )
         name, value = match.groups()
         if labels.setdefault(name, value) != value:

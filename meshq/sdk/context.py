@@ -6,6 +6,7 @@ stores and retries; an event also has `Meshq-Event`. The handler's HTTP response
 `finished` and `has_responded`.
 """
 
+import json
 import time
 from collections.abc import Callable, Mapping
 from functools import cached_property, partial
@@ -138,6 +139,11 @@ class Context:
     def key(self) -> str:
         """The ordering key. Empty if the message has none."""
         return self.headers.get("meshq-key", "")
+
+    @cached_property
+    def labels(self) -> Mapping[str, str]:
+        """The job's labels, including those inherited from its parent. Empty for a request-reply call or an event."""
+        return dict(json.loads(self.headers.get("meshq-job-labels", "{}")))
 
     @property
     def idempotency_key(self) -> str:

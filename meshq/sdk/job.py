@@ -9,9 +9,9 @@ again, so a parent that stops waiting earlier must ask for one.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Generic, Literal, Protocol, cast
 from urllib.parse import quote
@@ -23,7 +23,7 @@ from meshq.sdk.errors import APP_ERROR_CODE, AppError, CallError, mesh_error, pa
 from meshq.sdk.propagation import get_current_context
 from meshq.sdk.reply import Body, decode_response
 from meshq.sdk.streaming import StreamedResponse, buffer_response
-from meshq.sdk.times import Seconds, to_seconds
+from meshq.sdk.times import Seconds, advancing_test_clock, to_seconds
 from meshq.sdk.transport.manager import Transport
 
 INITIAL_POLL_INTERVAL_SECONDS = 0.02
@@ -58,7 +58,7 @@ class SidecarApi(Protocol):
 class JobStatus:
     """The state and progress of a job. Returned by `Job.status` and `Job.watch`.
 
-    A finished job has only its `state`.
+    A finished job has only its `state` and `labels`.
     """
 
     state: JobState
@@ -69,6 +69,8 @@ class JobStatus:
     """The percentage that the latest attempt last reported; None if it is unknown."""
     message: str = ""
     """The message that the latest attempt last reported; empty if there is none."""
+    labels: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """The job's labels, including inherited ones. Empty once a finished job has left the job history."""
 
     @property
     def is_finished(self) -> bool:
@@ -111,7 +113,7 @@ class Job(Generic[Body]):
         return not _is_pending(response)
 
     async def status(self) -> JobStatus:
-        """Return the job's current state, attempt and progress.
+        """Return the job's current state, attempt, progress and labels.
 
         Raises:
             CallError: The job is unknown (status 404), or the sidecar could not determine its status.
@@ -120,12 +122,16 @@ class Job(Generic[Body]):
         if response.stream is not None:
             response.stream.cancel()
         if (final_state := get_header(response.headers, b"meshq-job-state")) is not None:
-            return JobStatus(cast(JobState, final_state.decode()))
+            return JobStatus(cast(JobState, final_state.decode()), labels=await self._fetch_labels())
         body = decode_response(response, dict)
         if "state" not in body:
             raise mesh_error(Code.UNAVAILABLE, "the job is pending, but its state is unavailable", retry_after=1)
         progress = body["progress"] or {}
-        return JobStatus(body["state"], body["attempt"], progress.get("percent"), progress.get("message", ""))
+        labels = body["labels"] if "labels" in body else await self._fetch_labels()
+        return JobStatus(body["state"], body["attempt"], progress.get("percent"), progress.get("message", ""), labels)
+
+    async def _fetch_labels(self) -> dict[str, str]:
+        return dict(await self._mesh.api_request("GET", f"{self._path}/labels"))
 
     async def watch(self) -> AsyncGenerator[JobStatus, None]:
         """Yield the job's current status, and then each change, until the job has finished.
@@ -146,14 +152,16 @@ class Job(Generic[Body]):
             ```
         """
         try:
-            status = await self._poll_status(delay_seconds=0)
+            with advancing_test_clock(timeout=None):
+                status = await self._poll_status(delay_seconds=0)
             while not status.is_finished:
                 await self._abandon_wait()  # the loop's body is the handler's own work, and may not return here
                 yield status
                 await self._begin_wait()
                 previous_status = status
-                while status == previous_status:
-                    status = await self._poll_status(WATCH_INTERVAL_SECONDS)
+                with advancing_test_clock(timeout=None):
+                    while status == previous_status:
+                        status = await self._poll_status(WATCH_INTERVAL_SECONDS)
         except asyncio.CancelledError:
             await self._abandon_wait()
             raise
@@ -207,9 +215,11 @@ class Job(Generic[Body]):
     async def _wait(self, timeout: Seconds | None, *, buffer_body: bool) -> HttpResponse:
         """Return the finished job's response, or raise its error. `buffer_body` reads a streamed result into memory."""
         response = None
+        timeout_seconds = None if timeout is None else to_seconds(timeout)
         try:
-            async with TimeLimit(None if timeout is None else to_seconds(timeout)) as timeout_scope:
-                response = await self._poll_until_finished()
+            async with TimeLimit(timeout_seconds) as timeout_scope:
+                with advancing_test_clock(timeout_seconds):
+                    response = await self._poll_until_finished()
                 if buffer_body or _get_result_error(response) is not None:
                     response = await buffer_response(response, timeout=None)
         except asyncio.CancelledError:

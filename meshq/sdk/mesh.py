@@ -18,10 +18,11 @@ from meshq.core.http import Headers, HttpRequest, HttpResponse, get_header
 from meshq.core.names import parse_service
 from meshq.core.protocol.cloudevents import percent_encode
 from meshq.core.url_rewriting import strip_mount_prefix
-from meshq.sdk.bodies import decode
+from meshq.sdk.bodies import JSON_CONTENT_TYPE, decode
 from meshq.sdk.errors import CallError, MeshError, mesh_error, parse_call_error
 from meshq.sdk.events import Published, iter_batches, parse_batch_outcomes
 from meshq.sdk.job import Job
+from meshq.sdk.operation import Operation
 from meshq.sdk.propagation import get_current_context, must_be_awaited
 from meshq.sdk.reply import decode_response
 from meshq.sdk.requests import (
@@ -46,6 +47,7 @@ from meshq.sdk.transport.manager import SidecarConnection, Transport
 from meshq.sdk.transport.upload import Upload
 from meshq.sdk.views import ServiceView, parse_service_view
 
+B = TypeVar("B")
 T = TypeVar("T")
 
 TIMEOUT_GRACE_SECONDS = 5.0
@@ -175,12 +177,16 @@ class Mesh:
     async def call(
         self, address: str, operation: str, body: Any = None, *, returns: Any = Any, **options: Unpack[CallOptions]
     ) -> Any: ...
+    @overload
+    async def call(self, operation: Operation[None, T], /, **options: Unpack[CallOptions]) -> T: ...
+    @overload
+    async def call(self, operation: Operation[B, T], body: B, /, **options: Unpack[CallOptions]) -> T: ...
 
     @must_be_awaited
     async def call(
         self,
-        address: str,
-        operation: str,
+        address: str | Operation[Any, Any],
+        operation: Any = None,
         body: Any = None,
         *,
         returns: Any = Any,
@@ -194,6 +200,8 @@ class Mesh:
 
         A streamed response is read into memory, up to 256 MiB; use `stream` to read it as it arrives. Cancelling the
         task cancels the call, unless it is already running and has an idempotency key.
+
+        An `Operation` replaces `address`, `operation` and `returns`. The body is then the second positional argument.
 
         Args:
             address: The service name with an optional version selector: `orders`, `orders@2` or `orders@^2.1`.
@@ -230,8 +238,11 @@ class Mesh:
             ```python
             receipt = await mesh.call("orders@^2", "POST /create", order, returns=Receipt, timeout=2)
             order = await mesh.call("orders", "GET /orders/{id}", params={"id": 7}, returns=Order)
+            receipt = await mesh.call(CREATE_ORDER, order)
             ```
         """
+        if isinstance(address, Operation):
+            address, operation, body, returns = _expand_operation(address, operation, body, returns, options)
         headers, encoded_body = build_headers_and_body(body, **options)
         request, derived_idempotency_key = self._request_builder.build_call(
             address=address,
@@ -428,12 +439,16 @@ class Mesh:
     async def send(
         self, address: str, operation: str, body: Any = None, *, returns: Any = Any, **options: Unpack[SendOptions]
     ) -> Job[Any]: ...
+    @overload
+    async def send(self, operation: Operation[None, T], /, **options: Unpack[SendOptions]) -> Job[T]: ...
+    @overload
+    async def send(self, operation: Operation[B, T], body: B, /, **options: Unpack[SendOptions]) -> Job[T]: ...
 
     @must_be_awaited
     async def send(
         self,
-        address: str,
-        operation: str,
+        address: str | Operation[Any, Any],
+        operation: Any = None,
         body: Any = None,
         *,
         returns: Any = Any,
@@ -454,6 +469,8 @@ class Mesh:
         A job that is sent from the handler of another job is its child: it inherits that job's labels, and is cancelled
         with it. `headers={"Meshq-Parent": ""}` prevents this.
 
+        An `Operation` replaces `address`, `operation` and `returns`, as for `call`.
+
         Args:
             address: The service name with an optional version selector, as for `call`.
             operation: The method and path, as for `call`.
@@ -462,8 +479,9 @@ class Mesh:
             params: Path and query parameters, as for `call`.
             delay: How long to delay delivery, up to 12 days.
             callback: A path of this app. The result is posted to it, with retries.
-            labels: Names and values for searches and for the target's limits, such as `{"order": 7}`. Values are
-                converted with `str`, and must be printable ASCII without commas. At most 8 labels and 256 characters.
+            labels: Names and values for searches, the target's limits and its handler, such as `{"order": 7}`. Values
+                are converted with `str`, and cannot contain commas or control characters. At most 8 labels and 256
+                characters.
             idempotency_key: Deduplicates the job, as for `call`.
             retry: The client-side retry policy for submitting the job to the sidecar.
             **options: `key`, `deadline`, `priority`, `headers` and `content_type`; see `Options` and `OrderedOptions`.
@@ -479,8 +497,11 @@ class Mesh:
         Examples:
             ```python
             job = await mesh.send("orders", "POST /create", order, idempotency_key="o-1", returns=Receipt)
+            job = await mesh.send(CREATE_ORDER, order)
             ```
         """
+        if isinstance(address, Operation):
+            address, operation, body, returns = _expand_operation(address, operation, body, returns, options)
         headers, encoded_body = build_headers_and_body(body, **options)
         # not `Prefer: respond-async`: the caller may set its own Prefer header
         option_headers = [(b"Meshq-Async", b"1")]
@@ -843,6 +864,17 @@ class Mesh:
 
 
 _live_mesh_clients: WeakSet[Mesh] = WeakSet()
+
+
+def _expand_operation(
+    operation: Operation[Any, Any], body: Any, extra_body: Any, returns: Any, options: Options
+) -> tuple[str, str, Any, Any]:
+    """Return the address, route, body and result type of a typed call, and set its content type in `options`."""
+    if extra_body is not None or returns is not Any:
+        raise TypeError(f"{operation!r} takes its body as the second positional argument, and no `returns`")
+    if isinstance(body, str):  # as plain text, an empty string would be a missing body
+        options.setdefault("content_type", JSON_CONTENT_TYPE)
+    return operation.service, operation.route, body, operation.returns
 
 
 def _get_parent_id(headers: Headers) -> str:

@@ -1,4 +1,4 @@
-"""Parses operations, such as `"POST /create"`, and fills in their path and query parameters."""
+"""Declares typed operations, parses routes such as `"POST /create"`, and fills in their path and query parameters."""
 
 import re
 from collections.abc import Mapping
@@ -6,14 +6,57 @@ from dataclasses import is_dataclass
 from datetime import date, time, timedelta
 from enum import Enum
 from functools import lru_cache
-from typing import NamedTuple
+from types import NoneType
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar, cast
 from urllib.parse import quote, urlencode
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar as DefaultedTypeVar
+
+    In = DefaultedTypeVar("In", default=None)
+    Out = DefaultedTypeVar("Out", default=None)
+else:  # typing.TypeVar takes a default only from Python 3.13 on
+    In = TypeVar("In")
+    Out = TypeVar("Out")
 
 _OPERATION_PATTERN = re.compile(r"(?:([A-Za-z]{1,32}) +)?(/[!-~]*)", re.ASCII)
 _PATH_PARAMETER_PATTERN = re.compile(r"\{([a-z_][a-z0-9_]*)(:path)?\}", re.IGNORECASE)
 
 
-class Operation(NamedTuple):
+class Operation(Generic[In, Out]):
+    """A service's route with the types of its body and result, which the service and its callers share.
+
+    Pass it to `Mesh.call`, `Mesh.send` and `Service.implement`. A type is a model, a dataclass, bytes, or a JSON type
+    such as `str` or `list[float]`.
+
+    Args:
+        service: The service name with an optional version selector, such as `orders@2`.
+        route: The method and path, such as `POST /create` or `GET /orders/{id}`.
+        body: The type of the request body. Default: there is no body.
+        returns: The type of the result. Default: there is no result.
+
+    Raises:
+        ValueError: The route is malformed.
+
+    Examples:
+        >>> Operation("embed", "POST /embed", body=str, returns=list[float])
+        <Operation POST /embed on embed>
+    """
+
+    def __init__(
+        self, service: str, route: str, body: type[In] | None = None, returns: type[Out] | None = None
+    ) -> None:
+        parse_operation(route)
+        self.service = service
+        self.route = route
+        self.body = cast("type[In]", NoneType if body is None else body)
+        self.returns = cast("type[Out]", NoneType if returns is None else returns)
+
+    def __repr__(self) -> str:
+        return f"<Operation {self.route} on {self.service}>"
+
+
+class Route(NamedTuple):
     """The HTTP method and path of a call."""
 
     method: str
@@ -22,7 +65,7 @@ class Operation(NamedTuple):
 
 
 @lru_cache(maxsize=1024)
-def parse_operation(text: str) -> Operation:
+def parse_operation(text: str) -> Route:
     """Parse a method and a path, such as `"POST /create"`. The method defaults to GET.
 
     Raises:
@@ -30,16 +73,16 @@ def parse_operation(text: str) -> Operation:
 
     Examples:
         >>> parse_operation("POST /orders?dry=1")
-        Operation(method='POST', path='/orders?dry=1')
+        Route(method='POST', path='/orders?dry=1')
         >>> parse_operation("/orders")
-        Operation(method='GET', path='/orders')
+        Route(method='GET', path='/orders')
     """
-    match = _OPERATION_PATTERN.fullmatch(text)
+    match = _OPERATION_PATTERN.fullmatch(text or "")  # `Mesh.call` passes None if the argument is missing
     if match is None or "#" in text:
         raise ValueError(
             f"{text!r} is not a method and a path, such as 'POST /create'; pass values that need URL encoding in params"
         )
-    return Operation((match[1] or "GET").upper(), match[2])
+    return Route((match[1] or "GET").upper(), match[2])
 
 
 def apply_params(path: str, params: Mapping[str, object]) -> str:

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_args, get_origin
 
-from meshq.core.http import HttpResponse, get_header
+from meshq.core.http import HttpResponse, decode_header_value, get_header
 from meshq.core.url_rewriting import strip_mount_prefix
 from meshq.sdk.bodies import InvalidBodyError, decode
 from meshq.sdk.errors import AppError
@@ -94,17 +94,7 @@ class CaseInsensitiveHeaders(dict[str, str]):
 
 
 def decode_headers(headers: list[tuple[bytes, bytes]]) -> CaseInsensitiveHeaders:
-    """Decode raw headers. If a header is repeated, its last value is used.
-
-    Values are decoded as UTF-8, falling back to Latin-1, the historical HTTP encoding.
-    """
+    """Decode raw headers. If a header is repeated, its last value is used."""
     return CaseInsensitiveHeaders(
-        {name.decode("latin-1").lower(): _decode_header_value(value) for name, value in headers}
+        {name.decode("latin-1").lower(): decode_header_value(value) for name, value in headers}
     )
-
-
-def _decode_header_value(value: bytes) -> str:
-    try:
-        return value.decode()
-    except UnicodeDecodeError:
-        return value.decode("latin-1")

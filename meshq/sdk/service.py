@@ -18,7 +18,8 @@ from contextlib import AbstractAsyncContextManager
 from datetime import datetime
 from functools import partial
 from hmac import compare_digest
-from typing import Annotated, Any, Literal, Self, TypeVar
+from types import NoneType
+from typing import Annotated, Any, Literal, Self, TypeVar, overload
 
 from fastapi import Depends, FastAPI, Request, Response, params
 from starlette.middleware.body_limit import MAX_BODY_SIZE_SCOPE_KEY
@@ -34,14 +35,20 @@ from meshq.core.subscriptions.parser import parse_pattern, parse_replay_start, v
 from meshq.core.subscriptions.records import EVENTS_PATH
 from meshq.sdk import context, server
 from meshq.sdk.asgi import LINK_SCOPE_KEY, UPLOAD_SCOPE_KEY, cancel_on_disconnect
+from meshq.sdk.endpoints import (
+    RAW_BODY_SCOPE_KEY,
+    BodylessHandlerDecorator,
+    Function,
+    HandlerDecorator,
+    build_operation_endpoint,
+)
 from meshq.sdk.errors import Problem, build_handler_failure, get_intended_problem
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.middleware import CONTEXT_SCOPE_KEY, call_in_context, problem_response
+from meshq.sdk.operation import In, Operation, Out, parse_operation
 from meshq.sdk.streaming import MAX_BUFFERED_BYTES
 from meshq.sdk.subscriptions import (
-    RAW_BODY_SCOPE_KEY,
     EventHandler,
-    Function,
     Subscription,
     Upgrade,
     plan_subscriptions,
@@ -111,6 +118,44 @@ class Service(FastAPI):
 
     def __repr__(self) -> str:
         return f"<Service {self.name} {self.version}>"
+
+    @overload
+    def implement(self, operation: Operation[None, Out], **options: Any) -> BodylessHandlerDecorator[Out]: ...
+    @overload
+    def implement(self, operation: Operation[In, Out], **options: Any) -> HandlerDecorator[In, Out]: ...
+    def implement(self, operation: Operation[Any, Any], **options: Any) -> Any:
+        """Return a decorator that adds a function as the handler of a typed operation.
+
+        If the operation has a body, the function's first parameter receives it. The other parameters work as in any
+        FastAPI route. The body and the result are validated against the operation's types.
+
+        Args:
+            operation: An operation of this service.
+            **options: Any other argument of `FastAPI.add_api_route`, such as `dependencies` or `tags`.
+
+        Raises:
+            ValueError: The operation belongs to another service.
+            TypeError: The function has no parameter for the body, or expects a body that is not declared.
+
+        Examples:
+            ```python
+            @orders.implement(CREATE_ORDER)
+            async def create(order: Order, ctx: Context) -> Receipt: ...
+            ```
+        """
+        qualified_name, _, _ = operation.service.partition("@")
+        if qualified_name.partition(".")[0] != self.name:
+            raise ValueError(f"{self.name} cannot implement {operation!r}, which belongs to another service")
+        method, target = parse_operation(operation.route)
+        path, _, _ = target.partition("?")
+        response_model = None if operation.returns in (bytes, NoneType) else operation.returns
+
+        def register(function: F) -> F:
+            endpoint = build_operation_endpoint(operation, path, function)
+            self.add_api_route(path, endpoint, methods=[method], response_model=response_model, **options)
+            return function
+
+        return register
 
     def on(
         self,

@@ -13,13 +13,13 @@ import json
 import logging
 import re
 from collections import Counter, deque
-from collections.abc import AsyncGenerator, Callable, Container, Generator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Container, Generator, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
-from functools import cached_property, partial, update_wrapper, wraps
+from functools import cached_property, partial, wraps
 from typing import Annotated, Any, NamedTuple
 
-from fastapi import Body, Depends, Request, Response
+from fastapi import Body, Depends, Response
 from fastapi.concurrency import run_in_threadpool
 from fastapi.routing import APIRoute
 from pydantic import BeforeValidator
@@ -28,15 +28,13 @@ from meshq.core.subscriptions.model import EventPattern, SubscriptionMode
 from meshq.core.subscriptions.parser import default_subscription_name
 from meshq.core.subscriptions.records import EVENTS_PATH
 from meshq.runtime.tasks import TimeLimit
+from meshq.sdk.endpoints import Function, get_unbound_parameters, read_raw_body, with_parameters
 from meshq.sdk.errors import INVALID_CODE, CallError, Problem
 from meshq.sdk.mesh import Mesh
 
 logger = logging.getLogger(__name__)
 
-Function = Callable[..., Any]
 
-RAW_BODY_SCOPE_KEY = "meshq.raw_body"
-"""The ASGI scope key that marks an event whose body is being loaded into a `bytes` parameter."""
 RETRY_DELAY_SECONDS = 0.5
 """Delay before a failed subscription request is retried."""
 CLEANUP_TIMEOUT_SECONDS = 0.25
@@ -143,11 +141,6 @@ class Subscription:
         return endpoint
 
 
-async def _read_raw_body(request: Request) -> bytes:
-    request.scope[RAW_BODY_SCOPE_KEY] = True
-    return await request.body()
-
-
 def _parse_json(body: Any) -> Any:
     """Parse a body that FastAPI left as bytes. Many publishers label JSON as text or binary."""
     try:
@@ -167,9 +160,9 @@ def _bind_event_parameter(function: Function, event_dependency: Function | None)
     unwrapped_function = inspect.unwrap(function)
     if inspect.isgeneratorfunction(unwrapped_function) or inspect.isasyncgenfunction(unwrapped_function):
         raise TypeError(f"{function!r} cannot handle an event, because it is a generator")
-    parameters = _get_unbound_parameters(function)
+    parameters = get_unbound_parameters(function)
     # A throwaway route makes FastAPI classify the parameters as body, query or dependency.
-    dependant = APIRoute("/", _with_parameters(function, parameters.values()), response_model=None).dependant
+    dependant = APIRoute("/", with_parameters(function, parameters.values()), response_model=None).dependant
     # FastAPI takes a parameter of a scalar type from the query, but an event has no query. So the event goes to
     # the body parameter or required scalar, or else to the first optional scalar.
     optional_params = [param for param in dependant.query_params if not param.field_info.is_required()]
@@ -189,16 +182,7 @@ def _bind_event_parameter(function: Function, event_dependency: Function | None)
         parameters[field.name] = _annotate_event_parameter(
             parameters[field.name], field, event_dependency, is_scalar=not dependant.body_params
         )
-    return _with_parameters(function, parameters.values())
-
-
-def _get_unbound_parameters(function: Function) -> dict[str, inspect.Parameter]:
-    try:
-        signature = inspect.signature(function, eval_str=True)
-    except NameError:  # imported only for type checkers; FastAPI resolves the other annotations
-        signature = inspect.signature(function)
-    bound_arguments = function.keywords if isinstance(function, partial) else {}
-    return {name: param for name, param in signature.parameters.items() if name not in bound_arguments}
+    return with_parameters(function, parameters.values())
 
 
 def _annotate_event_parameter(
@@ -212,26 +196,17 @@ def _annotate_event_parameter(
         return parameter.replace(annotation=annotation, default=default)
 
     if dependency is None and event_type is bytes:
-        dependency = _read_raw_body
+        dependency = read_raw_body
     if dependency is not None:
         return with_source(Depends(dependency), default=parameter.empty)
     if is_scalar:
         parameter = with_source(Body(), default=parameter.empty if field.field_info.is_required() else field.default)
     if event_type is Any:
         return parameter.replace(default=None)  # an event may have no data
-    # An annotation is still a string if `_get_unbound_parameters` could not resolve the annotations.
+    # An annotation is still a string if `get_unbound_parameters` could not resolve the annotations.
     if is_scalar or isinstance(parameter.annotation, str):
         return parameter
     return parameter.replace(annotation=Annotated[parameter.annotation, BeforeValidator(_parse_json)])
-
-
-def _with_parameters(function: Function, parameters: Iterable[inspect.Parameter]) -> Function:
-    """Wrap `function` with a different signature, which FastAPI inspects to determine the arguments."""
-    wrapper: Any = update_wrapper(partial(function), function)
-    wrapper.__signature__ = inspect.Signature(
-        [parameter.replace(kind=parameter.KEYWORD_ONLY) for parameter in parameters]
-    )
-    return wrapper  # type: ignore[no-any-return]
 
 
 def _find_upgrade_paths(upgrades: Iterable[Upgrade], pattern: EventPattern) -> dict[int, tuple[Upgrade, ...]]:

@@ -142,7 +142,7 @@ class SyncJob(Generic[Body]):
         return bool(self._run(self._job.done))
 
     def status(self) -> JobStatus:
-        """Return the job's current state, attempt and progress. See `Job.status`."""
+        """Return the job's current state, attempt, progress and labels. See `Job.status`."""
         status: JobStatus = self._run(self._job.status)
         return status
 

@@ -1,5 +1,7 @@
-"""The duration and timestamp types that the SDK accepts, and their conversion to seconds."""
+"""The duration and timestamp types that the SDK accepts, their conversion to seconds, and waits in tests."""
 
+import asyncio
+from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime, timedelta
 
 Seconds = float | timedelta
@@ -48,3 +50,13 @@ def to_unix_time(timestamp: Timestamp) -> float:
     if timestamp.tzinfo is None:
         raise ValueError(f"{timestamp!r} has no time zone: use, for example, datetime.now(UTC)")
     return timestamp.timestamp()
+
+
+def advancing_test_clock(timeout: float | None) -> AbstractContextManager[object]:
+    """Let the clock of a `TestMesh` run during a wait that depends on the SDK's own timers. Elsewhere, do nothing.
+
+    Args:
+        timeout: The wait's own time limit in seconds, if it has one. The test does not count as stalled before then.
+    """
+    auto_advance = getattr(asyncio.get_running_loop(), "meshq_auto_advance", nullcontext)
+    return auto_advance(timeout or 0)

@@ -45,10 +45,10 @@ MAX_DEAD_LETTERS = 10_000
 class TestMesh:
     """An in-memory mesh for testing services, with virtual time and fault injection.
 
-    Time passes only in `advance`. The mesh's delays, retries, timeouts and deadlines, and all other timers on the event
-    loop (including `asyncio.sleep`), fire in order as the clock reaches them. Opening and closing the mesh, `serve`,
-    `stop_service` and `start_service` may advance the clock by a few seconds. Synchronous handlers run in threads, and
-    the clock does not advance until they finish.
+    Time passes in `advance`, and while the test waits in `Job.result`, `Job.stream` or `Job.watch`. The mesh's delays,
+    retries, timeouts and deadlines, and all other timers on the event loop (including `asyncio.sleep`), fire in order
+    as the clock reaches them. Opening and closing the mesh, `serve`, `stop_service` and `start_service` may advance the
+    clock by a few seconds. Synchronous handlers run in threads, and the clock does not advance until they finish.
 
     Large jobs and events are stored in a temporary directory, unless a service's settings contain MESHQ_BLOB_URL.
 

@@ -9,6 +9,7 @@ All meshq code waits through the event loop (`call_later`, `asyncio.sleep`, `asy
 - `run_in_executor`. The clock does not advance while a thread is working, because the thread needs real time, unless
   that thread is itself waiting for the mesh. The threads come from a dedicated executor, so that they end with the
   test. FastAPI's threads are counted too, by patching `anyio.to_thread.run_sync`.
+- `meshq_auto_advance`, a new attribute through which the SDK lets the clock run while it waits for a job or a batch.
 - `create_connection`, to connect to the in-memory sidecars.
 - `call_at`, to identify the timers of the sidecars' periodic tasks, such as heartbeats (every 5 s), health probes and
   backlog polls. However much time has passed, these timers fire only once, together with the next other event.
@@ -19,8 +20,9 @@ version. Other loops are rejected.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import wraps
 from typing import Any, ParamSpec, TypeVar
 from weakref import WeakSet
@@ -28,6 +30,8 @@ from weakref import WeakSet
 import anyio.to_thread
 
 from meshq.runtime.clock import ManualClock, SystemClock
+from meshq.sdk.context import Context
+from meshq.sdk.propagation import get_current_context
 from meshq.sdk.transport.loop_thread import THREAD_TASK_PREFIX, get_running_loop_or_none
 
 P = ParamSpec("P")
@@ -64,7 +68,7 @@ The margin is needed because the embedded broker rounds its timers to 1 ms.
 CLOCK_RESOLUTION_SECONDS = 1e-9
 """asyncio's clock resolution: the loop runs timers that are due within this time."""
 MAX_AUTO_ADVANCE_SECONDS = 600.0
-"""Maximum number of seconds by which one `run_with_auto_advance` call may advance the virtual clock."""
+"""Maximum number of seconds by which one wait may advance the virtual clock, beyond its own timeout."""
 
 
 class MeshStalledError(Exception):
@@ -109,12 +113,13 @@ class VirtualTime:
         self._pending_advance: tuple[float, asyncio.Future[None]] | None = None
         """The next time to advance the clock to, and the future to resolve when the loop is idle at that time."""
         self._auto_advance_deadlines: list[float] = []
-        """For each running `run_with_auto_advance`, the virtual time at which it counts as stalled."""
+        """For each wait that advances the clock, the virtual time at which it counts as stalled."""
         self._advance_lock = asyncio.Lock()
         self._host_suffix = host_suffix
         self._connect = connect
         self._original_create_connection = loop.create_connection
         loop.create_connection = self._patched_create_connection
+        loop.meshq_auto_advance = self._auto_advance_for_sdk
         loop.time = self.clock.monotonic
         loop.call_at = self._patched_call_at
         loop.run_in_executor = self._run_in_thread
@@ -129,7 +134,7 @@ class VirtualTime:
         """
         for timer in self._mesh_timers:
             timer.cancel()
-        for name in ("time", "call_at", "run_in_executor", "create_connection"):
+        for name in ("time", "call_at", "run_in_executor", "create_connection", "meshq_auto_advance"):
             vars(self._loop).pop(name, None)
         vars(self._loop._selector).pop("select", None)
         vars(anyio.to_thread)["run_sync"] = self._original_run_sync
@@ -187,10 +192,21 @@ class VirtualTime:
 
     async def run_with_auto_advance(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Await `coroutine`, advancing the clock to the next timer whenever the event loop is idle."""
-        deadline = self.clock.monotonic() + MAX_AUTO_ADVANCE_SECONDS
+        with self._auto_advance(timeout=0):
+            return await coroutine
+
+    def _auto_advance_for_sdk(self, timeout: float) -> AbstractContextManager[None]:
+        # A job or an event is handled in the background, and must not move the clock while the test does other work.
+        context = get_current_context()
+        is_background = isinstance(context, Context) and "meshq-durable" in context.headers
+        return nullcontext() if is_background else self._auto_advance(timeout)
+
+    @contextmanager
+    def _auto_advance(self, timeout: float) -> Iterator[None]:
+        deadline = self.clock.monotonic() + timeout + MAX_AUTO_ADVANCE_SECONDS
         self._auto_advance_deadlines.append(deadline)
         try:
-            return await coroutine
+            yield
         finally:
             self._auto_advance_deadlines.remove(deadline)
 
@@ -240,8 +256,8 @@ class VirtualTime:
         events = self._original_select(self._stall_timeout)
         if not events:
             self._report_stall(
-                f"the test is waiting, but nothing has happened for {self._stall_timeout:g} s. Time passes only in "
-                "`await mesh.advance(seconds)`: start the awaited work as a task, then advance the clock"
+                f"the test is waiting, but nothing has happened for {self._stall_timeout:g} s. This wait does not "
+                "move the clock: start the awaited work as a task, then call `await mesh.advance(seconds)`"
             )
         return events
 
@@ -269,7 +285,8 @@ class VirtualTime:
             now = self.clock.monotonic()
             if timeout is None or now + timeout > max(self._auto_advance_deadlines):
                 self._report_stall(
-                    f"a TestMesh operation did not finish within {MAX_AUTO_ADVANCE_SECONDS:g} s of virtual time"
+                    f"a job or a TestMesh operation did not finish within {MAX_AUTO_ADVANCE_SECONDS:g} s of virtual "
+                    "time. If a job needs longer, call `await mesh.advance(seconds)` before waiting for it"
                 )
             else:
                 self.clock.advance(timeout)

@@ -17,6 +17,7 @@ from meshq import (
     Job,
     Mesh,
     MeshError,
+    Operation,
     Problem,
     Published,
     Reply,
@@ -30,6 +31,7 @@ from meshq import (
     SyncMesh,
     SyncStreamedResponse,
     VersionView,
+    batch,
 )
 
 MINUTE = timedelta(minutes=1)
@@ -184,6 +186,48 @@ async def decorators_keep_types(ctx: Context) -> None:
     assert_type(await create(Order(id="a"), ctx), Receipt)
     assert_type(await settled(SettledV2(amount=1), ctx), None)
     assert_type(upgraded(SettledV1(cents=1)), SettledV2)
+
+
+CREATE = Operation("orders", "POST /create", body=Order, returns=Receipt)
+LIST = Operation("orders", "GET /orders", returns=list[Order])
+NOTE = Operation("orders", "POST /note", body=str)
+
+
+@orders.implement(CREATE)
+async def create_typed(order: Order, ctx: Context) -> Receipt:
+    return Receipt(await measure(order.id + ctx.labels["tenant"]))
+
+
+@orders.implement(LIST)
+async def list_typed(limit: int = 10) -> list[Order]:
+    return []
+
+
+@orders.implement(NOTE)
+def note(text: str) -> None: ...
+
+
+@batch(max_size=8)
+def measure(texts: list[str]) -> list[int]:
+    return [len(text) for text in texts]
+
+
+@batch(max_size=8, max_wait=MINUTE)
+async def load(ids: list[str]) -> list[Order]:
+    return [Order(id=order_id) for order_id in ids]
+
+
+async def typed_calls(mesh: Mesh, sync_mesh: SyncMesh, order: Order, ctx: Context) -> None:
+    assert_type(await mesh.call(CREATE, order, timeout=2), Receipt)
+    assert_type(await mesh.call(LIST, params={"limit": 1}), list[Order])
+    assert_type(await mesh.send(CREATE, order, delay=1), Job[Receipt])
+    assert_type(await mesh.send(NOTE, "a"), Job[None])
+    assert_type(mesh.job("7f", CREATE.returns), Job[Receipt])
+    assert_type(sync_mesh.call(CREATE, order), Receipt)
+    assert_type(sync_mesh.send(LIST), SyncJob[list[Order]])
+    assert_type(await create_typed(order, ctx), Receipt)
+    assert_type(await measure("a"), int)
+    assert_type(await load("a"), Order)
 
 
 app = FastAPI(lifespan=orders.serving)

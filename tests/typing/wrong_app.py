@@ -1,7 +1,7 @@
 """What a type checker has to find in a user's code: on each line that ends with `# wrong`, an error, and on no other."""
 
 import meshq
-from meshq import Context, Mesh, Service
+from meshq import Context, Mesh, Operation, Service, SyncMesh, batch
 
 orders = Service("orders", version=2)  # wrong
 
@@ -30,3 +30,46 @@ orders.on("a.b", mode="sometimes")  # wrong
 meshq.run("orders:app")  # wrong
 meshq.Servcie("orders")  # wrong
 print(handler())  # wrong
+
+EMBED = Operation("orders", "POST /embed", body=str, returns=list[float])
+COUNT = Operation("orders", "GET /count", returns=int)
+
+
+async def typed_calls(mesh: Mesh, sync_mesh: SyncMesh) -> None:
+    await mesh.call(EMBED, 7)  # wrong
+    await mesh.send(EMBED, 7)  # wrong
+    await mesh.call(EMBED)  # wrong
+    await mesh.call(COUNT, "a")  # wrong
+    sync_mesh.call(EMBED, 7)  # wrong
+    sync_mesh.send(EMBED, 7)  # wrong
+    job = await mesh.send(EMBED, "a")
+    results: list[str] = []
+    results.append(await mesh.call(EMBED, "a"))  # wrong
+    results.append(await job.result())  # wrong
+    results.append(sync_mesh.call(EMBED, "a"))  # wrong
+    results.append(await measure("a"))  # wrong
+    await measure(["a"])  # wrong
+
+
+@orders.implement(EMBED)  # wrong
+async def takes_another_body(text: int) -> list[float]:
+    return []
+
+
+@orders.implement(EMBED)  # wrong
+async def takes_no_body() -> list[float]:
+    return []
+
+
+@orders.implement(EMBED)  # wrong
+async def returns_another_result(text: str) -> str:
+    return text
+
+
+@orders.implement(COUNT)  # wrong
+def returns_no_result() -> None: ...
+
+
+@batch(max_size=8)
+def measure(texts: list[str]) -> list[int]:
+    return [len(text) for text in texts]

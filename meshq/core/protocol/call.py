@@ -28,6 +28,7 @@ from meshq.core.http import (
     HttpRequest,
     HttpResponse,
     SplitHeaders,
+    decode_header_value,
     filter_response_headers,
     get_header,
     is_valid_host,
@@ -296,7 +297,7 @@ def _join_header_values(headers: Headers, lowercase_name: bytes) -> bytes:
 
 def _parse_label_headers(raw_headers: Headers) -> str:
     try:
-        return parse_labels(_join_header_values(raw_headers, b"meshq-label").decode("latin-1"))
+        return parse_labels(decode_header_value(_join_header_values(raw_headers, b"meshq-label")))
     except ValueError as error:
         raise problem_error(Code.BAD_HEADER, f"Meshq-Label: {error}") from None
 

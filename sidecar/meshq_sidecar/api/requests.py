@@ -39,6 +39,7 @@ from meshq.core.http import (
 )
 from meshq.core.job_updates import apply_update
 from meshq.core.jobs import CANCELLED_BY_CALLER, JobRecord, JobState
+from meshq.core.labels import split_labels
 from meshq.core.names import get_topic_service
 from meshq.core.protocol.message import ErrorReply, Request, Response, is_valid_message_id
 from meshq.core.protocol.message_codec import decode
@@ -194,8 +195,9 @@ class RequestsApi:
         path, _, query = target.partition(b"?")
         job_id = path.removeprefix(REQUESTS_PATH_PREFIX).decode("latin-1")
         ends_wait = method == b"DELETE" and job_id.endswith("/wait")
-        if ends_wait:
-            job_id = job_id.removesuffix("/wait")
+        reads_labels = method != b"DELETE" and job_id.endswith("/labels")
+        if ends_wait or reads_labels:
+            job_id, _, _ = job_id.rpartition("/")
         if method not in (b"GET", b"HEAD", b"DELETE"):
             hint = "use GET to read the outcome, or DELETE to cancel"
             exchange.respond(method_not_allowed_response(b"GET, HEAD, DELETE", hint))
@@ -206,6 +208,8 @@ class RequestsApi:
         parent_id = dict(parse_qsl(query.decode("latin-1"))).get("parent", "")
         if ends_wait:
             response_coroutine = _abandon_wait(self._get_parents().find_child(job_id, parent_id))
+        elif reads_labels:
+            response_coroutine = self._read_labels(job_id)
         elif method == b"DELETE":
             response_coroutine = self._cancel(job_id)
         else:
@@ -383,11 +387,20 @@ class RequestsApi:
                 self._get_parents().on_pending_child(job_id, callee, job)
             if job.is_finished:  # its result is on the way
                 job = replace(job, state=JobState.RUNNING)
-            return _pending_response(job_id, job.describe(self._clock.mesh_ms()))
+            return _pending_response(job_id, job.describe(self._clock.mesh_ms()) | {"labels": split_labels(job.labels)})
         assert record is not None
         self._remembered_jobs.pop(job_id, None)
         self._lost_outcomes.on_result(job_id)
         return await self._read_result(record, with_blob=with_blob)
+
+    async def _read_labels(self, job_id: str) -> HttpResponse:
+        """Return a job's labels. They are not sent with its result, because that would take another store read."""
+        record = await self._read_caller_record_with_retry(job_id)
+        callee = self.get_callee(job_id) if record is None else record.callee
+        if not callee:
+            return _not_found_response(job_id)
+        job = await self._read_callee_record(job_id, callee)
+        return json_response(split_labels(job.labels))
 
     async def _read_result(self, record: RequestRecord, *, with_blob: bool) -> HttpResponse:
         if record.expired:

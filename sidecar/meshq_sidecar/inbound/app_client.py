@@ -1,12 +1,14 @@
 """Converts a message into an HTTP request to the local app and reports the response or failure."""
 
 import asyncio
+import json
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache, partial
 
 from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS
 from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, get_header, split_headers
+from meshq.core.labels import split_labels
 from meshq.core.names import format_service, get_namespace, split_namespace
 from meshq.core.protocol.message import Request
 from meshq.core.streams import BodyStream
@@ -217,6 +219,10 @@ class AppClient:
             mesh_headers.append((b"Meshq-Deadline", b"%d" % request.deadline_ms))
         if request.is_durable:
             mesh_headers.append((b"Meshq-Durable", b"1"))
+            if labels := request.durable.labels:
+                # Not Meshq-Label, which would fail the calls of an app that forwards its headers. The JSON is printable
+                # ASCII, so every framework decodes it alike, and a crafted message cannot inject a header.
+                mesh_headers.append((b"Meshq-Job-Labels", json.dumps(split_labels(labels)).encode()))
         if request.retry_state:
             mesh_headers.append((b"Meshq-Retry-State", request.retry_state.encode()))
         if request.mirrored:

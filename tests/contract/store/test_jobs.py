@@ -118,8 +118,8 @@ async def test_listing_filters_by_caller_parent_root_and_generation(stores: Stor
 async def test_listing_filters_by_service_state_label_time_and_id(stores: StoreBackend) -> None:
     store = await stores.connect()
     updates = {
-        "later": accepted(1, due_ms=NOW_MS + 1, labels=",order=7,tenant=acme,"),
-        "due": accepted(2, due_ms=NOW_MS, labels=",order=77,tenant=acme,"),
+        "later": accepted(1, due_ms=NOW_MS + 1, labels=",order=7,tenant=Café,"),
+        "due": accepted(2, due_ms=NOW_MS, labels=",order=77,tenant=Café,"),
         "lost": released(JobState.RUNNING, created_ms=3, lease_until_ms=NOW_MS - 1),
         "done": released(JobState.SUCCEEDED, created_ms=5, path="/running/,order=7,"),
     }
@@ -129,8 +129,8 @@ async def test_listing_filters_by_service_state_label_time_and_id(stores: StoreB
     assert await find(store, service="mail") == ["sending"]
     assert await find(store, states={JobState.QUEUED}) == ["lost", "due"]
     assert await find(store, states={JobState.SCHEDULED, JobState.RUNNING}) == ["sending", "later"]
-    assert await find(store, labels={"tenant": "acme"}) == ["due", "later"]
-    assert await find(store, labels={"tenant": "acme", "order": "7"}) == ["later"]
+    assert await find(store, labels={"tenant": "Café"}) == ["due", "later"]
+    assert await find(store, labels={"tenant": "Café", "order": "7"}) == ["later"]
     assert await find(store, since_ms=4) == ["done", "sending"]
     assert await find(store, id_prefix="d") == ["done", "due"]
 

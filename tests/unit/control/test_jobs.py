@@ -170,9 +170,10 @@ async def test_operator_finds_and_cancels_a_call_that_it_sent_and_that_no_instan
 ) -> None:
     orders = await harness.start("orders")
     await orders.api("POST /v1/self/pause", json={})
-    receipt = (await harness.cli("call", "orders", "/a", "--async", "-H", "Meshq-Label: order=7", "-o", "json")).json()
+    receipt = (await harness.cli("call", "orders", "/a", "--async", "--label", "file=Résumé.pdf", "-o", "json")).json()
 
-    (job,) = (await harness.cli("jobs", "list", "--label", "order=7", "-o", "json")).json()
+    (job,) = (await harness.cli("jobs", "list", "--label", "file=Résumé.pdf", "-o", "json")).json()
+    assert "file=Résumé.pdf" in (await harness.cli("jobs", "show", job["id"])).out
     cancellation = await harness.cli("jobs", "cancel", job["id"][:12])
 
     assert (job["id"], job["state"], job["caller"]) == (receipt["id"], "queued", "meshq-control")

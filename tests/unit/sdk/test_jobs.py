@@ -37,10 +37,9 @@ async def test_watch_yields_each_state_and_progress_report_until_the_job_finishe
         ctx.progress(message="saving")
         await asyncio.sleep(5)
 
-    async with TestMesh() as mesh, asyncio.TaskGroup() as tasks:
+    async with TestMesh() as mesh:
         await mesh.serve(documents)
         job = await mesh.client("shop").send("documents", "POST /", delay=5)
-        tasks.create_task(mesh.advance(30))
         statuses = [status async for status in job.watch()]
     expected = [
         JobStatus("scheduled", 0),
@@ -197,7 +196,33 @@ def test_flask_app_reports_progress_until_its_job_is_cancelled() -> None:
         assert stopped.is_set()
 
 
-@pytest.mark.parametrize("labels", [{"user": "a, tenant=acme"}, {"tenant=a": "b"}, {"name": "Zoë"}, {"name": ""}])
+async def test_unicode_labels_reach_limits_child_handlers_and_the_status_in_every_state() -> None:
+    documents = Service("documents")
+
+    @documents.post("/convert")
+    async def convert(ctx: Context) -> Any:
+        await ctx.mesh.call("documents", "POST /page", headers=ctx.headers)  # forwarded labels are ignored
+        child = await ctx.mesh.send("documents", "POST /page", labels={"page": 1})
+        return await child.result()
+
+    @documents.post("/page")
+    async def read_page(ctx: Context) -> dict[str, str]:
+        return dict(ctx.labels)
+
+    async with TestMesh() as mesh:
+        await mesh.serve(documents)
+        await mesh.set_route("documents", limits=[{"path": "/convert", "label": "file", "rate": "1/h"}])
+        shop = mesh.client("shop")
+        labels = [{"file": name} for name in ("Résumé.pdf", "Résumé.pdf", '履歴書 "100%".pdf')]
+        jobs = [await shop.send("documents", "POST /convert", labels=item) for item in labels]
+        for index in (0, 2):
+            assert await jobs[index].result() == labels[index] | {"page": "1"}
+        statuses = [await shop.job(job.id).status() for job in jobs]
+        assert [status.state for status in statuses] == ["succeeded", "queued", "succeeded"]
+        assert [status.labels for status in statuses] == labels
+
+
+@pytest.mark.parametrize("labels", [{"user": "a, tenant=acme"}, {"tenant=a": "b"}, {"name": "a\nb"}, {"name": ""}])
 async def test_invalid_labels_are_rejected_before_the_call_is_sent(labels: dict[str, str]) -> None:
     with pytest.raises(ValueError, match="label"):
         await Mesh().send("documents", "POST /", labels=labels)

@@ -150,12 +150,44 @@ async def test_waiting_for_a_timer_without_advancing_the_clock_raises_a_stall_er
         async with TestMesh(stall_timeout=0.05) as mesh:
             await mesh.serve(waiting_service())
             # The job outlasts the drain, whose timeout then expires in a cancelled task. See `TimeLimit`.
-            job = await mesh.client("web").send("orders", "POST /wait?seconds=50")
-            await job.result()
+            await mesh.client("web").send("orders", "POST /wait?seconds=50")
+            await asyncio.sleep(50)
 
     with pytest.raises(MeshStalledError, match=r"clock is at \+\d+\.\d+ s, and the next timer is due in \d+\.\d+ s"):
         await body()
     await asyncio.wait_for(asyncio.sleep(0), 1)  # the test's task is no longer cancelled
+
+
+async def test_result_advances_the_clock_up_to_its_timeout_or_the_stall_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with TestMesh() as mesh:
+        await mesh.serve(waiting_service())
+        job = await mesh.client("web").send("orders", "POST /wait?seconds=1", delay=20)
+        started_at = mesh.now
+        with monkeypatch.context() as patch:
+            patch.setattr("meshq.testing.virtual_time.MAX_AUTO_ADVANCE_SECONDS", 5)
+            with pytest.raises(TimeoutError):
+                await job.result(timeout=10)
+            with pytest.raises(MeshStalledError, match="did not finish within 5 s"):
+                await mesh.run_with_stall_detection(job.result())
+        assert await job.result() == "done"
+        assert mesh.now - started_at == pytest.approx(22, abs=1.1)
+
+
+async def test_result_advances_the_clock_in_the_handler_of_a_call_but_not_of_a_job() -> None:
+    shop = Service("shop")
+
+    @shop.post("/buy")
+    async def buy() -> str:
+        job = await shop.mesh.send("orders", "POST /wait?seconds=2", returns=str)
+        return await job.result()
+
+    async with TestMesh(stall_timeout=0.05) as mesh:
+        await mesh.serve(waiting_service())
+        await mesh.serve(shop)
+        assert await mesh.client("web").call("shop", "POST /buy") == "done"
+        await mesh.client("web").send("shop", "POST /buy")
+        with pytest.raises(MeshStalledError):
+            await mesh.run_with_stall_detection(asyncio.sleep(1))
 
 
 async def test_waiting_with_no_pending_timer_raises_a_stall_error() -> None:

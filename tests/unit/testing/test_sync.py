@@ -88,7 +88,6 @@ def test_clock_advances_while_a_sync_handler_waits_for_a_nested_call() -> None:
         client = mesh.client("shop")
         mesh.slow("billing", seconds=9)
         job = mesh.client("web").send("shop", "POST /buy")
-        mesh.advance(20)
         assert job.result() == "too late"
 
 

@@ -95,6 +95,16 @@ async def test_invalid_labels_are_rejected(harness: Harness, labels: str) -> Non
     assert (await front.call("ocr", headers={"Meshq-Async": "1", "Meshq-Label": labels})).error == "bad-header"
 
 
+async def test_labels_are_delivered_as_ascii_json_and_only_the_caller_can_query_them(harness: Harness) -> None:
+    ocr, front = await start_pods(harness)
+    job_id = await front.send("ocr", headers={"Meshq-Label": "file=Résumé.pdf"})
+    request = await ocr.app.next_request()
+    assert request.headers["Meshq-Job-Labels"] == r'{"file": "R\u00e9sum\u00e9.pdf"}'
+    request.respond(200)
+    assert (await front.api(f"GET /v1/requests/{job_id}/labels")).json() == {"file": "Résumé.pdf"}
+    assert (await ocr.api(f"GET /v1/requests/{job_id}/labels")).status == 404
+
+
 async def test_labels_are_rejected_on_request_reply_calls_and_events(harness: Harness) -> None:
     _, front = await start_pods(harness)
     headers = {"Meshq-Label": "a=1"}

@@ -1,0 +1,97 @@
+"""Adapts handlers to FastAPI, which reads from a function's signature where each argument comes from."""
+
+import inspect
+from collections.abc import Callable, Coroutine, Iterable
+from functools import partial, update_wrapper
+from types import NoneType
+from typing import Annotated, Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
+
+from fastapi import Body, Depends, Request, Response
+from fastapi.routing import APIRoute
+
+from meshq.sdk.bodies import BINARY_CONTENT_TYPE
+from meshq.sdk.operation import Operation
+
+RAW_BODY_SCOPE_KEY = "meshq.raw_body"
+"""The ASGI scope key that marks an event whose body is being loaded into a `bytes` parameter."""
+Function = Callable[..., Any]
+
+P = ParamSpec("P")
+B = TypeVar("B")
+R = TypeVar("R")
+
+
+class HandlerDecorator(Protocol[B, R]):
+    """Accepts an async or synchronous handler whose first parameter takes the body `B`, and that returns `R`."""
+
+    @overload
+    def __call__(
+        self, handler: Callable[Concatenate[B, P], Coroutine[Any, Any, R]], /
+    ) -> Callable[Concatenate[B, P], Coroutine[Any, Any, R]]: ...
+    @overload
+    def __call__(self, handler: Callable[Concatenate[B, P], R], /) -> Callable[Concatenate[B, P], R]: ...
+
+
+class BodylessHandlerDecorator(Protocol[R]):
+    """Accepts an async or synchronous handler that returns `R`."""
+
+    @overload
+    def __call__(self, handler: Callable[P, Coroutine[Any, Any, R]], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
+    @overload
+    def __call__(self, handler: Callable[P, R], /) -> Callable[P, R]: ...
+
+
+def build_operation_endpoint(operation: Operation[Any, Any], path: str, handler: Function) -> Function:
+    """Return a FastAPI endpoint that passes the operation's body to the handler's first parameter.
+
+    Raises:
+        TypeError: The handler has no parameter for the body, or expects a body that callers do not send.
+    """
+    parameters = list(get_unbound_parameters(handler).values())
+    body_parameters = []
+    if operation.body is not NoneType:
+        if not parameters:
+            raise TypeError(f"{handler!r} needs a first parameter for the body of {operation!r}")
+        body_parameters.append(_annotate_body_parameter(parameters.pop(0), operation.body))
+    # A throwaway route makes FastAPI classify the other parameters.
+    if extra_fields := APIRoute(path, with_parameters(handler, parameters), response_model=None).dependant.body_params:
+        raise TypeError(f"{handler!r}: {operation!r} declares no body for the parameter {extra_fields[0].name}")
+    endpoint = with_parameters(handler, body_parameters + parameters)
+    if operation.returns is not bytes:
+        return endpoint
+
+    async def respond_with_bytes(result: Annotated[bytes, Depends(endpoint)]) -> Response:
+        return Response(result, media_type=BINARY_CONTENT_TYPE)  # FastAPI would encode them as a JSON string
+
+    return respond_with_bytes
+
+
+def _annotate_body_parameter(parameter: inspect.Parameter, body_type: Any) -> inspect.Parameter:
+    source = Depends(read_raw_body) if body_type is bytes else Body()
+    constraints = getattr(parameter.annotation, "__metadata__", ())
+    return parameter.replace(annotation=Annotated[body_type, source, *constraints])
+
+
+async def read_raw_body(request: Request) -> bytes:
+    """Return the unparsed body, within the size limit of a body parameter. Used as a FastAPI dependency."""
+    request.scope[RAW_BODY_SCOPE_KEY] = True
+    return await request.body()
+
+
+def get_unbound_parameters(function: Function) -> dict[str, inspect.Parameter]:
+    """Return the parameters that no `partial` has bound, with their annotations resolved if possible."""
+    try:
+        signature = inspect.signature(function, eval_str=True)
+    except NameError:  # imported only for type checkers; FastAPI resolves the other annotations
+        signature = inspect.signature(function)
+    bound_arguments = function.keywords if isinstance(function, partial) else {}
+    return {name: param for name, param in signature.parameters.items() if name not in bound_arguments}
+
+
+def with_parameters(function: Function, parameters: Iterable[inspect.Parameter]) -> Function:
+    """Wrap `function` with a different signature, which FastAPI inspects to determine the arguments."""
+    wrapper: Any = update_wrapper(partial(function), function)
+    wrapper.__signature__ = inspect.Signature(
+        [parameter.replace(kind=parameter.KEYWORD_ONLY) for parameter in parameters]
+    )
+    return wrapper  # type: ignore[no-any-return]
