@@ -9,6 +9,7 @@ interpret them.
 """
 
 import json
+import re
 import sys
 from collections.abc import Collection
 from contextlib import suppress
@@ -82,6 +83,9 @@ ACTION_TIMEOUT_SECONDS = 180.0
 
 PROGRESS_INTERVAL_SECONDS = 1.0
 
+_MESSAGE_ID = re.compile(r"[0-9a-f]{8,}")
+"""An ID or ID prefix in place of SERVICE. A shorter one could be a service's name, such as `feed`."""
+
 app = typer.Typer(help="Inspect, replay and delete dead letters.", no_args_is_help=True)
 
 
@@ -126,12 +130,43 @@ def _to_topic(version: Target) -> str:
     return topic_name(version.id, version.major)
 
 
+def _check_topic_or_id(text: str) -> None:
+    if not _MESSAGE_ID.fullmatch(text):
+        _parse_topic(text)
+
+
+def _split_arguments(topic_or_id: str, ids: list[str] | None) -> tuple[str | None, list[str]]:
+    """Return the SERVICE argument, or None if an ID has taken its place, and all IDs."""
+    if _MESSAGE_ID.fullmatch(topic_or_id):
+        return None, [topic_or_id, *(ids or ())]
+    return topic_or_id, ids or []
+
+
+def _find_topic(client: MeshClient, ids: list[str], namespace: str | None) -> str:
+    """Return the one topic that has these dead letters. An event has the same ID at each of its subscribers."""
+    from meshq.core.protocol.dead_letters import LOST_TOPIC
+
+    request = connect.build_request("GET", "/v1/dead", id=ids, namespace=namespace)
+    response = client.request(request, LIST_TIMEOUT_SECONDS)
+    topics: set[str] = {row["topic"] or LOST_TOPIC for row in json.loads(response.body)}
+    if not topics:
+        remaining_count = int(get_header(response.headers, b"meshq-remaining") or 0)
+        exit_with_error(EXIT_FAILURE, _format_not_found(topic=None, ids=ids, remaining_count=remaining_count))
+    if len(topics) > 1:
+        choices = sanitize_line(" or ".join(map(format_topic, sorted(topics))))
+        raise typer.BadParameter(f"several services have matching dead letters: put {choices} before the ID")
+    return topics.pop()
+
+
 TopicArgument = Annotated[
     str,
     typer.Argument(
         metavar="SERVICE",
-        help="Service or major version: orders or orders@2. Use `lost` for unroutable delayed messages.",
-        callback=make_validator(_parse_topic),
+        help=(
+            "Service or major version: orders or orders@2. Use `lost` for unroutable delayed messages. "
+            "Optional before an ID of at least 8 hexadecimal digits."
+        ),
+        callback=make_validator(_check_topic_or_id),
     ),
 ]
 IdsArgument = Annotated[
@@ -186,7 +221,7 @@ def list_dead_letters(
 
 @app.command()
 def show(
-    topic: TopicArgument,
+    topic_or_id: TopicArgument,
     ids: IdsArgument = None,
     reason: ReasonOption = None,
     since: SinceOption = None,
@@ -204,6 +239,7 @@ def show(
     Shows the handler's exception and traceback, the app's last response, and the message's headers and body. With
     -o json or -o yaml, the output is an object for a single ID, and a list otherwise.
     """
+    topic, ids = _split_arguments(topic_or_id, ids)
     rows, remaining_count = _fetch_dead_letters(
         control,
         topic,
@@ -221,7 +257,7 @@ def show(
     if not rows and (output.is_table or reason):
         _print_no_match(topic, reason, since)
     if not output.is_table:
-        is_single = ids is not None and len(ids) == 1 and len(rows) == 1
+        is_single = len(ids) == 1 and len(rows) == 1
         write_document(rows[0] if is_single else rows, output)
     elif rows:
         typer.echo("\n\n".join(format_dead_letter(row) for row in rows))
@@ -231,7 +267,7 @@ def show(
 
 @app.command()
 def replay(
-    topic: TopicArgument,
+    topic_or_id: TopicArgument,
     ids: IdsArgument = None,
     reason: ReasonOption = None,
     since: SinceOption = None,
@@ -265,10 +301,10 @@ def replay(
 
     Exits with 1 if a dead letter could not be replayed.
     """
-    options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit, "to": to, "force": force or None}
+    options = {"ids": ids, "reason": reason, "since": since, "limit": limit, "to": to, "force": force or None}
     _run_action(
         action="replay",
-        topic=topic,
+        topic_or_id=topic_or_id,
         options=options,
         dry_run=dry_run,
         select_all=select_all,
@@ -281,7 +317,7 @@ def replay(
 
 @app.command("return")
 def return_dead_letters(
-    topic: TopicArgument,
+    topic_or_id: TopicArgument,
     ids: IdsArgument = None,
     reason: ReasonOption = None,
     since: SinceOption = None,
@@ -304,10 +340,10 @@ def return_dead_letters(
 
     Exits with 1 if a dead letter could not be returned.
     """
-    options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit, "queue": queue}
+    options = {"ids": ids, "reason": reason, "since": since, "limit": limit, "queue": queue}
     _run_action(
         action="return",
-        topic=topic,
+        topic_or_id=topic_or_id,
         options=options,
         dry_run=dry_run,
         select_all=select_all,
@@ -320,7 +356,7 @@ def return_dead_letters(
 
 @app.command()
 def drop(
-    topic: TopicArgument,
+    topic_or_id: TopicArgument,
     ids: IdsArgument = None,
     reason: ReasonOption = None,
     since: SinceOption = None,
@@ -337,10 +373,10 @@ def drop(
     Without IDs or filters, all dead letters of the topic are deleted. That requires --all, or confirmation on a
     terminal.
     """
-    options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit}
+    options = {"ids": ids, "reason": reason, "since": since, "limit": limit}
     _run_action(
         action="drop",
-        topic=topic,
+        topic_or_id=topic_or_id,
         options=options,
         dry_run=dry_run,
         select_all=select_all,
@@ -408,10 +444,11 @@ def _print_remaining_count(remaining_count: int) -> None:
         typer.echo(f"and {remaining_count:,} more: raise --limit, or filter with --reason and --since", err=True)
 
 
-def _format_not_found(topic: str, ids: list[str], remaining_count: int) -> str:
+def _format_not_found(topic: str | None, ids: list[str], remaining_count: int) -> str:
     from meshq.control.dead_letters.views import format_short_id_hint
 
-    message = f"{format_topic(topic)} has no dead letter {' or '.join(ids)}{format_short_id_hint(ids)}"
+    subject = f"{format_topic(topic)} has" if topic else "found"
+    message = f"{subject} no dead letter {' or '.join(ids)}{format_short_id_hint(ids)}"
     if remaining_count:
         message += f"; {remaining_count:,} more were not read, because one command reads at most 10,000"
     return message
@@ -420,7 +457,7 @@ def _format_not_found(topic: str, ids: list[str], remaining_count: int) -> str:
 def _run_action(
     *,
     action: str,
-    topic: str,
+    topic_or_id: str,
     options: dict[str, Any],
     dry_run: bool,
     select_all: bool,
@@ -435,20 +472,23 @@ def _run_action(
     """
     from meshq.core.protocol.dead_letters import LOST_TOPIC
 
-    ids = options["ids"] or []
+    topic, ids = _split_arguments(topic_or_id, options["ids"])
     if "" in ids or options["reason"] == "":  # probably an unset shell variable
         raise typer.BadParameter("an ID or --reason is empty: give it a value, or omit it")
     has_filter = bool(ids or options["reason"] or options["since"])
     spans_namespaces = topic == LOST_TOPIC and not namespace
     if not spans_namespaces:
         reject_ineffective_options("except on `lost` without -n", {"-A": all_namespaces})
-    fields = {**options, "namespace": namespace, "all": not has_filter, "dryRun": dry_run}
+    fields = {**options, "ids": ids or None, "namespace": namespace, "all": not has_filter, "dryRun": dry_run}
     body = {name: value for name, value in fields.items() if value is not None}
 
     with connect.open_client(control) as client:
         if spans_namespaces and not (all_namespaces or dry_run or ids):
             require_namespace_choice(map(get_namespace, _fetch_queue_owners(client)))
-        target = _resolve_topic(client, topic, namespace, all_namespaces=False)
+        if topic is None:
+            target: Target | str = _find_topic(client, ids, namespace)
+        else:
+            target = _resolve_topic(client, topic, namespace, all_namespaces=False)
         topic = target if isinstance(target, str) else _to_topic(resolve_version(client, target))
         request = connect.build_request("POST", f"/v1/dead/{connect.quote_segment(topic)}/{action}", body)
         if not (has_filter or select_all or dry_run):

@@ -212,6 +212,29 @@ async def test_dead_drop_continues_when_progress_bar_query_fails(
     assert (result.code, result.out) == (0, "1 dropped\n")
 
 
+async def test_id_alone_selects_a_dead_letter(harness: Harness) -> None:
+    await declare(harness, QUEUES)
+    await add_dead_letter(harness, 1, id="ab12" * 8)
+    await add_dead_letter(harness, 2)
+
+    assert (await harness.cli("dead", "show", "ab12ab12", "-o", "json")).json()["path"] == "/orders/1"
+    assert (await harness.cli("dead", "replay", "ab12ab12")).out == "1 replayed\n"
+    for command in ("show", "replay"):
+        result = await harness.cli("dead", command, "ab12ab12")
+        assert (result.code, result.err) == (1, "meshq: found no dead letter ab12ab12\n")
+
+
+async def test_replay_needs_the_service_if_several_have_the_id(harness: Harness) -> None:
+    await declare(harness, QUEUES)
+    for topic in (ORDERS, BILLING):
+        await add_dead_letter(harness, 1, topic=topic)
+
+    result = await harness.cli("dead", "replay", f"{1:032x}")
+
+    assert (result.code, "billing@1" in result.err) == (2, True)
+    assert len((await harness.cli("dead", "show", f"{1:032x}", "-o", "json")).json()) == 2
+
+
 async def test_unknown_topic_exits_with_1(harness: Harness) -> None:
     await declare(harness, QUEUES)
     for arguments in (
