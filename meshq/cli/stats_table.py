@@ -90,6 +90,8 @@ def _format_note(row: Row) -> str:
     A row with a `destination` counts calls that a sidecar intercepted, but did not send through the mesh. A row without
     a `version` counts calls to which no instance replied.
     """
+    if row.get("callee"):
+        return f"outgoing, {row['inFlight']:,} in flight" if row["inFlight"] else "outgoing"
     if row.get("destination"):
         outcome = "bypassed the mesh" if row["passthrough"] else "failed"
         return tables.sanitize_line(f"calls to {row['destination']} {outcome}: {row['detail']}")
@@ -113,8 +115,8 @@ def versions_table(body: list[dict[str, Any]]) -> Table:
 
 
 def callers_table(body: list[dict[str, Any]]) -> Table:
-    """Return the totals of all versions, followed by one row per version and caller."""
-    rows = [{**version, "caller": "(all)"} for version in body]
+    """Return the totals of all versions, then one row per version and caller, and then the outgoing calls."""
+    rows = [{**version, "caller": "(all)"} for version in body if "callee" not in version]
     shared_keys = ("namespace", "topic", "version", "destination", "passthrough", "detail")
     for version in body:
         shared_fields = {key: version.get(key) for key in shared_keys}
@@ -123,4 +125,12 @@ def callers_table(body: list[dict[str, Any]]) -> Table:
         "VERSION": "version",
         "CALLER": lambda row: tables.sanitize_line(row["caller"] or "(unknown)"),
     }
-    return _build_table(rows, key_columns)
+    outgoing_rows = [{**row, "caller": tables.format_service_field(row)} for row in body if "callee" in row]
+    if outgoing_rows:
+        key_columns = {**key_columns, "CALLEE": _format_callee}
+    return _build_table(rows + outgoing_rows, key_columns)
+
+
+def _format_callee(row: Row) -> str | None:
+    topic = row.get("callee") or row["topic"]
+    return tables.sanitize_line(format_topic(topic)) if topic else None

@@ -6,7 +6,7 @@ from functools import partial
 from typing import NamedTuple
 
 from meshq.core.grpc import CONTENT_TYPE, HEALTH_PATH, MESSAGE_PREFIX_BYTES, Status
-from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
+from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure
 from meshq.http.address import LOCALHOST, Connect, HttpAddress
 from meshq.http.client import Client
 from meshq.interfaces import HttpClient
@@ -27,6 +27,8 @@ class ProbeResult(NamedTuple):
     """The HTTP status, or None for a TCP probe or if there was no response."""
     detail: str
     """The reason for the failure, or "" if the app is healthy."""
+    is_refused: bool = False
+    """Whether the connection to the app failed."""
 
 
 async def probe(
@@ -68,7 +70,7 @@ async def probe(
         port, HttpRequest(b"GET", path.encode(), headers, body=None), timeout, sibling, connect=connect
     )
     if isinstance(outcome, RequestFailure):
-        return _unhealthy(f"GET {path}: {outcome.detail}")
+        return _unhealthy(f"GET {path}: {outcome.detail}", is_refused=outcome.kind is FailureKind.CONNECTION_REFUSED)
     if 200 <= outcome.status < 400:
         return ProbeResult(healthy=True, status=outcome.status, detail="")
     return ProbeResult(healthy=False, status=outcome.status, detail=f"GET {path} returned {outcome.status}")
@@ -90,7 +92,9 @@ async def probe_grpc(client: HttpClient, service: str, timeout: float, token: st
     client.request(request, timeout, partial(resolve_future, future))
     outcome: HttpResponse | RequestFailure = await future
     if isinstance(outcome, RequestFailure):
-        return _unhealthy(f"gRPC health check: {outcome.detail}")
+        return _unhealthy(
+            f"gRPC health check: {outcome.detail}", is_refused=outcome.kind is FailureKind.CONNECTION_REFUSED
+        )
     if (status := outcome.grpc_status) is not Status.OK:
         return _unhealthy(f"the gRPC health check returned {outcome.status if status is None else status.name}")
     if not outcome.body[MESSAGE_PREFIX_BYTES:].startswith(_SERVING_RESPONSE):
@@ -133,10 +137,10 @@ async def _probe_tcp(port: int, timeout: float, connect: Connect) -> ProbeResult
     except TimeoutError:
         return _unhealthy(f"port {port} did not accept a connection within {timeout:g} s")
     except OSError as error:
-        return _unhealthy(f"cannot connect to port {port}: {error.strerror or error}")
+        return _unhealthy(f"cannot connect to port {port}: {error.strerror or error}", is_refused=True)
     transport.close()
     return ProbeResult(healthy=True, status=None, detail="")
 
 
-def _unhealthy(detail: str) -> ProbeResult:
-    return ProbeResult(healthy=False, status=None, detail=detail)
+def _unhealthy(detail: str, *, is_refused: bool = False) -> ProbeResult:
+    return ProbeResult(healthy=False, status=None, detail=detail, is_refused=is_refused)

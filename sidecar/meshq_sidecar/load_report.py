@@ -59,6 +59,7 @@ class LoadReporter:
             capture_stats=self.get_capture().stats.encode(),
             peer_listener_problem=self.peer_broker.listener_problem or "",
             peer_caller_problems=self.peer_broker.caller_problems,
+            has_app_exited=status.app.health.has_exited_recently,
             # Reading the socket tables takes milliseconds, and matters only while the mesh has no work for the app.
             has_direct_traffic=not load.in_flight and self._has_direct_traffic(),
         )

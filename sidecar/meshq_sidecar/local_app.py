@@ -290,7 +290,7 @@ class LocalApp:
             return HealthCheckResult(
                 f"{result.detail} (if it listens only on loopback, annotate it with meshq.io/app-port)"
             )
-        return HealthCheckResult(result.detail)
+        return HealthCheckResult(result.detail, is_absent=result.is_refused)
 
     def _on_health_change(self, healthy: bool, reason: str) -> None:
         if healthy:

@@ -53,6 +53,8 @@ def stat(
     WEIGHT is the release's share in the route policy's `split`. For a service with `peerToPeer`, PEER is the share of
     request-reply calls that arrived on a peer connection.
 
+    If SERVICE names no version, the last rows show its outgoing calls and jobs, with one row per CALLEE.
+
     A request-reply call fails if it times out or gets a 5xx status. A job or an event fails once for each
     attempt that is retried or dead-lettered.
 
@@ -63,4 +65,5 @@ def stat(
     """
     table_builder = stats_table.versions_table if service is None else stats_table.callers_table
     target = select_target(service, namespace, all_namespaces)
-    show_resource(control, "/v1/stats", table_builder, output, watch=watch, target=target)
+    query = {"outgoing": service is not None}
+    show_resource(control, "/v1/stats", table_builder, output, watch=watch, query=query, target=target)

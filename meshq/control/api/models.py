@@ -252,14 +252,22 @@ class CallerStats(_GoldenMetrics):
 
 
 class VersionStats(_GoldenMetrics, _SplitShare):
-    """The golden metrics of one service version or, with `destination`, of captured calls that did not use the mesh."""
+    """The golden metrics of one service version.
+
+    A row with `callee` covers the service's outgoing calls instead, and one with `destination` covers captured calls
+    that did not use the mesh.
+    """
 
     service: str
     namespace: str | None = namespace_field()
     topic: str | None
-    """Null, like `version`, in a row with `destination`."""
+    """Null, like `version`, in a row with `callee` or `destination`."""
     version: str | None
     """Null for calls that got no reply while the topic had no instance, or instances of several versions."""
+    callee: str | None = optional_field()
+    """The topic to which the service, in any of its versions, sent these calls and jobs."""
+    in_flight: int | None = optional_field()
+    """The number of request-reply calls to `callee` that are waiting for a reply."""
     destination: str | None = optional_field()
     """The Kubernetes Service port, such as `orders.shop:8080`. A relayed connection counts as one request."""
     passthrough: bool | None = optional_field()

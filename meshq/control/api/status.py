@@ -3,13 +3,13 @@
 from collections.abc import AsyncIterator
 from typing import Annotated, Any
 
-from fastapi import Depends, HTTPException, Request, Response
+from fastapi import Depends, HTTPException, Query, Request, Response
 from fastapi.responses import StreamingResponse
 
 from meshq.control import dashboard
 from meshq.control.api import models
 from meshq.control.api.context import Mesh, get_context, get_raw_request
-from meshq.control.api.parameters import Paging, ServiceFilter, ServiceName
+from meshq.control.api.parameters import Flag, Paging, ServiceFilter, ServiceName
 from meshq.control.api.routers import error_responses, public_router, read_router
 from meshq.control.errors import NotFoundError, UnavailableError
 from meshq.control.mesh import ControlledMesh
@@ -31,15 +31,22 @@ async def get_status(request: Request, mesh: Mesh) -> Any:
 
 
 @read_router.get("/v1/stats", response_model=list[models.VersionStats])
-async def list_stats(mesh: Mesh, paging: Paging, service: ServiceFilter = None) -> Any:
+async def list_stats(
+    mesh: Mesh,
+    paging: Paging,
+    service: ServiceFilter = None,
+    outgoing: Annotated[Flag, Query(description="Add a row for each topic that a service calls.")] = False,
+) -> Any:
     """List the success rate, request rate and latency percentiles of each service version over the last minute."""
     await mesh.registry_cache.fetch()
     reports = await mesh.get_reports(STATS_CACHE_SECONDS)
     snapshot = mesh.registry_cache.snapshot
     stats = GoldenMetrics(snapshot, reports, mesh.clock.mesh_ms(), mesh.get_own_stats())
     rows = [*stats.build_rows(), *build_capture_rows(snapshot, stats.capture).values()]
+    if outgoing:
+        rows += stats.build_outgoing_rows(snapshot.services)
     selected_rows = [row for row in rows if service in (None, service_from_fields(row))]
-    return paging.paginate(selected_rows, "topic", "version", "destination", "reason")
+    return paging.paginate(selected_rows, "topic", "version", "destination", "reason", "callee", "service")
 
 
 @read_router.get("/v1/scale", response_model=list[ScaleStatus])

@@ -9,22 +9,31 @@ import { rankNodes, selectNeighbourhood } from "./focus.js";
 import { CARD_WIDTH, computeLayout } from "./layout.js";
 import { getRecords, live } from "./live.js";
 import { getHealth, healthIcon } from "./problems.js";
-import { formatCount, formatOrUnknown, formatRate, formatReady, formatTopic, isScaledToZero } from "./format.js";
+import {
+  formatCount,
+  formatLatency,
+  formatOrUnknown,
+  formatRate,
+  formatReady,
+  formatSuccessRate,
+  formatTopic,
+  isScaledToZero,
+} from "./format.js";
 
 // In pixels.
 const HEADER_HEIGHT = 34;
 const ROW_HEIGHT = 26;
 const BOTTOM_PADDING = 6;
 const BACKWARD_EDGE_OFFSET = 9;
-const LABEL_HEIGHT = 13;
-const LABEL_OFFSET = 30;
-const COLUMN_GAP = 92; // leaves space for the rate labels
+const LINE_HEIGHT = 17; // leaves space for the edge between the two lines of its label
+const LABEL_OFFSET = 56;
+const COLUMN_GAP = 112; // leaves space for the labels
 const FOCUSED_COLUMN_GAP = 220;
 
 // A larger graph is drawn one neighbourhood at a time.
 const MAX_NODES = 40;
 const MAX_EDGES = 60;
-const TIMEOUT_WARNING_RATIO = 0.01;
+const FAILING_SUCCESS_RATE = 0.99;
 
 // Returns a function that draws the graph. The focus is in the URL, for links and for the browser's Back button.
 export function serviceGraph(render) {
@@ -146,7 +155,8 @@ function drawGraph({ nodes, edges }, describedEdges, focus, setFocus) {
         h("span", null, "Calls"),
         h("span.event", null, "Events"),
         h("span.idle", null, "No recent traffic"),
-        h("span.timing-out", null, "Timeouts"),
+        h("span.failing", null, "Failures"),
+        "Labels: requests per second, success rate and P95 latency",
       ),
   );
 }
@@ -155,21 +165,28 @@ function drawGraph({ nodes, edges }, describedEdges, focus, setFocus) {
 const getEventNodeName = (source) => `event:${encodeURIComponent(source)}`;
 const getSubscriptionRowKey = (source, subscription) => `${subscription}:${encodeURIComponent(source)}`;
 
-function getCallClass(rate, timeoutRate) {
-  if (!rate) return "idle";
-  return timeoutRate / rate >= TIMEOUT_WARNING_RATIO ? "timing-out" : "";
+function getCallClass({ rate, successRate, inFlight }) {
+  if (!rate) return inFlight ? "" : "idle";
+  return successRate <= FAILING_SUCCESS_RATE ? "failing" : "";
 }
 
-// Returns {from, to, rowKey, label, rate, classes} for each edge. `from` and `to` are node names, `rowKey` selects a row
-// of the target, and `label` names the origin in text.
+function formatCallMetrics({ rate, successRate, latencySeconds, inFlight }) {
+  if (!rate) return inFlight ? [`${formatCount(inFlight)} in flight`] : [];
+  const latency = latencySeconds.p95 === null ? "" : ` · ${formatLatency(latencySeconds.p95)}`;
+  return [`${formatRate(rate)}/s`, `${successRate === 1 ? "100%" : formatSuccessRate(successRate)}${latency}`];
+}
+
+// Returns {from, to, rowKey, label, rate, metrics, classes} for each edge. `from` and `to` are node names, `rowKey`
+// selects a row of the target, `label` names the origin in text, and `metrics` has the lines of text on the edge.
 function buildEdges() {
-  const calls = getRecords("calls").map(([, { from, to, rate, timeoutRate }]) => ({
-    from,
-    to: live.state.topics[to]?.service,
-    rowKey: to,
-    label: from,
-    rate,
-    classes: getCallClass(rate, timeoutRate),
+  const calls = getRecords("calls").map(([, call]) => ({
+    from: call.from,
+    to: live.state.topics[call.to]?.service,
+    rowKey: call.to,
+    label: call.from,
+    rate: call.rate,
+    metrics: formatCallMetrics(call),
+    classes: getCallClass(call),
   }));
   const events = getRecords("events").flatMap(([source, { publishers, subscribers }]) => [
     // These have no rate, because only deliveries are counted, and one event can have any number of them.
@@ -178,6 +195,7 @@ function buildEdges() {
       to: getEventNodeName(source),
       label: service,
       rate: null,
+      metrics: [],
       classes: active ? "event" : "event idle",
     })),
     ...subscribers.map(({ service, subscription, rate }) => ({
@@ -186,6 +204,7 @@ function buildEdges() {
       rowKey: getSubscriptionRowKey(source, subscription),
       label: formatTopic(source),
       rate,
+      metrics: rate ? [`${formatRate(rate)}/s`] : [],
       classes: rate || publishers.some(({ active }) => active) ? "event" : "event idle",
     })),
   ]);
@@ -275,7 +294,7 @@ function drawRowLabel({ topic, subscription, waiting }, versions) {
 }
 
 function drawOrigins(edges) {
-  const labels = edges.map(({ label, rate }) => (rate === null ? label : `${label} (${formatRate(rate)}/s)`));
+  const labels = edges.map(({ label, metrics }) => (metrics.length ? `${label} (${metrics.join(" · ")})` : label));
   return labels.length > 0 && h("span.origins", null, `from ${labels.join(", ")}`);
 }
 
@@ -320,32 +339,32 @@ function layOutGraph(nodes, edges, focus) {
   const labels = edgePoints.map((points, index) =>
     focus ? placeLabelAtNeighbour(points, edges[index].to === focus) : placeLabel(points),
   );
-  return { positions, width, height, edgePoints, labelPositions: separateLabels(labels) };
+  const labelPositions = separateLabels(labels, edges);
+  const labelBottoms = labelPositions.map(({ y }, index) => y + LINE_HEIGHT * edges[index].metrics.length);
+  return { positions, width, height: Math.max(height, ...labelBottoms), edgePoints, labelPositions };
 }
 
-// Places a label where edges rarely cross: in the middle of its last straight segment, or else near its arrowhead.
+// Places a label in the middle of its edge's last straight segment, where edges rarely cross, or else of its only curve.
 function placeLabel(points) {
   const [a, b] = points.slice(-3);
-  const [alongX, alongY] = points.length > 2 ? [0.5, 0] : [0.7, 0.85];
-  return { x: a.x + (b.x - a.x) * alongX, y: a.y + (b.y - a.y) * alongY - 4 };
+  return { x: (a.x + b.x) / 2, y: (a.y + b.y) / 2 - 4 };
 }
 
 // All edges meet at the focus, so a label can be attributed only at the other end.
 function placeLabelAtNeighbour(points, isIncoming) {
   const [neighbour, focus] = isIncoming ? points : points.toReversed();
-  const isBelowFocus = neighbour.y > focus.y;
   return {
     x: neighbour.x + LABEL_OFFSET * Math.sign(focus.x - neighbour.x),
-    y: neighbour.y + (isBelowFocus ? LABEL_HEIGHT : -4),
+    y: neighbour.y - 4,
   };
 }
 
 // Moves a label down if it would overlap another one.
-function separateLabels(labels) {
-  const lastYByX = new Map();
-  for (const label of [...labels].sort((a, b) => a.y - b.y)) {
-    label.y = Math.max(label.y, (lastYByX.get(label.x) ?? -Infinity) + LABEL_HEIGHT);
-    lastYByX.set(label.x, label.y);
+function separateLabels(labels, edges) {
+  const freeYByX = new Map();
+  for (const [index, label] of [...labels.entries()].sort(([, a], [, b]) => a.y - b.y)) {
+    label.y = Math.max(label.y, freeYByX.get(label.x) ?? -Infinity);
+    freeYByX.set(label.x, label.y + LINE_HEIGHT * edges[index].metrics.length);
   }
   return labels;
 }
@@ -369,6 +388,8 @@ function drawEdge(edge, points, labelPosition) {
       style: { "stroke-width": (1 + Math.min(3, Math.log10(1 + (edge.rate ?? 0)))).toFixed(1) },
     }),
     h("path.arrowhead", { d: `M${b.x} ${b.y}l${6 * arrowDirection} -3.5v7z` }),
-    edge.rate > 0 && h("text", { ...labelPosition, "text-anchor": "middle" }, `${formatRate(edge.rate)}/s`),
+    edge.metrics.map((line, index) =>
+      h("text", { x: labelPosition.x, y: labelPosition.y + LINE_HEIGHT * index, "text-anchor": "middle" }, line),
+    ),
   );
 }

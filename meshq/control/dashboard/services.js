@@ -7,9 +7,9 @@ import { getFocusUrl } from "./graph.js";
 import { jobsUrl } from "./jobs.js";
 import { getRecords, live } from "./live.js";
 import { policyEditor } from "./policy.js";
-import { getProblems, getVersionHealth, healthIcon, problemList } from "./problems.js";
+import { getHealth, getProblems, getVersionHealth, healthIcon, problemList } from "./problems.js";
 import { ALL_METRIC_COLUMNS, METRICS_NOTE, RATE_COLUMNS, getVersionRows, percentileColumns } from "./stats.js";
-import { createTable } from "./table.js";
+import { createTable, numericColumn } from "./table.js";
 import {
   formatAge,
   formatCount,
@@ -19,6 +19,7 @@ import {
   formatPercent,
   formatRate,
   formatReady,
+  formatSuccessRate,
   formatTimestamp,
   formatTopic,
   isScaledToZero,
@@ -50,6 +51,14 @@ const READY_COLUMN = {
   sortKey: ({ ready }) => ready,
   cell: (row) => (row.version ? formatReady([row], row.ejected > 0 && `, ${row.ejected} ejected`) : notApplicable()),
 };
+
+const OUTGOING_COLUMNS = [
+  { name: "Callee", sortKey: ({ to }) => to, cell: drawCallee },
+  { name: "In flight", ...numericColumn("inFlight", formatCount) },
+  { name: "Success", ...numericColumn("successRate", formatSuccessRate) },
+  { name: "RPS", ...numericColumn("rate", formatRate) },
+  ...percentileColumns("latencySeconds", "Latency"),
+];
 
 const CAPTURE_COLUMNS = [
   { name: "Calls", sortKey: ({ name }) => name, cell: ({ name, port }) => `${port ? "to" : "from"} ${name}` },
@@ -136,6 +145,7 @@ export function servicePage(render, name) {
     [{ name: "Caller", sortKey: ({ caller }) => caller, cell: drawCaller }, VERSION_COLUMN, ...ALL_METRIC_COLUMNS],
     "Caller",
   );
+  const drawOutgoing = createTable(render, "Outgoing calls", OUTGOING_COLUMNS, "Callee");
   return {
     title: () => name,
     draw: () => {
@@ -146,6 +156,8 @@ export function servicePage(render, name) {
       scaling.refresh();
       const versions = getVersionRows([record]);
       const callers = versions.flatMap(({ version, callers }) => callers.map((row) => ({ ...row, version })));
+      // `getRecords` would omit the callees in other namespaces.
+      const outgoing = Object.values(live.state.calls).filter(({ from }) => from === name);
       return [
         ...header,
         h("p.subtitle", null, drawDependencies(name), h("a", { href: jobsUrl({ service: name }) }, "Show its jobs")),
@@ -159,6 +171,7 @@ export function servicePage(render, name) {
         record.peerConnections?.calls > 0 && drawPeerShare(record.peerConnections),
         h("h2", null, "Callers"),
         callers.length ? drawCallers(callers) : h("p.empty", null, "No requests were reported in the last minute."),
+        outgoing.length > 0 && [h("h2", null, "Outgoing calls"), drawOutgoing(outgoing)],
         instances.draw(isScaledToZero(record.versions) ? "The service is scaled to zero." : "No instances are registered."),
         policy.draw(record),
         scaling.draw(),
@@ -174,6 +187,12 @@ const drawCaller = ({ caller, event }) => [
   caller ? serviceLink(caller) : h("span.muted", null, "unknown"),
   event && h("span.muted", null, ` event ${formatTopic(event)}`),
 ];
+
+function drawCallee({ to }) {
+  const service = live.state.topics[to]?.service;
+  if (!service) return formatTopic(to);
+  return [healthIcon(getHealth(service)), h("a", { href: `#/service/${service}` }, formatTopic(to))];
+}
 
 function drawDependencies(name) {
   const calls = getRecords("calls").map(([, { from, to }]) => ({ from, to: live.state.topics[to]?.service }));

@@ -13,7 +13,9 @@ from typing import Any, NamedTuple
 
 from meshq.control.overview.state import WORK_QUEUE_KINDS, Overview, collect_admission_reasons, summarize_backlog
 from meshq.core.diagnostics.findings import abbreviate_list
+from meshq.core.http import FailureKind
 from meshq.core.names import format_service, format_topic, get_namespace, get_topic_service, service_from_fields
+from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS
 from meshq.core.protocol.topology import LOST_QUEUE, NAME_PREFIX, parse_subscription_name
 from meshq.core.traffic.admission import ORDINARY_REASONS, AdmissionReason, describe_reasons
 from meshq.core.units import pluralize
@@ -37,18 +39,23 @@ SLOW_VERSION_FACTOR = 5.0
 """A version is reported as slow if its median service time is at least this many times that of the fastest version."""
 SLOW_VERSION_MIN_SECONDS = 0.1
 """A version with a lower median service time than this is never reported as slow."""
+SLOW_VERSION_MIN_ATTEMPTS = 20
+"""The attempts in the last minute that a version needs to be compared. The first few often load a model or a cache."""
+SLOW_CALL_SECONDS = DEFAULT_TIMEOUT_MS / 1000 / 2
+"""The median processing time from which request-reply calls are reported as slow, although they succeed."""
 
 _EFFECTS = {
     "registry": ("heartbeats",),
     "paused": ("unavailable", "not-consuming", "backlog", "timeouts"),
-    "unavailable": ("heartbeats", "failures", "retrying", "timeouts"),
+    "unavailable": ("exited", "heartbeats", "failures", "retrying", "timeouts"),
+    "not-ready": ("exited",),
     "failures": ("circuit", "retrying", "dead", "not-consuming", "backlog", "timeouts"),
     "circuit": ("not-consuming", "backlog"),
     "consumer-timeout": ("not-consuming", "backlog"),
     "retrying": ("dead",),
     "not-consuming": ("timeouts",),
-    "slow": ("backlog", "timeouts"),
-    "backlog": ("timeouts",),
+    "slow": ("slow-calls", "backlog", "timeouts"),
+    "backlog": ("slow-calls", "timeouts"),
 }
 """Maps a kind of problem to the kinds that it explains on the same topic. A cause is listed before its effects."""
 
@@ -328,7 +335,10 @@ def _describe_admission(reasons: Iterable[str]) -> str:
 
 
 def _describe_failures(failures: Sequence[str]) -> str:
-    return f"Latest failure: {', '.join(failures)}." if failures else ""
+    text = f"Latest failure: {', '.join(failures)}." if failures else ""
+    if FailureKind.CONNECTION_BROKEN.label in failures:
+        text += " A reset means that the app's process died, or closed the connection without a valid response."
+    return text
 
 
 def _describe_not_ready(versions: Sequence[Record]) -> str:
@@ -408,6 +418,10 @@ def _find_instance_problems(service: Record, version: Record) -> Iterator[MeshPr
         summary = f"Outlier detection has ejected {pluralize(count, 'instance')} of {label}."
         remedy = f"`meshq instances {name}` shows the affected instances."
         yield MeshProblem(f"ejected:{subject}", WARNING, summary, remedy=remedy, service=name, topic=topic)
+    if count := version.get("exited", 0):
+        summary = f"The app's process died or was stopped on {pluralize(count, 'instance')} of {label}."
+        detail = "Check the app's log and exit code for a crash or an out-of-memory kill."
+        yield MeshProblem(f"exited:{subject}", WARNING, summary, detail, service=name, topic=topic)
     if topic and not any(other["topic"] == topic and "ready" in other["states"] for other in service["versions"]):
         return  # `_find_unavailable` reports it
     is_startup_overdue = bool(topic) and version.get("notReadySeconds", 0) >= STARTUP_GRACE_SECONDS
@@ -492,7 +506,9 @@ def _find_slow_version(service: Record) -> Iterator[MeshProblem]:
     versions = [
         version
         for version in service["versions"]
-        if version["seconds"] and version["rate"] and version["failedRate"] < WARNING_FAILURE_RATIO * version["rate"]
+        if version["attempts"] >= SLOW_VERSION_MIN_ATTEMPTS
+        and version["seconds"]
+        and version["failedRate"] < WARNING_FAILURE_RATIO * version["rate"]
     ]
     if len(versions) < 2:
         return
@@ -519,6 +535,16 @@ def _find_call_problems(overview: Overview) -> Iterator[MeshProblem]:
                 f"{_format_percent(timeout_ratio)} of the calls from {call['from']} to "
                 f"{format_topic(call['to'])} timed out in the last minute.",
                 remedy=f"`meshq stat {format_topic(call['to'])}` shows the queue wait and the processing time.",
+                topic=call["to"],
+            )
+        elif (call["callSeconds"] or 0) >= SLOW_CALL_SECONDS:
+            yield MeshProblem(
+                f"slow-calls:{name}",
+                WARNING,
+                f"{format_topic(call['to'])} takes about {_format_duration(call['callSeconds'])} "
+                f"to respond to calls from {call['from']}.",
+                f"Calls time out after {_format_duration(DEFAULT_TIMEOUT_MS / 1000)} by default.",
+                f"`meshq stat {format_service(get_topic_service(call['to']))}` shows whether its own calls are slow.",
                 topic=call["to"],
             )
 

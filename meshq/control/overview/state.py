@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from meshq.control.overview.capture import build_capture_records, build_capture_rows
-from meshq.control.overview.stats import GoldenMetrics, Traffic, VersionKey
+from meshq.control.overview.stats import GoldenMetrics, Traffic, VersionKey, percentiles_as_json
 from meshq.core import names
 from meshq.core.protocol.topology import NAME_PREFIX
 from meshq.core.registry import views
@@ -93,6 +93,7 @@ def _service_record(service: ServiceRecord, snapshot: Snapshot, stats: GoldenMet
         key = VersionKey(version["topic"] or "", version["version"])
         health = stats.health[service.name, version["version"]]
         attempts = stats.attempts_by_version.get(key, Traffic())
+        version["attempts"] = attempts.stats.requests
         version["rate"] = round_finite(attempts.rate, digits=5)
         version["failedRate"] = None if attempts.rate is None else round_finite(attempts.failed_rate, digits=5)
         version["seconds"] = round_finite(estimate_percentile(attempts.stats.processing, percent=50), digits=4)
@@ -102,6 +103,8 @@ def _service_record(service: ServiceRecord, snapshot: Snapshot, stats: GoldenMet
             version["lastAttemptFailed"] = True
         if health.ejected_count:
             version["ejected"] = health.ejected_count
+        if health.exited_count:
+            version["exited"] = health.exited_count
         if health.admission_reasons:
             version["admissionReasons"] = dict(health.admission_reasons)
         if statuses := health.not_ready_statuses:
@@ -189,7 +192,7 @@ def sum_known(rows: Sequence[Mapping[str, Any]], field: str) -> float | None:
 def build_call_records(stats: GoldenMetrics, callers: Iterable[str]) -> Records:
     """Return a JSON record for each pair of calling service and called topic, keyed by `caller>topic`.
 
-    The rates are None if no call between the two has finished in the last minute.
+    The rates and durations are None if no call between the two has finished in the last minute.
     """
     pairs = {f"{caller}>{topic}" for caller, topic in (*stats.calls, *stats.pending_calls)}
     return {name: _call_record(name, stats) for name in sorted({*pairs, *callers})}
@@ -204,5 +207,8 @@ def _call_record(name: str, stats: GoldenMetrics) -> dict[str, Any]:
         **names.namespace_as_field(topic),
         "rate": round_finite(traffic.rate, digits=5),
         "timeoutRate": None if traffic.rate is None else round_finite(traffic.timeout_rate, digits=5),
+        "successRate": traffic.success_rate,
+        "latencySeconds": percentiles_as_json(traffic.stats.latency),
+        "callSeconds": round_finite(traffic.estimate_call_seconds(), digits=4),
         "inFlight": stats.pending_calls.get((caller, topic), 0),
     }

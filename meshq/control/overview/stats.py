@@ -7,7 +7,7 @@ A *topic* is one major version of a service, such as `orders.v2`.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from meshq.control import SERVICE
 from meshq.control.overview.peer_connections import PeerSummary
 from meshq.core import names
-from meshq.core.registry.instances import Instance, Snapshot
+from meshq.core.registry.instances import Instance, InstanceState, Snapshot
 from meshq.core.registry.load_reports import InstanceReport, LoadReport, NotReadyStatus
 from meshq.core.registry.request_stats import (
     CaptureKey,
@@ -64,23 +64,38 @@ class Traffic:
         if stats.last_failure:
             self.last_failures.add(stats.last_failure)
 
+    @property
+    def success_rate(self) -> float | None:
+        """The fraction of requests that succeeded. It is rounded down, so that 1.0 means that none failed."""
+        stats = self.stats
+        if not stats.requests:
+            return None
+        return (stats.requests - stats.failures) * 10_000 // stats.requests / 10_000
+
+    def estimate_call_seconds(self) -> float | None:
+        """Return a lower bound for the median processing time of the request-reply calls; None without any.
+
+        Calls share their histogram with jobs, so they are assumed to be its fastest samples.
+        """
+        stats = self.stats
+        if not stats.calls:
+            return None
+        call_share = stats.calls / max(stats.calls, sum(stats.processing.values()))
+        return estimate_percentile(stats.processing, percent=50 * call_share)
+
     def as_json(self) -> dict[str, Any]:
         stats = self.stats
-        success_rate = None
-        if stats.requests:
-            # Rounded down, so that 1.0 means that no request failed.
-            success_rate = (stats.requests - stats.failures) * 10_000 // stats.requests / 10_000
         return {
             "requests": stats.requests,
-            "successRate": success_rate,
+            "successRate": self.success_rate,
             "requestsPerSecond": round_finite(self.rate, digits=2),
-            "latencySeconds": _percentiles_as_json(stats.latency),
-            "queueWaitSeconds": _percentiles_as_json(stats.queue_wait),
-            "processingSeconds": _percentiles_as_json(stats.processing),
+            "latencySeconds": percentiles_as_json(stats.latency),
+            "queueWaitSeconds": percentiles_as_json(stats.queue_wait),
+            "processingSeconds": percentiles_as_json(stats.processing),
         }
 
 
-def _percentiles_as_json(histogram: Histogram) -> dict[str, float | None]:
+def percentiles_as_json(histogram: Histogram) -> dict[str, float | None]:
     return {f"p{percent}": round_finite(estimate_percentile(histogram, percent), digits=5) for percent in PERCENTILES}
 
 
@@ -119,6 +134,8 @@ class VersionHealth:
 
     ejected_count: int = 0
     """The number of instances that a caller has ejected as outliers."""
+    exited_count: int = 0
+    """The number of instances whose app's process has exited, and has not been back for a minute."""
     not_ready_statuses: set[NotReadyStatus] = field(default_factory=set)
     admission_reasons: Counter[str] = field(default_factory=Counter)
     """For each reason to take fewer messages, such as an open circuit breaker, the number of affected instances."""
@@ -130,6 +147,8 @@ class VersionHealth:
     def add_report(self, instance: Instance, report: LoadReport) -> None:
         if report.not_ready_status is not None and instance.state in NOT_READY_STATES:
             self.not_ready_statuses.add(report.not_ready_status)
+        if report.has_app_exited and instance.state is not InstanceState.DRAINING:
+            self.exited_count += 1
         if admission := get_admission_limit(instance.state, report):
             self.admission_reasons[admission.reason.value] += 1
         for topic, stats in report.inbound_stats.items():
@@ -279,6 +298,23 @@ class GoldenMetrics:
     def build_rows(self) -> list[dict[str, Any]]:
         """Return the JSON rows of `GET /v1/stats`: one per service version, each with a row per caller."""
         return [self._build_row(key) for key in sorted(self._requests_by_version)]
+
+    def build_outgoing_rows(self, services: Collection[str]) -> list[dict[str, Any]]:
+        """Return a row of `GET /v1/stats` for each topic that one of `services` has called, or is waiting for."""
+        waiting_pairs = [pair for pair, count in self.pending_calls.items() if count]
+        return [
+            {
+                **names.service_as_fields(caller),
+                "topic": None,
+                "version": None,
+                "callee": topic,
+                "inFlight": self.pending_calls.get((caller, topic), 0),
+                **self.calls.get((caller, topic), Traffic()).as_json(),
+                "callers": [],
+            }
+            for caller, topic in sorted({*self.calls, *waiting_pairs})
+            if caller in services
+        ]
 
     def _build_row(self, key: VersionKey) -> dict[str, Any]:
         service = names.get_topic_service(key.topic)

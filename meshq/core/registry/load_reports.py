@@ -130,6 +130,8 @@ class LoadReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Why it accepts no peer connections: a `PeerProblem`, possibly from a newer version of meshq, or ""."""
     peer_caller_problems: Mapping[str, str] = {}
     """Maps each service to which it has recently failed to open a peer connection to the `PeerProblem`."""
+    has_app_exited: bool = False
+    """Whether an app that had been healthy has refused connections, or closed its last link, in the last minute."""
 
 
 class InstanceReport(NamedTuple):

@@ -162,7 +162,7 @@ class LinkPool:
         if link_result.error or probe_port is None or not self.has_http_fallback:
             return link_result
         port_result = self.evaluate_port_probe(await probe_port(), port_expected=port_expected)
-        return port_result._replace(overloaded=port_result.overloaded or link_result.overloaded)
+        return HealthCheckResult(port_result.error, overloaded=port_result.overloaded or link_result.overloaded)
 
     async def ping_links(self, timeout: float) -> HealthCheckResult:
         """Ping all links that have handlers, and combine the results into one health check result.
@@ -171,7 +171,7 @@ class LinkPool:
         """
         links = list(self._serving_links)
         if not links:
-            return HealthCheckResult("the app has no open link")
+            return HealthCheckResult("the app has no open link", is_absent=True)
         ping_results = await asyncio.gather(*(link.ping(timeout) for link in links))
         self._unhealthy_links = set()
         for link, pong in zip(links, ping_results, strict=True):

@@ -5,9 +5,11 @@ returns 429, the app stays healthy but its capacity is reduced.
 """
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
+from meshq.core.registry.request_stats import WINDOW_SECONDS
 from meshq.runtime.tasks import wait_for_event
 from meshq.settings import Settings
 
@@ -18,6 +20,8 @@ class HealthCheckResult(NamedTuple):
     error: str = ""
     """Why the app is unhealthy; "" if it is healthy."""
     overloaded: bool = False
+    is_absent: bool = False
+    """Whether the app has neither a listening port nor a link."""
 
 
 Probe = Callable[[], Awaitable[HealthCheckResult]]
@@ -61,10 +65,16 @@ class AppHealthMonitor:
         self._consecutive_successes = 0
         self._probe_requested = asyncio.Event()
         self._is_suspended = False
+        self._last_absent_at = -math.inf
+
+    @property
+    def has_exited_recently(self) -> bool:
+        """Whether the app's process was gone during the period that the request statistics cover."""
+        return asyncio.get_running_loop().time() - self._last_absent_at < WINDOW_SECONDS
 
     async def run(self) -> None:
         while True:
-            self._on_probe_result(await self._probe())
+            self._on_probe_result(await self._run_probe())
             self._probe_requested.clear()
             await wait_for_event(self._probe_requested, self._probe_interval)
 
@@ -74,7 +84,13 @@ class AppHealthMonitor:
     async def has_died(self) -> bool:
         """Return whether an app that has just dropped a connection has become unhealthy, or fails a probe."""
         await asyncio.sleep(PROCESS_EXIT_SECONDS)
-        return not self.is_healthy or bool((await self._probe()).error)
+        return not self.is_healthy or bool((await self._run_probe()).error)
+
+    async def _run_probe(self) -> HealthCheckResult:
+        result = await self._probe()
+        if result.is_absent and self.was_ever_healthy:  # an app that was never healthy may still be starting
+            self._last_absent_at = asyncio.get_running_loop().time()
+        return result
 
     def suspend(self) -> None:
         """Ignore probe results until `resume`, and treat the app as one that has not started yet."""

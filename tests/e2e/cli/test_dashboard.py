@@ -146,6 +146,10 @@ def test_golden_metrics_are_shown_for_each_version_and_caller(page: "Page", busy
     for row in (version, caller):
         assert float(row["RPS"]) > 0
         durations += [row[f"{group} P99"] for group in ("Latency", "Queue wait", "Processing time")]
+    page.goto(f"{dev.control_url}/#/service/web")
+    durations.append(read_row(page, "Outgoing calls", "75.0%")["Latency P95"])
+    page.goto(f"{dev.control_url}/#/")
+    durations.append(page.locator('.failing[id^="edge-web>mail>"] text', has_text="75.0%").text_content() or "")
     assert all(re.search(r"\d m?s$", duration) for duration in durations), durations
 
 
@@ -186,10 +190,11 @@ def test_large_graph_shows_one_service_with_its_busiest_neighbours(
     payload = http_request(url, "GET", "/v1/overview").body
     overview = payload["overview"]
     overview["problems"] = {}
+    metrics = {"successRate": 1, "latencySeconds": {"p95": 0.1}}
     for number in range(300):
         name = f"caller-{number}"
         overview["services"][name] = overview["services"]["web"]
-        overview["calls"][name] = {"from": name, "to": "mail.v1", "rate": number, "timeoutRate": 0}
+        overview["calls"][name] = {"from": name, "to": "mail.v1", "rate": number, **metrics}
     page.route("**/v1/overview", lambda route: route.fulfill(body=f"event: overview\ndata: {json.dumps(payload)}\n\n"))
 
     page.goto(url)

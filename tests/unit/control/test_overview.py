@@ -84,7 +84,7 @@ def _overview(rows: list[dict[str, Any]], **version: Any) -> Any:
                 "queueStats": "ok",
             }
         },
-        "services": {"shop": {"name": "shop", "versions": [{**usual, "seconds": 0.01, **version}]}},
+        "services": {"shop": {"name": "shop", "versions": [{**usual, "attempts": 600, "seconds": 0.01, **version}]}},
         "topics": build_topic_records(_shop_snapshot(), rows),
         "calls": {},
         "stats": {},
@@ -183,6 +183,34 @@ def test_version_is_slow_only_compared_with_one_that_succeeds(failed_rate: float
     versions.append({**versions[0], "version": "1.1.0", "seconds": 1.0, "failedRate": 0.0})
     (found,) = problems.find_problems(overview)
     assert found.summary.startswith(summary)
+
+
+@pytest.mark.parametrize(("fast_attempts", "slow_attempts"), [(600, 19), (19, 600)])
+def test_versions_are_not_compared_after_few_attempts(fast_attempts: int, slow_attempts: int) -> None:
+    overview = _overview([], attempts=fast_attempts)
+    versions = overview["services"]["shop"]["versions"]
+    versions.append({**versions[0], "version": "1.1.0", "seconds": 1.0, "attempts": slow_attempts})
+    assert problems.find_problems(overview) == []
+
+
+async def test_check_reports_a_crash_for_a_minute_after_the_restart(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    web = await harness.start_client("web")
+    orders.app.handler = lambda _: orders.app.crash()
+    await web.call("orders")
+    await asyncio.sleep(10)
+
+    assert "process died or was stopped on 1 instance of orders@1" in (await harness.cli("check")).out
+    await asyncio.sleep(65)
+    assert "died" not in (await harness.cli("check")).out
+
+
+async def test_check_reports_an_idle_app_that_stays_dead(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    orders.app.stop()
+    await asyncio.sleep(80)
+
+    assert "process died" in (await harness.cli("check")).out
 
 
 async def test_api_and_cli_show_why_an_instance_is_not_ready(harness: Harness) -> None:

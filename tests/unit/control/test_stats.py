@@ -169,6 +169,35 @@ async def test_stat_command_lists_versions_or_the_callers_of_one_service(harness
     assert [line.split()[1:4] for line in callers[1:]] == [["(all)", "1/1", "50.0%"], ["web", "-", "50.0%"]]
 
 
+async def test_slow_dependency_is_shown_for_its_caller(harness: Harness) -> None:
+    embed = await harness.start("embed")
+    web = await harness.start_client("web")
+    embed.app.respond_with(200, after=20)
+    call = asyncio.ensure_future(web.call("embed"))
+    await asyncio.sleep(HEARTBEAT_SECONDS)
+    assert re.search(r"web +embed@1 .* outgoing, 1 in flight", (await harness.cli("stat", "web")).out)
+
+    await call
+    await asyncio.sleep(HEARTBEAT_SECONDS)
+
+    (row,) = (await harness.cli("stat", "web", "-o", "json")).json()
+    assert (row["callee"], row["successRate"], row["latencySeconds"]["p95"]) == ("embed.v1", 1, about(20))
+    assert "‼ embed@1 takes about 20 s to respond to calls from web" in (await harness.cli("check")).out
+
+
+async def test_long_jobs_are_not_reported_as_slow_calls(harness: Harness) -> None:
+    embed = await harness.start("embed")
+    web = await harness.start_client("web")
+    embed.app.respond_with(200)
+    await web.call("embed")
+    embed.app.respond_with(200, after=20)
+    for _ in range(2):
+        await web.send("embed")
+    await asyncio.sleep(40 + HEARTBEAT_SECONDS)
+
+    assert "no problems detected" in (await harness.cli("check")).out
+
+
 async def test_each_release_has_its_own_replicas_and_weight(harness: Harness) -> None:
     for instance, version in enumerate(("1.4.1", "1.4.2", "1.4.2", "2.0.0")):
         await register(harness, "ocr", f"host-{instance}", version)

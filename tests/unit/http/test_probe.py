@@ -65,7 +65,7 @@ async def test_probe_without_path_only_checks_tcp_connect() -> None:
 @pytest.mark.parametrize("path", ["", "/healthz"])
 async def test_probe_of_closed_port_is_unhealthy(path: str, free_port: int) -> None:
     result = await probe(free_port, path, 5.0)
-    assert (result.healthy, result.status) == (False, None)
+    assert (result.healthy, result.status, result.is_refused) == (False, None, True)
     assert str(free_port) in result.detail
 
 
