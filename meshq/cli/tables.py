@@ -260,13 +260,16 @@ def _format_policy_weights(policy: Mapping[str, Any]) -> str | None:
 
 
 def _format_split(split: Iterable[Mapping[str, Any]]) -> str:
-    """Format a split as `1.4.2 90%, 1.4.3 10%`, or `track=stable 90%, track=canary 10%`."""
+    """Format a split as `1.4.2 90%, 1.4.3 10%`, or `track=stable 90%, track=canary 10%`, and then its conditions."""
     weights = []
+    previews = []
     for row in split:
         labels = tuple(row["match"].get("labels", {}).items())
         subset = Subset(version=row["match"].get("version"), labels=labels, weight=row["weight"])
         weights.append((str(subset), subset.weight))
-    return sanitize_line(_format_weights(weights))
+        if "when" in row:
+            previews.append(f"{subset} when {format_policy_value(row, 'when')}")
+    return sanitize_line(", ".join([_format_weights(weights), *previews]))
 
 
 def _format_weights(weights: Sequence[tuple[str, int]]) -> str:

@@ -8,7 +8,7 @@ import re
 from collections.abc import Collection
 from datetime import UTC, date, datetime
 from types import MappingProxyType
-from typing import Annotated, Any, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import (
     AfterValidator,
@@ -56,6 +56,7 @@ from meshq.policies.types import (
 MAX_ALLOWED_CALLERS = 1000
 MAX_LINK_LENGTH = 2000
 MAX_MATCH_LABELS = 16
+MAX_PREVIEW_CONDITIONS = 16
 
 _UNFORWARDED_HEADERS_PATTERN = re.sub(
     "[a-z]",
@@ -68,6 +69,11 @@ def _parse_sticky_header(text: str) -> str:
     name = text.removeprefix("header:").strip().lower()
     if name == "meshq-key":
         raise ValueError("calls with the same Meshq-Key go to the same version anyway: use an application header")
+    return _parse_header_name(name)
+
+
+def _parse_header_name(text: str) -> str:
+    name = text.lower()
     if re.fullmatch(_UNFORWARDED_HEADERS_PATTERN, name):
         raise ValueError(f"{name} is not forwarded by the mesh: use an application header, such as X-User")
     return name
@@ -124,7 +130,8 @@ Weights = Annotated[
     # The JSON Schema form of `_check_weights`: not a non-empty map whose values are all 0.
     with_schema(**{"not": {"type": "object", "minProperties": 1, "additionalProperties": {"const": 0}}}),
 ]
-_HEADER_PATTERN = r"header: ?[!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}"
+_TOKEN_PATTERN = r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}"
+_HEADER_PATTERN = f"header: ?{_TOKEN_PATTERN}"
 _FORWARDED_HEADER_SCHEMA = with_schema(
     **{"not": {"type": "string", "pattern": f"^header: ?(?:{_UNFORWARDED_HEADERS_PATTERN})$"}}
 )
@@ -139,6 +146,12 @@ Affinity = Annotated[
     matching_pattern(f"(?:{CLIENT_AFFINITY}|{_HEADER_PATTERN})", "client, or of the form header:X-Session"),
     AfterValidator(_parse_affinity),
     _FORWARDED_HEADER_SCHEMA,
+]
+_HeaderName = Annotated[
+    str,
+    matching_pattern(_TOKEN_PATTERN, "a header name such as X-Preview"),
+    AfterValidator(_parse_header_name),
+    with_schema(**{"not": {"type": "string", "pattern": f"^(?:{_UNFORWARDED_HEADERS_PATTERN})$"}}),
 ]
 VersionText = Annotated[
     str,
@@ -172,6 +185,41 @@ class Match(StrictModel):
     """Entries of the instance's metadata, which in Kubernetes holds its pod's labels: `{track: stable}`."""
 
 
+class PreviewCondition(StrictModel):
+    """A condition on one `header` or one `cookie` of a call. Any client can send these, so this is not access control."""
+
+    model_config = ConfigDict(
+        json_schema_extra={
+            "oneOf": [{"properties": {key: {"type": "string"}}, "required": [key]} for key in ("header", "cookie")]
+        }
+    )
+
+    header: _HeaderName | None = None
+    """The header's name, in any case."""
+    cookie: Annotated[str, matching_pattern(_TOKEN_PATTERN, "a cookie name such as preview")] | None = None
+    """The cookie's name."""
+    value: Annotated[str, Field(max_length=256), matching_pattern("[ -~]+", "printable ASCII text")]
+    """The text to compare with, which is case-sensitive."""
+    type: Literal["exact", "prefix", "contains"] = "exact"
+    """Whether the header or cookie must equal `value`, start with it or contain it."""
+
+    @model_validator(mode="after")
+    def _check_source(self) -> Self:
+        if (self.header is None) == (self.cookie is None):
+            raise ValueError('a condition needs either a header or a cookie, as in {header: X-Preview, value: "1"}')
+        return self
+
+
+_ConditionList = Annotated[list[PreviewCondition], Field(max_length=MAX_PREVIEW_CONDITIONS)]
+_PreviewConditions = Annotated[
+    _ConditionList,
+    BeforeValidator(
+        lambda value: value if isinstance(value, list) else [value],
+        json_schema_input_type=PreviewCondition | _ConditionList,
+    ),
+]
+
+
 class Subset(StrictModel):
     """One side of a traffic split between releases."""
 
@@ -179,11 +227,17 @@ class Subset(StrictModel):
     """The instances in this subset."""
     weight: Annotated[int, integer(0, MAX_TRAFFIC_WEIGHT)]
     """The subset's share of the messages, relative to the other subset's weight."""
+    when: _PreviewConditions | None = None
+    """Preview routing: `{header: X-Preview, value: "1"}`, or a list of alternatives.
+
+    A request-reply call that matches goes to this subset while it has a ready instance, whatever the weights.
+    """
 
     def to_subset(self) -> core.Subset:
         version = self.match.version
         labels = tuple(sorted((self.match.labels or {}).items()))
-        return core.Subset(None if version is None else parse_version(version), labels, self.weight)
+        when = tuple(core.PreviewCondition(**condition.model_dump(exclude_none=True)) for condition in self.when or ())
+        return core.Subset(None if version is None else parse_version(version), labels, self.weight, when)
 
 
 def _check_split(subsets: list[Subset]) -> list[Subset]:

@@ -272,8 +272,10 @@ def _list_unproven(history: History, at: float) -> list[Replica]:
 
 def has_free_slot(history: History, message: Message, at: float) -> bool:
     eligible = [each for each in history.list_ready(message.service, at) if message.version in ("", each.version)]
-    if message.service == "work" and not message.version:
-        weights = next((history.weights[since] for since in reversed(history.weights) if since <= at), {})
+    if message.is_preview and (canaries := history.list_canaries(at)):
+        eligible = canaries
+    elif message.service == "work" and not message.version:
+        weights = history.get_weights(at)
         eligible = [each for each in eligible if weights.get(each.version) != 0]
     healthy = list_healthy(history, message.service, at)
     # Only the next trial shows that an instance has recovered.

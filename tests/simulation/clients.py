@@ -56,6 +56,7 @@ def _build_headers(cluster: Cluster, message: Message, parent_id: str) -> dict[s
         "Meshq-Delay": message.delay and f"{message.delay:g}s",
         "Meshq-Callback": message.has_callback and f"/{message.name}",
         "Meshq-Parent": parent_id,
+        "X-Preview": message.is_preview and "1",
         "X-Session": message.session,
     }
     if message.timeout < NEVER and message.is_timeout_sent:

@@ -97,6 +97,7 @@ class Message:
     is_timeout_sent: bool = True
     has_idempotency_key: bool = False
     has_callback: bool = False
+    is_preview: bool = False
     is_forbidden: bool = False
     is_probe: bool = False
     """Whether it tests the capacity of the idle mesh, at the end of the run."""
@@ -230,7 +231,7 @@ class History:
     periods: list[Period] = field(default_factory=list)
     purges: list[Purge] = field(default_factory=list)
     weights: dict[float, dict[str, int]] = field(default_factory=dict)
-    """The weight of each release, by the time at which the operator began to set it."""
+    """The weights of the stable release and then the canary, by the time at which the operator began to set it."""
     inspections: list[Inspection] = field(default_factory=list)
     final_queues: list[dict[str, Any]] = field(default_factory=list)
     """The rows of `meshq queues --all` at the end."""
@@ -244,6 +245,14 @@ class History:
 
     def get_topic(self, major: str) -> str:
         return f"{qualify('work', self.scenario.namespace)}.v{major}"
+
+    def get_weights(self, at: float) -> dict[str, int]:
+        return next((self.weights[since] for since in reversed(self.weights) if since <= at), {})
+
+    def list_canaries(self, at: float) -> list[Replica]:
+        """Return the ready instances of the subset that previews select."""
+        versions = list(self.get_weights(at))[1:]
+        return [replica for replica in self.list_ready("work", at) if replica.version in versions]
 
     def log(self, text: str) -> None:
         self.timeline.append((self.now, text))

@@ -356,6 +356,26 @@ def broken_instance_is_ejected(history: History) -> Iterator[Finding]:
             )
 
 
+@invariant(6)
+def preview_selects_the_canary(history: History) -> Iterator[Finding]:
+    """Previews reach a ready canary, and at weight 0 no other call does."""
+    for call in history.select("call", "grpc"):
+        since = call.sent_at - PROPAGATION_SECONDS
+        for attempt in call.attempts:
+            until = attempt.started_at
+            canaries = set(history.list_canaries(since)) & set(history.list_canaries(until))
+            # With these, the caller's view of the policy or of the canary's readiness can differ from the history's.
+            excuses = BROKER_FAULTS | REDIS_FAULTS | {"pause", "drain", "app-crash", "peer-cut", "peer-stall"}
+            if not canaries or history.had(excuses, since - LEASE_SECONDS, until):
+                continue
+            version = attempt.replica.version
+            if call.is_preview and all(each.version != version for each in canaries):
+                yield Finding(until, f"is a preview, but went to {attempt.replica.name}", call)
+            times = [since, *(at for at in history.weights if since <= at <= until)]
+            if not call.is_preview and all(history.get_weights(at).get(version) == 0 for at in times):
+                yield Finding(until, f"went to {attempt.replica.name}, which has weight 0", call)
+
+
 def _was_instance_lost(history: History, call: Message) -> bool:
     """Return whether a call may have gone to a lost instance. Its caller cannot tell whether it has started there."""
     for freeze in history.find_periods({"broker-freeze"}, call.sent_at, call.submissions[0].ended_at):

@@ -124,6 +124,8 @@ async def release_canary(cluster: Cluster, rng: Random) -> None:
             for weight in (0, 20, 60, rng.choice((0, 100))):
                 weights = {stable.version: 100 - weight, canary.version: weight}
                 split = [{"match": {"version": version}, "weight": weights[version]} for version in weights]
+                if cluster.scenario.has("preview"):
+                    split[1]["when"] = {"header": "X-Preview", "value": "1"}
                 cluster.history.weights[cluster.history.now] = weights
                 await change_policy(cluster, split=split)
                 canary.apply()

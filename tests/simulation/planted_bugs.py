@@ -52,6 +52,12 @@ PLANTED_BUGS = {
         f"{INBOUND}.layers.jobs.JobTracker.claim",
         _skip_layer,
     ),
+    "preview header is ignored": PlantedBug(
+        invariants.preview_selects_the_canary,
+        Scenario.parse(seed=25, options="calls,grpc,canary,preview"),
+        f"{CALLS}.encoder.find_preview",
+        lambda *_: None,
+    ),
     "failure is not reported": PlantedBug(
         invariants.job_reaches_final_state,
         Scenario.parse(seed=0, options="jobs,reject"),

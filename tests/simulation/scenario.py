@@ -17,6 +17,7 @@ FEATURES = {
     "ordered": "jobs and events have ordering keys",
     "idempotency": "messages have idempotency keys, and jobs are submitted again",
     "selector": "jobs select a version",
+    "preview": "calls have a header that selects the canary",
     "affinity": "calls have session affinity",
     "queued-calls": "the fast path is off",
     "peers": "calls use peer connections, unless the fast path is off",

@@ -44,7 +44,7 @@ PROBABILITIES = {
     "peer-faults": 0.7,
 }
 """How often a seed selects each option. Leaving most out keeps one from masking another (Groce et al., Swarm Testing)."""
-PREREQUISITES = {"strict": "capture", "autoscaler-restart": "autoscaler", "peer-faults": "peers"}
+PREREQUISITES = {"strict": "capture", "autoscaler-restart": "autoscaler", "peer-faults": "peers", "preview": "canary"}
 LIMITS = {
     "tenant-concurrency": {"label": "tenant", "concurrency": TENANT_CONCURRENCY},
     "tenant-rate": {"label": "tenant", "rate": f"{TENANT_RATE}/s"},

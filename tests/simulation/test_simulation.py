@@ -18,6 +18,7 @@ SCENARIOS = [
     Scenario.parse(seed=20, options="capture,calls,jobs,spool,broker-outage,broker-alarm,kill-client"),
     Scenario.parse(seed=21, options="capture,strict,allow,broker-outage,redis-flush,redis-cut"),
     Scenario.parse(seed=22, options="calls,jobs,failing-instance,pause,purge"),
+    Scenario.parse(seed=25, options="calls,canary,preview"),
     Scenario.parse(seed=24, options="calls,grpc,peers,peer-faults,rollout"),
     Scenario.parse(seed=23, options="calls,jobs,slow,autoscaler,autoscaler-restart"),
     Scenario.parse(seed=183, options="calls,app-crash,overload"),

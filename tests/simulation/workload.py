@@ -124,6 +124,7 @@ def plan_call(cluster: Cluster, name: str, kind: Kind) -> Message:
         call.has_idempotency_key = _uses(cluster, name, "idempotency", share=0.3)
     if kind != "captured" and _uses(cluster, name, "affinity", share=0.5):
         call.session = str(rng.randrange(5))
+    call.is_preview = kind != "captured" and _uses(cluster, name, "preview", share=0.3)
     if kind == "captured" or cluster.scenario.has("impatient"):
         call.timeout = 20 if kind == "captured" else 8
         call.is_timeout_sent = False

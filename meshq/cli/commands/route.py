@@ -391,11 +391,19 @@ def merge_policy(policy: Mapping[str, Any], overrides: Mapping[str, Any], keys_t
             continue
         if key == "mirror":
             merged_policy[key] = _parse_mirror(value)
+        elif key == "split":
+            merged_policy[key] = [_find_subset(merged_policy.get(key), subset["match"]) | subset for subset in value]
         elif key == "deprecated":
             merged_policy[key] = _parse_deprecations(value, merged_policy.get(key))
         else:
             merged_policy[key] = value
     return merged_policy
+
+
+def _find_subset(split: object, match: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the subset with this `match`, or {}, so that a new weight keeps its `when`. `split` is not validated yet."""
+    subsets = split if isinstance(split, list) else []
+    return next((subset for subset in subsets if isinstance(subset, dict) and subset.get("match") == match), {})
 
 
 def _parse_weight(text: str) -> tuple[str, int]:

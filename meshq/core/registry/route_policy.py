@@ -41,6 +41,15 @@ class Mirror(NamedTuple):
     percent: float
 
 
+class PreviewCondition(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """A value of a request's `header` or `cookie` that selects a subset. The header's name is in lower case."""
+
+    header: str = ""
+    cookie: str = ""
+    value: str
+    type: Literal["exact", "prefix", "contains"] = "exact"
+
+
 class Subset(NamedTuple):
     """One side of a `split`: the instances that have `version`, if it is set, and all of `labels`."""
 
@@ -48,6 +57,8 @@ class Subset(NamedTuple):
     labels: tuple[tuple[str, str], ...]
     """Sorted pairs that must be in `Instance.metadata`."""
     weight: int
+    when: tuple[PreviewCondition, ...] = ()
+    """A call that meets any of these goes to this subset, whatever the weights."""
 
     def matches(self, version: Version, metadata: Mapping[str, str]) -> bool:
         return self.version in (None, version) and all(metadata.get(name) == value for name, value in self.labels)

@@ -34,6 +34,7 @@ from meshq.core.registry.route_policy import (
     Mirror,
     Owner,
     Policy,
+    PreviewCondition,
     RetryPolicy,
     Subset,
     WhenAbsent,
@@ -118,7 +119,10 @@ def _subset_as_json(subset: Subset) -> dict[str, Any]:
         match["version"] = str(subset.version)
     if subset.labels:
         match["labels"] = dict(subset.labels)
-    return {"match": match, "weight": subset.weight}
+    result: dict[str, Any] = {"match": match, "weight": subset.weight}
+    if conditions := msgspec.to_builtins(list(subset.when)):
+        result["when"] = conditions[0] if len(conditions) == 1 else conditions
+    return result
 
 
 def _deprecation_as_json(deprecation: Deprecation) -> dict[str, str]:
@@ -200,7 +204,16 @@ def _decode_subset(value: Any) -> Subset:
     labels = value.get("match").get("labels", {})
     _require(labels, all(isinstance(text, str) for text in labels.values()))
     weight = _decode_integer(value.get("weight"), minimum=0, maximum=MAX_TRAFFIC_WEIGHT)
-    return Subset(None if version is None else parse_version(version), tuple(sorted(labels.items())), weight)
+    when = _decode_preview_conditions(value.get("when", []))
+    return Subset(None if version is None else parse_version(version), tuple(sorted(labels.items())), weight, when)
+
+
+def _decode_preview_conditions(value: Any) -> tuple[PreviewCondition, ...]:
+    """Decode a subset's `when`. An unreadable one is empty, so that the weights still protect the canary."""
+    try:
+        return msgspec.convert(value if isinstance(value, list) else [value], tuple[PreviewCondition, ...])
+    except (msgspec.ValidationError, UnicodeError):
+        return ()
 
 
 def _decode_split(value: Any) -> tuple[Subset, ...]:

@@ -3,7 +3,8 @@
 A route policy's `split` divides the instances into two weighted subsets, such as a stable release and its canary. These
 are the *sides*, named `HEAVIER` and `LIGHTER` after their weights. Each message is assigned to a side by a *draw*,
 which is an evenly distributed 64-bit number. If that side has no ready instance, the other side takes the message,
-unless its own weight is 0.
+unless its own weight is 0. A *preview* is a call that meets a subset's `when` condition. It goes to that side instead,
+while that has a ready instance.
 
 A caller applies `Eligibility.may_take` to choose the instance for a call. An instance applies it to each job and event.
 """
@@ -12,11 +13,11 @@ from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from itertools import count
 
-from meshq.core.http import get_header
+from meshq.core.http import Headers, get_header
 from meshq.core.protocol.call import Call
 from meshq.core.registry.capture import ServicePort
 from meshq.core.registry.instances import Instance
-from meshq.core.registry.route_policy import CLIENT_AFFINITY, Subset
+from meshq.core.registry.route_policy import CLIENT_AFFINITY, PreviewCondition, Subset
 from meshq.core.selectors import Selector
 
 HEAVIER = 0
@@ -79,6 +80,30 @@ def get_session(affinity: str, call: Call, calling_instance: str) -> bytes:
     return get_header(call.headers, affinity.removeprefix("header:").encode()) or b""
 
 
+def find_preview(split: Sequence[Subset], headers: Headers) -> PreviewCondition | None:
+    """Return the first of the subsets' conditions that a call meets."""
+    for subset in split:
+        for condition in subset.when:
+            if _meets(condition, headers):
+                return condition
+    return None
+
+
+def _meets(condition: PreviewCondition, headers: Headers) -> bool:
+    header = condition.header.encode() or b"cookie"
+    values = [value for name, value in headers if name.lower() == header]
+    if condition.cookie:
+        prefix = f"{condition.cookie}=".encode()
+        cookies = [cookie.strip() for value in values for cookie in value.split(b";")]
+        values = [cookie.removeprefix(prefix) for cookie in cookies if cookie.startswith(prefix)]
+    expected = condition.value.encode()
+    if condition.type == "prefix":
+        return any(value.startswith(expected) for value in values)
+    if condition.type == "contains":
+        return any(expected in value for value in values)
+    return expected in values
+
+
 class Eligibility:
     """A route policy's `split`, applied to a major version whose `ready` instances are known.
 
@@ -116,14 +141,25 @@ class Eligibility:
             self._weights = {HEAVIER: 1, LIGHTER: 0}
         self._ready_sides = {get_side(self.split, instance) for instance in endpoints}
 
-    def may_take(self, instance: Instance, selector: Selector | None, side: int) -> bool:
-        """Return whether a ready instance may take a message with this exact or range selector, or for this side."""
+    def may_take(
+        self, instance: Instance, selector: Selector | None, side: int, preview: PreviewCondition | None = None
+    ) -> bool:
+        """Return whether a ready instance may take a message. `selector` overrides `preview`, which overrides `side`."""
         if self._port is not None and not self._is_endpoint(self._port, instance):
             return False
         if selector is not None:
             return selector.matches(instance.version)
         own_side = get_side(self.split, instance)
+        if preview is not None and (preview_side := self._find_preview_side(preview)) in self._ready_sides:
+            return own_side == preview_side
         return self._weights[own_side] > 0 and (side == own_side or not self.is_active(side))
+
+    def _find_preview_side(self, preview: PreviewCondition) -> int | None:
+        """Return None if the condition has been removed since the call began."""
+        for subset in self.split:
+            if preview in subset.when:
+                return order_by_weight(self.split).index(subset)
+        return None
 
     def _is_endpoint(self, port: ServicePort, instance: Instance) -> bool:
         if self._may_pass_through:

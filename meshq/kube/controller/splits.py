@@ -19,6 +19,7 @@ from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.route_policy import Owner, Policy, Subset, format_owners
 from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.kube.controller.cluster import Cluster, ErrorLog, describe_disabled_namespace, format_now, join_service
+from meshq.kube.controller.split_rules import parse_rules
 from meshq.kube.gateway_api import (
     ACCEPTED_CONDITION,
     RESOLVED_REFS_CONDITION,
@@ -34,8 +35,6 @@ from meshq.policies.route_policy import RoutePolicy
 
 CONTROLLER_NAME = "meshq.io/controller"
 API_PATH = "/apis/gateway.networking.k8s.io/v1"
-MATCH_ALL = [{"path": {"type": "PathPrefix", "value": "/"}}]
-"""The `matches` that the API server gives a rule without any."""
 ACCEPTED = ACCEPTED_CONDITION._replace(message="the weights apply to the service's calls, jobs and events, on any port")
 
 
@@ -137,18 +136,26 @@ class RouteSplits:
         if unresolved:
             errors.append(unresolved.message)
         if not errors:
-            selectors = [self._services.objects[namespace, ref["name"]]["selector"] for ref in refs]
-            subsets = [
-                {"match": {"labels": selector}, "weight": ref.get("weight", 1)}
-                for ref, selector in zip(refs, selectors, strict=True)
-            ]
             try:
-                split = RoutePolicy.model_validate({"split": subsets}).to_policy(service="").split
+                split = self._build_split(route["spec"].get("rules") or [], namespace)
                 return _Translation(split, ACCEPTED, RESOLVED_REFS_CONDITION)
             except ValidationError as error:
                 errors = [f"{'.'.join(map(str, item['loc']))}: {item['msg']}" for item in error.errors()]
+            except ValueError as error:
+                errors = [str(error)]
         rejection = rejected_condition("UnsupportedValue", "; ".join(errors))
         return _Translation(split=(), accepted=rejection, resolved_refs=unresolved or RESOLVED_REFS_CONDITION)
+
+    def _build_split(self, rules: list[KubeObject], namespace: str) -> tuple[Subset, ...]:
+        subsets = [
+            {
+                "match": {"labels": self._services.objects[namespace, backend.name]["selector"]},
+                "weight": backend.weight,
+                "when": backend.when,
+            }
+            for backend in parse_rules(rules)
+        ]
+        return RoutePolicy.model_validate({"split": subsets}).to_policy(service="").split
 
     def _check_backend(self, ref: KubeObject, namespace: str) -> Condition | None:
         name = ref["name"]
@@ -178,16 +185,12 @@ def _select_route(route: KubeObject) -> KubeObject:
 
 
 def _check_spec(spec: KubeObject) -> Iterator[str]:
-    """Yield an error for each part of a route that a split cannot enforce."""
+    """Yield an error for each field of a route that a split cannot enforce."""
     # Hostnames apply only to a parent that is a Gateway.
     is_mesh_only = all(map(_is_service, spec.get("parentRefs") or ()))
     yield from check_unknown_fields(spec, "parentRefs rules" if is_mesh_only else "parentRefs rules hostnames", "spec")
-    rule, *other_rules = spec.get("rules") or [{}]
-    refs = rule.get("backendRefs") or ()
-    if other_rules or len(refs) != 2:
-        yield "the route of a Service must have one rule with two backends"
-    if (rule.get("matches") or MATCH_ALL) != MATCH_ALL:
-        yield "rules[0].matches is not supported, because the weights apply to all messages: remove it"
-    yield from check_unknown_fields(rule, "name matches backendRefs", "rules[0]")
-    for index, ref in enumerate(refs):
-        yield from check_unknown_fields(ref, "group kind namespace name port weight", f"rules[0].backendRefs[{index}]")
+    for rule_index, rule in enumerate(spec.get("rules") or ()):
+        yield from check_unknown_fields(rule, "name matches backendRefs", f"rules[{rule_index}]")
+        for index, ref in enumerate(rule.get("backendRefs") or ()):
+            location = f"rules[{rule_index}].backendRefs[{index}]"
+            yield from check_unknown_fields(ref, "group kind namespace name port weight", location)

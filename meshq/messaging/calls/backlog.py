@@ -143,6 +143,7 @@ class Backlog:
             has_session=bool(restriction.session),
             selector=restriction.selector,
             side=self._balancer.get_side(topic, restriction),
+            preview=restriction.preview,
             session_target=self._balancer.find_session_target(topic, restriction, now),
             capture_group=None if capture is None else capture.group,
         )

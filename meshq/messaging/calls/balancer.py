@@ -24,7 +24,7 @@ from msgspec import Struct
 from meshq.core.names import format_service, parse_topic, topic_name
 from meshq.core.registry.capture import ServicePort
 from meshq.core.registry.instances import Instance, InstanceState
-from meshq.core.registry.route_policy import Subset
+from meshq.core.registry.route_policy import PreviewCondition, Subset
 from meshq.core.selectors import Selector
 from meshq.core.traffic.eligibility import HEAVIER, Eligibility, hash_key, pick_side
 from meshq.core.traffic.outliers import HUNG_LATENCY_FACTOR, Health, Throttle, get_median_latency
@@ -54,6 +54,8 @@ class Restriction(NamedTuple):
     """The versions that the call is addressed to."""
     draw: int = 0
     """A number that selects one of the two subsets (*sides*) of a traffic split."""
+    preview: PreviewCondition | None = None
+    """The condition of a subset that the call has met, which overrides the draw."""
     session: bytes = b""
     """The key for session affinity; empty without affinity."""
     is_own_session: bool = False
@@ -73,6 +75,7 @@ class _PeersKey(Struct, frozen=True, kw_only=True):
     topic: str
     selector: Selector | None
     side: int
+    preview: PreviewCondition | None
     port: ServicePort | None
     may_pass_through: bool
 
@@ -84,6 +87,7 @@ class _SessionKey(Struct, frozen=True, kw_only=True):
     selector: Selector | None
     sticky_side: int | None
     """The side of the traffic split, if a `sticky` header can select another one for each call."""
+    preview: PreviewCondition | None
     kubernetes_service: str
 
 
@@ -253,6 +257,7 @@ class Balancer:
             topic=topic,
             selector=restriction.selector,
             sticky_side=self.get_side(topic, restriction) if self._snapshot.get_policy(service).sticky else None,
+            preview=restriction.preview,
             kubernetes_service="" if restriction.port is None else restriction.port.name,
         )
         instance_ids = self._own_sessions.setdefault(service, {})
@@ -267,7 +272,7 @@ class Balancer:
         return target
 
     def get_side(self, topic: str, restriction: Restriction) -> int:
-        """Return the call's side of the traffic split. A selector overrides the split, so its side is fixed."""
+        """Return the call's side by its draw. A selector overrides the traffic split, so its side is fixed."""
         if restriction is UNRESTRICTED or restriction.selector is not None:
             return HEAVIER
         return pick_side(self._snapshots.snapshot.get_policy(_get_service(topic)).split, restriction.draw)
@@ -287,7 +292,8 @@ class Balancer:
         """Return whether a call can wait in its topic's queue, because every ready instance is `eligible` for it."""
         if self._snapshot.stale and not eligible:  # only the queue leads to instances that have started since
             return True
-        if restriction.selector is not None and self._snapshot.get_policy(_get_service(topic)).split:
+        overrides_weights = restriction.selector is not None or restriction.preview is not None
+        if overrides_weights and self._snapshot.get_policy(_get_service(topic)).split:
             return False  # a subset with weight 0 does not consume the queue
         return len(eligible) == len(self._list_ready(topic))
 
@@ -306,7 +312,7 @@ class Balancer:
         # The snapshot lists the instance, but not as ready.
         eligibility = self._build_eligibility(topic, restriction, now)
         side = pick_side(eligibility.split, restriction.draw)
-        return eligibility.may_take(target.instance, restriction.selector, side)
+        return eligibility.may_take(target.instance, restriction.selector, side, restriction.preview)
 
     def _list_peers(self, topic: str, restriction: Restriction, now: float) -> list[Target]:
         ready = self._list_ready(topic)
@@ -318,6 +324,7 @@ class Balancer:
             topic=topic,
             selector=selector,
             side=side,
+            preview=restriction.preview,
             port=restriction.port,
             may_pass_through=restriction.may_pass_through,
         )
@@ -329,7 +336,9 @@ class Balancer:
             if self._snapshot.stale or restriction.may_pass_through:
                 ready = [target for target in ready if not target.is_silent(now)]
             peers = [
-                target for target in ready if target.instance and eligibility.may_take(target.instance, selector, side)
+                target
+                for target in ready
+                if target.instance and eligibility.may_take(target.instance, selector, side, restriction.preview)
             ]
             self._peers[key] = peers
         return peers

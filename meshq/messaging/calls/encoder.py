@@ -19,7 +19,7 @@ from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import call_destination
 from meshq.core.registry.route_policy import CLIENT_AFFINITY
 from meshq.core.streams import BodyStream
-from meshq.core.traffic.eligibility import generate_draws, get_session, hash_key
+from meshq.core.traffic.eligibility import find_preview, generate_draws, get_session, hash_key
 from meshq.core.traffic.limits import request_too_large
 from meshq.messaging.calls import problems
 from meshq.messaging.calls.balancer import UNRESTRICTED, Restriction
@@ -101,6 +101,7 @@ class CallEncoder:
         return Restriction(
             selector=app_request.address.selector if message.route.selector else None,
             draw=hash_key(sticky_value) if sticky_value else next(self._draws),
+            preview=find_preview(policy.split, app_request.headers) if policy.split else None,
             session=session,
             is_own_session=affinity == CLIENT_AFFINITY and not app_request.client,
             port=port,

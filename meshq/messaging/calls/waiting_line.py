@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from meshq.core.protocol.call import NORMAL_PRIORITY
 from meshq.core.protocol.frames import SPARE_PRIORITY
+from meshq.core.registry.route_policy import PreviewCondition
 from meshq.core.selectors import Selector
 from meshq.core.traffic.overload import TIMEOUT_TOLERANCE, OverloadDetector, has_started_late
 from meshq.messaging.calls.balancer import Assignment, Target
@@ -28,6 +29,7 @@ class LineKey(Struct, frozen=True, kw_only=True):
     selector: Selector | None
     side: int
     """The subset of a traffic split."""
+    preview: PreviewCondition | None
     session_target: Target | None
     """The instance to which the calls' sessions belong."""
     capture_group: Hashable

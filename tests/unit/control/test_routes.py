@@ -178,6 +178,29 @@ async def test_route_set_merges_options_and_prints_the_changes(harness: Harness)
     assert sorted(result.json()["deprecated"]) == ["1", "2"]
 
 
+async def test_new_weights_keep_the_preview_condition_of_a_release(harness: Harness) -> None:
+    canary = {"match": {"version": "1.4.3"}, "weight": 0, "when": {"header": "X-Preview", "value": "1"}}
+    await harness.control("PUT /v1/routes/ocr", json={"split": [{"match": {"version": "1.4.2"}, "weight": 1}, canary]})
+
+    result = await harness.cli("route", "set", "ocr", "--weight", "1.4.2=90", "--weight", "1.4.3=10")
+
+    assert result.out.endswith("-> 1.4.2 90%, 1.4.3 10%, 1.4.3 when {header: x-preview, value: 1}\n")
+
+
+@pytest.mark.parametrize(
+    ("names", "message"),
+    [
+        ({}, "either a header or a cookie"),
+        ({"header": "a", "cookie": "b"}, "either a header or a cookie"),
+        ({"header": "Meshq-Preview"}, "is not forwarded"),
+    ],
+)
+async def test_invalid_preview_condition_is_rejected(harness: Harness, names: dict[str, str], message: str) -> None:
+    subset = {"match": {"version": "1.4.3"}, "weight": 1, "when": {**names, "value": "1"}}
+    response = await harness.control("PUT /v1/routes/ocr", json={"split": [subset, subset]})
+    assert message in response.json()["detail"]
+
+
 async def test_route_set_splits_two_releases_and_warns_about_one_that_is_not_running(harness: Harness) -> None:
     await register(harness, "ocr", "host-a", "1.4.2")
     options = "--weight 1.4.2=90 --weight 1.4.2+abc=10 --affinity header:X-Session --no-outlier-detection"

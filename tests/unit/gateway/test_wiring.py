@@ -77,3 +77,13 @@ async def test_idle_connection_is_closed_after_the_idle_timeout(
         await reader.read()
         writer.close()
         assert seconds <= harness.clock.monotonic() - started_at <= seconds + 2
+
+
+async def test_preview_cookie_reaches_a_release_with_weight_0(harness: Harness, tmp_path: Path) -> None:
+    for version in ("1.0.0", "1.0.1"):
+        (await harness.start("orders", version)).app.respond_with(200, version.encode())
+    canary = {"match": {"version": "1.0.1"}, "weight": 0, "when": {"cookie": "preview", "value": "1"}}
+    await harness.set_route("orders", split=[{"match": {"version": "1.0.0"}, "weight": 1}, canary])
+    async with gateway(harness, tmp_path) as port:
+        assert (await fetch(port, "GET /", headers={"Cookie": "a=b; preview=1"})).body == b"1.0.1"
+        assert (await fetch(port, "GET /", headers={"Cookie": "a=b"})).body == b"1.0.0"

@@ -176,8 +176,10 @@ async def test_split_applies_unless_the_service_selects_only_one_subset(
     pods = [await shop.start(), await shop.start(slot="green")]
     await shop.start_web(ORDERS)
     split = [{"match": {"labels": {"slot": slot}}, "weight": weight} for slot, weight in (("blue", 1), ("green", 0))]
+    split[1]["when"] = {"header": "X-Preview", "value": "1"}
     await harness.set_route("orders.shop", split=split)
     assert await shop.count_receivers(pods) == [60, 0]
+    assert await shop.count_receivers(pods, count=5, headers={"X-Preview": "1"}) == [0, 5]
 
     await shop.set_table(GREEN)
 

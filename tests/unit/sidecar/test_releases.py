@@ -26,9 +26,10 @@ async def start(harness: Harness, version: str = STABLE, seconds: float = 0.0, *
     return pod
 
 
-async def set_split(harness: Harness, canary_weight: int, **policy: Any) -> None:
+async def set_split(harness: Harness, canary_weight: int, when: object = None, **policy: Any) -> None:
     weights = {STABLE: 100 - canary_weight, CANARY: canary_weight}
     split = [{"match": {"version": version}, "weight": weight} for version, weight in weights.items()]
+    split[1]["when"] = when
     await harness.set_route("ocr", split=split, **policy)
     await harness.settle()
 
@@ -214,6 +215,67 @@ async def test_purge_ends_the_calls_that_have_moved_to_the_next_major_version(ha
     await harness.cli("queues", "purge", "ocr", "--yes")
 
     assert (await call).error == "unavailable"
+
+
+# --- preview routing ----------------------------------------------------------------------------------------------------
+
+WHEN = {"header": "X-Preview", "value": "1"}
+PREVIEW = {"X-Preview": "1"}
+
+
+async def test_only_calls_that_meet_a_condition_reach_a_subset_with_weight_0(harness: Harness) -> None:
+    stable = await start(harness)
+    canary = await start(harness, CANARY)
+    web = await harness.start_client("web")
+    conditions = [
+        WHEN,
+        {"cookie": "preview", "value": "1"},
+        {"header": "X-Team", "value": "qa-", "type": "prefix"},
+        {"header": "X-Roles", "value": "tester", "type": "contains"},
+    ]
+    await set_split(harness, 0, when=conditions)
+
+    for name, matching, other in (
+        ("x-PREVIEW", "1", "10"),
+        ("Cookie", "a=b; preview=1; c", "no-preview=1; preview=10; a=preview=1"),
+        ("X-Team", "qa-1", "not-qa-1"),
+        ("X-Roles", "a,tester,b", "Tester"),
+    ):
+        assert await get_instances(web, count=1, headers={name: matching}) == [canary.instance]
+        assert await get_instances(web, count=1, headers={name: other}) == [stable.instance]
+    await send(web, "call", count=1, address=f"ocr@{STABLE}", headers=PREVIEW)
+    await send(web, "job", count=1, headers=PREVIEW)
+    await wait_for_total(harness, [stable], total=6)
+
+
+@pytest.mark.parametrize("policy", [{}, {"fastPath": False}, {"affinity": "client"}], ids=str)
+async def test_previews_wait_for_their_busy_subset(harness: Harness, policy: dict[str, Any]) -> None:
+    pods = [await start(harness, version, seconds=0.1, MESHQ_APP_CONCURRENCY="1") for version in (STABLE, CANARY)]
+    web = await harness.start_client("web")
+    await set_split(harness, 0, when=WHEN, **policy)
+
+    await asyncio.gather(send(web, "call", count=5), send(web, "call", count=10, headers=PREVIEW))
+    await pods[0].stop()
+    await harness.sync()
+    await send(web, "call", count=10, headers=PREVIEW)
+
+    assert count_requests(pods) == [5, 20]
+
+
+@pytest.mark.parametrize("ending", ["removed condition", "kill"])
+async def test_waiting_previews_fall_back_to_the_weights(harness: Harness, ending: str) -> None:
+    stable = await start(harness)
+    canary = await start(harness, CANARY, seconds=3600, MESHQ_APP_CONCURRENCY="1")
+    web = await harness.start_client("web")
+    await set_split(harness, 0, when=WHEN)
+    for _ in range(5):
+        web.call("ocr", "POST /call", headers=PREVIEW)
+    await asyncio.sleep(2)
+    assert count_requests([stable, canary]) == [0, 1]
+
+    await (canary.kill() if ending == "kill" else set_split(harness, 0))
+
+    await wait_for_total(harness, [stable], total=4)
 
 
 # --- selectors --------------------------------------------------------------------------------------------------------

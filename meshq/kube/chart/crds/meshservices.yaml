@@ -165,6 +165,13 @@ spec:
                           maximum: 1000000
                           description: The subset's share of the messages,
                             relative to the other subset's weight.
+                        when:
+                          x-kubernetes-preserve-unknown-fields: true
+                          nullable: true
+                          description: 'Preview routing: `{header: X-Preview, value:
+                            "1"}`, or a list of alternatives. A request-reply call
+                            that matches goes to this subset while it has a ready
+                            instance, whatever the weights.'
                       description: One side of a traffic split between releases.
                     nullable: true
                     description: The traffic split for calls, jobs and events

@@ -34,6 +34,14 @@ def rule(weight: int = 10, **canary: Any) -> dict[str, Any]:
     return {"matches": MATCH_ALL, "backendRefs": refs}
 
 
+def match_header(name: str, value: str, match_type: str = "RegularExpression") -> dict[str, Any]:
+    return MATCH_ALL[0] | {"headers": [{"name": name, "type": match_type, "value": value}]}
+
+
+def header_rule(weight: int = 100, value: str = "1", **match: Any) -> dict[str, Any]:
+    return rule(weight) | {"matches": [match_header("X-Canary", value) | match]}
+
+
 def split(weight: int = 10, canary_label: str = "orders") -> list[dict[str, Any]]:
     return [
         {"match": {"labels": {"app": "orders-primary"}}, "weight": 100 - weight},
@@ -101,6 +109,37 @@ def test_split_follows_the_route_and_the_selectors_until_the_route_is_deleted(wo
     assert world.reconcile() == {}
 
 
+def test_flagger_ab_test_sets_preview_conditions_only_during_the_analysis(world: World) -> None:
+    matches = [
+        match_header("x-canary", "a.*", match_type="Exact"),
+        match_header("user-agent", r".*Firefox/1\.0.*"),
+        match_header("cookie", "^(.*?;)?(canary=always)(;.*)?$"),
+    ]
+    when = [
+        {"header": "x-canary", "value": "a.*"},
+        {"header": "user-agent", "value": "Firefox/1.0", "type": "contains"},
+        {"cookie": "canary", "value": "always"},
+    ]
+    default_rule = {"matches": MATCH_ALL, "backendRefs": [backend("orders-primary", 100)]}
+    primary, canary = split(weight=0)
+
+    world.put_route(rules=[rule(weight=100) | {"matches": matches}, default_rule])
+    assert world.reconcile()["split"] == [primary, canary | {"when": when}]
+
+    world.put_route(rules=[rule(weight=0) | {"matches": matches}, default_rule])
+    assert world.reconcile()["split"] == [primary, canary]
+
+
+@pytest.mark.parametrize("weight", [0, 20])
+def test_argo_rollouts_header_route_sets_a_preview_condition(world: World, weight: int) -> None:
+    added_rule = {"matches": [match_header("X-Team", "qa-.*")], "backendRefs": [backend("orders-canary", weight)]}
+    world.put_route(rules=[rule(weight), added_rule])
+
+    stable, canary = split(weight)
+    when = {"header": "x-team", "value": "qa-", "type": "prefix"}
+    assert world.reconcile()["split"] == [stable, canary | {"when": when}]
+
+
 def test_status_keeps_other_controllers_entries_and_drops_a_former_parent(world: World) -> None:
     other = {"controllerName": "example.com/other", "parentRef": {"name": "edge"}, "conditions": []}
     world.put_route(parentRefs=[PARENT, {"name": "edge"}], hostnames=["shop.example"])
@@ -117,14 +156,25 @@ def test_status_keeps_other_controllers_entries_and_drops_a_former_parent(world:
 @pytest.mark.parametrize(
     ("spec", "reasons", "message"),
     [
-        ({"rules": [rule(), rule()]}, "UnsupportedValue", "one rule with two backends"),
+        ({"rules": [rule(), rule()]}, "UnsupportedValue", "exactly one rule without matches"),
+        ({"rules": [header_rule()]}, "UnsupportedValue", "exactly one rule without matches"),
+        ({"rules": [rule(), header_rule(weight=50)]}, "UnsupportedValue", "all its weight to one backend"),
+        ({"rules": [rule(), header_rule(), header_rule(weight=0)]}, "UnsupportedValue", "the same backend"),
+        ({"rules": [rule(), header_rule(value="(a+)+")]}, "UnsupportedValue", "'(a+)+' is not supported"),
+        ({"rules": [rule(), header_rule(method="GET")]}, "UnsupportedValue", "one header, and nothing else"),
+        ({"rules": [rule(), header_rule(path={"value": "/a"})]}, "UnsupportedValue", "one header, and nothing else"),
+        ({"rules": [rule(), header_rule() | {"filters": FILTERS}]}, "UnsupportedValue", "rules[1].filters"),
         ({"rules": [{"backendRefs": [backend("orders-canary", 1)] * 3}]}, "UnsupportedValue", "two backends"),
         ({"rules": [rule() | {"matches": [{"method": "GET"}]}]}, "UnsupportedValue", "rules[0].matches"),
         ({"rules": [rule() | {"filters": FILTERS}]}, "UnsupportedValue", "rules[0].filters"),
         ({"rules": [rule() | {"timeouts": {"request": "1s"}}]}, "UnsupportedValue", "rules[0].timeouts"),
         ({"rules": [rule(filters=FILTERS)]}, "UnsupportedValue", "backendRefs[1].filters"),
         ({"hostnames": ["shop.example"]}, "UnsupportedValue", "spec.hostnames"),
-        ({"rules": [{"backendRefs": [backend("orders-canary", 0)] * 2}]}, "UnsupportedValue", "add up to 0"),
+        (
+            {"rules": [{"backendRefs": [backend("orders-primary", 0)]}, header_rule()]},
+            "UnsupportedValue",
+            "add up to 0",
+        ),
         ({"rules": [rule(name="wide")]}, "UnsupportedValue", "16"),
         ({"rules": [rule(name="absent")]}, "UnsupportedValue BackendNotFound", "no Service absent"),
         ({"rules": [rule(name="external")]}, "UnsupportedValue BackendNotFound", "needs a selector"),
