@@ -165,6 +165,7 @@ nav:
       - The call protocol: internals/calls.md
       - Choosing an instance: internals/instance-choice.md
       - Job limits: internals/job-limits.md
+      - Schedules: internals/schedules.md
       - Registry scope: internals/registry-scope.md
       - Lost outcomes: internals/lost-outcomes.md
       - Routing between releases: internals/releases.md

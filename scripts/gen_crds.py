@@ -71,6 +71,8 @@ def to_structural(schema: Schema, definitions: Schema) -> Schema:
             result["nullable"] = True
     else:
         result = {key: schema[key] for key in COPIED_KEYWORDS if key in schema}
+        if "type" not in schema:  # any JSON value
+            result |= KEEP_UNKNOWN
         if "properties" in schema:
             result |= KEEP_UNKNOWN
             result["properties"] = {

@@ -27,6 +27,7 @@ EXAMPLES = {
     "jobs list": ("jobs list", "jobs list ocr --state failed --since 2h", "jobs list --label order=7 -o json"),
     "jobs show": ("jobs show 383e312cd222",),
     "jobs cancel": ("jobs cancel 383e312cd222",),
+    "jobs schedules": ("jobs schedules", "jobs schedules reports -o json"),
     "dead list": ("dead list", "dead list orders@2 --reason attempts --since 2h"),
     "dead show": ("dead show orders@2", "dead show 383e312cd222"),
     "dead replay": ("dead replay orders@2 --since 2h --dry-run", "dead replay 383e312cd222 --to orders@3"),

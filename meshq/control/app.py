@@ -142,6 +142,7 @@ class ControlServer:
         access: The authorisation rules. Default: loopback only, without tokens.
         overview_interval: Time between updates of the overview, in seconds.
         restart_app: Restarts an app. Only `meshq dev` provides it.
+        runs_schedules: Whether to send the jobs of the route policies' schedules.
     """
 
     def __init__(
@@ -153,12 +154,14 @@ class ControlServer:
         access: ApiAccessRules | None = None,
         overview_interval: float = SAMPLE_INTERVAL_SECONDS,
         restart_app: "RestartApp | None" = None,
+        runs_schedules: bool = True,
     ) -> None:
         # Imported lazily: CLI commands that connect directly to the mesh use this module but need no server.
         from meshq.control.api.application import ControlApplication
         from meshq.http.asgi import AsgiServer, Limits
 
         self._mesh = mesh
+        self._runs_schedules = runs_schedules
         self._api = ControlApplication(
             mesh=mesh,
             access=access or ApiAccessRules(DOMAIN),
@@ -180,6 +183,8 @@ class ControlServer:
         await self._mesh.open(replies_to_lookups=True)
         self._mesh.registry_cache.start_polling()
         self._mesh.start_reporting_queue_depths()
+        if self._runs_schedules:
+            self._mesh.start_scheduler()
         # The sweeper deletes the expired message bodies that this API has put in the object store. Its state can stay
         # in each replica's memory (`embedded:`), because a replica is long-lived and such bodies are few.
         self._mesh.start_sweeping(backends.create_store("embedded:", mesh="", clock=self._mesh.clock))
@@ -216,7 +221,13 @@ async def run(control_settings: ControlSettings, listen_address: str, port: int,
     mesh = build_mesh_from_urls(settings.broker_url, settings.registry_url, settings.mesh, os.environ, SystemClock())
     await mesh.declare_shared_topology()  # takes effect once the broker is connected
     tokens = RegistrationTokens(settings.mesh, control_settings.secrets)
-    control_server = ControlServer(mesh, lambda: {"mesh": settings.mesh}, tokens=tokens, access=access_rules)
+    control_server = ControlServer(
+        mesh,
+        lambda: {"mesh": settings.mesh},
+        tokens=tokens,
+        access=access_rules,
+        runs_schedules=control_settings.runs_schedules,
+    )
     try:
         bound_port = await control_server.start(port, listen_address)
     except OSError as error:
@@ -233,6 +244,8 @@ async def run(control_settings: ControlSettings, listen_address: str, port: int,
         )
     if not tokens.secrets:
         logger.info("MESHQ_CONTROL_SECRET is not set, so containers without a sidecar cannot register")
+    if not control_settings.runs_schedules:
+        logger.info("schedules are off; MESHQ_SCHEDULES=1 turns them on")
     await shutdown_event.wait()
     logger.info("shutting down the control API")
     await control_server.close()

@@ -68,6 +68,7 @@ from meshq.messaging.message import Acceptance
 from meshq.messaging.overflow_reporter import OverflowReporter
 from meshq.messaging.queue_depths import report_all_queues
 from meshq.messaging.route_lookup import reply_to_lookup
+from meshq.messaging.scheduler import Scheduler
 from meshq.messaging.sender import Sender
 from meshq.messaging.stacks import build_call_stack, build_event_stack
 from meshq.runtime.single_flight import SingleFlight
@@ -128,6 +129,7 @@ class ControlledMesh:
         )
         self.subscription_admin = SubscriptionAdmin(self.registry_cache, self._require_broker, self._try_list_queues)
         self.job_admin = JobAdmin(lambda: self.store, clock)
+        self.scheduler: Scheduler | None = None
         self._queue_listing_error = ""
         self._reports: Sequence[InstanceReport] = ()
         self._reports_read_at = -inf
@@ -223,6 +225,13 @@ class ControlledMesh:
             reporter = report_all_queues(self._list_queues, self._registry, lambda: self.registry_cache.snapshot)
             self._tasks.start(reporter, "report queue depths")
 
+    def start_scheduler(self) -> None:
+        """Send the jobs of all schedules from now on. `registry_cache` must be polling."""
+        if self._sender is not None and self._registry is not None and self._store is not None:
+            sender = self._sender
+            self.scheduler = Scheduler(sender.broker, self._registry, self._store, self.clock, sender.instance)
+            self.registry_cache.on_poll = self.scheduler.on_snapshot
+
     def start_sweeping(self, sweep_state: Store) -> None:
         """Periodically delete expired message bodies. `sweep_state` keeps earlier sweeps' results."""
         if self._broker is not None and self._claim_check.is_enabled:
@@ -243,6 +252,9 @@ class ControlledMesh:
         return cache.snapshot if cache.snapshot.stale else cache.recovered_snapshot
 
     async def close(self) -> None:
+        if self.scheduler is not None:
+            self.registry_cache.on_poll = noop
+            await self.scheduler.close()
         await self._tasks.close()
         await self._claim_check.close()
         if self.scaling_sampler is not None:
@@ -313,7 +325,7 @@ class ControlledMesh:
     async def _try_count_waiting_jobs(self, snapshot: Snapshot) -> WaitingTotals | None:
         try:
             counts = await self.store.count_waiting_jobs(JobQuery(), self.clock.mesh_ms())
-            return sum_by_topic(counts, snapshot.is_allowed)
+            return sum_by_topic(counts, snapshot.may_have_jobs)
         except (StoreUnavailableError, UnavailableError):
             return None
 

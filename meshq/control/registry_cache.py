@@ -8,7 +8,7 @@ API request that waits for a new revision. Three things refresh the cache, throu
 """
 
 import asyncio
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -23,7 +23,7 @@ from meshq.core.registry.tombstones import list_expired_names
 from meshq.interfaces import Registry, RegistryUnavailableError
 from meshq.registry.restorer import RegistryRestorer
 from meshq.runtime.single_flight import SingleFlight
-from meshq.runtime.tasks import BackgroundTasks
+from meshq.runtime.tasks import BackgroundTasks, noop
 
 POLL_INTERVAL_SECONDS = 5.0
 """The timeout of one long poll for a registry change."""
@@ -72,6 +72,8 @@ class RegistryCache:
         self._recovery = SnapshotRecovery()
         """Tracks the polled snapshots to detect data that the registry has lost."""
         self._tasks = BackgroundTasks()
+        self.on_poll: Callable[[Snapshot], None] = noop
+        """Receives `recovered_snapshot` after each background poll."""
 
     @property
     def recovered_snapshot(self) -> Snapshot:
@@ -96,6 +98,7 @@ class RegistryCache:
             try:
                 await self._refresh(revision)
                 recovery.on_snapshot(self.snapshot, clock())
+                self.on_poll(recovery.snapshot)
                 await restorer.restore(recovery.lost_data)
                 for name in list_expired_names(recovery.snapshot, now_ms=recovery.snapshot.revision):
                     await registry.expire_tombstones(name)

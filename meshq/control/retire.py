@@ -113,7 +113,7 @@ class VersionRetirer:
             *find_instance_obstacles(version.major, service),
             *find_caller_obstacles(version.major, callers, since_ms),
             *find_queue_obstacles(version_queues, live_stats),
-            *find_job_obstacles(version.topic, sum_by_topic(job_counts, snapshot.is_allowed)),
+            *find_job_obstacles(version.topic, sum_by_topic(job_counts, snapshot.may_have_jobs)),
             *find_forwarding_obstacles(forwarding_queues, live_stats),
             *find_policy_obstacles(version.major, snapshot.policies.get(version.service)),
         ]

@@ -214,7 +214,7 @@ class Store(Protocol):
         """Delete the value stored by `put_offset`, if there is one."""
 
     async def put_checkpoint(self, name: str, content: bytes, ttl_seconds: float) -> None:
-        """Store the next attempt of an ordered message. Checkpoints and offsets must have different names."""
+        """Store an ordered message's next attempt, or a schedule's cursor. No offset may have the same name."""
 
     async def get_checkpoint(self, name: str) -> bytes | None:
         """Return the content stored by `put_checkpoint`, or None if it is absent, empty or has expired."""

@@ -148,6 +148,8 @@ def build_cluster_resources(
     }
     if access_policy.blobs:
         control_settings["MESHQ_BLOB_URL"] = access_policy.blobs
+    if shared_login:
+        control_settings["MESHQ_SERVICE_REGISTRY_URL"] = shared_login  # turns schedules off by default
     control_settings |= password_deriver.derive_control_settings()
     resources.append(build_secret(OPERATOR_NAME, control_namespace, control_settings))
 

@@ -381,7 +381,9 @@ def _check_credentials(queries: list[PodQuery]) -> Iterator[Finding]:
 
 
 def _distributes_shared_login(pod: KubeResource) -> bool:
-    variables = (variable for container in pod["spec"].get("containers", ()) for variable in container.get("env", ()))
+    # The control API always has the variable, as an optional reference to a Secret.
+    containers = [container for container in pod["spec"].get("containers", ()) if container.get("name") != "control"]
+    variables = (variable for container in containers for variable in container.get("env", ()))
     return any(variable["name"] == "MESHQ_SERVICE_REGISTRY_URL" for variable in variables)
 
 

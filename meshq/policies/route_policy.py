@@ -21,6 +21,7 @@ from pydantic import (
     model_validator,
 )
 
+from meshq.core import schedules as core_schedules
 from meshq.core.http import HOP_BY_HOP_HEADERS
 from meshq.core.job_limits import MAX_CONCURRENCY, MAX_LIMITS, RATE_PATTERN, JobLimit
 from meshq.core.labels import LABEL_NAME_PATTERN
@@ -52,6 +53,7 @@ from meshq.policies.types import (
     matching_pattern,
     with_schema,
 )
+from meshq.runtime.cron import iter_due_times, load_time_zone
 
 MAX_ALLOWED_CALLERS = 1000
 MAX_LINK_LENGTH = 2000
@@ -329,6 +331,61 @@ class Limit(StrictModel):
         return JobLimit(self.path or "", self.label or "", self.rate or "", self.concurrency or 0)
 
 
+class Schedule(StrictModel):
+    """A `POST` job that is sent to the service at each time that matches a cron expression."""
+
+    name: Annotated[str, matching_pattern(core_schedules.NAME_PATTERN, "a lower-case name such as daily-report")]
+    """A name that is unique within the service."""
+    cron: Annotated[
+        str, matching_pattern(core_schedules.CRON_PATTERN, "a cron expression with five fields, such as 0 3 * * *")
+    ]
+    """The minute, hour, day of the month, month and day of the week: `0 3 * * MON-FRI`."""
+    time_zone: (
+        Annotated[str, matching_pattern(core_schedules.TIME_ZONE_PATTERN, "a time zone such as Europe/Paris")] | None
+    ) = None
+    """The IANA time zone of `cron`: `Europe/Paris`. Default: UTC."""
+    path: Annotated[str, matching_pattern(core_schedules.PATH_PATTERN, "a path such as /compact")]
+    """The job's path, with an optional query."""
+    body: Any = None
+    """The job's body, which is sent as JSON of at most 2 KiB. Every service can read it."""
+    labels: dict[str, str] | None = None
+    """The job's labels: `{kind: report}`."""
+
+    @field_validator("cron")
+    @classmethod
+    def _check_cron(cls, cron: str) -> str:
+        next(iter_due_times(cron, core_schedules.DEFAULT_TIME_ZONE, after_ms=0))
+        return cron
+
+    @field_validator("time_zone")
+    @classmethod
+    def _check_time_zone(cls, time_zone: str | None) -> str | None:
+        return None if time_zone is None else load_time_zone(time_zone).key
+
+    @model_validator(mode="after")
+    def _check_body_and_labels(self) -> Self:
+        self.to_schedule()
+        return self
+
+    def to_schedule(self) -> core_schedules.Schedule:
+        return core_schedules.Schedule(
+            name=self.name,
+            cron=self.cron,
+            time_zone=self.time_zone or core_schedules.DEFAULT_TIME_ZONE,
+            path=self.path,
+            body=core_schedules.encode_body(self.body),
+            labels=core_schedules.encode_labels(self.labels or {}),
+        )
+
+
+def _check_schedule_names(schedules: list[Schedule]) -> list[Schedule]:
+    names = [schedule.name for schedule in schedules]
+    for name in names:
+        if names.count(name) > 1:
+            raise ValueError(f"the name {name!r} is listed twice")
+    return schedules
+
+
 class RoutePolicy(StrictModel):
     """The route policy of a service: which version gets which calls, and who may call. A null value counts as unset."""
 
@@ -388,6 +445,11 @@ class RoutePolicy(StrictModel):
     """The maximum number of queued messages. Further calls are rejected with `overloaded`."""
     limits: Annotated[list[Limit], Field(max_length=MAX_LIMITS)] | None = None
     """Rate and concurrency limits for jobs: `[{label: tenant, rate: 2/s}]`. Every entry that matches a job applies."""
+    schedules: (
+        Annotated[list[Schedule], Field(max_length=core_schedules.MAX_SCHEDULES), AfterValidator(_check_schedule_names)]
+        | None
+    ) = None
+    """Jobs that are sent to this service periodically: `[{name: compact, cron: "0 3 * * *", path: /compact}]`."""
     fast_path: Annotated[bool, Field(strict=True)] | None = None
     """Send request-reply calls to a ready instance's own queue, and to the shared queue only if they must wait."""
     peer_to_peer: Annotated[bool, Field(strict=True)] | None = None
@@ -483,6 +545,7 @@ class RoutePolicy(StrictModel):
             retry=None if self.retry is None else self.retry.to_retry_policy(),
             backlog_limit=self.backlog_limit,
             limits=tuple(limit.to_limit() for limit in self.limits or ()),
+            schedules=tuple(schedule.to_schedule() for schedule in self.schedules or ()),
             fast_path=self.fast_path is not False,
             peer_to_peer=self.peer_to_peer is True,
             allow=None if self.allow is None else frozenset(qualify_name(name, namespace) for name in self.allow),

@@ -226,7 +226,7 @@ class Sampler:
         }
         samples = self._sample_builder.build_samples(workloads, observation, startup_times)
         if waiting_jobs is not None:
-            totals = sum_by_topic(waiting_jobs, self.snapshot.is_allowed)
+            totals = sum_by_topic(waiting_jobs, self.snapshot.may_have_jobs)
             samples = {
                 topic: replace(sample, limited_jobs=totals.limited[topic], delayed_jobs=totals.delayed[topic])
                 for topic, sample in samples.items()

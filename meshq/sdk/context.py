@@ -9,6 +9,7 @@ stores and retries; an event also has `Meshq-Event`. The handler's HTTP response
 import json
 import time
 from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, NamedTuple, NoReturn
 from urllib.parse import unquote
@@ -158,6 +159,12 @@ class Context:
         """
         raw_value = self.headers.get("meshq-deadline", "")
         return int(raw_value) / 1000 if raw_value.isdigit() and not self.has_responded else None
+
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """The due time in UTC, the same on every attempt, if a schedule has sent this job. Otherwise None."""
+        raw_value = self.headers.get("meshq-scheduled-at", "")
+        return datetime.fromtimestamp(int(raw_value) / 1000, UTC) if raw_value.isdigit() else None
 
     @property
     def time_left(self) -> float | None:

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from meshq.settings.loader import parse_flag
 from meshq.settings.model import SettingError, collect_errors
 from meshq.settings.servers import ServerSettings, load_server_settings
 
@@ -34,6 +35,7 @@ class ControlSettings:
     """
     read_token: str
     """The read-only token. If empty, reading needs no token."""
+    runs_schedules: bool
 
 
 def load_control_settings(environment: Mapping[str, str]) -> ControlSettings:
@@ -46,5 +48,11 @@ def load_control_settings(environment: Mapping[str, str]) -> ControlSettings:
     secrets: tuple[str, ...] = ()
     with collect_errors(errors, "MESHQ_CONTROL_SECRET"):
         secrets = parse_secrets(environment.get("MESHQ_CONTROL_SECRET", ""))
+    # With a shared Redis login, any service could add a schedule to another's policy, and so call it in its own name.
+    runs_schedules = not environment.get("MESHQ_SERVICE_REGISTRY_URL")
+    with collect_errors(errors, "MESHQ_SCHEDULES"):
+        runs_schedules = parse_flag(environment.get("MESHQ_SCHEDULES") or runs_schedules)
     server = load_server_settings(environment, errors)
-    return ControlSettings(server, secrets, read_token=environment.get("MESHQ_API_READ_TOKEN", ""))
+    return ControlSettings(
+        server, secrets, read_token=environment.get("MESHQ_API_READ_TOKEN", ""), runs_schedules=runs_schedules
+    )

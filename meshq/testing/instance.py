@@ -20,9 +20,10 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshq.broker.embedded.broker import EmbeddedHub
 from meshq.core.http import HttpRequest, get_header
-from meshq.core.names import parse_topic
+from meshq.core.names import OPERATOR_NAME, parse_topic
 from meshq.core.registry.instances import InstanceState
 from meshq.core.subscriptions.records import EVENTS_PATH
+from meshq.messaging.scheduler import Scheduler
 from meshq.registry.embedded.registry import EmbeddedRegistry
 from meshq.registry.embedded.store import EmbeddedStore
 from meshq.sdk.asgi import is_wsgi
@@ -95,6 +96,8 @@ class SharedInfrastructure:
         self.blob_directory = TemporaryDirectory(prefix="meshq-testing-")
         """The default object store, for large jobs and events."""
         self.recorder = MessageRecorder(lambda: time.elapsed)
+        self.scheduler_broker = RecordingBroker(self.hub, OPERATOR_NAME, self.recorder)
+        self.scheduler = Scheduler(self.scheduler_broker, self.registry, self.store, self.clock, instance="test")
         self.injected_failures: defaultdict[str, list[InjectedFailure]] = defaultdict(list)
         """The injected faults by service name. The first fault that matches a request applies."""
 

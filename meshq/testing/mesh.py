@@ -105,6 +105,8 @@ class TestMesh:
         self._shared_infrastructure = SharedInfrastructure(time, self.keep_running)
         self._sidecar_stack.enter_context(self._shared_infrastructure.blob_directory)
         self._sidecar_stack.push_async_callback(self._shared_infrastructure.hub.close)
+        self._sidecar_stack.push_async_callback(self._shared_infrastructure.scheduler_broker.close)
+        await self._shared_infrastructure.scheduler_broker.open()
         self._patch_context_clock()
         return self
 
@@ -127,6 +129,7 @@ class TestMesh:
     async def _close(self) -> None:
         """Close the apps and then the sidecars, each group in reverse order of starting."""
         async with self._sidecar_stack:
+            await self._infrastructure.scheduler.close()
             await self._app_stack.aclose()
 
     def _patch_context_clock(self) -> None:
@@ -269,10 +272,11 @@ class TestMesh:
         raise ConnectionRefusedError(f"this TestMesh has no sidecar with the host name {host}")
 
     async def _wait_until_sidecars_synced(self) -> None:
-        """Wait until every sidecar is up to date with the registry."""
+        """Wait until every sidecar and the scheduler are up to date with the registry."""
         # The callers run this with auto-advance, so the sleep costs no real time.
         while not all([await instance.is_up_to_date() for instance in self._instances]):  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
+        self._infrastructure.scheduler.on_snapshot(await self._infrastructure.registry.snapshot())
 
     def _get_instances(self, service: str) -> list[RunningInstance]:
         instances = [instance for instance in self._instances if instance.name == service]

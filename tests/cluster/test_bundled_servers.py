@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
 from meshq.core.protocol.topology import work_queue
 from meshq.kube.generated_secrets import GENERATORS
@@ -56,7 +55,6 @@ from tests.cluster.workloads import (
     Response,
     assert_stays_reachable,
     make_app,
-    make_app_template,
     make_job,
     make_pod_template,
     make_workload,
@@ -65,7 +63,6 @@ from tests.cluster.workloads import (
     shop,
 )
 from tests.support.processes.dev_mesh import meshq_command
-from tests.support.processes.example_mesh import EXAMPLES
 
 MAX_RECOVERY_SECONDS = 15
 """Calls that start this long after the loss of a node must succeed with normal latency."""
@@ -244,37 +241,6 @@ def test_database_in_labelled_namespace_starts_and_accepts_connections(mesh: Non
 def test_job_that_calls_at_startup_gets_responses_and_completes(mesh: None, undo: ExitStack) -> None:
     responses = run_job(undo, make_job("batch", f"{CALL_URL}/orders/work"))
     assert [response for response in responses if response.status != 200] == []
-
-
-def test_cronjob_example_processes_a_run_once_even_if_its_job_is_recreated(mesh: None, undo: ExitStack) -> None:
-    template = make_app_template("reports")
-    template["spec"]["containers"][0]["command"] = ["python3", "-c", (EXAMPLES / "cronjob/reports.py").read_text()]
-    _, deployment = make_workload(SHOP, template, {})
-    deploy(undo, deployment)
-    shop.wait_for_status(200, f"{CALL_URL}/reports/openapi.json")
-    mesh_service, cron_job = yaml.safe_load_all((EXAMPLES / "cronjob/cronjob.yaml").read_text())
-    mesh_service["metadata"]["namespace"] = cron_job["metadata"]["namespace"] = SHOP
-    cron_job["spec"]["schedule"] = "* * * * *"
-    deploy(undo, mesh_service, cron_job)
-
-    def list_completed_runs() -> list[str]:
-        names = [get_name(job) for job in list_objects("jobs", "-n", SHOP) if get_condition(job, "Complete")]
-        return [name for name in names if name.startswith("daily-report-")]
-
-    name = wait_for(list_completed_runs, "a scheduled run", timeout=TIMEOUT_SECONDS)[0]
-    kubectl("patch", "-n", SHOP, "cronjob/daily-report", "--patch", '{"spec": {"suspend": true}}')
-    kubectl("delete", "-n", SHOP, f"job/{name}", "--cascade=foreground")
-    kubectl("create", "job", "-n", SHOP, "--from=cronjob/daily-report", name)
-
-    wait_for(
-        lambda: Client(SHOP, "reports").send("http://localhost:3601/metrics").body,
-        "the duplicate to be discarded",
-        lambda metrics: re.search(r"^meshq_deduplicated_total\S* [1-9]", metrics, re.MULTILINE),
-        TIMEOUT_SECONDS,
-    )
-    scheduled_at = time.strftime("%Y-%m-%d %H:%M", time.gmtime(60 * int(name.rpartition("-")[2])))
-    output = kubectl("logs", "-n", SHOP, "deployment/reports", "--container=app")
-    assert output.count(f"building the report for {scheduled_at}") == 1
 
 
 def test_sidecar_does_not_delay_restart_after_failed_liveness_probe(

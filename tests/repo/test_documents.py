@@ -70,8 +70,7 @@ def test_example_test_in_the_docs_passes_against_the_example_service(tmp_path: P
     assert "2 passed" in done.stdout, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize(("page", "example"), [("transactional-outbox.md", "outbox"), ("schedule-jobs.md", "cronjob")])
-def test_recipe_page_shows_the_files_of_its_tested_example(page: str, example: str) -> None:
-    files = [file for file in (ROOT / "examples" / example).glob("*.*") if file.name not in ("README.md", "mesh.yaml")]
-    shown = dict(extract_files(code_blocks(ROOT / "docs" / "how-to" / page)))
+def test_outbox_page_shows_the_files_of_its_tested_example() -> None:
+    files = [file for file in (ROOT / "examples" / "outbox").glob("*.*") if file.name not in ("README.md", "mesh.yaml")]
+    shown = dict(extract_files(code_blocks(ROOT / "docs" / "how-to" / "transactional-outbox.md")))
     assert shown == {file.name: file.read_text() for file in files}

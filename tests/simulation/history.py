@@ -24,6 +24,8 @@ PERIOD_NAMES = {
     "canary",
     "confirmed-drain",
     "confirmed-pause",
+    "control-outage",
+    "control-restart",
     "drain",
     "drop",
     "failing-dependency",
@@ -219,10 +221,25 @@ class Inspection(NamedTuple):
     """The states that `meshq jobs list` shows, by job ID."""
 
 
+class ScheduleEdit(NamedTuple):
+    at: float
+    minutes: int
+    """The schedule's interval from then on, or 0 if it was removed."""
+
+
+class ScheduledRun(NamedTuple):
+    due_at: float
+    started_at: float
+    edit: int
+    """The index of the edit whose body the job had."""
+
+
 @dataclass
 class History:
     scenario: Scenario
     get_time: Callable[[], float]
+    unix_start: float
+    """When the run began, in Unix seconds."""
     timeline: list[tuple[float, str]] = field(default_factory=list)
     messages: dict[str, Message] = field(default_factory=dict)
     """The messages that have been sent, by name."""
@@ -233,6 +250,8 @@ class History:
     weights: dict[float, dict[str, int]] = field(default_factory=dict)
     """The weights of the stable release and then the canary, by the time at which the operator began to set it."""
     inspections: list[Inspection] = field(default_factory=list)
+    schedule_edits: list[ScheduleEdit] = field(default_factory=list)
+    scheduled_runs: list[ScheduledRun] = field(default_factory=list)
     final_queues: list[dict[str, Any]] = field(default_factory=list)
     """The rows of `meshq queues --all` at the end."""
     final_gauges: dict[str, float] = field(default_factory=dict)

@@ -5,7 +5,7 @@ docs/internals/simulation.md lists the ten invariants and their exceptions. A de
 """
 
 from collections.abc import Callable, Iterator
-from itertools import pairwise
+from itertools import groupby, pairwise
 from typing import NamedTuple
 
 from tests.simulation import analysis
@@ -83,6 +83,31 @@ def nothing_is_lost(history: History) -> Iterator[Finding]:
             yield Finding(history.ended_at, f"was neither handled nor dead-lettered: {message.statuses}", message)
 
 
+def _get_scheduler_time(history: History, at: float) -> float:
+    """Return the time by which a control API replica has certainly acted on something that happened `at`."""
+    for period in history.find_periods(
+        {"control-outage", "redis-outage", "slow-redis"}, since=at - PROPAGATION_SECONDS
+    ):
+        if period.started_at <= at + 2 * PROPAGATION_SECONDS:
+            at = max(at, period.ended_at)
+    return at + 2 * PROPAGATION_SECONDS
+
+
+@invariant(1)
+def due_time_runs(history: History) -> Iterator[Finding]:
+    run_times = {round(run.due_at) for run in history.scheduled_runs}
+    timings = [next(edits) for _, edits in groupby(history.schedule_edits, key=lambda edit: edit.minutes)]
+    for timing, successor in pairwise(timings):
+        interval = 60 * timing.minutes
+        for due_at in range(round(_get_scheduler_time(history, timing.at)), round(successor.at)):
+            if not interval or (history.unix_start + due_at) % interval or due_at in run_times:
+                continue
+            sent_by = _get_scheduler_time(history, due_at)
+            is_superseded = sent_by >= min(due_at + interval, successor.at)
+            if not is_superseded and not history.had(REDIS_LOSS, timing.at - PROPAGATION_SECONDS, sent_by):
+                yield Finding(history.ended_at, f"the run of {due_at} s was skipped")
+
+
 # --- 2. Nothing runs twice without a cause ----------------------------------------------------------------------------
 
 
@@ -114,6 +139,33 @@ def job_runs_once(history: History) -> Iterator[Finding]:
                 yield Finding(at, "ran twice at once", message)
             elif first.status == 200 and not analysis.was_holder_lost(history, first, at):
                 yield Finding(at, "ran again after it had succeeded", message)
+
+
+@invariant(2)
+def due_time_runs_once(history: History) -> Iterator[Finding]:
+    for first, second in pairwise(sorted(history.scheduled_runs)):
+        was_interrupted = history.had(REDIS_DOWN | BROKER_DOWN, first.started_at, first.started_at + 1)
+        has_cause = was_interrupted or history.had(REDIS_LOSS, first.started_at, second.started_at)
+        if first.due_at == second.due_at and not has_cause:
+            yield Finding(second.started_at, f"the run of {first.due_at:.0f} s started again")
+
+
+@invariant(2)
+def run_follows_its_schedule(history: History) -> Iterator[Finding]:
+    edits = history.schedule_edits
+    for run in history.scheduled_runs:
+        minutes = edits[run.edit].minutes
+        latest = next((edit for edit in reversed(edits) if edit.at <= run.due_at + 1), edits[0])
+        # A missed run is sent with the body of a later edit. An edit that no replica has seen has no effect.
+        is_backdated = latest.minutes != minutes and _get_scheduler_time(history, latest.at) < edits[run.edit].at
+        is_outdated = _get_scheduler_time(history, edits[run.edit + 1].at) < run.due_at
+        if run.started_at < run.due_at - ROUNDING_SECONDS or (history.unix_start + run.due_at) % (60 * minutes):
+            yield Finding(run.started_at, f"the run of {run.due_at:.0f} s was not due")
+        elif (is_backdated or is_outdated) and not history.had(REDIS_LOSS, until=run.started_at):
+            yield Finding(run.started_at, f"the run of {run.due_at:.0f} s ignored an edit")
+        for outage in history.find_periods({"control-outage"}, run.due_at, run.due_at - PROPAGATION_SECONDS):
+            if run.due_at + 60 * minutes < outage.ended_at:
+                yield Finding(run.started_at, f"the missed run of {run.due_at:.0f} s was not the latest")
 
 
 # --- 3. Everything ends, and says so ----------------------------------------------------------------------------------

@@ -65,7 +65,7 @@ def run(scenario: Scenario) -> Result:
     gc.collect()
     harness = Harness()
     started_at = harness.now
-    history = History(scenario, lambda: harness.now - started_at)
+    history = History(scenario, lambda: harness.now - started_at, unix_start=harness.now_ms / 1000)
     harness.on_log = lambda record: history.log(f"  {record.levelname} {record.name}: {record.getMessage()}")
     try:
         simulate(harness, history)

@@ -36,6 +36,9 @@ FEATURES = {
     "defer": "the app defers some jobs and events",
     "retry": "the app fails some attempts",
     "reject": "the app rejects some jobs and events permanently",
+    "schedules": "`reports` has a schedule, which three control API replicas send",
+    "schedule-edits": "the operator changes, removes and restores that schedule",
+    "control-restarts": "some or all of those replicas restart",
 }
 
 LOAD_SECONDS = 90.0

@@ -14,7 +14,7 @@ from meshq.core.job_updates import MAX_MISSES
 from meshq.messaging.calls import backlog
 from meshq_sidecar.outbound.lost_outcomes import SWEEP_INTERVAL_SECONDS
 from meshq_sidecar.peer_to_peer import connector, session
-from tests.simulation import apps, operations, workload
+from tests.simulation import apps, operations, schedules, workload
 from tests.simulation.analysis import REDIS_FAULTS
 from tests.simulation.cluster import Cluster, Deployment, run_autoscaler, run_orders_service
 from tests.simulation.faults import FAULTS
@@ -42,9 +42,19 @@ PROBABILITIES = {
     "calls": 0.5,
     "watch": 0.5,
     "peer-faults": 0.7,
+    "schedules": 0.1,
+    "schedule-edits": 0.7,
+    "control-restarts": 0.7,
 }
 """How often a seed selects each option. Leaving most out keeps one from masking another (Groce et al., Swarm Testing)."""
-PREREQUISITES = {"strict": "capture", "autoscaler-restart": "autoscaler", "peer-faults": "peers", "preview": "canary"}
+PREREQUISITES = {
+    "strict": "capture",
+    "autoscaler-restart": "autoscaler",
+    "peer-faults": "peers",
+    "preview": "canary",
+    "schedule-edits": "schedules",
+    "control-restarts": "schedules",
+}
 LIMITS = {
     "tenant-concurrency": {"label": "tenant", "concurrency": TENANT_CONCURRENCY},
     "tenant-rate": {"label": "tenant", "rate": f"{TENANT_RATE}/s"},
@@ -77,7 +87,7 @@ def simulate(harness: Harness, history: History) -> None:
     async def run() -> None:
         cluster = Cluster(harness, history)
         await _deploy(cluster, patch, volume)
-        await asyncio.gather(workload.run_workload(cluster), _perform_actions(cluster))
+        await asyncio.gather(workload.run_workload(cluster), _perform_actions(cluster), schedules.run_schedule(cluster))
         await _wait_until_idle(cluster)
         await workload.probe_capacity(cluster)
         await _wait_until_idle(cluster)
@@ -101,6 +111,7 @@ async def _deploy(cluster: Cluster, patch: pytest.MonkeyPatch, volume: str) -> N
         patch.setattr(session, "BUSY_MESSAGES", 1)
         if scenario.has("capture"):
             await cluster.harness.set_route(cluster.qualify("orders"), peerToPeer=True)
+    cluster.harness.control_options["runs_schedules"] = False  # the operator's replica never restarts
     cluster.harness.jitter = rng.random()
     if latency := rng.choice((0, 0.002, 0.03)):  # without it, no store request would overlap another event
         cluster.harness.faults.latency("store", latency)

@@ -28,6 +28,10 @@ RULES_BEYOND_JSON_SCHEMA = [
     "at most 64 names and 4096 bytes",
     "since: '[0-9]{4}-[0-9]{2}-[0-9]{2}",
     "allow: has no value",  # nullable on purpose, because Kubernetes would otherwise remove the key silently
+    "is not a valid cron expression",
+    "is not a time zone",
+    "a schedule's body",
+    "schedules.*label",
     # Unicode categories.
     "printable",
     # The state of the mesh.

@@ -1,4 +1,4 @@
-"""`meshq jobs`: lists, shows and cancels jobs.
+"""`meshq jobs`: lists, shows and cancels jobs, and lists their schedules.
 
 Services write the job records, so all text from a record passes through `sanitize_line`.
 
@@ -194,6 +194,51 @@ def cancel(
             f"`meshq jobs show {short_id}` shows the outcome"
         )
     write_summary(job, fit_text(summary), output)
+
+
+@app.command()
+def schedules(
+    service: Annotated[
+        Target | None,
+        typer.Argument(metavar="SERVICE", help="Only the schedules of this service.", parser=_parse_service),
+    ] = None,
+    output: FormatOption = OutputFormat.TABLE,
+    namespace: NamespaceOption = None,
+    all_namespaces: AllNamespacesOption = False,
+    control: ControlOption = None,
+) -> None:
+    """List schedules, with their last and next runs.
+
+    To change a schedule, edit `schedules` in the service's route policy.
+    """
+    target = select_target(service, namespace, all_namespaces)
+    with open_client(control) as client:
+        if target is not None and not target.all_namespaces:
+            target = resolve_target(client, target, must_exist=False)
+        rows = request_json(client, build_request("GET", "/v1/schedules"))
+    write_output([row for row in rows if target is None or target.matches(row)], _schedules_table, output)
+
+
+def _schedules_table(rows: list[dict[str, Any]]) -> Table:
+    now = datetime.now(UTC)
+    columns: Columns = {
+        **NAMESPACE_COLUMN,
+        "SERVICE": "service",
+        "NAME": "name",
+        "CRON": "cron",
+        "TIME ZONE": "timeZone",
+        "LAST RUN": lambda row: format_time_ago(row["lastRunAt"], now),
+        "JOB": lambda row: row["lastJob"] and _format_id(row["lastJob"]),
+        "STATE": lambda row: row["lastState"] and _state_cell({"state": row["lastState"]}),
+        "NEXT RUN": lambda row: row["nextRunAt"] and _format_next_run(row["nextRunAt"], now),
+        "NOTE": lambda row: sanitize_line(row["error"] or ""),
+    }
+    return build_table(rows, "no schedules", columns, drop_order=("TIME ZONE", "CRON", "JOB"))
+
+
+def _format_next_run(timestamp: str, now: datetime) -> str:
+    seconds = (datetime.fromisoformat(timestamp) - now).total_seconds()
+    return f"in {format_duration(seconds)}" if seconds >= 0 else f"{format_duration(-seconds)} overdue"
 
 
 def _fetch_job(client: MeshClient, job_id: str, namespace: str | None) -> Any:

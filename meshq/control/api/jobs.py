@@ -19,6 +19,7 @@ from meshq.control.api.parameters import (
 )
 from meshq.control.api.routers import change_router, error_responses, operator_router
 from meshq.control.jobs import describe_job
+from meshq.control.schedules import describe_schedules
 from meshq.core.errors import Code, as_problem_error
 from meshq.core.jobs import MAX_JOBS_PER_PAGE, JobQuery, JobState
 from meshq.core.labels import parse_label_filter
@@ -67,6 +68,12 @@ async def count_jobs(filters: Annotated[JobFilters, Query()], mesh: Mesh) -> dic
     """Return the number of jobs in each state. This scans the job history."""
     counts = await mesh.job_admin.get_store().count_jobs(_build_query(filters, mesh), mesh.clock.mesh_ms())
     return {state.value: count for state, count in counts.items()}
+
+
+@operator_router.get("/v1/schedules", response_model=list[models.ScheduleStatus])
+async def list_schedules(mesh: Mesh) -> Any:
+    """List the schedules of all route policies, with their last and next runs."""
+    return await describe_schedules(mesh)
 
 
 def _build_query(filters: JobFilters, mesh: Mesh) -> JobQuery:

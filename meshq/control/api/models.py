@@ -485,6 +485,27 @@ class JobPage(_Model):
     """Sentences that explain why jobs may be missing from this page or show a wrong state."""
 
 
+class ScheduleStatus(_Model):
+    """A schedule of a route policy, and its progress."""
+
+    service: str
+    namespace: str | None = namespace_field()
+    name: str
+    cron: str
+    time_zone: str
+    path: str
+    last_run_at: Timestamp | None
+    """The due time of the latest run that was sent since `cron` or the time zone changed."""
+    last_job: str | None
+    """The ID of that run's job."""
+    last_state: JobState | None
+    """That job's state, while it is in the history."""
+    next_run_at: Timestamp | None
+    """The due time of the next run to send. It is in the past if that run is overdue."""
+    error: str | None
+    """Why the run cannot be sent."""
+
+
 class TraceStep(_Model, extra="allow"):
     """One step in a message's history.
 

@@ -90,6 +90,37 @@ function createJobTable(render, title) {
   return (jobs) => drawTable(jobs.map((job) => ({ ...job, jobId: job.id, id: `job-${job.id}` })));
 }
 
+// Returns a function that draws the schedules of one service, or else of the selected namespace.
+function createScheduleList(render) {
+  const poller = createPoller(render);
+  const drawTable = createTable(render, "Schedules", [
+    {
+      name: "Schedule",
+      cell: ({ name, service, namespace }) =>
+        h("div.job-name", null, name, h("span.muted.clipped", null, formatService(service, namespace))),
+    },
+    { name: "Cron", wideOnly: true, cell: ({ cron, timeZone }) => [h("code", null, cron), ` ${timeZone}`] },
+    {
+      name: "Last run",
+      cell: ({ lastJob, lastRunAt }) =>
+        lastJob ? h("a", { href: jobUrl(lastJob) }, formatTimestamp(lastRunAt)) : notApplicable(),
+    },
+    { name: "State", cell: ({ lastState }) => (lastState ? drawState({ state: lastState }) : notApplicable()) },
+    {
+      name: "Next run",
+      cell: ({ nextRunAt, error }) => [formatTimestamp(nextRunAt), error && h("p.error", null, formatInlineCode(error))],
+    },
+  ]);
+  return (selectedService) => {
+    const isSelected = ({ service, namespace }) =>
+      selectedService
+        ? formatService(service, namespace) === selectedService
+        : !live.namespace || namespace === live.namespace;
+    const rows = (poller.poll("/v1/schedules").body ?? []).filter(isSelected);
+    return h("div", { id: "schedules" }, rows.length > 0 && [h("h2", null, "Schedules"), drawTable(rows)]);
+  };
+}
+
 export function jobsPage(render) {
   const query = new URLSearchParams(location.hash.split("?")[1]);
   const formId = `job-filters-${++listCount}`; // a new id replaces the form, which would keep the user's earlier input
@@ -147,6 +178,7 @@ export function jobsPage(render) {
     );
 
   const drawTable = createJobTable(render, "Jobs");
+  const drawSchedules = createScheduleList(render);
 
   function getParameters() {
     const filters = getFilters();
@@ -225,6 +257,7 @@ export function jobsPage(render) {
           body?.jobs.length > 0 && drawTable(body.jobs),
           body && drawPaging(body),
         ),
+        body && drawSchedules(query.get("service")),
       ];
     },
   };

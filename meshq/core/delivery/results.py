@@ -20,6 +20,11 @@ from meshq.core.protocol.call import as_response
 from meshq.core.protocol.message import DurableOptions, ErrorReply, Request, Response, is_valid_trace_list
 from meshq.core.protocol.message_codec import encode
 
+PENDING_CALL_TTL_SECONDS = 14 * 24 * 3600.0
+"""How long the store keeps the record of a job that has no result yet.
+
+It exceeds the longest possible delivery delay plus the time for all retries.
+"""
 _ERROR_CODES_BY_REASON = {
     dead_letters.DEADLINE_EXCEEDED: Code.DEADLINE,
     dead_letters.NO_SUCH_VERSION: Code.NO_SUCH_VERSION,

@@ -133,6 +133,8 @@ class DurableOptions(WireStruct, frozen=True, kw_only=True, tag="d"):
     """The labels between two commas, such as `,order=7,tenant=acme,`."""
     lineage: Lineage | None = field(name="ln", default=None)
     held: Held | None = field(name="hd", default=None)
+    scheduled_ms: MeshTime = field(name="sc", default=0)
+    """The due time, if the job is a run of a schedule."""
 
     # State carried over from earlier deliveries
     deferrals: Count = field(name="df", default=0)

@@ -338,8 +338,9 @@ class Snapshot:
         """Return the service's route policy, or an empty policy if it has none."""
         return self.policies.get(service) or Policy(service)
 
-    def is_allowed(self, service: str, caller: str) -> bool:
-        return self.get_policy(service).is_allowed(caller)
+    def may_have_jobs(self, service: str, caller: str) -> bool:
+        """Return whether `service` accepts any job of `caller`. Its own scheduled jobs are exempt from `allow`."""
+        return caller == service or self.get_policy(service).is_allowed(caller)
 
     def select(self, scope: Scope) -> "Snapshot":
         """Return the part of this snapshot that is in `scope`."""

@@ -14,6 +14,7 @@ from msgspec import Struct
 from meshq.core.job_limits import JobLimit
 from meshq.core.names import Version
 from meshq.core.scaling.model import ScalingPolicies
+from meshq.core.schedules import Schedule
 
 MAX_TRAFFIC_WEIGHT = 1_000_000
 MAX_BACKLOG_LIMIT = 2**31 - 1
@@ -145,6 +146,7 @@ class Policy:
     affinity: str = ""
     """What identifies a session: `CLIENT_AFFINITY`, or `header:` and a lower-case name. "" if there are no sessions."""
     limits: tuple[JobLimit, ...] = ()
+    schedules: tuple[Schedule, ...] = ()
 
     def is_allowed(self, caller: str) -> bool:
         return self.allow is None or caller in self.allow

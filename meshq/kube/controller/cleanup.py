@@ -7,8 +7,8 @@ because the broker cannot verify that a stream is empty. Every step can be repea
 import logging
 from collections import defaultdict
 from collections.abc import Callable
-from contextlib import AsyncExitStack
-from dataclasses import dataclass, field
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import product
 
@@ -58,6 +58,8 @@ class NamespaceCleaner:
         for namespace, deleted_ms in (await self.deletions.read()).items():
             remaining_seconds = (deleted_ms + self.retention_ms - self.clock.mesh_ms()) / 1000
             with self._errors.isolate(f"the clean-up of the deleted namespace {namespace}"):
+                if self.cluster.is_deleted(namespace):
+                    await self._stop_schedules(namespace)
                 if self.cluster.get_namespace_uid(namespace):
                     await self.deletions.add({namespace: NOT_DELETED})  # it may be deleted again without having users
                 elif deleted_ms == NOT_DELETED:
@@ -71,6 +73,17 @@ class NamespaceCleaner:
                     logger.info("cleaned up after the deleted namespace %s", namespace)
         self._errors.flush()
         return delay
+
+    async def _stop_schedules(self, namespace: str) -> None:
+        """Remove the schedules that no MeshService defines. Their jobs would accumulate during the retention."""
+        with suppress(RegistryUnavailableError):  # the next run tries again
+            snapshot = await self.shared_snapshot.read()
+            for service, policy in snapshot.policies.items():
+                if get_namespace(service) != namespace or not policy.schedules or policy.owners:
+                    continue
+                # A service that still has a user may belong to another cluster.
+                if service not in await run_in_daemon_thread(self.broker_admin.list_user_tags):
+                    await self.shared_snapshot.registry.put_policy(service, replace(policy, schedules=()))
 
     async def _clean(self, namespace: str) -> bool:
         """Remove the services that can be removed, and return whether none remains to be tried again."""

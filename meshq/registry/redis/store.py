@@ -9,7 +9,7 @@ Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that desc
     result:{<caller>}:<id>                   its result (put_result.lua)
     signing:{<caller>}:keys                  the keys that signed its jobs (add_signing_key.lua)
     leader:{<name>}                          a leader lease (acquire_lease.lua)
-    offset:{<name>}                          a stream offset, or an ordered message's checkpoint
+    offset:{<name>}                          a stream offset, an ordered message's checkpoint or a schedule's cursor
     rate:{<service>}:<name>                  a rate-limit bucket: the time at which it is empty (add_usage.lua)
     rate:{<service>}:jobs:buckets, :idle     the buckets of the service's job limits (use_allowances.lua)
     rate:{<service>}:jobs:freed              the allowances that the dispatcher should try again

@@ -26,7 +26,13 @@ from msgspec.structs import replace
 from meshq.core.blobs import BlobRef
 from meshq.core.delivery.claim_check import make_job_blob_key
 from meshq.core.delivery.completion import is_completed
-from meshq.core.delivery.results import CANCELLED_PROBLEM, CANCELLED_REASON, as_result_response, get_result_blob
+from meshq.core.delivery.results import (
+    CANCELLED_PROBLEM,
+    CANCELLED_REASON,
+    PENDING_CALL_TTL_SECONDS,
+    as_result_response,
+    get_result_blob,
+)
 from meshq.core.errors import Code, Problem
 from meshq.core.http import (
     HttpResponse,
@@ -76,11 +82,6 @@ LOST_RECORD_GRACE_MS = 25_000
 """How long a job whose records are lost stays pending after it was last known to be so. It then gets 404.
 
 Meanwhile, the instance that holds the job records it again, or its result arrives, so a waiting client is not failed.
-"""
-PENDING_CALL_TTL_SECONDS = 14 * 24 * 3600.0
-"""How long the store keeps the record of a job that has no result yet.
-
-It exceeds the longest possible delivery delay plus the time for all retries.
 """
 FLUSH_INTERVAL_SECONDS = 0.05
 LOOKUP_RETRY_SECONDS = 0.1

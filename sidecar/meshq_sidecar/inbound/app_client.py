@@ -223,6 +223,8 @@ class AppClient:
                 # Not Meshq-Label, which would fail the calls of an app that forwards its headers. The JSON is printable
                 # ASCII, so every framework decodes it alike, and a crafted message cannot inject a header.
                 mesh_headers.append((b"Meshq-Job-Labels", json.dumps(split_labels(labels)).encode()))
+            if scheduled_ms := request.durable.scheduled_ms:
+                mesh_headers.append((b"Meshq-Scheduled-At", b"%d" % scheduled_ms))
         if request.retry_state:
             mesh_headers.append((b"Meshq-Retry-State", request.retry_state.encode()))
         if request.mirrored:

@@ -80,7 +80,7 @@ class InboundPolicy:
         """Return the error for a message whose sender is not allowed, or whose body is too large."""
         if source.holds_calls or source.holds_jobs:
             problem = self.check_caller(sender)
-            if problem is not None:
+            if problem is not None and not self._is_own_scheduled_job(request, sender):
                 return problem
         if source.event_namespace and self._verifies_callers and not _belongs_to(sender, source.event_namespace):
             # RabbitMQ's topic permissions do not suffice: a sender can bypass them by letting its own queue
@@ -98,6 +98,10 @@ class InboundPolicy:
         if request.body is None or len(request.body) <= self.max_body_bytes:
             return None
         return Problem(Code.TOO_LARGE, f"the body exceeds the limit of {self.max_body_bytes} bytes (MESHQ_MAX_BODY)")
+
+    def _is_own_scheduled_job(self, request: Request, sender: SenderIdentity) -> bool:
+        is_own = sender.name == self._service and (sender.verified or not self._verifies_callers)
+        return is_own and request.is_job and request.durable.scheduled_ms > 0
 
     def check_caller(self, sender: SenderIdentity) -> Problem | None:
         policy = self._snapshot_source.snapshot.policies.get(self._service)

@@ -111,4 +111,6 @@ class WaitingJobMonitor:
         await registry.put_queue_depths(scope, depths, REPORT_TTL_SECONDS)
 
     def _is_allowed(self, caller: str) -> bool:
+        if caller == self._service:  # scheduled jobs are exempt from `allow`
+            return True
         return self._context.policy.check_caller(SenderIdentity(caller, verified=True)) is None

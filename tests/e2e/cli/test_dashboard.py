@@ -373,6 +373,19 @@ def test_jobs_are_filtered_and_paged_through_the_url(page: "Page", tmp_path: Pat
         page.wait_for_selector("[aria-label='Dead letter']")
 
 
+def test_jobs_page_shows_the_last_and_next_run_of_a_schedule(page: "Page", tmp_path: Path) -> None:
+    schedule = {"name": "compact", "cron": "* * * * *", "path": "/a"}
+    write_mesh(tmp_path / "mesh", echo_app("orders", free_port_block()) | {"route": {"schedules": [schedule]}})
+    with running_dev(tmp_path / "mesh", "--control-port", "0") as dev:
+        page.goto(f"{dev.control_url}/#/jobs")
+
+        page.wait_for_selector("#schedules :text-is('succeeded')", timeout=120_000)
+
+        row = read_row(page, "Schedules", "compact")
+        assert row["Last run"] != row["Next run"]
+        assert find_accessibility_violations(page) == []
+
+
 def test_running_job_shows_its_progress_and_is_cancelled_after_confirmation(page: "Page", tmp_path: Path) -> None:
     with running_example("jobs", tmp_path / "examples") as example:
         http_request(example.app_urls["gateway"], "POST", "/convert/book.pdf?pages=100", "")

@@ -236,6 +236,21 @@ def test_twenty_deleted_namespaces_leave_nothing(world: World) -> None:
     assert list_resources() == resources
 
 
+def test_schedules_stop_when_their_namespace_is_deleted(world: World, tmp_path: Path) -> None:
+    cluster = world.start(FakeCluster(), "prod", retention="1h")
+    policy_file = tmp_path / "route.yaml"
+    policy_file.write_text('schedules: [{name: compact, cron: "0 3 * * *", path: /compact, body: {all: []}}]')
+    for namespace in ("preview", "shop"):
+        cluster.add_pod(namespace, "web")
+        read_secret(cluster, namespace, "web")
+        assert "compact" in world.meshq(f"route set web.{namespace} --file {policy_file}")
+
+    cluster.delete_namespace("preview")
+
+    until(lambda: not world.snapshot().policies["web_preview"].schedules)
+    assert [row["namespace"] for row in json.loads(world.meshq("jobs schedules -A -o json"))] == ["shop"]
+
+
 def test_clean_up_spares_messages_delayed_jobs_and_recreated_namespaces(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -224,15 +224,27 @@ class Harness:
     async def control_port(self) -> int:
         """Return the port of the control API, which starts when it is first used."""
         if self._control_port is None:
-            broker, blob_store = self.connect_broker(CONTROL_USER), backends.create_blob_store(self.blob_url, "default")
-            store: Any = ServerProxy("store", self.store, self.faults, None)
-            mesh = build_mesh(
-                broker, self.connect_registry(), self.list_queues, self.clock, blob_store=blob_store, store=store
-            )
-            control = ControlServer(mesh, dict, **self.control_options)
+            control = self._create_control(**self.control_options)
             self._cleanup.push_async_callback(control.close)
             self._control_port = await control.start(0)
         return self._control_port
+
+    async def start_control_replica(self) -> AsyncExitStack:
+        """Start another replica of the control API, which gets no requests. Closing the result stops it."""
+        control = self._create_control()
+        replica = await self._cleanup.enter_async_context(AsyncExitStack())
+        replica.push_async_callback(control.close)
+        await control.start(0)
+        return replica
+
+    def _create_control(self, **options: Any) -> ControlServer:
+        broker = self.connect_broker(CONTROL_USER)
+        blob_store = backends.create_blob_store(self.blob_url, "default")
+        store: Any = ServerProxy("store", self.store, self.faults, None)
+        mesh = build_mesh(
+            broker, self.connect_registry(), self.list_queues, self.clock, blob_store=blob_store, store=store
+        )
+        return ControlServer(mesh, dict, **options)
 
     async def control(
         self, operation: str, *, headers: Mapping[str, str] = {}, csrf: bool = True, **options: Any

@@ -167,6 +167,14 @@ def test_killed_kubectl_raises_error_with_exit_code(tmp_path: Path, monkeypatch:
         Kubectl("test").get("/version")
 
 
+def test_control_api_gets_the_shared_redis_login_of_the_controller() -> None:
+    variable = {"name": "MESHQ_SERVICE_REGISTRY_URL", "valueFrom": {"secretKeyRef": {"name": "redis", "key": "url"}}}
+    manifests = parse_manifests(render_manifests("infra", {"controller": {"env": [variable]}}))
+
+    deployments = {each["metadata"]["name"]: each for each in manifests if each["kind"] == "Deployment"}
+    assert variable in deployments["meshq-control"]["spec"]["template"]["spec"]["containers"][0]["env"]
+
+
 def test_installation_with_a_shared_redis_login_gets_a_warning() -> None:
     manifests = render_manifests("infra", {"registryUrl": "redis://redis", "serviceRegistryUrl": "redis://redis"})
     pods = [

@@ -290,6 +290,47 @@ spec:
                     nullable: true
                     description: 'Rate and concurrency limits for jobs: `[{label:
                       tenant, rate: 2/s}]`. Every entry that matches a job applies.'
+                  schedules:
+                    type: array
+                    maxItems: 16
+                    items:
+                      type: object
+                      required:
+                      - name
+                      - cron
+                      - path
+                      x-kubernetes-preserve-unknown-fields: true
+                      properties:
+                        name:
+                          type: string
+                          description: A name that is unique within the service.
+                        cron:
+                          type: string
+                          description: 'The minute, hour, day of the month, month
+                            and day of the week: `0 3 * * MON-FRI`.'
+                        timeZone:
+                          type: string
+                          nullable: true
+                          description: 'The IANA time zone of `cron`: `Europe/Paris`.
+                            Default: UTC.'
+                        path:
+                          type: string
+                          description: The job's path, with an optional query.
+                        body:
+                          x-kubernetes-preserve-unknown-fields: true
+                          description: The job's body, which is sent as JSON of
+                            at most 2 KiB. Every service can read it.
+                        labels:
+                          type: object
+                          additionalProperties:
+                            type: string
+                          nullable: true
+                          description: "The job's labels: `{kind: report}`."
+                      description: A `POST` job that is sent to the service at
+                        each time that matches a cron expression.
+                    nullable: true
+                    description: 'Jobs that are sent to this service periodically:
+                      `[{name: compact, cron: "0 3 * * *", path: /compact}]`.'
                   fastPath:
                     type: boolean
                     nullable: true

@@ -40,6 +40,12 @@ automountServiceAccountToken: false
             {{- if .Values.secret }}
             {{- include "meshq.tokenEnv" (dict "root" . "name" "MESHQ_API_READ_TOKEN") | nindent 12 }}
             {{- end }}
+            {{- /* A shared Redis login turns schedules off by default. */}}
+            {{- $sharedLogin := include "meshq.secretEnv" (dict "name" "MESHQ_SERVICE_REGISTRY_URL" "secret" (or .Values.secret "meshq-servers") "optional" true) }}
+            {{- range .Values.controller.env }}
+            {{- if eq .name "MESHQ_SERVICE_REGISTRY_URL" }}{{ $sharedLogin = printf "- %s" (toJson .) }}{{ end }}
+            {{- end }}
+            {{- $sharedLogin | nindent 12 }}
             {{- range .Values.control.env }}
             - {{ toJson . }}
             {{- end }}

@@ -1,0 +1,99 @@
+"""The schedules of a route policy. `meshq.messaging.scheduler` sends their jobs."""
+
+import json
+import re
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from meshq.core.labels import parse_labels, split_labels
+
+MAX_SCHEDULES = 16
+MAX_BODY_BYTES = 2048
+"""Every sidecar that calls a service holds its policy in memory."""
+MAX_BODY_DEPTH = 16
+DEFAULT_TIME_ZONE = "UTC"
+
+NAME_PATTERN = "[a-z0-9][a-z0-9_-]{0,62}"
+CRON_PATTERN = "[0-9A-Za-z*,/#-]{1,200}(?: {1,8}[0-9A-Za-z*,/#-]{1,200}){4}"
+TIME_ZONE_PATTERN = "[A-Z][A-Za-z0-9_/+-]{0,63}"
+PATH_PATTERN = '/[!"$-~]{0,199}'  # printable ASCII without the space and `#`
+
+
+class Schedule(NamedTuple):
+    """A `POST` job that is sent to the policy's service at each time that matches `cron`."""
+
+    name: str
+    cron: str
+    time_zone: str
+    path: str
+    body: bytes
+    """JSON, or b"" for no body."""
+    labels: str
+    """The labels as returned by `parse_labels`."""
+
+
+def schedule_as_json(schedule: Schedule) -> dict[str, Any]:
+    result: dict[str, Any] = {"name": schedule.name, "cron": schedule.cron, "path": schedule.path}
+    if schedule.time_zone != DEFAULT_TIME_ZONE:
+        result["timeZone"] = schedule.time_zone
+    if schedule.body:
+        result["body"] = json.loads(schedule.body)
+    if schedule.labels:
+        result["labels"] = split_labels(schedule.labels)
+    return result
+
+
+def decode_schedule(value: Mapping[str, Any]) -> Schedule:
+    """Reverse `schedule_as_json`. A service can write its own policy, so the limits are checked again.
+
+    Raises:
+        ValueError: A value is invalid. One of the wrong type raises TypeError or AttributeError instead.
+    """
+
+    def get_text(key: str, pattern: str, default: str = "") -> str:
+        text: str = value.get(key, default)
+        if not re.fullmatch(pattern, text):
+            raise ValueError(f"a schedule has an invalid {key}")
+        return text
+
+    return Schedule(
+        name=get_text("name", NAME_PATTERN),
+        cron=get_text("cron", CRON_PATTERN),
+        time_zone=get_text("timeZone", TIME_ZONE_PATTERN, DEFAULT_TIME_ZONE),
+        path=get_text("path", PATH_PATTERN),
+        body=encode_body(value.get("body")),
+        labels=encode_labels(value.get("labels") or {}),
+    )
+
+
+def encode_body(value: object) -> bytes:
+    """Return the `Schedule.body` for a JSON value or None. Raise ValueError if it is invalid or exceeds a limit."""
+    if value is None:
+        return b""
+    _check_limits(value, MAX_BODY_DEPTH)
+    try:
+        body = json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
+    except (TypeError, ValueError):
+        raise ValueError("a schedule's body must be JSON: put values such as dates in quotes") from None
+    if len(body) > MAX_BODY_BYTES:
+        raise ValueError(f"a schedule's body can have at most {MAX_BODY_BYTES} bytes, not {len(body)}")
+    return body
+
+
+def _check_limits(value: object, remaining_levels: int) -> None:
+    if isinstance(value, int) and abs(value) >= 2**63:  # snapshots are encoded with MessagePack
+        raise ValueError("a schedule's body cannot have integers beyond 64 bits: put them in quotes")
+    if not isinstance(value, dict | list):
+        return
+    if not remaining_levels:
+        raise ValueError(f"a schedule's body can be nested at most {MAX_BODY_DEPTH} levels deep")
+    for item in value.values() if isinstance(value, dict) else value:
+        _check_limits(item, remaining_levels - 1)
+
+
+def encode_labels(labels: Mapping[str, str]) -> str:
+    """Return `Schedule.labels`. Raise ValueError if a label is invalid or a limit is exceeded."""
+    stored = parse_labels(",".join(f"{name}={value}" for name, value in labels.items()))
+    if split_labels(stored) != labels:
+        raise ValueError("a label can have neither commas nor surrounding spaces")
+    return stored

@@ -1,0 +1,213 @@
+"""Schedules, as a service and an operator see them. tests/simulation combines them with faults."""
+
+import asyncio
+from datetime import datetime, timedelta
+from typing import Any
+
+import pytest
+
+from meshq import Context, Service
+from meshq.core.protocol.message import DurableOptions, Request
+from meshq.core.protocol.message_codec import encode
+from meshq.core.protocol.topology import work_destination
+from meshq.interfaces import Publication
+from meshq.settings.control import load_control_settings
+from meshq.testing import TestMesh
+from tests.support.harness import Harness, Pod
+from tests.support.policies import parse_policy
+
+MINUTELY = {"name": "compact", "cron": "* * * * *", "path": "/compact"}
+MINUTE_MS = 60_000
+
+
+def get_next_minute_ms(harness: Harness) -> int:
+    return (harness.now_ms // MINUTE_MS + 1) * MINUTE_MS
+
+
+def list_due_times(pod: Pod) -> list[int]:
+    return [int(request.headers["Meshq-Scheduled-At"]) for request in pod.app.requests]
+
+
+async def start_orders(harness: Harness) -> Pod:
+    orders = await harness.start("orders")
+    orders.app.respond_with(200, b"done")
+    return orders
+
+
+async def test_run_is_a_job_of_the_service_itself_that_allow_does_not_reject(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    await harness.set_route("orders", allow=[], schedules=[MINUTELY | {"body": {"é": [1]}, "labels": {"kind": "gc"}}])
+    due_ms = get_next_minute_ms(harness)
+
+    (await orders.app.next_request()).respond(500)
+    assert harness.now_ms == pytest.approx(due_ms, abs=100)
+    retry = await orders.app.next_request()
+    retry.respond(200, b"done")
+    await asyncio.sleep(1)
+
+    assert (retry.method, retry.target, retry.json()) == ("POST", "/compact", {"é": [1]})
+    assert (retry.headers["Meshq-Caller"], list_due_times(orders)) == ("orders", [due_ms, due_ms])
+    assert (await orders.result(retry.id)).body == b"done"
+    assert (await harness.control(f"GET /v1/jobs/{retry.id}")).json()["labels"] == {"kind": "gc"}
+    (row,) = (await harness.control("GET /v1/schedules")).json()
+    times_ms = [datetime.fromisoformat(row[key]).timestamp() * 1000 for key in ("lastRunAt", "nextRunAt")]
+    assert times_ms == [due_ms, due_ms + MINUTE_MS]
+    output = (await harness.cli("jobs", "schedules", "orders")).out
+    assert {"compact", "succeeded", retry.id[:12]} <= set(output.split())
+
+
+@pytest.mark.parametrize("caller", ["orders", "intruder"])
+async def test_forged_run_does_not_get_past_allow(harness: Harness, caller: str) -> None:
+    await start_orders(harness)
+    await harness.set_route("orders", allow=[])
+    options = DurableOptions(accepted_ms=harness.now_ms, scheduled_ms=harness.now_ms)
+    job = Request(
+        id="a", method="POST", target=b"/", headers=[], delivery=options, caller=caller, verified_caller="orders"
+    )
+    destination = work_destination("orders.v1", ordering_key="")
+
+    await harness.publish_raw(
+        Publication(
+            exchange=destination.exchange, routing_key=destination.key, body=encode(job), message_id="a", kind="call"
+        ),
+        "intruder",
+    )
+
+    (letter,) = await harness.until(lambda: harness.dead_letters("orders.v1"))
+    assert letter["reason"] == "denied"
+
+
+async def test_three_replicas_queue_one_job_for_a_service_without_instances(harness: Harness) -> None:
+    await (await start_orders(harness)).terminate()
+    await harness.start_control_replica()
+    await harness.start_control_replica()
+    await harness.set_route("orders", whenAbsent="fail", schedules=[MINUTELY])
+
+    await asyncio.sleep(60)
+
+    assert (await harness.depth("meshq.orders.v1.work")).ready == 1
+
+
+@pytest.mark.parametrize("status", [200, 400])
+async def test_runs_of_a_redis_outage_start_once_afterwards_and_keep_their_results(
+    harness: Harness, status: int
+) -> None:
+    orders = await harness.start("orders")
+    orders.app.respond_with(status, b"done")
+    await harness.start_control_replica()
+    await harness.set_route("orders", schedules=[MINUTELY])
+    due_ms = get_next_minute_ms(harness)
+    await asyncio.sleep(2)
+
+    with harness.faults.outage("store"), harness.faults.outage("registry"):
+        await asyncio.sleep(120)
+    await asyncio.sleep(20)
+
+    assert sorted(list_due_times(orders)) == [due_ms, due_ms + MINUTE_MS]
+    assert [(await orders.result(request.id)).body for request in orders.app.requests] == [b"done", b"done"]
+
+
+@pytest.mark.parametrize(
+    ("cron", "downtime_hours", "run_count"), [("0 * * * *", 72, 1), ("0 23 14 * *", 24, 1), ("0 23 14 * *", 25, 0)]
+)
+async def test_only_the_latest_missed_run_is_sent_and_only_within_a_day(
+    harness: Harness, cron: str, downtime_hours: int, run_count: int
+) -> None:
+    """The harness starts on the 14th at 22:13 UTC."""
+    await (await start_orders(harness)).terminate()
+    await harness.registry.put_policy("orders", parse_policy("orders", {"schedules": [MINUTELY | {"cron": cron}]}))
+    async with await harness.start_control_replica():
+        await asyncio.sleep(2)
+
+    harness.clock.synchronize(harness.now_ms + downtime_hours * 60 * MINUTE_MS)
+    await harness.start_control_replica()
+    await asyncio.sleep(2)
+
+    assert (await harness.depth("meshq.orders.v1.work")).ready == run_count
+
+
+@pytest.mark.parametrize("unseen_edit", ["removal", "restoration"])
+async def test_restored_schedule_does_not_catch_up(harness: Harness, unseen_edit: str) -> None:
+    harness.control_options["runs_schedules"] = False
+    orders = await start_orders(harness)
+    replica = await harness.start_control_replica()
+
+    for edit, schedules, seconds in (("addition", [MINUTELY], 2), ("removal", [], 60), ("restoration", [MINUTELY], 5)):
+        if edit == unseen_edit:
+            await replica.aclose()
+        await harness.set_route("orders", schedules=schedules)
+        if edit == unseen_edit:
+            await harness.start_control_replica()
+        await asyncio.sleep(seconds)
+
+    assert list_due_times(orders) == []
+
+
+async def test_run_for_an_unknown_service_shows_its_error_until_it_is_sent(harness: Harness) -> None:
+    await harness.set_route("orders", schedules=[MINUTELY])
+    await asyncio.sleep(60)
+    assert "orders" in (await harness.control("GET /v1/schedules")).json()[0]["error"]
+
+    orders = await start_orders(harness)
+    await asyncio.sleep(15)
+
+    assert len(list_due_times(orders)) == 1
+    assert (await harness.control("GET /v1/schedules")).json()[0]["error"] is None
+
+
+@pytest.mark.parametrize(
+    ("environment", "is_enabled"),
+    [
+        ({}, True),
+        ({"MESHQ_SERVICE_REGISTRY_URL": "redis://redis"}, False),
+        ({"MESHQ_SERVICE_REGISTRY_URL": "redis://redis", "MESHQ_SCHEDULES": "1"}, True),
+    ],
+)
+async def test_schedules_need_an_opt_in_with_a_shared_redis_login(
+    harness: Harness, environment: dict[str, str], is_enabled: bool
+) -> None:
+    servers = {"MESHQ_BROKER_URL": "amqp://broker", "MESHQ_REGISTRY_URL": "redis://redis"}
+    harness.control_options["runs_schedules"] = load_control_settings(servers | environment).runs_schedules
+    orders = await start_orders(harness)
+    await harness.set_route("orders", schedules=[MINUTELY])
+
+    await asyncio.sleep(60)
+
+    (row,) = (await harness.control("GET /v1/schedules")).json()
+    assert (len(list_due_times(orders)), row["error"] is None) == (is_enabled, is_enabled)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"cron": "* * * * * *"}, "five fields"),
+        ({"cron": "0 25 * * *"}, "bad hour"),
+        ({"cron": "0 0 */31 2 MON#2"}, "matches no date"),
+        ({"timeZone": "Europe"}, "not a time zone"),
+        ({"body": "x" * 2048}, "at most 2048 bytes"),
+        ({"body": [2**64]}, "beyond 64 bits"),
+        ({"labels": {"a b": "c"}}, "label"),
+        ({}, "'compact' is listed twice"),
+    ],
+)
+def test_invalid_schedule_is_rejected(change: dict[str, Any], message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        parse_policy("orders", {"schedules": [MINUTELY, MINUTELY | change]})
+
+
+async def test_test_mesh_sends_every_run_as_its_clock_advances() -> None:
+    orders = Service("orders")
+    due_times = []
+
+    @orders.post("/compact")
+    async def compact(ctx: Context) -> None:
+        due_times.append(f"{ctx.scheduled_at:%H:%M %Z}")
+
+    async with TestMesh() as mesh:
+        await mesh.serve(orders)
+        await mesh.set_route("orders", schedules=[MINUTELY | {"cron": "0 12 * * *", "timeZone": "Asia/Tokyo"}])
+
+        await mesh.advance(timedelta(days=3))
+
+        assert due_times == ["03:00 UTC"] * 3
+        mesh.assert_sent("orders", "POST /compact", times=3)
