@@ -377,6 +377,7 @@ def test_jobs_page_shows_the_last_and_next_run_of_a_schedule(page: "Page", tmp_p
     schedule = {"name": "compact", "cron": "* * * * *", "path": "/a"}
     write_mesh(tmp_path / "mesh", echo_app("orders", free_port_block()) | {"route": {"schedules": [schedule]}})
     with running_dev(tmp_path / "mesh", "--control-port", "0") as dev:
+        dev.wait_for("the app is ready")
         page.goto(f"{dev.control_url}/#/jobs")
 
         page.wait_for_selector("#schedules :text-is('succeeded')", timeout=120_000)
