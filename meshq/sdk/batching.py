@@ -108,6 +108,7 @@ class _Batcher:
 
     async def _run(self) -> None:
         try:
+            await asyncio.sleep(0)  # an eager task factory starts this task before the first call is added
             while futures := self._get_next_batch():
                 remaining_seconds = self._calls[futures[0]].due_at - self._loop.time()
                 if len(futures) == self._max_size or remaining_seconds <= 0:

@@ -268,7 +268,8 @@ class Job(Generic[Body]):
             CallError: The sidecar could not process the cancellation.
         """
         try:
-            await self._mesh.api_request("DELETE", self._path)
+            with advancing_test_clock(timeout=None):  # as in `_fetch_status`
+                await self._mesh.api_request("DELETE", self._path)
         except CallError as error:
             # 409 Conflict: the job has already succeeded or failed.
             if error.status == 409:
@@ -303,7 +304,8 @@ class Job(Generic[Body]):
             turn.callback(semaphore.release)
 
     async def _fetch_status(self) -> HttpResponse:
-        response = await self._mesh.api_get(self._path + self._parent_query)
+        with advancing_test_clock(timeout=None):  # the sidecar waits briefly before it reports a job as unknown
+            response = await self._mesh.api_get(self._path + self._parent_query)
         if get_header(response.headers, REQUEST_STATUS_HEADER) is not None:
             return response  # an error status is then the job's result
         if (error := parse_call_error(response)) is not None:

@@ -9,7 +9,7 @@ import pytest
 from fastapi import Depends, FastAPI
 from flask import Flask, request
 
-from meshq import Context, JobStatus, Mesh, MeshError, Problem, Service, SyncContext, SyncMesh
+from meshq import CallError, Context, JobStatus, Mesh, MeshError, Problem, Service, SyncContext, SyncMesh
 from meshq.testing import SyncTestMesh, TestMesh
 
 
@@ -240,3 +240,12 @@ async def test_settle_finishes_a_burst_of_jobs() -> None:
         jobs = await asyncio.gather(*[mesh.client("shop").send("documents", "POST /") for _ in range(40)])
         await mesh.settle()
         assert [await job.done() for job in jobs] == [True] * 40
+
+
+async def test_unknown_job_raises_404_without_stalling_a_test_mesh() -> None:
+    async with TestMesh() as mesh:
+        job = mesh.client("shop").job("0" * 32)
+        for method in (job.status, job.done, job.cancel, job.result):
+            with pytest.raises(CallError) as raised:
+                await method()
+            assert raised.value.status == 404
