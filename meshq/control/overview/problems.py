@@ -15,7 +15,6 @@ from meshq.control.overview.state import WORK_QUEUE_KINDS, Overview, collect_adm
 from meshq.core.diagnostics.findings import abbreviate_list
 from meshq.core.http import FailureKind
 from meshq.core.names import format_service, format_topic, get_namespace, get_topic_service, service_from_fields
-from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS
 from meshq.core.protocol.topology import LOST_QUEUE, NAME_PREFIX, parse_subscription_name
 from meshq.core.traffic.admission import ORDINARY_REASONS, AdmissionReason, describe_reasons
 from meshq.core.units import pluralize
@@ -41,8 +40,8 @@ SLOW_VERSION_MIN_SECONDS = 0.1
 """A version with a lower median service time than this is never reported as slow."""
 SLOW_VERSION_MIN_ATTEMPTS = 20
 """The attempts in the last minute that a version needs to be compared. The first few often load a model or a cache."""
-SLOW_CALL_SECONDS = DEFAULT_TIMEOUT_MS / 1000 / 2
-"""The median processing time from which request-reply calls are reported as slow, although they succeed."""
+SLOW_CALL_TIMEOUT_RATIO = 0.5
+"""Request-reply calls are reported as slow if their median processing time is this share of the route's timeout."""
 
 _EFFECTS = {
     "registry": ("heartbeats",),
@@ -537,13 +536,14 @@ def _find_call_problems(overview: Overview) -> Iterator[MeshProblem]:
                 remedy=f"`meshq stat {format_topic(call['to'])}` shows the queue wait and the processing time.",
                 topic=call["to"],
             )
-        elif (call["callSeconds"] or 0) >= SLOW_CALL_SECONDS:
+        elif (call["callSeconds"] or 0) >= SLOW_CALL_TIMEOUT_RATIO * call["timeoutSeconds"]:
             yield MeshProblem(
                 f"slow-calls:{name}",
                 WARNING,
                 f"{format_topic(call['to'])} takes about {_format_duration(call['callSeconds'])} "
                 f"to respond to calls from {call['from']}.",
-                f"Calls time out after {_format_duration(DEFAULT_TIMEOUT_MS / 1000)} by default.",
+                f"Calls time out after {_format_duration(call['timeoutSeconds'])} by default. "
+                "If they are meant to take this long, raise `timeout` in the route policy.",
                 f"`meshq stat {format_service(get_topic_service(call['to']))}` shows whether its own calls are slow.",
                 topic=call["to"],
             )

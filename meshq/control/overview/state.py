@@ -14,6 +14,7 @@ from typing import Any
 from meshq.control.overview.capture import build_capture_records, build_capture_rows
 from meshq.control.overview.stats import GoldenMetrics, Traffic, VersionKey, percentiles_as_json
 from meshq.core import names
+from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS
 from meshq.core.protocol.topology import NAME_PREFIX
 from meshq.core.registry import views
 from meshq.core.registry.instances import ServiceRecord, Snapshot
@@ -67,7 +68,7 @@ def build_overview(
         "topics": build_topic_records(snapshot, queue_rows),
         "capture": build_capture_records(snapshot, stats.capture),
         "captureStats": build_capture_rows(snapshot, stats.capture),
-        "calls": build_call_records(stats, callers),
+        "calls": build_call_records(snapshot, stats, callers),
         "stats": {f"{row['topic']} {row['version'] or ''}".rstrip(): row for row in stats.build_rows()},
     }
 
@@ -189,16 +190,16 @@ def sum_known(rows: Sequence[Mapping[str, Any]], field: str) -> float | None:
     return round(sum(values), 3) if values else None
 
 
-def build_call_records(stats: GoldenMetrics, callers: Iterable[str]) -> Records:
+def build_call_records(snapshot: Snapshot, stats: GoldenMetrics, callers: Iterable[str]) -> Records:
     """Return a JSON record for each pair of calling service and called topic, keyed by `caller>topic`.
 
     The rates and durations are None if no call between the two has finished in the last minute.
     """
     pairs = {f"{caller}>{topic}" for caller, topic in (*stats.calls, *stats.pending_calls)}
-    return {name: _call_record(name, stats) for name in sorted({*pairs, *callers})}
+    return {name: _call_record(name, snapshot, stats) for name in sorted({*pairs, *callers})}
 
 
-def _call_record(name: str, stats: GoldenMetrics) -> dict[str, Any]:
+def _call_record(name: str, snapshot: Snapshot, stats: GoldenMetrics) -> dict[str, Any]:
     caller, _, topic = name.partition(">")
     traffic = stats.calls.get((caller, topic), Traffic())
     return {
@@ -210,5 +211,6 @@ def _call_record(name: str, stats: GoldenMetrics) -> dict[str, Any]:
         "successRate": traffic.success_rate,
         "latencySeconds": percentiles_as_json(traffic.stats.latency),
         "callSeconds": round_finite(traffic.estimate_call_seconds(), digits=4),
+        "timeoutSeconds": (snapshot.get_policy(names.get_topic_service(topic)).timeout_ms or DEFAULT_TIMEOUT_MS) / 1000,
         "inFlight": stats.pending_calls.get((caller, topic), 0),
     }

@@ -184,6 +184,10 @@ async def test_slow_dependency_is_shown_for_its_caller(harness: Harness) -> None
     assert (row["callee"], row["successRate"], row["latencySeconds"]["p95"]) == ("embed.v1", 1, about(20))
     assert "‼ embed@1 takes about 20 s to respond to calls from web" in (await harness.cli("check")).out
 
+    await harness.set_route("embed", timeout="2m")
+    await asyncio.sleep(HEARTBEAT_SECONDS)
+    assert "no problems detected" in (await harness.cli("check")).out
+
 
 async def test_long_jobs_are_not_reported_as_slow_calls(harness: Harness) -> None:
     embed = await harness.start("embed")
