@@ -44,7 +44,7 @@ def schedule_as_json(schedule: Schedule) -> dict[str, Any]:
 
 
 def decode_schedule(value: Mapping[str, Any]) -> Schedule:
-    """Reverse `schedule_as_json`. A service can write its own policy, so the limits are checked again.
+    """Reverse `schedule_as_json`. The limits are checked again, because a shared Redis login can write any policy.
 
     Raises:
         ValueError: A value is invalid. One of the wrong type raises TypeError or AttributeError instead.

@@ -67,6 +67,8 @@ class Cursor(NamedTuple):
         after_ms = max(self.started_ms, self.last_due_ms, now_ms - MAX_LATENESS_MS)
         due_times = iter_due_times(schedule.cron, schedule.time_zone, after_ms)
         first_ms = next(due_times)
+        if first_ms > now_ms:
+            return first_ms
         return max(takewhile(lambda due_ms: due_ms <= now_ms, due_times), default=first_ms)
 
 

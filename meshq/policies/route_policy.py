@@ -59,6 +59,8 @@ MAX_ALLOWED_CALLERS = 1000
 MAX_LINK_LENGTH = 2000
 MAX_MATCH_LABELS = 16
 MAX_PREVIEW_CONDITIONS = 16
+_CRON_CHECK_START_MS = round(datetime(2027, 1, 1, tzinfo=UTC).timestamp() * 1000)
+"""Recent, so that current daylight saving rules apply, and fixed, so that validation does not depend on the clock."""
 
 _UNFORWARDED_HEADERS_PATTERN = re.sub(
     "[a-z]",
@@ -351,20 +353,15 @@ class Schedule(StrictModel):
     labels: dict[str, str] | None = None
     """The job's labels: `{kind: report}`."""
 
-    @field_validator("cron")
-    @classmethod
-    def _check_cron(cls, cron: str) -> str:
-        next(iter_due_times(cron, core_schedules.DEFAULT_TIME_ZONE, after_ms=0))
-        return cron
-
     @field_validator("time_zone")
     @classmethod
     def _check_time_zone(cls, time_zone: str | None) -> str | None:
         return None if time_zone is None else load_time_zone(time_zone).key
 
     @model_validator(mode="after")
-    def _check_body_and_labels(self) -> Self:
-        self.to_schedule()
+    def _check_schedule(self) -> Self:
+        schedule = self.to_schedule()
+        next(iter_due_times(schedule.cron, schedule.time_zone, _CRON_CHECK_START_MS))
         return self
 
     def to_schedule(self) -> core_schedules.Schedule:

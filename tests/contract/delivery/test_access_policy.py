@@ -4,6 +4,7 @@ import json
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -20,10 +21,11 @@ from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.topology import CALLS_EXCHANGE
 from meshq.core.registry.route_policy import Policy
 from tests.support.harness import CliResult
-from tests.support.processes.pods import WAIT_TIMEOUT_SECONDS, running_process_mesh
+from tests.support.policies import parse_policy
+from tests.support.processes.pods import WAIT_TIMEOUT_SECONDS, SidecarProcess, http_request, running_process_mesh
 from tests.support.registries import put_policies
 from tests.support.servers.management import unique_name
-from tests.support.servers.processes import wait_for
+from tests.support.servers.processes import free_port, wait_for
 from tests.support.servers.rabbitmq import Cluster
 
 SECRET, NEW_SECRET = "0123456789abcdef", "fedcba9876543210"
@@ -144,6 +146,33 @@ def test_service_credentials_grant_only_the_permissions_in_the_policy(policy_fil
         assert client.exists(f"mq:{{{policy_file.mesh}:shop-{policy_file.mesh}}}:x") == 0
         with pytest.raises(redis.exceptions.NoPermissionError):
             client.set(f"mq:{{{policy_file.mesh}:ledger-{policy_file.mesh}}}:x", "1")
+
+
+@pytest.mark.long  # waits for the next full minute
+def test_scheduled_job_passes_allow_and_stores_its_result_with_restricted_users(
+    policy_file: PolicyFile, tmp_path: Path
+) -> None:
+    service = f"orders-{policy_file.mesh}"
+    policy_file.write(orders={"calls": []})
+    assert policy_file.run("apply").code == 0
+    policy = {"allow": [], "schedules": [{"name": "compact", "cron": "* * * * *", "path": "/compact"}]}
+    put_policies(policy_file.redis_url, policy_file.mesh, parse_policy(service, policy))
+    config = tmp_path / "sidecar.yaml"
+    config.write_text(json.dumps(policy_file.settings("orders")))
+    manifests = yaml.safe_load_all(policy_file.run("render").out)
+    secret = next(manifest["stringData"] for manifest in manifests if manifest["metadata"]["name"] == OPERATOR_NAME)
+    arguments = ("meshq", "control", "--port", str(free_port()))
+
+    with running_process_mesh("", "", tmp_path / "mesh") as process_mesh, ExitStack() as stack:
+        orders = process_mesh.pod(service, config=str(config))
+        control = SidecarProcess(OPERATOR_NAME, secret, tmp_path / "control.log", arguments).start()
+        stack.callback(control.stop)
+        orders.sidecar.wait(lambda: orders.app.handled("/compact"), "the first run", timeout=60 + WAIT_TIMEOUT_SECONDS)
+
+        headers = orders.app.handled("/compact")[0].headers
+        assert headers["meshq-caller"] == service
+        status_path = f"/v1/requests/{headers['meshq-message-id']}"
+        orders.sidecar.wait(lambda: http_request(orders.sidecar.port, status_path).status == 200, "the result")
 
 
 @pytest.mark.long  # tests/unit/test_composition.py covers rotation without load

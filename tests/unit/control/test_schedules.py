@@ -73,8 +73,8 @@ async def test_forged_run_does_not_get_past_allow(harness: Harness, caller: str)
         "intruder",
     )
 
-    (letter,) = await harness.until(lambda: harness.dead_letters("orders.v1"))
-    assert letter["reason"] == "denied"
+    letters = await harness.until(lambda: harness.dead_letters("orders.v1"))
+    assert [letter["reason"] for letter in letters] == ["denied"]
 
 
 async def test_three_replicas_queue_one_job_for_a_service_without_instances(harness: Harness) -> None:
@@ -183,6 +183,7 @@ async def test_schedules_need_an_opt_in_with_a_shared_redis_login(
         ({"cron": "* * * * * *"}, "five fields"),
         ({"cron": "0 25 * * *"}, "bad hour"),
         ({"cron": "0 0 */31 2 MON#2"}, "matches no date"),
+        ({"cron": "*/30 2 * 3 0L", "timeZone": "Europe/Paris"}, "matches no date"),  # only the skipped hour
         ({"timeZone": "Europe"}, "not a time zone"),
         ({"body": "x" * 2048}, "at most 2048 bytes"),
         ({"body": [2**64]}, "beyond 64 bits"),
