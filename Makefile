@@ -22,7 +22,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo demo-kubernetes check check-imports format clean
+.PHONY: help setup demo demo-search demo-kubernetes check check-imports format clean
 .PHONY: test test-all test-kubernetes unit test-python-versions soak compat conformance migration bench
 .PHONY: definitions screenshots docs docs-serve proto lock pin image release
 
@@ -34,6 +34,12 @@ help:
 
 demo: $(demo-packages)  ## Show what meshq does, in four scenes: FOR=20s
 	@exec $(bin)/python examples/demo/demo.py $(if $(FOR),--for "$(FOR)")
+
+# The model is downloaded first, so that scaling from zero does not wait for Hugging Face.
+demo-search: $(demo-packages) .venv/search  ## Run the document search at http://localhost:8000
+	@echo "make: loading the model (the first run downloads 90 MB)"
+	@PYTHONPATH=.venv/search $(bin)/python examples/search/model.py
+	@PATH="$(CURDIR)/$(bin):$$PATH" HF_HUB_OFFLINE=1 PYTHONPATH="$(CURDIR)/.venv/search" exec meshq dev examples/search/mesh.yaml
 
 # The script reads its other variables from the environment. examples/shop/README.md describes them.
 demo-kubernetes: $(test-packages) need-helm  ## Run the example shop on the cluster of KUBECONFIG
@@ -115,7 +121,7 @@ test-all-peers:
 
 # Do not run this beside the docker part: starting or stopping a container changes the machine's addresses, and Chromium
 # then drops its requests, even to localhost (ERR_NETWORK_CHANGED).
-test-all-browser: need-browser
+test-all-browser: need-browser .venv/search
 	@$(call run-suite,$(call workers,2) tests/e2e)
 
 test-all-docker: try-compose
@@ -174,6 +180,7 @@ migration: $(test-packages) need-servers $(addprefix build/migration/,celery nod
 bench.messaging := build/bench/.installed build/moleculer/node_modules build/job-peers need-servers need-nginx
 bench.overload := build/bench/.installed need-servers need-nginx
 bench.streams := build/bench/.installed need-servers
+bench.batching := $(test-packages) .venv/search
 bench.scaling := $(all-packages)
 $(foreach suite,control idle jobs registry,$(eval bench.$(suite) := need-servers))
 bench-suites := $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
@@ -215,6 +222,7 @@ lock: .venv/.locked  ## Update the dependency lock files
 	@$(compile) --upgrade --extra cli --group dev pyproject.toml -o requirements.lock
 	@$(compile) --constraint requirements.lock --extra tracing pyproject.toml -o sidecar/requirements.lock
 	@$(compile) --constraint requirements.lock --extra servers pyproject.toml -o sidecar/meshq.lock
+	@$(compile) --upgrade --constraint requirements.lock examples/search/requirements.in -o examples/search/requirements.lock
 	@$(compile) --upgrade --group browser -o tests/support/browser.lock
 	@$(compile) --upgrade --group mcp -o tests/support/mcp.lock
 	@$(compile) --upgrade --group celery -o $(shop)/celery.lock

@@ -69,6 +69,7 @@ nav:
       - "Quickstart: local": getting-started/quickstart-local.md
       - "Quickstart: Kubernetes": getting-started/quickstart-kubernetes.md
       - Tutorial: getting-started/tutorial.md
+      - "Tutorial: document search": getting-started/document-search.md
   - Concepts:
       - Architecture: concepts/architecture.md
       - Request-reply: concepts/request-reply.md

@@ -159,6 +159,9 @@ need-browser: .venv/browser
 .venv/browser .venv/mcp: .venv/%: tests/support/%.lock .venv/.locked
 	@$(install-apart)
 
+.venv/search: examples/search/requirements.lock .venv/.locked
+	@$(install-apart)
+
 # For the test of docs/how-to/check-api-compatibility.md, which names the same version.
 build/tools/oasdiff: scripts/setup.mk
 	@GOBIN=$(CURDIR)/$(@D) go install github.com/oasdiff/oasdiff@v1.39.0 && touch $@ || \

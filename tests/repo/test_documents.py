@@ -74,3 +74,11 @@ def test_outbox_page_shows_the_files_of_its_tested_example() -> None:
     files = [file for file in (ROOT / "examples" / "outbox").glob("*.*") if file.name not in ("README.md", "mesh.yaml")]
     shown = dict(extract_files(code_blocks(ROOT / "docs" / "how-to" / "transactional-outbox.md")))
     assert shown == {file.name: file.read_text() for file in files}
+
+
+def test_search_tutorial_quotes_its_tested_example() -> None:
+    files = [file for file in (ROOT / "examples" / "search").iterdir() if file.suffix in (".py", ".yaml")]
+    source = " ".join(word for file in files for word in file.read_text().split())
+    for block in code_blocks(ROOT / "docs" / "getting-started" / "document-search.md"):
+        if block.language in ("python", "yaml"):
+            assert " ".join(block.text.split()) in source

@@ -22,7 +22,7 @@ from tests.support.processes.dev_mesh import (
     running_dev,
     write_mesh,
 )
-from tests.support.processes.example_mesh import running_example
+from tests.support.processes.example_mesh import running_documents_app
 from tests.support.servers.processes import LOOPBACK
 from tests.support.servers.rabbitmq import Cluster
 
@@ -388,7 +388,7 @@ def test_jobs_page_shows_the_last_and_next_run_of_a_schedule(page: "Page", tmp_p
 
 
 def test_running_job_shows_its_progress_and_is_cancelled_after_confirmation(page: "Page", tmp_path: Path) -> None:
-    with running_example("jobs", tmp_path / "examples") as example:
+    with running_documents_app(tmp_path / "mesh") as example:
         http_request(example.app_urls["gateway"], "POST", "/convert/book.pdf?pages=100", "")
         page.goto(f"{example.dev.control_url}/#/jobs")
         row = page.locator("tbody tr", has_text="book.pdf")

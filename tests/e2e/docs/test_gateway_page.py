@@ -13,7 +13,7 @@ from meshq.interfaces import HttpExchange
 from tests.support.browser import browser_page, find_accessibility_violations
 from tests.support.gateway import RunningGateway
 from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, RecordingHandler
-from tests.support.processes.example_mesh import running_example
+from tests.support.processes.example_mesh import running_documents_app
 from tests.support.servers.processes import LOOPBACK
 
 if TYPE_CHECKING:
@@ -114,7 +114,7 @@ async def test_status_page_shows_finished_when_the_response_is_a_file_download(t
 
 
 def test_status_page_updates_its_progress_bar_without_reloading(tmp_path: Path) -> None:
-    with running_example("jobs", tmp_path / "examples") as example, browser_page() as page:
+    with running_documents_app(tmp_path / "mesh") as example, browser_page() as page:
         page.goto(f"{example.app_urls['gateway']}/convert/book.pdf?pages=100")
         page.wait_for_url("**/.meshq/requests/*")
         bar = page.wait_for_selector("progress[value]")

@@ -87,26 +87,6 @@ def test_task_queue_example_supports_retries_delays_and_fetching_results(tmp_pat
     assert "Traceback" not in example.dev.output
 
 
-@pytest.mark.long  # unit/sdk covers jobs
-def test_jobs_example_follows_one_labelled_job_and_cancels_another(tmp_path: Path) -> None:
-    with running_example("jobs", tmp_path / "examples") as example:
-        example.dev.wait_for(r"^client +│ report.pdf +\{'name': 'report.pdf', 'pages': 6, 'words': 2100\}$")
-        example.dev.wait_for(r"^client +│ archive.pdf +running page \d+ of 100$")
-        example.dev.wait_for(r"^client +│ archive.pdf +cancelled$")
-        example.dev.wait_for(r"^documents +│ closed archive.pdf$")
-        (limit,) = http_request(example.dev.control_url, "GET", "/v1/routes/documents").body["limits"]
-        assert (limit["label"], limit["rate"]) == ("tenant", "2/s")  # from mesh.yaml
-        jobs = http_request(example.dev.control_url, "GET", "/v1/jobs?label=document=archive.pdf").body["jobs"]
-        assert (jobs[0]["path"], jobs[0]["state"]) == ("/convert/archive.pdf", "cancelled")
-        url = http_request(example.app_urls["web"], "POST", "/documents/memo.pdf?pages=1&tenant=a", "").body["url"]
-        example.dev.wait_for(r"^documents +│ closed memo.pdf$")
-        assert http_request(example.app_urls["web"], "GET", url).body["state"] in ("running", "succeeded")
-        assert http_request(example.app_urls["gateway"], "POST", "/convert/book.pdf?pages=1", "").status == 202
-        example.dev.wait_for(r"^documents +│ closed book.pdf$")
-        assert example.dev.stop() == 0, example.dev.output
-    assert "Traceback" not in example.dev.output
-
-
 # --- the shop ---------------------------------------------------------------------------------------------------------------
 
 

@@ -1,4 +1,4 @@
-"""documents: converts a document by sending one child job for each page, and reports its progress."""
+"""An app that converts a document by sending one child job for each page, and reports its progress."""
 
 import asyncio
 
@@ -9,12 +9,10 @@ SECONDS_PER_PAGE = 0.5
 documents = Service("documents", version="1.0.0")
 
 
-@documents.get("/convert/{name}")  # so that you can start a job from the browser's address bar
+@documents.get("/convert/{name}")
 @documents.post("/convert/{name}")
 async def convert(name: str, pages: int, ctx: Context) -> dict[str, object]:
     try:
-        # The children inherit this job's labels, and are cancelled with it. If this attempt fails, the next one gets
-        # the results of the pages that are done.
         jobs = [
             await ctx.mesh.send("documents", "POST /page/{number}", params={"number": number}, returns=int)
             for number in range(1, pages + 1)
@@ -30,7 +28,7 @@ async def convert(name: str, pages: int, ctx: Context) -> dict[str, object]:
 
 @documents.post("/page/{number}")
 async def read_page(number: int) -> int:
-    await asyncio.sleep(SECONDS_PER_PAGE)  # stands for a third party's OCR API, which has a rate limit
+    await asyncio.sleep(SECONDS_PER_PAGE)
     return 100 * number
 
 
