@@ -56,7 +56,14 @@ from meshq.core.protocol.declarations import (
     select_destinations,
     subtract_topology,
 )
-from meshq.core.protocol.topology import CALLS_EXCHANGE, log_queue, reply_epoch, reply_queue_from_key, reply_routing_key
+from meshq.core.protocol.topology import (
+    CALLS_EXCHANGE,
+    REPLIES_EXCHANGE,
+    log_queue,
+    reply_epoch,
+    reply_queue_from_key,
+    reply_routing_key,
+)
 from meshq.core.subscriptions.model import parse_offset
 from meshq.interfaces import (
     BrokerState,
@@ -537,6 +544,8 @@ class AmqpBroker:
         self._declared_topology = Topology()
         waiters: list[asyncio.Future[None]] = []
         try:
+            if self._has_declared_event_logs:  # this is a reconnection
+                await self._restore_reply_queue(connection, declarer)
             while True:
                 self._reconcile_event.clear()
                 waiters = self._declare_waiters
@@ -560,6 +569,13 @@ class AmqpBroker:
                 self._reply_queue.mark_lost()
             for waiter in waiters + self._declare_waiters:
                 resolve_future(waiter, result=None)
+
+    async def _restore_reply_queue(self, connection: FastConnection, declarer: TopologyDeclarer) -> None:
+        """Let calls continue before the other queues are checked, because one without a leader delays that check."""
+        exchanges = [item for item in base_topology().exchanges if item.name in (CALLS_EXCHANGE, REPLIES_EXCHANGE)]
+        if self._reply_queue is not None and not await declarer.find_missing_exchange(exchanges):
+            await self._reply_queue.open(connection, declarer)
+            self._notify_writable()
 
     async def _apply_desired_state(self, connection: FastConnection, declarer: TopologyDeclarer) -> None:
         """Declare the topology, open the reply queue and start the consumers, as far as they are missing."""
