@@ -140,6 +140,7 @@ class Membership:
             is_whole_mesh=reads_whole_mesh,
         )
         self.watcher = RegistryWatcher(registry, clock, snapshot_cache, settings.service, scope)
+        self.watcher.on_data_loss = self.registration.on_data_loss
         self.watcher.on_change(self.on_snapshot)
         self.watcher.on_change(self.current_version_writer.on_snapshot)
 

@@ -23,6 +23,7 @@ from meshq.core.registry.instances import (
     InstanceState,
     OperatorCommands,
     Pause,
+    Snapshot,
 )
 from meshq.core.registry.load_reports import LoadReport
 from meshq.interfaces import Clock, FencedError, Registry
@@ -92,6 +93,7 @@ class Registration:
         self._pause: ActivePause | None = None
         self._reported = _ReportedValues(self.instance.state, pause=None, metadata=self.instance.metadata)
         self._instance_at_registration = self.instance
+        self._rolled_back_record: Instance | None = None
         self._is_policy_lost = False
         self._sync_requested = asyncio.Event()
         self._request_lock = asyncio.Lock()
@@ -137,6 +139,14 @@ class Registration:
         if is_lost and not self._is_policy_lost:
             self.request_sync()
         self._is_policy_lost = is_lost
+
+    def on_data_loss(self, snapshot: Snapshot) -> None:
+        """Repeat the changes that a failover has undone. Heartbeats would keep the outdated record alive for ever."""
+        service = snapshot.services.get(self.instance.service)
+        for record in service.instances if service else ():
+            if record.id == self.instance.id:
+                self._rolled_back_record = record
+                self.request_sync()
 
     def _update_instance(self, instance: Instance) -> None:
         if instance != self.instance:
@@ -204,6 +214,11 @@ class Registration:
             if self._is_deregistering:  # `deregister` may have been called during the sleep
                 return
             generation = await self._register()
+        record = self._rolled_back_record
+        self._rolled_back_record = None
+        if record is not None and record.generation == generation:
+            pause = None if record.pause is None else ActivePause(record.pause.reason, ends_at=None)
+            self._reported = _ReportedValues(record.state, pause, record.metadata, record.consumer_status)
         await self._push_changes(generation)
         instance = self.instance
         heartbeat = await self.registry.heartbeat(

@@ -26,7 +26,7 @@ from meshq.core.registry.scope import Scope
 from meshq.core.registry.snapshot_codec import CachedSnapshot
 from meshq.interfaces import Clock, Registry
 from meshq.registry.restorer import RegistryRestorer
-from meshq.runtime.tasks import call_logging_errors
+from meshq.runtime.tasks import call_logging_errors, noop
 from meshq_sidecar.membership.registry_errors import describe_registry_error
 from meshq_sidecar.membership.throttle import TokenBucket
 
@@ -80,6 +80,8 @@ class RegistryWatcher:
         self.is_snapshot_from_disk = False
         self.first_read_attempted = asyncio.Event()
         """Set once the first snapshot has arrived, or the first read has failed and any cached snapshot is in use."""
+        self.on_data_loss: Callable[[Snapshot], None] = noop
+        """Receives the snapshot that has revealed a data loss, as the registry returned it."""
         self._watch = registry.open_watch()
         self._read_lock = asyncio.Lock()
         self._initial_scope = initial_scope
@@ -245,6 +247,7 @@ class RegistryWatcher:
                 "the registry lost data; keeping the lost instances for %g s, so that they can register again",
                 REREGISTRATION_WINDOW_SECONDS,
             )
+            self.on_data_loss(snapshot)
         self._snapshot_confirmed_at = now
         self.is_snapshot_from_disk = False
         self._set_snapshot(self._allow_for_reconnection(self._recovery.snapshot, now))

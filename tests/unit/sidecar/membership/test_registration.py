@@ -253,3 +253,17 @@ async def test_instance_is_fenced_when_another_process_registers_its_id(harness:
     assert pop_registry_writes(old) == []
     assert [instance["state"] for instance in await registrations(harness)] == ["ready"]
     assert log_levels(harness) == ["ERROR"]
+
+
+async def test_state_is_reported_again_after_a_failover_has_undone_it(harness: Harness) -> None:
+    orders = harness.create("orders")
+    await orders.start()
+    await asyncio.sleep(1)
+
+    with harness.faults.stop_replication():
+        await orders.app.start()
+        await harness.until(orders.is_ready)
+        await harness.sync()
+    await asyncio.sleep(20)
+
+    assert [instance["state"] for instance in await registrations(harness)] == ["ready"]
