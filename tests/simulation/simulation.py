@@ -106,12 +106,12 @@ async def _deploy(cluster: Cluster, patch: pytest.MonkeyPatch, volume: str) -> N
     patch.setattr(cluster.harness.clock, "synchronize", lambda _: None)
     if cluster.scenario.seed % 2:  # the workload is too small to reach the overflow otherwise
         patch.setattr(backlog, "MAX_QUEUED_CALLS", 3)
+    cluster.harness.control_options["runs_schedules"] = False  # the operator's replica never restarts
     if scenario.has("peers"):  # nor would any pair of sidecars be busy
         patch.setattr(connector, "BUSY_MESSAGES", 1)
         patch.setattr(session, "BUSY_MESSAGES", 1)
         if scenario.has("capture"):
             await cluster.harness.set_route(cluster.qualify("orders"), peerToPeer=True)
-    cluster.harness.control_options["runs_schedules"] = False  # the operator's replica never restarts
     cluster.harness.jitter = rng.random()
     if latency := rng.choice((0, 0.002, 0.03)):  # without it, no store request would overlap another event
         cluster.harness.faults.latency("store", latency)
