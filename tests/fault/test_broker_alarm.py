@@ -205,6 +205,39 @@ async def test_queue_deleted_without_notifying_its_consumer_is_redeclared_and_co
         await deliveries.wait_until(lambda seen: b"after" in [delivery.body for delivery in seen])
 
 
+@asynccontextmanager
+async def suspend_leader(cluster: Cluster, vhost: str, name: str) -> AsyncIterator[None]:
+    command = (
+        f'{{ok, Q}} = rabbit_amqqueue:lookup(rabbit_misc:r(<<"{vhost}">>, queue, <<"{name}">>)), '
+        "sys:{}(element(1, amqqueue:get_pid(Q)))."
+    )
+    await asyncio.to_thread(cluster.nodes[0].rabbitmqctl, "eval", command.replace("{}", "suspend"))
+    try:
+        yield
+    finally:
+        await asyncio.to_thread(cluster.nodes[0].rabbitmqctl, "eval", command.replace("{}", "resume"))
+
+
+@pytest.mark.long
+async def test_leaderless_queue_does_not_block_the_consumers_of_other_queues(node: Cluster) -> None:
+    billing = "meshq.billing.v1.work"
+    shipping = "meshq.shipping.v1.work"
+    deliveries = Recorder[Delivery]()
+
+    async with connect_clients(node) as (client, _):
+        for name in (ORDERS, billing, shipping):
+            await client.declare(queue(name))
+            assert await publish_all(client, message(name)) == [PublishOutcome.CONFIRMED]
+        async with suspend_leader(node, client._url.vhost, ORDERS):
+            client.subscribe(ORDERS, prefetch=1, on_delivery=deliveries)
+            client.subscribe(billing, prefetch=1, on_delivery=deliveries)
+            await deliveries.wait_for_count(1)
+            client.subscribe(shipping, prefetch=1, on_delivery=deliveries)
+            assert [delivery.queue for delivery in await deliveries.wait_for_count(2)] == [billing, shipping]
+
+        await deliveries.wait_until(lambda seen: any(delivery.queue == ORDERS for delivery in seen))
+
+
 @pytest.mark.long
 async def test_leaderless_queue_is_not_mistaken_for_empty_and_deleted(
     node: Cluster, monkeypatch: pytest.MonkeyPatch
@@ -215,19 +248,11 @@ async def test_leaderless_queue_is_not_mistaken_for_empty_and_deleted(
     async with connect_clients(node) as (client, other):
         await client.declare(queue(ORDERS))
         await eventually(lambda: _is_confirmed(client))
-        vhost = client._url.vhost
-        leader = (
-            f'{{ok, Q}} = rabbit_amqqueue:lookup(rabbit_misc:r(<<"{vhost}">>, queue, <<"{ORDERS}">>)), '
-            "sys:{}(element(1, amqqueue:get_pid(Q)))."
-        )
-        await asyncio.to_thread(node.nodes[0].rabbitmqctl, "eval", leader.replace("{}", "suspend"))
-        try:
+        async with suspend_leader(node, client._url.vhost, ORDERS):
             assert [(stats.ready, stats.consumers) for stats in await other.stats([ORDERS])] == [(0, 0)]
             await client.undeclare(queue(ORDERS))
             with pytest.raises(BrokerUnavailableError, match=r"did not respond"):
                 await other.browse(ORDERS, 10)
-        finally:
-            await asyncio.to_thread(node.nodes[0].rabbitmqctl, "eval", leader.replace("{}", "resume"))
 
         async def is_retained() -> bool:
             deliveries = await other.browse(ORDERS, 10)

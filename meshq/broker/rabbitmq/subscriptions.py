@@ -21,6 +21,13 @@ from meshq.interfaces import Delivery
 
 logger = logging.getLogger(__name__)
 
+START_WAIT_SECONDS = 2.0
+"""How long the reconcile loop waits for new consumers. A slower one finishes starting in the background.
+
+The broker does not respond while a queue elects a leader. The wait lets a rejection arrive before the connection is
+reported as ready.
+"""
+
 
 @dataclass(slots=True, eq=False)
 class QueueSubscription:
@@ -75,6 +82,7 @@ class ConsumerManager:
         self._desired_topology = desired_topology
         self._reconcile_event = reconcile_event
         self._subscriptions: list[QueueSubscription] = []
+        self._start_tasks: dict[QueueSubscription, asyncio.Task[list[str]]] = {}
 
     def add(self, subscription: QueueSubscription) -> None:
         self._subscriptions.append(subscription)
@@ -85,12 +93,35 @@ class ConsumerManager:
         return any(subscription.is_cancelled_by_broker for subscription in self._subscriptions)
 
     async def start_missing_consumers(self, connection: FastConnection) -> dict[str, str]:
-        """Start every missing consumer. Return an error message for each queue whose consumer the broker rejected."""
+        """Start the missing consumers concurrently, so that a queue without a leader delays no other queue.
+
+        Returns:
+            An error message for each queue whose consumer the broker has rejected since the previous call.
+
+        Raises:
+            ChannelClosedError: The connection closed.
+            TimeoutError: The broker did not respond.
+        """
+        errors = self._collect_finished_starts()
         self._subscriptions = [s for s in self._subscriptions if not s.is_finished]
-        errors = {}
+        new_tasks = {}
         for subscription in self._subscriptions:
-            if not (subscription.is_running or subscription.is_unsubscribed):
-                for error in await self._start_consumer(connection, subscription):
+            is_missing = not (subscription.is_running or subscription.is_unsubscribed)
+            if is_missing and subscription not in self._start_tasks and subscription.queue not in errors:
+                new_tasks[subscription] = asyncio.ensure_future(self._start_consumer(connection, subscription))
+        self._start_tasks |= new_tasks
+        if new_tasks:
+            _, slow_tasks = await asyncio.wait(new_tasks.values(), timeout=START_WAIT_SECONDS)
+            for task in slow_tasks:
+                task.add_done_callback(lambda _: self._reconcile_event.set())
+        return errors | self._collect_finished_starts()
+
+    def _collect_finished_starts(self) -> dict[str, str]:
+        errors = {}
+        for subscription, task in list(self._start_tasks.items()):
+            if task.done():
+                del self._start_tasks[subscription]
+                for error in task.result():
                     errors[subscription.queue] = error
         return errors
 
@@ -120,6 +151,9 @@ class ConsumerManager:
 
     def on_connection_lost(self) -> None:
         """Discard the consumers of the lost connection."""
+        for task in self._start_tasks.values():
+            task.cancel()
+        self._start_tasks.clear()
         for subscription in self._subscriptions:
             subscription.consumer = None
 
