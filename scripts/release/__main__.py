@@ -61,7 +61,7 @@ def _build_artifacts(folder: Path, epoch: int, environments: Path, *, images: bo
     for image, lock in IMAGE_LOCK_FILES.items():
         _write_sbom(folder / f"{image}-{__version__}.cdx.json", environments, lock)
     if images:
-        _run("make", "image", "BUILD=--no-cache")
+        _run("make", "image", f"BUILD=--no-cache {os.environ.get('BUILD', '')}")
         architecture = get_architecture(f"meshq:{__version__}")
         suffix = f"{__version__}-{architecture}.image.tar.gz"
         for image in IMAGE_LOCK_FILES:
