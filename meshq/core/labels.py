@@ -8,6 +8,8 @@ MAX_LABELS_LENGTH = 256
 """The maximum total length of a job's labels, in characters."""
 
 LABEL_NAME_PATTERN = "[A-Za-z0-9][A-Za-z0-9_./-]*"
+LABEL_SCHEMA_PATTERN = rf"{LABEL_NAME_PATTERN}=[^ ,\x00-\x1f\x7f-\x9f][^,\x00-\x1f\x7f-\x9f]*"
+"""One label, as the OpenAPI document describes it."""
 
 _FORBIDDEN_CHARS = r",\x00-\x1f\x7f-\x9f\ud800-\udfff"  # the separator, control characters and lone surrogates
 _VALUE_PATTERN = rf"[^ {_FORBIDDEN_CHARS}][^{_FORBIDDEN_CHARS}]*"

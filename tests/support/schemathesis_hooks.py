@@ -17,6 +17,7 @@ RULES_BEYOND_JSON_SCHEMA = [
     "must not be earlier than since",
     "there is nothing to copy",
     "is listed twice",
+    "the label .* has two values",
     "two endpoints are named",
     "each match needs a version or labels",
     "only a service that has a namespace",
@@ -25,6 +26,7 @@ RULES_BEYOND_JSON_SCHEMA = [
     r"[smhd]\s* is not between",
     "has a major, minor or patch number that is too large",
     "^'[ -~]{100}' is not a version selector",
+    "at most 8 labels, with 256 characters",
     "at most 64 names and 4096 bytes",
     "since: '[0-9]{4}-[0-9]{2}-[0-9]{2}",
     "allow: has no value",  # nullable on purpose, because Kubernetes would otherwise remove the key silently

@@ -22,7 +22,7 @@ from meshq.control.jobs import describe_job
 from meshq.control.schedules import describe_schedules
 from meshq.core.errors import Code, as_problem_error
 from meshq.core.jobs import MAX_JOBS_PER_PAGE, JobQuery, JobState
-from meshq.core.labels import parse_label_filter
+from meshq.core.labels import LABEL_SCHEMA_PATTERN, parse_label_filter
 from meshq.policies.model import StrictModel
 
 
@@ -33,7 +33,7 @@ class JobFilters(StrictModel):
     """Only jobs sent to this service."""
     namespace: Annotated[str | None, NAMESPACE_PARAM] = None
     """Only jobs sent to the services of this namespace."""
-    label: list[Annotated[str, string_param("[^,=]+=[^,]+", examples=["order=7"])]] = Field(default_factory=list)
+    label: list[Annotated[str, string_param(LABEL_SCHEMA_PATTERN, examples=["order=7"])]] = Field(default_factory=list)
     """Only jobs with this label. If the parameter is repeated, a job needs all of the labels."""
     since: SinceParam | None = None
     """Only jobs created since this time."""
