@@ -11,9 +11,15 @@ from redis.exceptions import AuthenticationError, NoPermissionError, ResponseErr
 
 from meshq.core.acl.definitions import CONTROLLER_MARKER_PREFIX
 from meshq.core.names import format_host_port
-from meshq.registry.redis.connection import SentinelClient, ServerConnection, TlsContextFactory, create_pool
+from meshq.registry.redis.connection import (
+    SentinelClient,
+    ServerConnection,
+    TlsContextFactory,
+    close_client,
+    create_pool,
+)
 from meshq.registry.redis.errors import REDIS_ERRORS, describe_error
-from meshq.registry.redis.url import SHARED_LOGIN_VARIABLE, Address, RedisKind, parse_redis_url
+from meshq.registry.redis.url import SHARED_LOGIN_VARIABLE, Address, RedisKind, RedisUrl, parse_redis_url
 from meshq.runtime.tasks import TimeLimit
 
 OPERATION_TIMEOUT_SECONDS = 10.0
@@ -66,7 +72,7 @@ class RedisUserAdmin:
         differences: list[UserDifference] = []
         async with self._limit_time_and_translate_errors():
             for address in await self._discover_servers():
-                async with self._create_client(address) as client:
+                async with self._open_client(address) as client:
                     differences += await _diff_server_users(client, format_host_port(*address), desired_users, prefix)
         return differences
 
@@ -79,7 +85,7 @@ class RedisUserAdmin:
         users_by_server = []
         async with self._limit_time_and_translate_errors():
             for address in await self._discover_servers():
-                async with self._create_client(address) as client:
+                async with self._open_client(address) as client:
                     users_by_server.append(await _list_server_users(client))
         names = {name for users in users_by_server for name in users}
         return {name: [users.get(name, "") for users in users_by_server] for name in names}
@@ -89,7 +95,7 @@ class RedisUserAdmin:
         names_by_server = []
         async with self._limit_time_and_translate_errors():
             for address in await self._discover_servers():
-                async with self._create_client(address) as client:
+                async with self._open_client(address) as client:
                     names_by_server.append({name.decode() for name in await _execute(client, "ACL", "USERS")})
         all_names = {name for names in names_by_server for name in names}
         return {name: [name in names for names in names_by_server] for name in all_names}
@@ -98,11 +104,10 @@ class RedisUserAdmin:
         """Return the master's INFO fields, and whether it accepts clients without a password."""
         async with self._limit_time_and_translate_errors():
             master = (await self._discover_servers())[0]
-            async with self._create_client(master) as client:
+            async with self._open_client(master) as client:
                 server_info: dict[str, Any] = await client.info()
             anonymous_url = replace(self._url, user="", password="", db=0)
-            anonymous_pool = create_pool(master, anonymous_url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context)
-            async with Redis.from_pool(anonymous_pool) as anonymous_client:
+            async with self._open_client(master, anonymous_url) as anonymous_client:
                 try:
                     await anonymous_client.ping()
                 except (AuthenticationError, ResponseError):
@@ -114,7 +119,7 @@ class RedisUserAdmin:
         user = f"{TEMPORARY_USER_PREFIX}check"
         async with self._limit_time_and_translate_errors():
             for address in await self._discover_servers():
-                async with self._create_client(address) as client:
+                async with self._open_client(address) as client:
                     await _execute(client, "ACL", "SETUSER", user, "off")
                     await _execute(client, "ACL", "DELUSER", user)
             if self._url.kind is not RedisKind.SENTINEL:
@@ -142,7 +147,7 @@ class RedisUserAdmin:
         save_results = []
         async with self._limit_time_and_translate_errors():
             for address in await self._discover_servers():
-                async with self._create_client(address) as client:
+                async with self._open_client(address) as client:
                     for args in commands:
                         await _execute(client, "ACL", *args)
                     save_results.append(await _save_acl_file(client))
@@ -161,8 +166,15 @@ class RedisUserAdmin:
                 raise PermissionError(f"Redis at {self._url.location} denied a command: {cause}{hint}") from error
             raise OSError(describe_error(error, self._url, OPERATION_TIMEOUT_SECONDS)) from error
 
-    def _create_client(self, address: Address) -> Redis:
-        return Redis.from_pool(create_pool(address, self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context))
+    @asynccontextmanager
+    async def _open_client(self, address: Address, url: RedisUrl | None = None) -> AsyncIterator[Redis]:
+        """Yield a client with the credentials of `url`, by default the administrator's."""
+        pool = create_pool(address, url or self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context)
+        client = Redis.from_pool(pool)
+        try:
+            yield client
+        finally:
+            await close_client(client)
 
     async def _discover_servers(self) -> list[Address]:
         """Return the addresses of the servers that hold data. Outside a cluster, the master comes first."""
@@ -172,7 +184,7 @@ class RedisUserAdmin:
         if self._url.kind is RedisKind.SENTINEL:
             sentinels = SentinelClient(self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context)
             master = await sentinels.discover_master(self._url.master)
-        async with self._create_client(master) as client:
+        async with self._open_client(master) as client:
             replication_info = (await _execute(client, "INFO", "replication")).items()
         replicas = [value for name, value in replication_info if name.startswith("slave") and isinstance(value, dict)]
         return [master] + [(replica["ip"], int(replica["port"])) for replica in replicas]

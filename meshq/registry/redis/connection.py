@@ -145,7 +145,21 @@ class ServerConnection:
         await self._redis.connection_pool.disconnect(inuse_connections=False)
 
     async def close(self) -> None:
-        await self._redis.aclose()
+        await close_client(self._redis)
+
+
+async def close_client(client: Redis) -> None:
+    """Close the client's connections, even if the task is cancelled meanwhile.
+
+    Use this instead of `aclose` and `async with Redis`. Both yield before they close anything, so a cancellation or a
+    timeout at that moment leaks the connections.
+    """
+    try:
+        await client.aclose()
+    except asyncio.CancelledError:
+        with suppress(*REDIS_ERRORS):
+            await client.aclose()
+        raise
 
 
 class _DynamicTlsConnection(Connection):

@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import gc
 import itertools
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
@@ -30,6 +31,7 @@ from meshq.interfaces import (
     Store,
     StoreUnavailableError,
 )
+from meshq.registry.redis.administration import RedisUserAdmin
 from meshq.registry.redis.connection import SentinelClient
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.store import RedisStore
@@ -269,6 +271,21 @@ async def test_cancelled_sentinel_query_leaks_no_connection(
         if not cancelled:
             break
     assert query.result() == ("127.0.0.1", redis_sentinel.master.port)
+
+
+async def test_cancelled_user_listing_leaks_no_connection(redis_url: str) -> None:
+    """A leaked connection fails this test with a ResourceWarning."""
+    admin = RedisUserAdmin(redis_url)
+    for iterations in itertools.count():
+        listing = asyncio.create_task(admin.locate_users())
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        cancelled = listing.cancel()
+        await asyncio.wait([listing])
+        if not cancelled:
+            break
+    gc.collect()
+    assert "default" in listing.result()
 
 
 async def test_sentinel_login_falls_back_to_master_password(redis_sentinel: SentinelDeployment) -> None:
