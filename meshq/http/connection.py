@@ -139,6 +139,8 @@ class ClientContext(NamedTuple):
     diversion: Diversion | None = None
     is_lenient: bool = False
     """Whether to accept harmless deviations from the HTTP grammar; see `RequestReader`."""
+    on_http1_incomplete_body: Callable[[RequestHead], None] = noop
+    """Called when the server starts to buffer a body that has not fully arrived with its head."""
     on_http1_close: Callable[[], None] = noop
 
     def offer_stream(self, head: RequestHead, retry_later: Callable[[], None]) -> BodyStream | None:

@@ -74,6 +74,7 @@ from meshq.http.sockets import (
     half_close,
     is_peer_closed,
     limit_unsent_bytes,
+    restart_reading,
     send_quick_ack,
     set_reset_on_close,
 )
@@ -85,7 +86,7 @@ log = logging.getLogger(__name__)
 READ_AHEAD_BYTES = 48 * 1024
 """Reading pauses when more than this many bytes are buffered and cannot be parsed yet.
 
-A captured connection's first read has 64 KiB, including the head. A body that must wait should not get a second one.
+A captured connection reads 64 KiB at a time. A body that must wait should get no read after the one with its head.
 """
 STREAM_WRITE_BYTES = 1024 * 1024
 """Maximum size of one write of a streamed response without TLS."""
@@ -815,7 +816,10 @@ class Http1Connection(HttpConnection):
         remaining_data = self._reader.take_remaining_data()
         if self._read_paused:
             transport.resume_reading()
+        has_limited_reads = isinstance(transport.get_protocol(), asyncio.BufferedProtocol)  # see `Pipe.hand_over`
         transport.set_protocol(cast(asyncio.Protocol, upgraded))
+        if has_limited_reads and not (self._has_received_eof or transport.is_closing()):
+            restart_reading(transport)
         self._server.on_connection_upgraded(self, upgraded)
         self.response_budget.recipients.pop(self, None)
         upgraded.connection_made(transport)
@@ -936,6 +940,7 @@ class Http1Connection(HttpConnection):
             self._phase_received_bytes = 0
             head = self._reader.head_awaiting_body
             if phase is _BODY and head is not None and self._reader.is_buffering_body:
+                self._context.on_http1_incomplete_body(head)
                 self._start_slow_body_timer(head)
 
     def check_timeouts(self, now: float) -> None:

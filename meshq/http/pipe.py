@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, cast
 
-from meshq.http.sockets import half_close, is_reset, set_reset_on_close
+from meshq.http.sockets import half_close, is_reset, restart_reading, set_reset_on_close
 from meshq.runtime.tasks import noop
 
 READ_BYTES = 64 * 1024
@@ -89,36 +89,32 @@ class Pipe(asyncio.BufferedProtocol):
             self.abort()
 
     def hand_over(self, protocol: asyncio.Protocol) -> None:
-        """Transfer the open connection, with its unread bytes, to another protocol."""
+        """Transfer the open connection, with its unread bytes, to a protocol that then reads `READ_BYTES` at a time."""
         self._is_handed_over = True
         self._on_close(self)
-        self.transport.set_protocol(protocol)
+        self.transport.set_protocol(_LimitedReads(protocol))
         if not self.has_input_ended:
-            self._restart_reading()
+            restart_reading(self.transport)
         protocol.connection_made(self.transport)
         if not self._writable_event.is_set():
             protocol.pause_writing()
         if self.buffer:
             protocol.data_received(self.buffer)
+            self.buffer = b""  # the pipe can stay referenced until the connection closes
         # Replay the EOF to the transport's current protocol: `data_received` may have switched it again, as for HTTP/2.
         if self.has_input_ended and not cast(asyncio.Protocol, self.transport.get_protocol()).eof_received():
             self.transport.close()
-
-    def _restart_reading(self) -> None:
-        """Make uvloop notice a new protocol. It checks for a `BufferedProtocol` only when reading starts."""
-        self.transport.pause_reading()
-        self.transport.resume_reading()
 
     # --- for the event loop -------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         if self.is_open:
-            self._restart_reading()
+            restart_reading(self.transport)
         self._on_open(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return _read_buffer
+        return _read_buffer[: READ_BYTES - len(self.buffer) % READ_BYTES]  # fills `buffer` only up to its limit
 
     def buffer_updated(self, nbytes: int) -> None:
         self.data_received(_read_buffer[:nbytes].tobytes())
@@ -163,6 +159,36 @@ class Pipe(asyncio.BufferedProtocol):
 
     def reject_over_limit(self, limit: int) -> None:
         self.abort()
+
+
+class _LimitedReads(asyncio.BufferedProtocol):
+    """Passes a connection's events to `protocol`, in reads of at most `READ_BYTES`.
+
+    The event loop would read 256 KB from every connection of a burst before the protocol could pause it.
+    """
+
+    __slots__ = ("_protocol",)
+
+    def __init__(self, protocol: asyncio.Protocol) -> None:
+        self._protocol = protocol
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return _read_buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._protocol.data_received(_read_buffer[:nbytes].tobytes())
+
+    def eof_received(self) -> bool | None:
+        return self._protocol.eof_received()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._protocol.connection_lost(exc)
+
+    def pause_writing(self) -> None:
+        self._protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._protocol.resume_writing()
 
 
 async def copy(source: Pipe, sink: Pipe, on_data: Callable[[bytes], None] = noop) -> None:

@@ -185,6 +185,12 @@ def read_data_after_reset(transport: asyncio.Transport) -> Iterator[bytes]:
                 yield data
 
 
+def restart_reading(transport: asyncio.Transport) -> None:
+    """Make uvloop notice a new protocol. It checks for a `BufferedProtocol` only when reading starts."""
+    transport.pause_reading()
+    transport.resume_reading()
+
+
 def half_close(transport: asyncio.Transport) -> None:
     """Half-close the connection, and keep reading. Does nothing over TLS, which has no half-close."""
     if transport.can_write_eof() and not transport.is_closing():

@@ -138,6 +138,7 @@ async def forward_requests(client: Pipe, upstream: Pipe, max_header: int, may_co
     Raises:
         ConnectionError: The client has disconnected in the middle of a request.
     """
+    upstream.transport.set_write_buffer_limits(high=0)  # a stalled upload then keeps only one unsent read
     tracker = _ResponseTracker(max_header)
     response_copy_task = asyncio.create_task(copy(upstream, client, tracker.feed))
     response_copy_task.add_done_callback(lambda _: tracker.response_end_event.set())
@@ -237,6 +238,7 @@ async def _copy_fixed_length_body(client: Pipe, upstream: Pipe, length: int) -> 
         data = await client.read(remaining_bytes)
         remaining_bytes -= len(data)
         await upstream.write(data)
+        del data  # or each upload would hold two reads
 
 
 async def _copy_chunked_body(client: Pipe, upstream: Pipe, max_trailer_bytes: int) -> None:
@@ -245,8 +247,10 @@ async def _copy_chunked_body(client: Pipe, upstream: Pipe, max_trailer_bytes: in
         consumed = decoder.feed(client.buffer, position=0)
         client.buffer = client.buffer[consumed:]
         if decoder.body:
-            await upstream.write(b"%x\r\n%b\r\n" % (len(decoder.body), bytes(decoder.body)))
+            chunk = b"%x\r\n%b\r\n" % (len(decoder.body), bytes(decoder.body))
             decoder.body.clear()
+            await upstream.write(chunk)
+            del chunk  # or each upload would hold two reads
         elif not consumed:
             await _wait_for_more(client)
     await upstream.write(b"0\r\n\r\n")  # without trailers, which would bypass the header filter

@@ -67,6 +67,9 @@ class InMemoryTransport(asyncio.Transport):
                 self.peer.feed(bytes(data[start : start + SOCKET_BUFFER_BYTES]))
             self.update_write_flow()
 
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """Do nothing: writing pauses as soon as any data is buffered."""
+
     def update_write_flow(self) -> None:
         """Pause or resume the protocol's writing, according to the amount of undelivered data."""
         is_full = self.get_write_buffer_size() > 0

@@ -23,8 +23,7 @@ from meshq.core.errors import Code, problem_error
 from meshq.core.registry.capture import CAPTURE_PORT, REASONS, Endpoint
 from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.capture import is_paused
-from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES
-from meshq.http.connection import LARGE_BODY_BYTES, ClientContext, Diversion
+from meshq.http.connection import ClientContext, Diversion
 from meshq.http.pipe import Pipe, relay
 from meshq.http.request import RequestHead
 from meshq.http.server import Server
@@ -148,16 +147,12 @@ class Capture:
     def _serve_http(self, client: Pipe, endpoint: Endpoint) -> None:
         def should_forward(head: RequestHead | None) -> bool:
             """`head` is None if the HTTP server would reject the request."""
-            if self._requests.should_forward_unbuffered(endpoint):
+            if self._requests.should_bypass(endpoint):
                 return True
-            if head is None or needs_own_connection(head):
-                return self._may_forward(endpoint)
-            if head.body_length and SMALL_BODY_BYTES <= head.body_length < LARGE_BODY_BYTES:
-                self._requests.expect_body(upstream, head.body_length)
-            return False
+            return (head is None or needs_own_connection(head)) and self._may_forward(endpoint)
 
         def forward(connection: Pipe) -> None:
-            reason = "caller-full" if self._requests.should_forward_unbuffered(endpoint) else "own-connection"
+            reason = "caller-full" if self._requests.should_bypass(endpoint) else "own-connection"
             self._start_connection_task(connection, self._forward(connection, endpoint, reason))
 
         upstream = self._requests.create_upstream(endpoint)
@@ -167,6 +162,7 @@ class Capture:
             stream_filter=partial(self._requests.should_stream, endpoint),
             diversion=Diversion(should_forward, partial(Pipe, forward)),
             is_lenient=True,
+            on_http1_incomplete_body=partial(self._requests.reserve_incoming_body, upstream),
             on_http1_close=upstream.on_client_closed,
         )
         self._server.adopt(client, context)

@@ -7,6 +7,9 @@ through.
 
 The choice is repeated until the deadline if the request had to wait, the Service refused the connection, or the call
 was *withdrawn*, that is, taken back from the mesh.
+
+One memory budget counts each request until its response starts. The sidecar is *full* at a quarter of
+`MESHQ_MAX_MEMORY`, because the mesh keeps an encoded copy of each. Further requests pass through without being kept.
 """
 
 import asyncio
@@ -32,6 +35,7 @@ from meshq.core.http import (
 from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call, CaptureOptions, parse_call
 from meshq.core.registry.capture import MESH_ONLY_REASONS, PASSTHROUGH_REASONS, Endpoint, ServicePort
 from meshq.core.selectors import Address
+from meshq.core.streams import BodyStream
 from meshq.core.traffic.capture import (
     Decision,
     Destination,
@@ -41,10 +45,11 @@ from meshq.core.traffic.capture import (
     may_bypass_full_sidecar,
     should_wait_for_pod,
 )
-from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
+from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryBudget, MemoryReservation
 from meshq.core.traffic.routing import NoInstanceProblem, Route, resolve_route
 from meshq.http.client import CONNECT_TIMEOUT_SECONDS
 from meshq.http.connection import LARGE_BODY_BYTES
+from meshq.http.request import CHUNKED, RequestHead
 from meshq.interfaces import HttpExchange
 from meshq.messaging.caller import Caller
 from meshq.messaging.calls.client import CallWithdrawnError
@@ -80,11 +85,7 @@ class CapturedRequests:
         self._stats = stats
         self._tasks = tasks
         self._response_budget = MemoryBudget(settings.max_memory // 4)
-        self._max_buffered_bytes = settings.max_memory // 2
-        self._buffered_bytes = 0
-        """The size of the unanswered requests, which are kept in case they have to change paths."""
-        self._incoming_bodies = MemoryBudget(self._max_buffered_bytes)
-        """The declared sizes of the bodies that are being read. In a burst, all heads arrive before any body ends."""
+        self._request_budget = MemoryBudget(settings.max_memory // 4)
         self._denied_services: set[str] = set()
         """The services whose last call was denied. The table does not know of permissions that were set by hand."""
 
@@ -114,50 +115,80 @@ class CapturedRequests:
         destination = self.get_destination(endpoint)
         return bool(destination.obstacle) or self._caller.should_stream(_parse_call(request, destination.port))
 
-    def should_forward_unbuffered(self, endpoint: Endpoint) -> bool:
-        """Return whether the next HTTP/1 request should pass through verbatim, because its body may not fit in memory.
+    def should_bypass(self, endpoint: Endpoint) -> bool:
+        """Return whether the next request should pass through, because there is no memory to keep it."""
+        return self._request_budget.reserved_bytes >= self._request_budget.max_bytes and self._may_bypass(endpoint)
 
-        Only bodies below `LARGE_BODY_BYTES` need this. The HTTP server delays reading larger ones.
+    def reserve_incoming_body(self, upstream: Upstream, head: RequestHead) -> None:
+        """Count an incomplete HTTP/1 body until `handle` receives it. In a burst, all heads arrive before any body ends.
+
+        A request that cannot pass through is exempt, so that such a burst waits in the HTTP server instead of failing.
         """
-        used_bytes = self._buffered_bytes + self._incoming_bodies.reserved_bytes
-        return used_bytes + LARGE_BODY_BYTES > self._max_buffered_bytes and self._may_bypass(endpoint)
-
-    def expect_body(self, upstream: Upstream, size: int) -> None:
-        """Count the `size` bytes that an HTTP/1 head has declared, until the request itself is counted."""
-        upstream.incoming_body = MemoryReservation(self._incoming_bodies, size)
+        if self._may_bypass(upstream.endpoint):
+            size = _cap_body_size(None if head.body_length == CHUNKED else head.body_length)
+            upstream.incoming_body = MemoryReservation(self._request_budget, size)
 
     def _may_bypass(self, endpoint: Endpoint) -> bool:
         return may_bypass_full_sidecar(self._sender.snapshots.snapshot, self.get_destination(endpoint))
 
     def handle(self, upstream: Upstream, exchange: HttpExchange) -> None:
+        upstream.incoming_body = None
+        endpoint = upstream.endpoint
         request = exchange.request
         if request.method == b"CONNECT":
             raise problem_error(Code.MISDIRECTED, "the mesh cannot carry CONNECT, and this request cannot pass through")
-        task = self._tasks.start(self._respond(upstream, exchange), "send a captured request")
-        exchange.on_disconnect(task.cancel)
+        is_over_budget = self.should_bypass(endpoint)
+        is_http2 = bool(request.protocol)
+        if is_over_budget and is_http2 and request.body and len(request.body) >= SMALL_BODY_BYTES:
+            # HTTP/2 cannot be forwarded verbatim. As a stream, the body is freed once it is sent.
+            stream = BodyStream.from_bytes(request.body)
+            self._request_budget.charge(stream)
+            request = request._replace(body=None, stream=stream)
+            exchange.release_request()
+        size = self._estimate_size(endpoint, request)
+        # Requests that pass through reach their higher limit only if the destination does not read them.
+        max_bytes = self._settings.max_memory if is_over_budget else self._settings.max_memory // 2
+        if self._request_budget.reserved_bytes + size > max_bytes:
+            self._stats.record_failure(endpoint, Code.OVERLOADED, self._clock.monotonic())
+            detail = f"the captured calls that await a response exceed {max_bytes} bytes: raise MESHQ_MAX_MEMORY"
+            raise problem_error(Code.OVERLOADED, detail)
+        reservation = MemoryReservation(self._request_budget, size)
+        responding = self._respond(upstream, exchange, request, reservation, is_over_budget=is_over_budget)
+        exchange.on_disconnect(self._tasks.start(responding, "send a captured request").cancel)
 
-    async def _respond(self, upstream: Upstream, exchange: HttpExchange) -> None:
+    def _estimate_size(self, endpoint: Endpoint, request: HttpRequest) -> int:
+        """Return the bytes to reserve for a request.
+
+        An HTTP/2 stream takes its flow-control window on either path, so that is not counted. Neither is a large upload
+        that cannot pass through, which should wait instead of failing.
+        """
+        header_bytes = sum([len(value) for _, value in request.headers])
+        stream = request.stream
+        if stream is None:
+            return header_bytes + _cap_body_size(len(request.body or b""))
+        is_http2 = bool(request.protocol)
+        if is_http2 or stream.is_tunnel:
+            return header_bytes
+        body_bytes = _cap_body_size(stream.length)
+        if body_bytes < LARGE_BODY_BYTES or self._may_bypass(endpoint):
+            return header_bytes + body_bytes
+        return header_bytes
+
+    async def _respond(
+        self,
+        upstream: Upstream,
+        exchange: HttpExchange,
+        request: HttpRequest,
+        reservation: MemoryReservation,
+        *,
+        is_over_budget: bool,
+    ) -> None:
         endpoint = upstream.endpoint
-        upstream.incoming_body = None
         # Passing through would not help, because it needs this sidecar's CPU too.
         if not self._sender.load_shedder.admit():
             exchange.respond(self._caller.shed(Address(self.get_destination(endpoint).port.service), "capture"))
             return
-        request = exchange.request
         started_at = self._clock.monotonic()
-        size = len(request.body or b"") + sum([len(value) for _, value in request.headers])
-        if request.stream is not None and (length := request.stream.length or 0) < LARGE_BODY_BYTES:
-            size += length  # a stream's buffers can hold all of a small body
-        is_over_budget = self._buffered_bytes > 0 and self._buffered_bytes + size > self._max_buffered_bytes
-        # The HTTP/1 requests that were being read when the budget ran out may exceed it, because later ones are not
-        # buffered. Nothing would bound the HTTP/2 requests.
-        is_http2 = bool(request.protocol)
-        if is_over_budget and (is_http2 or not self._may_bypass(endpoint)):
-            detail = "the captured calls that await a response exceed half of MESHQ_MAX_MEMORY"
-            self._stats.record_failure(endpoint, Code.OVERLOADED, started_at)
-            exchange.respond(Problem(Code.OVERLOADED, detail).as_response())
-            return
-        self._buffered_bytes += size
         try:
             response = await self._send(upstream, request, started_at, is_over_budget=is_over_budget)
         except ProblemError as error:
@@ -167,7 +198,7 @@ class CapturedRequests:
             logger.exception("a captured request failed unexpectedly")
             response = internal_error_response()
         finally:
-            self._buffered_bytes -= size
+            reservation.resize(0)  # a traceback can keep the reservation alive
         exchange.respond(response)
 
     async def _send(
@@ -305,6 +336,14 @@ class CapturedRequests:
             route = resolve_route(Address(port.service, port=port), snapshot)
             if isinstance(route, Route | NoInstanceProblem) and route.topic_to_activate:
                 self._sender.activate(route.topic_to_activate)
+
+
+def _cap_body_size(length: int | None) -> int:
+    """Return the most that a body can hold outside the HTTP server's own budget. `length` is None if it is unknown.
+
+    The server reserves memory before it buffers a large body, and a stream holds only about four socket reads.
+    """
+    return LARGE_BODY_BYTES if length is None else min(length, LARGE_BODY_BYTES)
 
 
 def _parse_call(request: HttpRequest, port: ServicePort) -> Call:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from meshq.core.grpc import Status
 from meshq.core.protocol.topology import CALLS_EXCHANGE, call_routing_key
+from meshq.interfaces import HttpExchange
 from meshq.messaging.calls import table as call_table
 from tests.support.harness import Harness, grpc
 from tests.support.harness.capture import CLUSTER_IP, ORDERS, PASSED_THROUGH, WEB, Shop, start_shop
@@ -76,23 +77,54 @@ async def test_calls_that_the_caller_cannot_hold_pass_through_unless_they_fail_c
     await asyncio.sleep(1)
 
     assert await get_status(shop, body=body, headers={"Meshq-Caller": "admin"}) == status
-    assert sorted([(await call).status for call in burst]) == [200] * 33 + [status] * 2
+    held_count = 17 if (limit, status) == ("memory", PASSED_THROUGH) else 33
+    assert sorted([(await call).status for call in burst]) == [200] * held_count + [status] * (35 - held_count)
     assert all(each.body == body and "Meshq-Caller" not in each.headers for each in destination.requests)
     assert await get_status(shop, body=body) == 200
 
 
-@pytest.mark.parametrize("seconds", [0.01, 1], ids=["buffered", "streamed"])
+async def test_grpc_calls_that_the_caller_cannot_hold_pass_through(harness: Harness, monkeypatch: Patch) -> None:
+    shop = Shop(harness, monkeypatch)
+    meshed = await grpc.GrpcApp.start(harness)
+    direct = await grpc.GrpcApp.start(harness, ORDERS.port, CLUSTER_IP)
+
+    def respond_later(exchange: HttpExchange) -> None:
+        asyncio.get_running_loop().call_later(5, grpc.respond, exchange)
+
+    meshed.handler = direct.handler = respond_later
+    await shop.start()
+    web = await shop.start_web(replace(ORDERS, target_port=str(meshed.port)), MESHQ_MAX_MEMORY="16MiB")
+    body = grpc.frame(bytes(60_000))
+
+    calls = [grpc.call(web, body, address=(CLUSTER_IP, ORDERS.port)) for _ in range(300)]  # 17 MiB
+
+    assert {(await grpc.finish(call)).grpc_status for call in calls} == {Status.OK}
+    assert (len(meshed.requests), len(direct.requests)) == (70, 230)
+    assert all(request.body == body for request in direct.requests)
+
+
+@pytest.mark.parametrize(
+    ("framing", "seconds"),
+    [
+        (b"Content-Length: 250000", 0.01),
+        (b"Content-Length: 250000", 1),
+        (b"Content-Length: 300000", 0.01),
+        (b"Content-Length: 9000000", 1),
+        (b"Transfer-Encoding: chunked", 0.01),
+    ],
+    ids=["buffered", "streamed", "large buffered", "large streamed", "chunked"],
+)
 async def test_incomplete_uploads_fill_the_caller_until_their_clients_disconnect(
-    harness: Harness, monkeypatch: Patch, seconds: float
+    harness: Harness, monkeypatch: Patch, framing: bytes, seconds: float
 ) -> None:
     shop = Shop(harness, monkeypatch)
     (await shop.start()).app.respond_with(200)
     await shop.start_web(ORDERS, MESHQ_MAX_MEMORY="16MiB")
     await shop.start_destination()
-    connections = [await asyncio.open_connection(CLUSTER_IP, ORDERS.port) for _ in range(33)]
+    connections = [await asyncio.open_connection(CLUSTER_IP, ORDERS.port) for _ in range(17)]
 
     for _, writer in connections:
-        writer.write(b"POST / HTTP/1.1\r\nHost: orders\r\nContent-Length: 250000\r\n\r\nx")
+        writer.write(b"POST / HTTP/1.1\r\nHost: orders\r\n%b\r\n\r\n1" % framing)
     await asyncio.sleep(seconds)
     assert await get_status(shop) == PASSED_THROUGH
 
