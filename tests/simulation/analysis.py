@@ -216,6 +216,12 @@ def list_counted_waits(history: History, at: float) -> list[Wait]:
     ]
 
 
+def is_retry_late(history: History, wait: Wait, at: float) -> bool:
+    """Return whether a due retry may still be in its delay queue, which it entered only after a broker fault."""
+    faults = history.find_periods(BROKER_FAULTS, wait.started_at, wait.started_at)
+    return any(wait.ended_at - at <= fault.ended_at - wait.started_at for fault in faults)
+
+
 def is_limit_reached(history: History, job: Message, at: float) -> bool:
     """Return whether a limit of the route policy keeps a job from starting. A child may use its parent's permit."""
     has = history.scenario.has

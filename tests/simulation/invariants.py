@@ -517,7 +517,8 @@ def abandoned_call_is_dropped(history: History) -> Iterator[Finding]:
 @invariant(8)
 def backlog_is_counted(history: History) -> Iterator[Finding]:
     for at, queued_count, _ in history.inspections:
-        names = [wait.message.name for wait in analysis.list_counted_waits(history, at)]
+        waits = analysis.list_counted_waits(history, at)
+        names = [wait.message.name for wait in waits if not analysis.is_retry_late(history, wait, at)]
         lacks_server = history.had(REDIS_FAULTS | BROKER_FAULTS | {"statistics-outage"}, at - LEASE_SECONDS, at)
         if len(names) > queued_count and not lacks_server:
             yield Finding(at, f"`meshq queues` shows {queued_count} messages, but these wait: {names}")
