@@ -105,3 +105,17 @@ async def test_job_that_moves_to_a_purged_version_is_delivered(harness: Harness)
 
     await asyncio.sleep(80)
     assert (await new.app.next_request()).id == job_id
+
+
+async def test_purge_frees_the_key_of_an_ordered_event_during_its_backoff(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_SUBSCRIBE="a:paid@1=/a:ordered")
+    await orders.publish("paid@1", headers={"Meshq-Key": "k"}, body=b"purged")
+    (await orders.app.next_request()).respond(503, headers={"Retry-After": "100"})
+    orders.app.respond_with(200)
+    await asyncio.sleep(5)
+
+    await harness.control("POST /v1/purge/orders")
+    await orders.publish("paid@1", headers={"Meshq-Key": "k"}, body=b"later")
+    await asyncio.sleep(10)
+
+    assert [request.body for request in orders.app.requests] == [b"purged", b"later"]

@@ -22,6 +22,7 @@ from meshq.core.protocol.message import Request
 from meshq.core.registry.codec import Count, decode_record, encode_record
 from meshq.interfaces import StoreUnavailableError
 from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.layers.purge import wait_for_backoff
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
 RETENTION_SECONDS = 2 * 24 * 3600
@@ -57,12 +58,13 @@ class OrderedRetries:
     async def resume(self, inner: Serve, message: Message) -> Attempt:
         """Wait for the backoff, then continue from the attempts that any instance has made."""
         if message.backoff_seconds:
-            await asyncio.sleep(message.backoff_seconds)
+            await wait_for_backoff(self._context, message, message.backoff_seconds)
         is_from_other_major = message.request.durable.hops > 0 and not message.lease.was_active
         checkpoint = await self._load(message) if message.lease.may_have_checkpoint or is_from_other_major else None
         if checkpoint is not None and checkpoint.attempt >= message.request.attempt:
             message = replace(message, request=checkpoint.apply(message.request))
-            await asyncio.sleep(max(0, checkpoint.due_ms - self._context.clock.mesh_ms()) / 1000)
+            remaining_ms = max(0, checkpoint.due_ms - self._context.clock.mesh_ms())
+            await wait_for_backoff(self._context, message, remaining_ms / 1000)
         prior_attempts = message.request.counted_attempts - 1
         if prior_attempts >= max(DELIVERY_LIMIT, self._context.policy.retry_policy.attempts):
             detail = (

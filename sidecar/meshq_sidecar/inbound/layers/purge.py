@@ -4,6 +4,7 @@ A purge leaves its time in the registry, as each queue's *watermark*. A message 
 arrived at that queue earlier (docs/internals/jobs.md#purges).
 """
 
+import asyncio
 from collections.abc import Awaitable
 
 from meshq.core.delivery.decisions import DropRequest
@@ -13,11 +14,11 @@ from meshq_sidecar.inbound.message import Attempt, Message, Serve, end_early
 
 CLOCK_MARGIN_MS = 2000
 """How far a synchronized clock can be behind the registry's: the time limit of a registry request."""
+PURGE_CHECK_SECONDS = 5.0
 
 
 def drop_purged(context: InboundContext, jobs: JobTracker, inner: Serve, message: Message) -> Awaitable[Attempt]:
-    watermark_ms = context.policy.get_purge_watermark(message.lease.delivery.queue)
-    if watermark_ms is None or not _is_purged(context, message, watermark_ms):
+    if not _is_purged(context, message):
         return inner(message)
     if message.source.holds_jobs and message.reply_to:
         return jobs.cancel_purged(inner, message)
@@ -25,7 +26,21 @@ def drop_purged(context: InboundContext, jobs: JobTracker, inner: Serve, message
     return end_early(Attempt(message.request, DropRequest()))
 
 
-def _is_purged(context: InboundContext, message: Message, watermark_ms: int) -> bool:
+async def wait_for_backoff(context: InboundContext, message: Message, seconds: float) -> None:
+    """Sleep for an ordered message's backoff, or until a purge covers the message, which then must not block its key."""
+    if message.source.holds_jobs and message.reply_to:  # a purge interrupts a job by cancelling its record
+        await asyncio.sleep(seconds)
+        return
+    remaining_seconds = seconds
+    while remaining_seconds > 0 and not _is_purged(context, message):
+        await asyncio.sleep(min(remaining_seconds, PURGE_CHECK_SECONDS))
+        remaining_seconds -= PURGE_CHECK_SECONDS
+
+
+def _is_purged(context: InboundContext, message: Message) -> bool:
+    watermark_ms = context.policy.get_purge_watermark(message.lease.delivery.queue)
+    if watermark_ms is None:
+        return False
     # The acceptance is later than the arrival if a delayed job's body had to be uploaded first.
     if message.request.durable.accepted_ms >= watermark_ms or message.source.external_queue:
         return False
