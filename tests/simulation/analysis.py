@@ -195,7 +195,9 @@ def _list_durable_waits(history: History, message: Message) -> Iterator[Wait]:
     yield Wait(message, started_at=queued_at, due_at=queued_at + message.delay, ended_at=ends[0])
     for previous, attempt in pairwise(message.attempts):
         if previous.status not in (200, 400):
-            due_at = previous.ended_at + MAX_JITTER * get_backoff(previous, counts_interruptions=True)
+            faults = history.find_periods({"broker-alarm"}, previous.ended_at, previous.ended_at)
+            republished_at = max([previous.ended_at, *(fault.ended_at for fault in faults)])
+            due_at = republished_at + MAX_JITTER * get_backoff(previous, counts_interruptions=True)
             yield Wait(message, started_at=previous.ended_at, due_at=due_at, ended_at=attempt.started_at)
 
 
