@@ -142,7 +142,7 @@ class Settings:
     app_timeout: float | None = None
     """The time that the app has to start its response. Set it slightly above that of the slowest successful request. A
     request-reply call also ends at its deadline, and after 20 minutes at most. If it is unset, the time is 60 s, and
-    unlimited for a captured or gRPC call.
+    24 hours for a captured or gRPC call.
     """
     path_timeouts: Mapping[str, float] = field(default_factory=dict)
     """Timeouts that replace `MESHQ_APP_TIMEOUT` for path prefixes, such as `/convert=2h,/reports=10m`. The longest prefix
