@@ -138,7 +138,8 @@ async def forward_requests(client: Pipe, upstream: Pipe, max_header: int, may_co
     Raises:
         ConnectionError: The client has disconnected in the middle of a request.
     """
-    upstream.transport.set_write_buffer_limits(high=0)  # a stalled upload then keeps only one unsent read
+    if upstream.is_open:  # uvloop raises if the server has already reset the connection
+        upstream.transport.set_write_buffer_limits(high=0)  # a stalled upload then keeps only one unsent read
     tracker = _ResponseTracker(max_header)
     response_copy_task = asyncio.create_task(copy(upstream, client, tracker.feed))
     response_copy_task.add_done_callback(lambda _: tracker.response_end_event.set())
