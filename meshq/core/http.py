@@ -190,6 +190,10 @@ class RequestFailure(NamedTuple):
     """How many times the app may have started the request: 2 if it was resent after a keep-alive connection broke."""
 
 
+UNPROCESSED_FAILURE = RequestFailure(FailureKind.CONNECTION_BROKEN, "the app refused the HTTP/2 stream")
+"""The failure of a request that is safe to send again. It is compared by identity."""
+
+
 def json_response(body: object, status: int = 200) -> HttpResponse:
     data = json.dumps(body, ensure_ascii=False).encode() + b"\n"
     return HttpResponse(status, [(b"Content-Type", b"application/json")], data)

@@ -136,6 +136,8 @@ class ClientContext(NamedTuple):
     """Can change the error response with which the server itself rejects a request's body."""
     stream_filter: StreamFilter | None = None
     """Decides whether the handler takes a slowly arriving body as a stream. Without it, such a body is buffered."""
+    streams_when_full: bool = False
+    """Whether a body that waits for the memory budget counts as slowly arriving, and so can be streamed."""
     diversion: Diversion | None = None
     is_lenient: bool = False
     """Whether to accept harmless deviations from the HTTP grammar; see `RequestReader`."""

@@ -532,12 +532,12 @@ class Http1Connection(HttpConnection):
         self._server.call_later(STREAM_DELAY_SECONDS, partial(self._stream_slow_body, head))
 
     def _stream_slow_body(self, head: RequestHead) -> None:
-        """Stream the body of `head` if it is still being buffered, unless the server itself is holding it up."""
+        """Stream the body of `head` if it is still being buffered, unless it must wait for the server."""
         reader = self._reader
         if (
             reader.head_awaiting_body is not head
             or not reader.is_buffering_body
-            or self._read_paused
+            or (self._read_paused and not self._context.streams_when_full)
             or self._is_closed
         ):
             return

@@ -188,6 +188,12 @@ class _Stream(BaseHttpExchange["Http2Connection"]):
         elif response.stream is not None:
             response.stream.cancel()
 
+    def refuse(self) -> None:
+        connection = self._connection
+        self._disconnect_callback = None
+        if connection is not None and not connection.is_closed:
+            connection.refuse_stream(self)
+
 
 class Http2Connection(HttpConnection):
     """The server side of one HTTP/2 connection.
@@ -407,7 +413,7 @@ class Http2Connection(HttpConnection):
 
     def _on_memory_available(self, stream_id: int) -> None:
         stream = self._streams.get(stream_id)
-        if stream is not None and stream.is_receiving:
+        if stream is not None and stream.is_receiving and stream.upload is None:
             stream.awaits_memory = False
             self._reserve_body_memory(stream)
             self._flush()
@@ -425,11 +431,11 @@ class Http2Connection(HttpConnection):
             self._server.call_later(STREAM_DELAY_SECONDS, partial(self._stream_slow_body, stream_id))
 
     def _stream_slow_body(self, stream_id: int) -> None:
-        """Stream a body that is still being buffered, unless the server itself is holding it up."""
+        """Stream a body that is still being buffered, unless it must wait for memory."""
         stream = self._streams.get(stream_id)
         if stream is None or stream.head_awaiting_body is None or stream.upload is not None:
             return
-        if not self._is_waiting_for_body(stream):
+        if not stream.is_receiving or (stream.awaits_memory and not self._context.streams_when_full):
             return
         retry_later = partial(self._start_slow_body_timer, stream_id)
         upload = BodyStream() if stream.is_grpc else self._context.offer_stream(stream.head_awaiting_body, retry_later)
@@ -441,6 +447,7 @@ class Http2Connection(HttpConnection):
         """Dispatch a request whose body is streamed, beginning with the bytes that have already arrived."""
         stream.request = self._build_request(stream, body=None, upload=upload)
         stream.upload = upload
+        stream.awaits_memory = False
         upload.write(bytes(stream.request_buffer))
         stream.request_buffer.clear()
         upload.on_writable = partial(self._schedule_upload, stream)
@@ -591,6 +598,10 @@ class Http2Connection(HttpConnection):
         self._send_pending_data()
         if download is None and response.stream is not None:
             response.stream.cancel()
+
+    def refuse_stream(self, stream: _Stream) -> None:
+        self._cancel_response(stream, ErrorCodes.REFUSED_STREAM)
+        self._send_pending_data()
 
     def _schedule_download(self, stream: _Stream) -> None:
         if stream.download is not None and stream not in self._sending_streams:

@@ -20,6 +20,7 @@ from h2.exceptions import ProtocolError
 
 from meshq.core.grpc import CONTENT_TYPE, UNARY_SECONDS, Status, has_grpc_content_type, parse_timeout_ms
 from meshq.core.http import (
+    UNPROCESSED_FAILURE,
     FailureKind,
     Headers,
     HttpRequest,
@@ -48,8 +49,6 @@ _STATUS_BY_RESET = {
     ErrorCodes.INADEQUATE_SECURITY: Status.PERMISSION_DENIED,
 }
 """From the section "Errors" of "gRPC over HTTP2". Any other error code means INTERNAL."""
-_UNPROCESSED_FAILURE = RequestFailure(FailureKind.CONNECTION_BROKEN, "the app refused the HTTP/2 stream")
-"""The failure of a request that is safe to send again. It is compared by identity."""
 
 
 class Http2Client:
@@ -104,7 +103,7 @@ class Http2Client:
 
     async def send(self, request: HttpRequest, timeout: float) -> Outcome:
         """Send a request and return its outcome. Cancelling the coroutine resets its stream."""
-        outcome: Outcome = _UNPROCESSED_FAILURE
+        outcome: Outcome = UNPROCESSED_FAILURE
         for _ in range(MAX_ATTEMPTS):
             try:
                 connection = self._find_connection() or await self._connect(timeout)
@@ -122,7 +121,7 @@ class Http2Client:
                 stream.close()
                 raise
             # A streamed body can be read only once.
-            can_resend = outcome is _UNPROCESSED_FAILURE and request.stream is None
+            can_resend = outcome is UNPROCESSED_FAILURE and request.stream is None
             if not can_resend:
                 break
         return outcome
@@ -167,7 +166,7 @@ class Http2Client:
     async def _receive(self, stream: "_Stream", request: HttpRequest, timeout: float) -> Outcome:
         """Wait for the response's headers, and then return the response whole or with a stream."""
         download = stream.download
-        if request.stream is None:
+        if stream.upload.is_closed:  # the whole body is in memory
             await _wait_with_timer(stream.headers_or_end_event, timeout, lambda: stream.time_out(timeout))
             if not download.is_closed:
                 body_event = stream.window_full_or_end_event
@@ -292,7 +291,7 @@ class _Stream:
     def _on_reset(self, code: Any) -> None:
         """Fail the request, or end a gRPC response with the status that its client would derive from the reset."""
         if code == ErrorCodes.REFUSED_STREAM:
-            self.fail(_UNPROCESSED_FAILURE)
+            self.fail(UNPROCESSED_FAILURE)
             return
         detail = f"the app reset the stream with error code {int(code)}"
         if not self._is_grpc:
@@ -430,7 +429,7 @@ class _Connection(asyncio.Protocol):
                 self._allows_new_streams = False
                 for stream in list(self.streams.values()):
                     if stream.id > (event.last_stream_id or 0):
-                        stream.fail(_UNPROCESSED_FAILURE)
+                        stream.fail(UNPROCESSED_FAILURE)
         if not self.handshake_end_event.is_set() and data.startswith((b"HTTP/", b"<")):  # an HTTP/1 server's error
             self.abort()
             return

@@ -37,6 +37,13 @@ class HttpExchange(Protocol):
         """
 
 
+class Http2Exchange(HttpExchange, Protocol):
+    """An exchange whose request has arrived over HTTP/2."""
+
+    def refuse(self) -> None:
+        """Send REFUSED_STREAM instead of a response, so that the client may resend the request (RFC 9113 section 8.7)."""
+
+
 class UpgradedConnection(Protocol):
     """The handler of a server connection after an HTTP upgrade.
 

@@ -160,6 +160,7 @@ class Capture:
             partial(self._requests.handle, upstream),
             idle_timeout=IDLE_TIMEOUT_SECONDS,
             stream_filter=partial(self._requests.should_stream, endpoint),
+            streams_when_full=True,
             diversion=Diversion(should_forward, partial(Pipe, forward)),
             is_lenient=True,
             on_http1_incomplete_body=partial(self._requests.reserve_incoming_body, upstream),

@@ -16,12 +16,13 @@ import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from msgspec.structs import replace
 
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import (
+    UNPROCESSED_FAILURE,
     FailureKind,
     HttpRequest,
     HttpResponse,
@@ -51,6 +52,7 @@ from meshq.http.client import CONNECT_TIMEOUT_SECONDS
 from meshq.http.connection import LARGE_BODY_BYTES
 from meshq.http.request import CHUNKED, RequestHead
 from meshq.interfaces import HttpExchange
+from meshq.interfaces.http import Http2Exchange
 from meshq.messaging.caller import Caller
 from meshq.messaging.calls.client import CallWithdrawnError
 from meshq.runtime.tasks import BackgroundTasks
@@ -68,6 +70,10 @@ RETRY_SECONDS = 0.5
 """The interval at which a request that neither path can take is decided again."""
 ABSENT_CONNECT_TIMEOUT_SECONDS = 0.25
 """The time to connect to a Service without Ready pods. kube-proxy's rejection is rate-limited, and may never arrive."""
+
+
+class _StreamRefusedError(Exception):
+    """The original destination has not processed an HTTP/2 request, and only the client can send it again."""
 
 
 class CapturedRequests:
@@ -191,6 +197,9 @@ class CapturedRequests:
         started_at = self._clock.monotonic()
         try:
             response = await self._send(upstream, request, started_at, is_over_budget=is_over_budget)
+        except _StreamRefusedError:
+            cast(Http2Exchange, exchange).refuse()
+            return
         except ProblemError as error:
             self._stats.record_failure(endpoint, error.problem.code, started_at)
             response = error.problem.as_response()
@@ -366,6 +375,8 @@ async def _pass_through(
 ) -> HttpResponse | None:
     """Send the call to its original destination. Return None if that refused it, and the mesh may still take it."""
     outcome = await upstream.send(call, timeout)
+    if outcome is UNPROCESSED_FAILURE and call.stream is not None:
+        raise _StreamRefusedError
     is_refused = isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.CONNECTION_REFUSED
     if is_refused and not destination.obstacle:
         return None

@@ -3,7 +3,8 @@
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
 import pytest
 from msgspec.structs import replace
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 from meshq.core.grpc import Status
 from meshq.core.protocol.topology import CALLS_EXCHANGE, call_routing_key
 from meshq.interfaces import HttpExchange
+from meshq.interfaces.http import Http2Exchange
 from meshq.messaging.calls import table as call_table
 from tests.support.harness import Harness, grpc
 from tests.support.harness.capture import CLUSTER_IP, ORDERS, PASSED_THROUGH, WEB, Shop, start_shop
@@ -101,6 +103,62 @@ async def test_grpc_calls_that_the_caller_cannot_hold_pass_through(harness: Harn
     assert {(await grpc.finish(call)).grpc_status for call in calls} == {Status.OK}
     assert (len(meshed.requests), len(direct.requests)) == (70, 230)
     assert all(request.body == body for request in direct.requests)
+
+
+async def test_grpc_call_from_a_full_caller_survives_a_refusal_and_keeps_its_timeout(
+    harness: Harness, monkeypatch: Patch
+) -> None:
+    shop = Shop(harness, monkeypatch)
+    meshed = await grpc.GrpcApp.start(harness)
+    direct = await grpc.GrpcApp.start(harness, ORDERS.port, CLUSTER_IP)
+    await shop.start()
+    web = await shop.start_web(replace(ORDERS, target_port=str(meshed.port)), MESHQ_MAX_MEMORY="16MiB")
+    call = partial(grpc.call, web, grpc.frame(bytes(60_000)), address=(CLUSTER_IP, ORDERS.port))
+    held_calls = [call(meshq_timeout="10s") for _ in range(70)]
+    await asyncio.sleep(1)
+    started_at = harness.now
+
+    pending = call(meshq_timeout="3s")
+    cast(Http2Exchange, await direct.next_exchange()).refuse()
+
+    assert (await grpc.finish(pending)).grpc_status is Status.DEADLINE_EXCEEDED
+    assert len(direct.requests) == 2
+    assert harness.now - started_at == pytest.approx(3, abs=0.1)
+    await asyncio.gather(*held_calls)
+
+
+async def test_uploads_that_the_caller_cannot_buffer_are_streamed_through_the_mesh(
+    harness: Harness, monkeypatch: Patch
+) -> None:
+    shop = Shop(harness, monkeypatch)
+    app = (await shop.start()).app
+    app.respond_with(200, after=5)
+    await shop.start_web(ORDERS, MESHQ_MAX_MEMORY="16MiB")
+    body = bytes(1_500_000)
+
+    burst = [shop.call("POST /", body=body) for _ in range(4)]
+    await asyncio.sleep(1)
+
+    assert len(app.requests) == 4
+    assert {(await call).status for call in burst} == {200}
+    assert all(request.body == body for request in app.requests)
+
+
+async def test_http2_upload_that_the_caller_cannot_buffer_is_streamed_through_the_mesh(
+    harness: Harness, monkeypatch: Patch
+) -> None:
+    shop = Shop(harness, monkeypatch)
+    app = await grpc.GrpcApp.start(harness)
+    app.handler = lambda exchange: asyncio.get_running_loop().call_later(5, grpc.respond, exchange)
+    await shop.start()
+    web = await shop.start_web(replace(ORDERS, target_port=str(app.port)), MESHQ_MAX_MEMORY="16MiB")
+    body = bytes(1_500_000)
+
+    burst = [grpc.call(web, body, address=(CLUSTER_IP, ORDERS.port), content_type="image/png") for _ in range(3)]
+    await asyncio.sleep(1)
+
+    assert [request.body == body for request in app.requests] == [True] * 3
+    assert {(await grpc.finish(call)).status for call in burst} == {200}
 
 
 @pytest.mark.parametrize(
