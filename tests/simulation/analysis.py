@@ -282,10 +282,19 @@ def _list_unproven(history: History, at: float) -> list[Replica]:
     return [replica for replica, attempt in latest.items() if attempt.fault in BROKEN_INSTANCE]
 
 
+def _have_subsets_swapped(history: History, message: Message, at: float) -> bool:
+    """Return whether the subsets have exchanged their split queues since the message was sent."""
+    splits = (history.get_weights(at - age) for age in range(int(at - message.sent_at)))
+    heavier_versions = {max(weights, key=weights.__getitem__) for weights in splits if weights}
+    return len(heavier_versions) > 1
+
+
 def has_free_slot(history: History, message: Message, at: float) -> bool:
     eligible = [each for each in history.list_ready(message.service, at) if message.version in ("", each.version)]
     if message.is_preview and (canaries := history.list_canaries(at)):
         eligible = canaries
+    elif eligible and message.version and history.get_weights(at) and _have_subsets_swapped(history, message, at):
+        eligible = history.list_ready(message.service, at)
     elif message.service == "work" and not message.version:
         weights = history.get_weights(at)
         eligible = [each for each in eligible if weights.get(each.version) != 0]
