@@ -264,6 +264,8 @@ def _is_disrupted(history: History, message: Message, at: float) -> bool:
         involved = [None, message.submissions[0].sender, *(attempt.replica for attempt in message.attempts)]
         if period.replica in involved or at < period.started_at + LEASE_SECONDS:
             return True
+    if history.had(REDIS_LOSS, at - LEASE_SECONDS, at) and history.had({"major-rollout"}, message.sent_at, at):
+        return True  # no version counts as stopped until its instances have had time to register again
     killed = [replica for replica in history.replicas if replica.was_killed]
     is_undetected = any(replica.gone_at <= at < replica.gone_at + LEASE_SECONDS for replica in killed)
     return is_undetected or history.had({"failing-dependency"}, at - CIRCUIT_SECONDS, at)
