@@ -17,6 +17,12 @@ MIN_CONSECUTIVE_FAILURES = 5
 MIN_FAILURES_IN_WINDOW = 25
 FAILURE_RATE_FACTOR = 3
 """An outlier's failure rate is more than this multiple of its peers' median."""
+LONG_STREAK_FAILURES = 20
+"""After this many consecutive failures, an instance is also an outlier if half of its peers have recovered.
+
+Their last five calls have then succeeded, but their windows may still be full of a shared outage. Between two instances
+with the same failure rate p, this happens by chance with probability p^20 * (1 - p)^5, at most 4 in a million.
+"""
 MIN_EJECTION_SECONDS = 2.0
 """Short, because one crash or stall fails all calls in flight, and so ejects an instance that is soon healthy again."""
 MAX_EJECTION_SECONDS = 300.0
@@ -34,6 +40,7 @@ MAX_PAUSE_SECONDS = 2.0
 
 _WINDOW_MASK = (1 << WINDOW_CALLS) - 1
 _CONSECUTIVE_MASK = (1 << MIN_CONSECUTIVE_FAILURES) - 1
+_LONG_STREAK_MASK = (1 << LONG_STREAK_FAILURES) - 1
 
 
 class OutcomeWindow:
@@ -54,11 +61,16 @@ class OutcomeWindow:
     def rate(self) -> float:
         return self._bits.bit_count() / max(1, min(self.call_count, WINDOW_CALLS))
 
+    @property
+    def has_recovered(self) -> bool:
+        return not self._bits & _CONSECUTIVE_MASK
+
     def is_outlier(self, peers: Iterable["OutcomeWindow"]) -> bool:
         is_consecutive = (self._bits & _CONSECUTIVE_MASK) == _CONSECUTIVE_MASK
         if not is_consecutive and self._bits.bit_count() < MIN_FAILURES_IN_WINDOW:
             return False
-        peer_rates = [peer.rate for peer in peers]
+        is_long_streak = (self._bits & _LONG_STREAK_MASK) == _LONG_STREAK_MASK
+        peer_rates = [0.0 if is_long_streak and peer.has_recovered else peer.rate for peer in peers]
         return bool(peer_rates) and self.rate > FAILURE_RATE_FACTOR * median_low(peer_rates)
 
 

@@ -70,6 +70,19 @@ async def test_instance_that_fails_beside_a_healthy_peer_takes_only_trials_until
     assert (await broken.status())["circuit"] == "closed"
 
 
+async def test_instance_that_stays_broken_after_a_shared_outage_yields_to_a_recovered_peer(harness: Harness) -> None:
+    recovered = await start(harness, status=500, MESHQ_RETRY="2:1h")
+    broken = await start(harness, status=500, MESHQ_RETRY="2:1h")
+    await send(recovered, count=40)
+    await asyncio.sleep(5)
+
+    recovered.app.respond_with(200, after=0.1)
+    await send(recovered, count=60, path="/later")
+    await asyncio.sleep(10)
+
+    assert len(list_requests([broken], "/later")) < 15
+
+
 async def test_jobs_that_fail_everywhere_do_not_delay_others(harness: Harness) -> None:
     pods = [await start(harness, status=500, MESHQ_RETRY="2:1h") for _ in range(2)]
     await send(pods[0], count=60)

@@ -439,6 +439,21 @@ async def test_disconnect_is_a_failure_only_after_much_longer_than_peers_take(
     assert await web.metric("meshq_outlier_ejections_total") == is_ejected
 
 
+async def test_instance_that_stays_broken_after_a_shared_outage_is_ejected(harness: Harness) -> None:
+    recovered = await start(harness)
+    broken = await start(harness)
+    web = await harness.start_client("web")
+    for pod in (recovered, broken):
+        pod.app.respond_with(500)
+    for _ in range(100):
+        await web.call("ocr")
+
+    recovered.app.respond_with(200)
+    statuses = [(await web.call("ocr")).status for _ in range(50)]
+
+    assert statuses[-20:] == [200] * 20
+
+
 async def test_success_of_a_call_from_before_the_ejection_readmits_no_instance(harness: Harness) -> None:
     broken = await start(harness, seconds=5)
     web = await harness.start_client("web")

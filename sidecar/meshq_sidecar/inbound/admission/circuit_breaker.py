@@ -28,6 +28,8 @@ MIN_TRIAL_SECONDS = 5.0
 """How long a trial must have run without failing, at least, before the other messages stop waiting for it."""
 FAILING_SECONDS = 2 * MAX_OPEN_SECONDS
 """How long an instance counts as failing after the last failure of a streak. It spans the pause between two trials."""
+RECOVERY_SUCCESSES = 3
+"""The consecutive successes that end this time early. A single one is common even if most messages are invalid."""
 
 HealthyPeerCheck = Callable[[QueueSource, Selector | None], bool | None]
 """Returns None while the registry snapshot is stale."""
@@ -59,6 +61,8 @@ class CircuitBreaker:
         """The length of the current streak of failures, including ambiguous ones."""
         self._unavailable_count = 0
         """The length of the current streak of failures that are not ambiguous."""
+        self._success_count = 0
+        """The length of the current streak of successes."""
         self._last_failure: tuple[QueueSource, Selector | None] | None = None
         self._longest_failure_seconds = 0.0
         """The longest attempt of the current streak."""
@@ -86,9 +90,8 @@ class CircuitBreaker:
         self._unavailable_count = 0
         if isinstance(outcome, HttpResponse) and outcome.status >= 500:
             self._count_failure(message)
-        elif self._failure_count:
-            self._failure_count = 0
-            self._close(cause="the app has recovered")
+        else:
+            self._count_success()
 
     def on_trial_running(self, seconds: float) -> None:
         """Close the circuit during a long job. The streak continues, so the next failure opens it again."""
@@ -116,7 +119,17 @@ class CircuitBreaker:
         for timer in filter(None, (self._pause_timer, self._failing_timer)):
             timer.cancel()
 
+    def _count_success(self) -> None:
+        self._success_count += 1
+        if self._failure_count:
+            self._failure_count = 0
+            self._close(cause="the app has recovered")
+        if self._failing_timer is not None and self._success_count >= RECOVERY_SUCCESSES:
+            self._failing_timer.cancel()
+            self._unmark_failing()
+
     def _count_failure(self, message: Message) -> None:
+        self._success_count = 0
         self._failure_count += 1
         if self._failure_count < BREAKER_FAILURE_THRESHOLD:
             return
