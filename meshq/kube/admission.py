@@ -42,6 +42,8 @@ NAMESPACE_TIMEOUT_SECONDS = 1.5
 POD_SECURITY_LABEL = "pod-security.kubernetes.io/enforce"
 SERVICE_POLL_DELAYS_SECONDS = (0.1, 0.2, 0.4, 0.8)
 """Delays between lookups of a missing Service. `kubectl apply` often creates it just after the workload."""
+SERVICE_WAIT_SECONDS = 2.0
+"""Limits the whole wait for a Service. Slow lookups would otherwise add up to more than `webhook.timeoutSeconds`."""
 MAX_SELECTING_SERVICES_BYTES = MIB
 MAX_LOOKUPS_PER_NAMESPACE = 8
 """Limits concurrent lookups, each of which buffers a page of objects whose size the namespace decides."""
@@ -199,26 +201,38 @@ async def _inject(request: AdmissionRequest, defaults: SidecarDefaults, api: Obj
     workload = get_workload(request.pod)
     if api is None or workload.kind in JOB_KINDS:
         return inject(pod, workload, defaults)
-    namespace_path = f"/api/v1/namespaces/{quote(request.namespace, safe='')}"
-    delays = iter(SERVICE_POLL_DELAYS_SECONDS)
-    slots = _lookup_slots.setdefault(request.namespace, asyncio.Semaphore(MAX_LOOKUPS_PER_NAMESPACE))
-    while True:
-        try:
-            async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS), slots:
-                sibling_injection = await _find_sibling_injection(pod, namespace_path, api)
-                services = await _find_selecting_services(pod, namespace_path, api)
-        except (KubernetesApiError, TimeoutError) as error:
-            # Called only for its InjectionError: the failed lookup must not block a pod that gets no sidecar anyway,
-            # such as a database.
-            inject(pod, workload, defaults)
-            raise KubernetesApiError(str(error) or "the Kubernetes API did not respond in time") from error
-        injected_pod = inject(pod, workload, defaults, DetectionContext(services, sibling_injection))
-        is_name_final = sibling_injection is not None or not injected_pod.lacks_kubernetes_service
-        delay = next(delays, None)
-        if is_name_final or delay is None:
+    deadline = asyncio.get_running_loop().time() + SERVICE_WAIT_SECONDS
+    context = await _look_up(request, workload, defaults, api)
+    for delay in SERVICE_POLL_DELAYS_SECONDS:
+        injected_pod = inject(pod, workload, defaults, context)
+        if context.previous is not None or not injected_pod.lacks_kubernetes_service:
             return injected_pod
-        del services, injected_pod  # free their memory, because any number of reviews can wait here
-        await asyncio.sleep(delay)
+        del context, injected_pod  # free their memory, because any number of reviews can wait here
+        try:
+            async with asyncio.timeout_at(deadline):
+                await asyncio.sleep(delay)
+                context = await _look_up(request, workload, defaults, api)
+        except TimeoutError:
+            return inject(pod, workload, defaults)  # no Service forwarded to the pod at the last lookup
+    return inject(pod, workload, defaults, context)
+
+
+async def _look_up(
+    request: AdmissionRequest, workload: Workload, defaults: SidecarDefaults, api: ObjectLister
+) -> DetectionContext:
+    pod = request.pod
+    namespace_path = f"/api/v1/namespaces/{quote(request.namespace, safe='')}"
+    slots = _lookup_slots.setdefault(request.namespace, asyncio.Semaphore(MAX_LOOKUPS_PER_NAMESPACE))
+    try:
+        async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS), slots:
+            sibling_injection = await _find_sibling_injection(pod, namespace_path, api)
+            services = await _find_selecting_services(pod, namespace_path, api)
+    except (KubernetesApiError, TimeoutError) as error:
+        # Called only for its InjectionError: the failed lookup must not block a pod that gets no sidecar anyway, such
+        # as a database.
+        inject(pod, workload, defaults)
+        raise KubernetesApiError(str(error) or "the Kubernetes API did not respond in time") from error
+    return DetectionContext(services, sibling_injection)
 
 
 async def _find_selecting_services(pod: dict[str, Any], namespace_path: str, api: ObjectLister) -> list[Any]:

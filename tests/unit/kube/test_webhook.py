@@ -16,7 +16,7 @@ import pytest
 import trustme
 from fastapi.testclient import TestClient
 
-from meshq.kube.admission import AdmissionRequest, admit, build_json_patch, get_workload
+from meshq.kube.admission import AdmissionRequest, ObjectLister, admit, build_json_patch, get_workload
 from meshq.kube.certificates import PemPair
 from meshq.kube.detect import Workload
 from meshq.kube.errors import KubernetesApiError
@@ -100,7 +100,7 @@ class ScriptedApi:
         return list(map(select, self._service_lists.pop(0))), ""
 
 
-async def admit_with(api: ScriptedApi, port: int, *, capture: bool = False) -> dict[str, Any]:
+async def admit_with(api: ObjectLister, port: int, *, capture: bool = False) -> dict[str, Any]:
     """Admit a pod that listens on the port, and return the patch."""
     spec = {"containers": [{"name": "app", "ports": [{"containerPort": port}]}]}
     pod = {"kind": "Pod", "metadata": {"labels": {"app": "orders"}}, "spec": spec}
@@ -135,6 +135,19 @@ async def test_capture_container_is_added_only_where_the_namespace_admits_it(
     patch = await admit_with(ScriptedApi([SERVICE], namespace_labels=labels), 8080, capture=True)
     assert [container["name"] for container in patch["/spec/initContainers"]] == containers
     assert ("capture.mode=cni" in str(patch)) == has_warning
+
+
+@pytest.mark.virtual_time
+async def test_pod_without_a_service_is_injected_in_time_although_the_api_is_slow() -> None:
+    class SlowApi:
+        async def list_objects(self, path: str, select: object) -> tuple[list[Any], str]:
+            await asyncio.sleep(0.9)
+            return [], ""
+
+    async with asyncio.timeout(5):  # the chart's `webhook.timeoutSeconds`
+        patch = await admit_with(SlowApi(), 8080)
+
+    assert patch["/spec/initContainers"][0]["name"] == "meshq"
 
 
 @pytest.mark.virtual_time
