@@ -213,9 +213,19 @@ def list_counted_waits(history: History, at: float) -> list[Wait]:
     An overflow must appear within 2 s. A call that starts later may be at an instance, whose heartbeat takes longer.
     """
     waits = list_waiting(history, since=at - 2, until=at + 1)
+    waits = [wait for wait in waits if not _has_just_left_queue(history, wait.message, at)]
     return [
         wait for wait in waits if wait.started_at <= at - 10 or not (wait.message.is_durable or wait.message.attempts)
     ]
+
+
+def _has_just_left_queue(history: History, message: Message, at: float) -> bool:
+    """Return whether overload may have moved a call to its caller within 2 s. Newer calls then begin to overtake it."""
+    if message.is_durable or not history.had({"overload"}, message.sent_at, at):
+        return False
+    newer = [each for each in history.attempts if each.message.sent_at > message.sent_at]
+    starts = [each.started_at for each in newer if each.replica.service == "work" and not each.message.is_durable]
+    return bool(starts) and abs(min(starts) - at) < 2
 
 
 def is_retry_late(history: History, wait: Wait, at: float) -> bool:

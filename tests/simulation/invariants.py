@@ -382,6 +382,8 @@ def dead_letter_has_cause(history: History) -> Iterator[Finding]:
 def _is_justified(history: History, message: Message, letter: DeadLetter, attempts: tuple[Attempt, ...]) -> bool:
     if letter.reason == "deadline":
         return letter.at > message.sent_at + message.timeout - ROUNDING_SECONDS
+    if letter.reason == "queue-gone":  # a cancelled job does not keep its version from being retired
+        return message.final_state == "cancelled" and history.had({"retire"}, message.sent_at, letter.at)
     if letter.reason == "denied":
         return message.is_forbidden
     if letter.reason == "no-such-version":
