@@ -356,7 +356,9 @@ def _apply_report(stored: JobRecord | None, report: Report, now_ms: int) -> JobR
             progress_message=report.progress_message,
         )
     # A caller can see the failure, and submit the job again, before this report is written.
-    is_resubmitted_since_end = 0 < record.finished_ms <= record.resubmitted_ms
+    # A cancellation must also cover a slightly earlier submission, whose claim would restart the job.
+    tolerance_ms = CLOCK_TOLERANCE_MS if record.cancelled_by and record.resubmitted_ms else 0
+    is_resubmitted_since_end = 0 < record.finished_ms <= record.resubmitted_ms + tolerance_ms
     if report.state == JobState.FAILED and is_resubmitted_since_end:
         return replace(_reopen(record), cancelled_by=record.cancelled_by)
     if report.state in FINISHED_STATES:

@@ -39,6 +39,18 @@ async def find(store: Store, **filters: Any) -> list[str]:
     return [job.id for job in (await store.list_jobs(JobQuery(**filters), NOW_MS)).jobs]
 
 
+async def test_cancellation_covers_a_resubmission_from_just_before_the_failure(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    start = held(JobState.RUNNING, submission="a")
+    resubmission = accepted(created_ms=4900, submission="b")
+    failure = released(JobState.FAILED, submission="a", finished_ms=5000)
+
+    record = await apply(store, "j1", start, resubmission, CANCEL, failure)
+
+    assert record is not None
+    assert record.state == JobState.CANCELLED
+
+
 async def test_record_combines_the_updates_of_caller_and_instance_in_either_order(stores: StoreBackend) -> None:
     store = await stores.connect()
     acceptance = accepted(path="/read", labels=",order=7,")

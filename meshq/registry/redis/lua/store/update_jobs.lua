@@ -188,7 +188,10 @@ function apply.report(stored, report)
     record[PROGRESS_PERCENT] = report.progress_percent
     record[PROGRESS_MESSAGE] = report.progress_message
   end
-  if report.state == 'failed' and 0 < record[FINISHED_MS] and record[FINISHED_MS] <= record[RESUBMITTED_MS] then
+  local tolerance_ms = record[CANCELLED_BY] ~= '' and record[RESUBMITTED_MS] > 0 and CLOCK_TOLERANCE_MS or 0
+  local is_resubmitted_since_end = 0 < record[FINISHED_MS]
+    and record[FINISHED_MS] <= record[RESUBMITTED_MS] + tolerance_ms
+  if report.state == 'failed' and is_resubmitted_since_end then
     local reopened = reopen(record)
     reopened[CANCELLED_BY] = record[CANCELLED_BY]
     return reopened
