@@ -108,7 +108,7 @@ async def admit_with(api: ObjectLister, port: int, *, capture: bool = False) -> 
     admission = asyncio.ensure_future(
         admit(AdmissionRequest(uid="7", object=pod), SidecarDefaults(installs_capture_rules=capture), api)
     )
-    await pass_time(2)
+    await pass_time(4)  # less than the chart's `webhook.timeoutSeconds`
     return read_patch(admission.result().model_dump())
 
 
@@ -144,8 +144,7 @@ async def test_pod_without_a_service_is_injected_in_time_although_the_api_is_slo
             await asyncio.sleep(0.9)
             return [], ""
 
-    async with asyncio.timeout(5):  # the chart's `webhook.timeoutSeconds`
-        patch = await admit_with(SlowApi(), 8080)
+    patch = await admit_with(SlowApi(), 8080)
 
     assert patch["/spec/initContainers"][0]["name"] == "meshq"
 
