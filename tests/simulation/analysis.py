@@ -156,7 +156,10 @@ def is_avoidable(history: History, attempt: Attempt, failures_to_detect: int) ->
     if attempt.message.is_durable and history.had(REDIS_FAULTS, at - LEASE_SECONDS, at):
         return False  # an instance needs the registry to compare itself with its peers
     similar = [each for each in history.attempts if each.message.is_durable == attempt.message.is_durable]
-    failures = sum(each.fault == attempt.fault and each.ended_at < at - 1 for each in similar)
+    # The success of a long job from before the fault ends the circuit breaker's streak.
+    own_jobs = [each for each in similar if each.message.is_durable and each.replica is attempt.replica]
+    streak_since = max((each.ended_at for each in own_jobs if each.status == 200 and each.ended_at <= at), default=0)
+    failures = sum(each.fault == attempt.fault and streak_since <= each.ended_at < at - 1 for each in similar)
     return failures >= failures_to_detect and bool(list_healthy(history, "work", at))
 
 

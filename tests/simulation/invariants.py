@@ -432,8 +432,12 @@ def preview_selects_the_canary(history: History) -> Iterator[Finding]:
 def _was_instance_lost(history: History, call: Message) -> bool:
     """Return whether a call may have gone to a lost instance. Its caller cannot tell whether it has started there."""
     for freeze in history.find_periods({"broker-freeze"}, call.sent_at, call.submissions[0].ended_at):
-        if any(freeze.started_at <= each.replica.gone_at <= freeze.ended_at for each in call.attempts):
-            return True  # the pod has exited before the broker took its reply
+        for attempt in call.attempts:
+            replica = attempt.replica
+            # The app can outlive its sidecar, to finish the calls that have passed through.
+            may_exit_at = max(replica.stopping_at, attempt.ended_at)
+            if may_exit_at <= freeze.ended_at and freeze.started_at <= replica.gone_at:
+                return True  # the sidecar has exited before the broker took its reply
     losses = history.find_periods({"kill", "app-crash"}, call.sent_at - LEASE_SECONDS, call.submissions[0].ended_at)
     return any(period.replica and period.replica.service == call.service for period in losses)
 
