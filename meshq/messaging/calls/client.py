@@ -384,6 +384,8 @@ class RequestReplyClient:
                 self.stats.record_holder_failure(call)
                 call.count_crash(release.crash_count)
         call.dismiss_holder()
+        if release.reason is ReleaseReason.LOST and self._clock.mesh_ms() >= call.deadline_ms:
+            raise ProblemError(DEADLINE_PASSED)  # every instance would return it, until its monotonic timer fires
 
     def _on_holder_lost(self, call: PendingCall) -> None:
         if not call.may_retry:

@@ -563,6 +563,22 @@ async def test_buffered_call_is_not_sent_after_its_deadline_or_a_client_disconne
     assert "injected broker outage" in response.json()["detail"]
 
 
+async def test_call_that_its_instance_returns_as_expired_is_not_resent(harness: Harness) -> None:
+    for _ in range(2):  # so that a session's calls wait at their caller
+        orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")
+        orders.app.respond_with(200, after=1)
+    shop = await harness.start_client("shop")
+    await harness.set_route("orders", affinity="header:X-Session")
+    running = shop.call("orders", headers={"X-Session": "a"})
+    waiting = shop.call("orders", headers={"X-Session": "a", "Meshq-Timeout": "10s"})
+    await asyncio.sleep(0.5)
+
+    harness.clock.synchronize(harness.now_ms + 10_000)
+
+    assert (await running).status == 200
+    assert (await asyncio.wait_for(waiting, timeout=2)).error == "deadline"
+
+
 async def test_buffered_call_is_not_sent_if_the_clock_jumps_forward_to_its_deadline(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
 
