@@ -562,6 +562,10 @@ def cancellation_stops_job(history: History) -> Iterator[Finding]:
         cancelled_at = min(job.cancel_confirmed_at, parent.cancel_confirmed_at)
         if any(cancelled_at <= at <= attempt.started_at for at in job.replayed_at):  # the later command counts
             cancelled_at = job.cancel_confirmed_at
+        if parent is not job and any(not each.status and each.replica.was_killed for each in parent.attempts):
+            # A parent's holder cancels its children, so they continue until a dead holder's lease has expired.
+            lease_ends_at = max(each.ended_at for each in parent.attempts) + LEASE_SECONDS
+            cancelled_at = min(job.cancel_confirmed_at, max(cancelled_at, lease_ends_at))
         started_late = attempt.started_at > job.cancel_confirmed_at + 1
         ended_late = attempt.ended_at > cancelled_at + PROPAGATION_SECONDS
         if (started_late or ended_late) and not history.had(REDIS_FAULTS, cancelled_at - 1, attempt.ended_at):
