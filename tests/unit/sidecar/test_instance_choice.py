@@ -83,6 +83,20 @@ async def test_instance_that_stays_broken_after_a_shared_outage_yields_to_a_reco
     assert len(list_requests([broken], "/later")) < 15
 
 
+async def test_last_retries_do_not_keep_a_recovered_instance_idle(harness: Harness) -> None:
+    healthy = await start(harness, seconds=5, MESHQ_RETRY="2:1s")
+    recovered = await start(harness, status=500, seconds=0, MESHQ_RETRY="2:1s")
+    await send(healthy, count=11)
+    await asyncio.sleep(3)
+    recovered.app.respond_with(200)
+    await harness.until(lambda: len(healthy.app.requests) == 11)
+
+    await send(healthy, count=3, path="/later")
+    await asyncio.sleep(5)
+
+    assert list_requests([recovered], "/later")
+
+
 async def test_jobs_that_fail_everywhere_do_not_delay_others(harness: Harness) -> None:
     pods = [await start(harness, status=500, MESHQ_RETRY="2:1h") for _ in range(2)]
     await send(pods[0], count=60)

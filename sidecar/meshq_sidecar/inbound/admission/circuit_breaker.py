@@ -24,6 +24,7 @@ BREAKER_FAILURE_THRESHOLD = 10
 """The number of consecutive failures that opens the circuit."""
 INITIAL_OPEN_SECONDS = 1.0
 MAX_OPEN_SECONDS = 30.0
+MAX_SPARED_OPEN_SECONDS = 4.0
 MIN_TRIAL_SECONDS = 5.0
 """How long a trial must have run without failing, at least, before the other messages stop waiting for it."""
 FAILING_SECONDS = 2 * MAX_OPEN_SECONDS
@@ -104,7 +105,11 @@ class CircuitBreaker:
             return False
         if not self._has_healthy_peer(message.source, message.selector):
             return False
+        # No trial has failed, and the app may have recovered, so the next one should follow soon.
+        open_seconds = self._open_seconds
+        self._open_seconds = min(open_seconds, MAX_SPARED_OPEN_SECONDS)
         self._count_failure(message)
+        self._open_seconds = open_seconds
         return True
 
     def on_peers_change(self) -> None:
