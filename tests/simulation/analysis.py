@@ -231,10 +231,14 @@ def _has_just_left_queue(history: History, message: Message, at: float) -> bool:
     return bool(starts) and abs(min(starts) - at) < 2
 
 
-def is_retry_late(history: History, wait: Wait, at: float) -> bool:
-    """Return whether a due retry may still be in its delay queue, which it entered only after a broker fault."""
-    faults = history.find_periods(BROKER_FAULTS, wait.started_at, wait.started_at)
-    return any(wait.ended_at - at <= fault.ended_at - wait.started_at for fault in faults)
+def is_overdue_in_delay_queue(history: History, wait: Wait, at: float) -> bool:
+    """Return whether a due message may still be in its delay queue, which it entered only after a broker fault."""
+    is_retry = any(each.ended_at <= wait.started_at for each in wait.message.attempts)
+    if not (is_retry or wait.message.delay):
+        return False
+    delayed_at = wait.started_at if is_retry else wait.message.sent_at
+    faults = history.find_periods(BROKER_FAULTS, delayed_at, wait.started_at)
+    return any(wait.ended_at - at <= fault.ended_at - delayed_at for fault in faults)
 
 
 def is_limit_reached(history: History, job: Message, at: float) -> bool:

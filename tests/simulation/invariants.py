@@ -524,7 +524,7 @@ def abandoned_call_is_dropped(history: History) -> Iterator[Finding]:
 def backlog_is_counted(history: History) -> Iterator[Finding]:
     for at, queued_count, _ in history.inspections:
         waits = analysis.list_counted_waits(history, at)
-        names = [wait.message.name for wait in waits if not analysis.is_retry_late(history, wait, at)]
+        names = [wait.message.name for wait in waits if not analysis.is_overdue_in_delay_queue(history, wait, at)]
         lacks_server = history.had(REDIS_FAULTS | BROKER_FAULTS | {"statistics-outage"}, at - LEASE_SECONDS, at)
         if len(names) > queued_count and not lacks_server:
             yield Finding(at, f"`meshq queues` shows {queued_count} messages, but these wait: {names}")
