@@ -104,6 +104,8 @@ def was_accepted_without_redis(history: History, job: Message) -> bool:
                 until = max(until, outage.ended_at + 1)
         return since < until and sender.gone_at <= until
 
+    if any(each.sender.was_killed and each.sender.gone_at < each.ended_at + 0.2 for each in job.submissions):
+        return True  # the record is written in the background
     return any(lacked_redis(each.sender, each.ended_at) for each in job.submissions)
 
 

@@ -34,7 +34,8 @@ MAX_SCALE_UP_SECONDS = 60
 SELECTOR_WAIT_SECONDS = 600
 PEER_FALLBACK_SECONDS = 7.0
 """The time in which first one end and then the other gives up a silent peer connection, and a probe gets through."""
-MAX_EJECTION_PROBES = 5
+MAX_EJECTION_PROBES = 6
+"""Five probes fit into a fault. Detection can take another call if the peers have errors of their own."""
 REDETECTION_SECONDS = 5
 MIN_GOODPUT = 0.6
 """The share of an overloaded service's capacity that must yield responses that reach their clients."""
