@@ -23,6 +23,7 @@ from meshq.core.registry.overflows import Overflow
 from meshq.core.registry.views import get_admission_limit
 from meshq.core.scaling.counters import CounterSum, DequeueCounter, QueueDistribution
 from meshq.core.scaling.model import STALE_AFTER_SECONDS, Sample
+from meshq.core.traffic.admission import AdmissionReason
 from meshq.interfaces import QueueStats
 from meshq.scaling.backlog import MeshStats, SharedQueueCounts, count_shared_messages, describe_other_work
 from meshq.scaling.subscriptions import SubscriptionBacklogs
@@ -226,6 +227,7 @@ class SampleBuilder:
             stream_seconds=state.reported.stream_seconds.total,
             max_open=_mean_of_known([report.max_open for report in reports]),
             admission_reasons=frozenset(limit.reason for limit in admission_limits if limit),
+            outlier_count=sum(limit.reason == AdmissionReason.OUTLIER for limit in admission_limits if limit),
         )
 
     def _add_queue_counts(

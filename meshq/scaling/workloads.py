@@ -224,6 +224,7 @@ def _merge_samples(version_samples: Sequence[Sample], counters: Mapping[str, Any
         unacked_streams=sum(sample.unacked_streams for sample in version_samples),
         max_open=min((sample.max_open for sample in version_samples if sample.max_open), default=None),
         admission_reasons=frozenset(reason for sample in version_samples for reason in sample.admission_reasons),
+        outlier_count=sum(sample.outlier_count for sample in version_samples),
     )
 
 

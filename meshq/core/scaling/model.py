@@ -141,6 +141,8 @@ class Sample:
     """Number of requests and streams that one instance can have open."""
     admission_reasons: frozenset[str] = frozenset()
     """Why ready instances take fewer messages than configured. It only explains a decision, and does not affect it."""
+    outlier_count: int = 0
+    """The ready instances that take no jobs or events, because they keep failing while their peers do not."""
 
     @property
     def in_flight_without_streams(self) -> int:

@@ -275,6 +275,10 @@ def _estimate_replicas(
     if _is_failing(history):
         cap = max(replicas_for_arrivals + 1, math.ceil(MAX_SCALE_FACTOR_WHILE_FAILING * replicas_for_arrivals))
         replicas_for_backlog = min(replicas_for_backlog, cap)
+    if sample.outlier_count and sample.waiting:
+        # Outliers need substitutes. Those can fail too, so they at most double the count.
+        healthy_replicas = max(replicas_for_arrivals, replicas_for_backlog)
+        replicas_for_backlog = healthy_replicas + min(sample.outlier_count, healthy_replicas)
     replicas_for_in_flight = 0
     if load.service_seconds >= LONG_SERVICE_SECONDS:
         replicas_for_in_flight = math.ceil(load.in_flight / load.slots)

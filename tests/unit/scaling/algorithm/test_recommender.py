@@ -616,3 +616,16 @@ def test_new_message_is_not_given_the_age_of_an_earlier_one_when_its_arrival_is_
     group.pass_time(115, in_flight=0)
     group.take_sample(waiting=1, lacks=lacks)
     assert group.take_sample(lacks=lacks).terms["oldestAgeSeconds"] == 10.0
+
+
+def test_outliers_get_substitutes_while_messages_wait() -> None:
+    def decide(outlier_count: int, waiting: int) -> int | None:
+        group = steady_group()
+        dequeued = BUSY_RATE * SAMPLE_INTERVAL_SECONDS
+        return group.pass_time(30, dequeued=dequeued, waiting=waiting, outlier_count=outlier_count).desired
+
+    usual = decide(outlier_count=0, waiting=1)
+
+    assert usual is not None
+    assert decide(outlier_count=3, waiting=1) == usual + 3
+    assert decide(outlier_count=3, waiting=0) == usual
