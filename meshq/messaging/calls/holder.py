@@ -167,8 +167,9 @@ class Holder:
         record = encode(frames.Claim(id=request.id, address=address, overload_timeout_ms=overload_timeout_ms))
         self._sender.metrics.count("call_claimed")
         try:
+            # Also to a silent caller: its repeated claim can wait behind unconfirmed ones until this sidecar exits.
+            self.peers.send_reply(origin.reply_to, record)
             if origin.reply_to not in self._silent_caller_addresses:
-                self.peers.send_reply(origin.reply_to, record)
                 await asyncio.wait([claim.hold_future], timeout=CLAIM_TIMEOUT_SECONDS)
             if not claim.hold_future.done():
                 if len(self._silent_caller_addresses) >= MAX_SILENT_CALLERS:

@@ -213,6 +213,19 @@ async def test_calls_whose_reply_queue_is_on_a_lost_node_do_not_block_the_queue(
         assert (await shop.call("orders", headers={"Meshq-Timeout": "3s"})).status == 200
 
 
+async def test_claim_does_not_wait_behind_an_unconfirmed_one(harness: Harness) -> None:
+    shop, orders = await start_shop_and_orders(harness, False)
+    orders.app.respond_with()
+
+    with harness.faults.hold_confirms(orders):
+        with harness.faults.lose_messages(orders):
+            shop.call("orders", headers={"Meshq-Timeout": "5s"})
+            await asyncio.sleep(1.5)
+        response = await shop.call("orders", headers={"Meshq-Timeout": "2s"})
+
+    assert response.status == 200
+
+
 async def test_dropped_copy_is_resent_once_its_late_claim_reaches_the_caller(harness: Harness) -> None:
     shop, orders = await start_shop_and_orders(harness, False)
     orders.app.respond_with()
