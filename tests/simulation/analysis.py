@@ -218,6 +218,7 @@ def list_counted_waits(history: History, at: float) -> list[Wait]:
     An overflow must appear within 2 s. A call that starts later may be at an instance, whose heartbeat takes longer.
     """
     waits = list_waiting(history, since=at - 2, until=at + 1)
+    waits = [wait for wait in waits if at < wait.message.cancel_confirmed_at]  # it runs if Redis loses the cancellation
     waits = [wait for wait in waits if not _has_just_left_queue(history, wait.message, at)]
     return [
         wait for wait in waits if wait.started_at <= at - 10 or not (wait.message.is_durable or wait.message.attempts)
