@@ -230,7 +230,7 @@ class Settings:
     """
     stream_idle_timeout: float | None = None
     """The time after which a stream or WebSocket is aborted if no data has moved. Both sidecars of a call apply their
-    own value. If it is unset, the time is 5 minutes, and unlimited for a captured or gRPC call.
+    own value. If it is unset, the time is 5 minutes, and 24 hours for a captured or gRPC call.
     """
     max_header: int = 64 * 2**10
     """The maximum total size of a message's headers, and the maximum length of the request line."""
