@@ -93,8 +93,8 @@ def list_true_outcomes(history: History, job: Message) -> tuple[str, ...]:
     return tuple(state for state in has_happened if has_happened[state] or state == job.final_state)
 
 
-def was_accepted_without_redis(history: History, job: Message) -> bool:
-    """Return whether a sidecar that accepted the job could not reach Redis from then until it exited."""
+def has_sender_exited_before_recording(history: History, job: Message) -> bool:
+    """Return whether a sidecar that accepted the job exited before it could write the job's record to Redis."""
 
     def lacked_redis(sender: Replica, since: float) -> bool:
         outages = [each for each in history.find_periods(REDIS_DOWN) if each.replica in (None, sender)]
@@ -158,11 +158,15 @@ def is_avoidable(history: History, attempt: Attempt, failures_to_detect: int) ->
     if attempt.message.is_durable and history.had(REDIS_FAULTS, at - LEASE_SECONDS, at):
         return False  # an instance needs the registry to compare itself with its peers
     similar = [each for each in history.attempts if each.message.is_durable == attempt.message.is_durable]
-    # The success of a long job from before the fault ends the circuit breaker's streak.
-    own_jobs = [each for each in similar if each.message.is_durable and each.replica is attempt.replica]
-    streak_since = max((each.ended_at for each in own_jobs if each.status == 200 and each.ended_at <= at), default=0)
-    failures = sum(each.fault == attempt.fault and streak_since <= each.ended_at < at - 1 for each in similar)
-    return failures >= failures_to_detect and bool(list_healthy(history, "work", at))
+    failure_count = 0
+    for earlier in sorted((each for each in similar if each.ended_at < at - 1), key=lambda each: each.ended_at):
+        if earlier.fault == attempt.fault:
+            failure_count += 1
+        elif earlier.message.is_durable and earlier.replica is attempt.replica and earlier.status == 200:
+            failure_count = 0  # a long job from before the fault ends a streak that has not opened the circuit yet
+        if failure_count >= failures_to_detect:
+            return bool(list_healthy(history, "work", at))
+    return False
 
 
 # --- waiting ----------------------------------------------------------------------------------------------------------

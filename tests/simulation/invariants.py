@@ -548,7 +548,7 @@ def listed_state_is_true(history: History) -> Iterator[Finding]:
             state = inspection.job_states.get(job.id, "missing")
             has_started = any(each.started_at < since for each in job.attempts)
             is_unrecorded = state == "missing" and "queued" in states and not has_started
-            if is_unrecorded and analysis.was_accepted_without_redis(history, job):
+            if is_unrecorded and analysis.has_sender_exited_before_recording(history, job):
                 continue
             excuses = REDIS_FAULTS if state == "cancelled" else REDIS_LOSS  # in an outage, a cancelled job can start
             if job.kind == "job" and job.id and state not in states and not history.had(excuses, job.sent_at):

@@ -83,6 +83,19 @@ async def test_instance_that_stays_broken_after_a_shared_outage_yields_to_a_reco
     assert len(list_requests([broken], "/later")) < 15
 
 
+async def test_long_job_from_before_the_fault_does_not_readmit_an_outlier(harness: Harness) -> None:
+    broken = await start(harness, seconds=20, slots=2, MESHQ_RETRY="2:1h")
+    await send(broken, count=1)
+    await harness.until(lambda: len(broken.app.requests) == 1)
+    broken.app.respond_with(500)
+    healthy = await start(harness, seconds=5, MESHQ_RETRY="2:1h")
+
+    await send(healthy, count=40, path="/later")
+    await asyncio.sleep(25)
+
+    assert 10 <= len(list_requests([broken], "/later")) < 20
+
+
 async def test_last_retries_do_not_keep_a_recovered_instance_idle(harness: Harness) -> None:
     healthy = await start(harness, seconds=5, MESHQ_RETRY="2:1s")
     recovered = await start(harness, status=500, seconds=0, MESHQ_RETRY="2:1s")

@@ -69,6 +69,8 @@ class CircuitBreaker:
         """The longest attempt of the current streak."""
         self._could_peer_take_last_failure = False
         self._open_seconds = INITIAL_OPEN_SECONDS
+        self._opened_at = 0.0
+        """The event loop time at which the circuit last opened."""
         self._pause_timer: asyncio.TimerHandle | None = None
         self._failing_timer: asyncio.TimerHandle | None = None
 
@@ -83,13 +85,15 @@ class CircuitBreaker:
         return self.state is not CircuitState.CLOSED and self.is_failing and self._could_peer_take_last_failure
 
     def record(self, message: Message, outcome: HttpResponse | RequestFailure, seconds: float) -> None:
+        is_server_error = isinstance(outcome, HttpResponse) and outcome.status >= 500
+        is_unavailable = _shows_unavailable_app(outcome)
+        if self.is_outlier and not (is_server_error or is_unavailable):
+            started_at = asyncio.get_running_loop().time() - seconds
+            if started_at < self._opened_at:  # a long job from before the fault does not show a recovery
+                return
         self._longest_failure_seconds = max(seconds, self._longest_failure_seconds) if self._failure_count else seconds
-        if _shows_unavailable_app(outcome):
-            self._unavailable_count += 1
-            self._count_failure(message)
-            return
-        self._unavailable_count = 0
-        if isinstance(outcome, HttpResponse) and outcome.status >= 500:
+        self._unavailable_count = self._unavailable_count + 1 if is_unavailable else 0
+        if is_server_error or is_unavailable:
             self._count_failure(message)
         else:
             self._count_success()
@@ -105,11 +109,12 @@ class CircuitBreaker:
             return False
         if not self._has_healthy_peer(message.source, message.selector):
             return False
-        # No trial has failed, and the app may have recovered, so the next one should follow soon.
-        open_seconds = self._open_seconds
-        self._open_seconds = min(open_seconds, MAX_SPARED_OPEN_SECONDS)
-        self._count_failure(message)
-        self._open_seconds = open_seconds
+        self._last_failure = message.source, message.selector
+        self._could_peer_take_last_failure = True
+        if self.state is not CircuitState.OPEN:
+            # No trial has failed, and the app may have recovered, so the next one should follow soon.
+            self._open(min(self._open_seconds, MAX_SPARED_OPEN_SECONDS))
+        self._mark_failing()
         return True
 
     def on_peers_change(self) -> None:
@@ -143,7 +148,8 @@ class CircuitBreaker:
         if not self._should_be_open():
             self._close(cause="no other instance is known to be healthy")
         elif self.state is not CircuitState.OPEN:  # otherwise the message was in flight when the circuit opened
-            self._open()
+            self._open(self._open_seconds)
+            self._open_seconds = min(2 * self._open_seconds, MAX_OPEN_SECONDS)
         self._mark_failing()
 
     def _should_be_open(self) -> bool:
@@ -167,9 +173,8 @@ class CircuitBreaker:
         self._failing_timer = None
         self._on_change()
 
-    def _open(self) -> None:
-        seconds = self._open_seconds
-        self._open_seconds = min(2 * seconds, MAX_OPEN_SECONDS)
+    def _open(self, seconds: float) -> None:
+        self._opened_at = asyncio.get_running_loop().time()
         logger.warning("circuit breaker opened: the app failed repeatedly; pausing jobs and events for %g s", seconds)
         self._metrics.count("circuit_opened")
         self._pause_timer = asyncio.get_running_loop().call_later(seconds, self._set_state, CircuitState.HALF_OPEN)
