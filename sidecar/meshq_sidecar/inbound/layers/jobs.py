@@ -212,8 +212,12 @@ class JobTracker:
         if has_failed_too:
             return
         refusal = self._react_to_record(job, attempt.request, record)
+        continues_as_replay = record is not None and not record.is_finished and record.replays > message.request.replays
         if refusal is not None:
             attempt.decision = refusal
+        elif job.lease_report is None and continues_as_replay:
+            self._context.metrics.count("copy_dropped")
+            attempt.decision = DropRequest()
         elif job.lease_report is None:
             await self._lease_without_attempt(job, attempt.request)
 

@@ -226,6 +226,22 @@ async def test_late_report_of_an_unclaimed_copy_does_not_reopen_a_failed_job(har
     assert await get_state(harness, job_id) == "failed"
 
 
+async def test_expired_copy_does_not_fail_a_job_that_has_been_replayed(harness: Harness) -> None:
+    first = await harness.start("orders")
+    shop = await harness.start_client("shop")
+    job_id = await shop.send("orders", headers={"Meshq-Deadline": str(harness.now_ms + 1000)})
+    (await first.app.next_request()).respond(400)
+    await asyncio.sleep(2)
+    await first.api("POST /v1/self/pause")
+    publish_again(shop, shop.broker.published[0])
+    await harness.cli("dead", "replay", "orders.v1", job_id)
+
+    second = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")
+    await second.app.next_request()
+
+    assert await harness.dead_letters("orders.v1") == []
+
+
 async def test_copy_of_a_running_job_frees_the_prefetch_even_if_it_is_requeued_repeatedly(harness: Harness) -> None:
     holder = await harness.start("ocr", MESHQ_APP_TIMEOUT="5m")
     shop = await harness.start_client("shop")
