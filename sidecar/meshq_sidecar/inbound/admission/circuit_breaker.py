@@ -66,7 +66,7 @@ class CircuitBreaker:
         """The length of the current streak of successes."""
         self._last_failure: tuple[QueueSource, Selector | None] | None = None
         self._longest_failure_seconds = 0.0
-        """The longest attempt of the current streak."""
+        """The longest attempt of the current streak. A crash interrupts attempts of any age, so those do not count."""
         self._could_peer_take_last_failure = False
         self._open_seconds = INITIAL_OPEN_SECONDS
         self._opened_at = 0.0
@@ -91,7 +91,11 @@ class CircuitBreaker:
             started_at = asyncio.get_running_loop().time() - seconds
             if started_at < self._opened_at:  # a long job from before the fault does not show a recovery
                 return
-        self._longest_failure_seconds = max(seconds, self._longest_failure_seconds) if self._failure_count else seconds
+        if not self._failure_count:
+            self._longest_failure_seconds = 0.0
+        is_interrupted = isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.CONNECTION_BROKEN
+        if not is_interrupted:
+            self._longest_failure_seconds = max(seconds, self._longest_failure_seconds)
         self._unavailable_count = self._unavailable_count + 1 if is_unavailable else 0
         if is_server_error or is_unavailable:
             self._count_failure(message)

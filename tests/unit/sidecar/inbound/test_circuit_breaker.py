@@ -100,6 +100,21 @@ async def test_long_trial_holds_up_other_jobs_only_if_the_failures_were_slow_too
     assert len(orders.app.in_flight) == running_count
 
 
+async def test_crash_during_a_long_job_does_not_prolong_the_trial(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="4")
+    await fail_calls(orders, checkout, 9)
+    await checkout.send("orders")
+    await asyncio.sleep(20)
+    (await orders.app.next_request()).reset()
+    await harness.settle()
+
+    for _ in range(3):
+        await checkout.send("orders")
+    await asyncio.sleep(10)
+
+    assert len(orders.app.in_flight) >= 3
+
+
 async def test_oversized_responses_do_not_open_the_circuit(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_MAX_BODY="64KiB")
     for _ in range(10):
