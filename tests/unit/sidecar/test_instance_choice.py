@@ -180,6 +180,19 @@ async def test_crash_suspects_wait_visibly_and_leave_the_other_slots_to_new_jobs
     assert ["during a crash" in job["limit"] for job in jobs] == [True] * 3
 
 
+async def test_redelivery_of_a_running_long_job_leaves_the_free_slot_usable(harness: Harness) -> None:
+    pod = await start(harness, seconds=600, slots=2, MESHQ_APP_TIMEOUT="1h")
+    await send(pod, count=1, path="/running")
+    await asyncio.sleep(10)
+    with harness.faults.outage("broker", pod):
+        await asyncio.sleep(2)
+
+    await send(pod, count=1, path="/new")
+    await asyncio.sleep(5)
+
+    assert [request.target for request in pod.app.in_flight] == ["/running", "/new"]
+
+
 async def test_duplicate_that_waits_for_its_original_does_not_block_other_jobs(harness: Harness) -> None:
     pod = await start(harness, seconds=600, slots=2, MESHQ_APP_TIMEOUT="1h")
     for _ in range(2):

@@ -148,8 +148,11 @@ class Admission:
         self._running_suspect: Slot | None = None
         self._trial: Slot | None = None
         """The one message that the half-open circuit has admitted."""
-        self._slow_jobs: set[Slot] = set()
-        """The long jobs (those with a timeout above the default) that have been running for `SLOW_JOB_SECONDS`."""
+        self._slow_jobs: dict[Slot, Delivery] = {}
+        """The long jobs (those with a timeout above the default) that have been running for `SLOW_JOB_SECONDS`.
+
+        Each has its latest delivery, because a redelivery occupies the prefetch until the consumers resubscribe.
+        """
         self._prefetch_generation = 0
         self.parked: dict[Slot, float] = {}
         """The running jobs that wait for their children, and since when (monotonic seconds). They occupy no slot."""
@@ -493,7 +496,11 @@ class Admission:
             may_lift_limit: Whether to remove the limit if no slow job remains. True if a new sample shows a fast app.
         """
         cutoff = self._clock.monotonic() - SLOW_JOB_SECONDS
-        slow_jobs = {slot for slot in self._get_long_jobs() if slot.started_at + slot.parked_seconds <= cutoff}
+        slow_jobs = {
+            slot: slot.message.lease.delivery
+            for slot in self._get_long_jobs()
+            if slot.started_at + slot.parked_seconds <= cutoff
+        }
         limit = None
         # The limit also holds between two slow jobs, so that the same messages are not fetched and requeued each time.
         if slow_jobs or (self.limit_during_slow_jobs is not None and not may_lift_limit):
