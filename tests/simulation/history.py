@@ -147,7 +147,9 @@ class Message:
     def last_seen_at(self) -> float:
         """The last time at which it is known to have been unfinished."""
         times = [*(each.ended_at for each in self.attempts), *(each.at for each in self.dead_letters)]
-        return max(times, default=self.cancel_confirmed_at if self.cancel_confirmed_at < NEVER else self.sent_at)
+        if self.cancel_confirmed_at < NEVER:
+            times.append(self.cancel_confirmed_at)
+        return max(times, default=self.sent_at)
 
 
 class DeadLetter(NamedTuple):

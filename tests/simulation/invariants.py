@@ -286,7 +286,10 @@ def start_conditions_hold(history: History) -> Iterator[Finding]:
         age = attempt.started_at - message.sent_at
         if age < message.delay - ROUNDING_SECONDS:
             yield Finding(attempt.started_at, f"started after {age:.2f} s of its delay", message)
-        if age > message.timeout + ROUNDING_SECONDS and message.is_timeout_sent and not message.replayed_at:
+        # A replay cannot be attributed to a message whose client never received its ID.
+        is_unidentified = message.is_durable and not message.id
+        may_be_replay = message.replayed_at or (is_unidentified and history.had({"replay"}, message.sent_at))
+        if age > message.timeout + ROUNDING_SECONDS and message.is_timeout_sent and not may_be_replay:
             yield Finding(attempt.started_at, f"started {age - message.timeout:.2f} s after its deadline", message)
         if message.version not in ("", attempt.replica.version):
             yield Finding(attempt.started_at, f"started on version {attempt.replica.version}", message)
