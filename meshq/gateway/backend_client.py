@@ -1,22 +1,24 @@
-"""Sends the gateway's calls: through the mesh, or directly to the endpoints of a Service without sidecars.
+"""Sends the gateway's calls: through the mesh, or directly to pods without sidecars.
 
-A backend is either an `Address` (a mesh service, reached through the broker by the gateway's own sidecar) or a
-`ServicePort` (a port of a Kubernetes Service, reached over plain HTTP). The proxy calls `resolve` for each request, and
-passes the resulting destination to `call`.
+A backend is either an `Address` (a mesh service) or a `ServicePort` (a port of a Kubernetes Service). The proxy calls
+`resolve` for each request, and passes the resulting destination to `call`. That reaches an `Address` through the broker
+with the gateway's own sidecar, and a `ServicePort` over plain HTTP.
 """
 
 import random
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from meshq.core.errors import Code, Problem
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, get_error_code, get_header
 from meshq.core.names import get_namespace
-from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call
+from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call, CaptureOptions
 from meshq.core.selectors import Address
+from meshq.core.traffic.routing import TERMINATING_STATES
 from meshq.core.url_rewriting import PathMount, add_mount_prefix
 from meshq.gateway.config.fields import ServicePort
 from meshq.http.client_pool import ClientPool, Endpoint
@@ -30,8 +32,20 @@ MAX_DIRECT_MIRRORS = 16
 """The limit of mirrored requests in flight outside the mesh. Each holds a body that no client is waiting for."""
 _ERROR_CODES = {FailureKind.TIMEOUT: Code.DEADLINE, FailureKind.CONNECTION_REFUSED: Code.UNAVAILABLE}
 
-EndpointTable = Mapping[ServicePort, Sequence[Endpoint]]
-"""The ready endpoints of each backend outside the mesh. A backend that must not be proxied has no entry."""
+
+class ReadyEndpoints(NamedTuple):
+    """The ready endpoints of a Service port."""
+
+    direct: Sequence[Endpoint]
+    """The endpoints that have no sidecar, as far as Kubernetes objects show."""
+    sidecar_count: int
+    """The number of endpoints that have one."""
+    has_known_sidecars: Mapping[str, bool]
+    """For each mesh service to which the endpoints may belong, whether any pod shows a sidecar of that service."""
+
+
+EndpointTable = Mapping[ServicePort, ReadyEndpoints]
+"""The ready endpoints of each Service port. An invalid backend has no entry."""
 
 
 class BackendClient:
@@ -49,17 +63,32 @@ class BackendClient:
     def resolve(self, backend: Address | ServicePort) -> Address | ServicePort | None:
         """Return the current destination, or None if it is invalid. A bare name is in the gateway's namespace.
 
-        The registry is checked for each request, so that a service is never proxied directly once it has registered.
+        The mesh gets the share of a Service's requests that its ready pods with sidecars would get from Kubernetes.
         """
         if isinstance(backend, Address):
             return backend.qualify(self._namespace)
+        endpoints = self.endpoints.get(backend)
+        if endpoints is None:
+            address = backend.mesh_address
+            if address is None or address.port is not None:
+                return None
+            # A Service without a selector becomes valid when its service registers.
+            return address if self._is_mesh_only(address.service, has_known_sidecars=False) else None
+        if any(self._is_mesh_only(service, is_known) for service, is_known in endpoints.has_known_sidecars.items()):
+            return backend.mesh_address
+        if not endpoints.direct:
+            return backend.mesh_address if backend.is_meshed else backend
+        has_sidecar = random.randrange(endpoints.sidecar_count + len(endpoints.direct)) < endpoints.sidecar_count
+        return backend.mesh_address if has_sidecar else backend
+
+    def _is_mesh_only(self, service: str, has_known_sidecars: bool) -> bool:
+        """Return whether a direct request could bypass the service's `allow` list, or an unrecognized sidecar."""
         snapshot = self.sender.snapshots.snapshot
-        # Until the registry has been read, assume that the Service is in the mesh: a direct request could bypass its
-        # `allow` list.
-        service = backend.mesh_service
-        if service and (service in snapshot.services or not snapshot.scope.covers(service)):
-            return Address(service)
-        return backend if backend in self.endpoints else None
+        is_policy_known = snapshot.scope.covers(service) and not snapshot.is_policy_unknown(service)
+        if not is_policy_known or snapshot.get_policy(service).allow is not None:
+            return True
+        is_running = any(instance.state not in TERMINATING_STATES for instance in snapshot.get_instances(service))
+        return is_running and not has_known_sidecars
 
     def should_stream(self, destination: Address | ServicePort, call: Call) -> bool:
         """Return whether a destination from `resolve` accepts a small request body while it is still arriving."""
@@ -70,19 +99,27 @@ class BackendClient:
     ) -> Callable[[], None]:
         """Send a call to a destination from `resolve`, and return a function that cancels the call."""
         if isinstance(destination, Address):
-            if call.address is not destination:
-                call = replace(call, address=destination)
-            return self._caller.call(call, on_response)
+            return self._caller.call(self._address_call(call, destination), on_response)
         direct_call = _DirectCall(
             pool=self._pool,
             sender=self.sender,
             backend=destination,
-            endpoints=self.endpoints[destination],
+            endpoints=self.endpoints[destination].direct,
             call=call,
             on_response=on_response,
         )
         direct_call.send()
         return direct_call.cancel
+
+    def _address_call(self, call: Call, address: Address) -> Call:
+        if address.port is None:
+            return call if call.address is address else replace(call, address=address)
+        # A captured call would otherwise have no default timeout, and reach the app with the client's HTTP version.
+        policy = self.sender.snapshots.snapshot.get_policy(address.service)
+        default_timeout_ms = DEFAULT_TIMEOUT_MS if call.stream is None else None  # an upload may take longer
+        timeout_ms = call.timeout_ms or policy.timeout_ms or default_timeout_ms
+        options = CaptureOptions(may_pass_through=False, should_withdraw=lambda: False, group=address)
+        return replace(call, address=address, timeout_ms=timeout_ms, protocol="", capture=options)
 
     def record_shed(self, backend: Address | ServicePort | None, route_label: str) -> None:
         """Record a request that the `LoadShedder` has not admitted, under its service if that is in the mesh."""
@@ -93,7 +130,7 @@ class BackendClient:
         """Send a copy of a call, and discard its response."""
         destination = self.resolve(backend)
         if isinstance(destination, Address):
-            self._caller.mirror(replace(call, address=destination))
+            self._caller.mirror(self._address_call(call, destination))
         elif destination is None or call.stream is not None or self._direct_mirrors_in_flight >= MAX_DIRECT_MIRRORS:
             self.sender.metrics.count("mirror_dropped")
         else:

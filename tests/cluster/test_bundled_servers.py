@@ -587,7 +587,7 @@ def test_gateway_serves_direct_protected_and_async_routes_on_one_host(gateway_ur
 
     assert expect(200, "/orders").json()["caller"] == f"gateway.{MESHQ}"
     assert expect(200, "/solver").json()["pod"].startswith("solver-")
-    expect(503, "/alias")  # a second Service does not lead past the sidecars
+    assert expect(200, "/alias").json()["caller"] == f"gateway.{MESHQ}"  # a second Service uses the sidecars too
     expect(401, "/admin")
     expect(200, "/admin", Authorization="Bearer key")
     assert expect(200, expect(202, "/jobs", "POST").headers["location"]).json()["pod"].startswith("orders-")

@@ -96,6 +96,9 @@ class RunningGateway:
         broker.secret += self.password_suffix
         return broker, self._registry.connect(), self._store
 
+    def connect_registry(self) -> Any:
+        return self._registry.connect()
+
     async def declare_queue(self, name: str) -> None:
         """Declare the queue of an external AMQP worker."""
         broker = self._hub.connect("worker")

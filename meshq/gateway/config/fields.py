@@ -78,14 +78,16 @@ Network = Annotated[ipaddress.IPv4Network | ipaddress.IPv6Network, parsed_by(_pa
 
 
 class ServicePort(NamedTuple):
-    """A port of a Kubernetes Service outside the mesh. Only Kubernetes objects can refer to one."""
+    """A port of a Kubernetes Service. Only Kubernetes objects can refer to one."""
 
     namespace: str
     service: str
     port: int | str | None
     """The port's number or name, as in the reference."""
-    mesh_service: str
-    """The identifier under which this Service registers if it joins the mesh; empty if its name is invalid there."""
+    mesh_address: Address | None
+    """The address of this port on the pods that have or get a sidecar; None if they have no valid service name."""
+    is_meshed: bool
+    """Whether it is in the registry, or its pods have or will get sidecars."""
 
     def __str__(self) -> str:
         return f"{self.namespace}/{self.service}"

@@ -1,39 +1,52 @@
-"""Resolves backend references to mesh addresses or, for Services outside the mesh, to their endpoints.
+"""Resolves backend references to mesh addresses and endpoints.
 
-A Service is meshed if it is in the registry, or its pods have or may get sidecars. The gateway must never connect to
-such pods directly, because that would bypass the service's `allow` list of callers. The endpoints of other Services are
-therefore checked too.
+A reference to a Kubernetes Service leads to that port of the pods that it selects: through the mesh if a pod has a
+sidecar, and directly if it has none. The gateway must never connect to a pod that has one, because that would bypass
+the service's `allow` list of callers.
 
-A meshed Kubernetes Service refers to the mesh service of the same name and namespace. `group: meshq.io, kind: Service`
-refers to a mesh service directly, with an optional selector (`orders@2`), and needs no Kubernetes Service.
+`group: meshq.io, kind: Service` refers to a mesh service directly, with an optional selector (`orders@2`), and needs no
+Kubernetes Service.
 """
 
 import re
 from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
 from functools import cached_property
+from itertools import product
 
 from meshq.core.ip import is_forbidden_backend_address, parse_ip_address
-from meshq.core.names import SERVICE_PATTERN, format_service, get_namespace, qualify
-from meshq.core.selectors import parse_address
+from meshq.core.names import SERVICE_PATTERN, format_service, get_namespace, qualify, split_namespace
+from meshq.core.registry import capture
+from meshq.core.selectors import Address, parse_address
+from meshq.gateway.backend_client import ReadyEndpoints
 from meshq.gateway.config.fields import ServicePort
 from meshq.gateway.config.model import KubernetesSettings
 from meshq.gateway.kube.annotations import review_annotations
 from meshq.gateway.kube.objects import (
     GATEWAY_API_GROUP,
     MESH_API_GROUP,
+    WORKLOAD_KINDS,
     Kind,
     ObjectSnapshot,
     Referrer,
     get_annotations,
 )
-from meshq.gateway.kube.sidecars import Injection, find_sidecar_evidence, list_selected
+from meshq.gateway.kube.sidecars import (
+    Injection,
+    detect_service_name,
+    find_sidecar_evidence,
+    is_app_port,
+    list_mesh_pods,
+    list_selected,
+    summarize_pod,
+)
 from meshq.http.client_pool import Endpoint
 from meshq.kube.gateway_api import Condition, unresolved_condition
 from meshq.kube.watch import KubeObject, get_namespaced_name
 
 _SERVICE_NAME_LABEL = "kubernetes.io/service-name"
 _UNSUPPORTED_APP_PROTOCOLS = frozenset({"https", "tls", "grpc", "h2c", "kubernetes.io/h2c", "kubernetes.io/wss"})
+_UNKNOWN_POD = summarize_pod({"metadata": {"name": ""}})
 
 ResolvedBackend = tuple[str | ServicePort | None, Condition | None]
 """(mesh address or Service port, error condition). If the first is None, requests to the backend get a 500 response.
@@ -43,7 +56,7 @@ Both can be set, as for a service that has not registered yet: the route keeps t
 
 
 class BackendResolver:
-    """Resolves backend references, and collects the endpoints of those outside the mesh.
+    """Resolves backend references, and collects their endpoints.
 
     Args:
         objects: The cluster's objects.
@@ -60,24 +73,22 @@ class BackendResolver:
         self._has_namespaces = has_namespaces
         self._settings = settings
         self.ignored_annotations = settings.ignored_annotations
-        self.endpoints: dict[ServicePort, list[Endpoint]] = {}
-        """The ready endpoints of each valid backend outside the mesh that has been resolved."""
-        self._error_by_backend: dict[ServicePort, Condition | None] = {}
-        self._meshed_endpoints: dict[str, set[Endpoint]] = {}
+        self.endpoints: dict[ServicePort, ReadyEndpoints] = {}
+        """The ready endpoints of each valid Service port that has been resolved."""
+        self._resolved_ports: dict[tuple[str, str, int | str | None], ResolvedBackend] = {}
+        self._sidecar_names: dict[str, set[str]] = {}
+        self._meshed_endpoints: dict[str, dict[Endpoint, set[str]]] = {}
 
-    def review_service(self, ref: KubeObject, namespace: str, is_meshed: bool) -> tuple[list[str], list[str]]:
-        """Check the annotations and ports of the Service that a backend refers to, and return (errors, warnings)."""
+    def review_service(self, ref: KubeObject, namespace: str) -> tuple[list[str], list[str]]:
+        """Check the annotations of the Service that a backend refers to, and return (errors, warnings)."""
         service = self._objects.get(Kind.SERVICE, ref.get("namespace") or namespace, ref["name"])
         if ref.get("group") or service is None:
             return [], []
         review = review_annotations(
             get_annotations(service), self.ignored_annotations, ingress_controller_keys_only=True
         )
-        warnings = review.warnings
-        if is_meshed and len(service["spec"].get("ports") or ()) > 1:
-            warnings.append("the backend's port is ignored, because requests go to the sidecar's app port")
         prefix = f"Service {ref['name']}: "
-        return [prefix + message for message in review.errors], [prefix + message for message in warnings]
+        return [prefix + message for message in review.errors], [prefix + message for message in review.warnings]
 
     def resolve(
         self, ref: KubeObject, namespace: str, referrer_group: str = GATEWAY_API_GROUP, referrer_kind: str = "HTTPRoute"
@@ -107,20 +118,65 @@ class BackendResolver:
         service = self._objects.get(Kind.SERVICE, target_namespace, name)
         if service is None:
             return None, unresolved_condition("BackendNotFound", f"there is no Service {name} in {target_namespace}")
-        mesh_service = self._get_mesh_service(service)
-        if mesh_service in self._mesh_services:
-            return format_service(mesh_service), None
-        if evidence := find_sidecar_evidence(service, self._objects):
-            explanation = f". Its Service is not proxied directly, because {evidence}"
-            return self._resolve_mesh_address(name, target_namespace, explanation)
-        backend = ServicePort(target_namespace, name, ref.get("port"), mesh_service)
-        if backend not in self._error_by_backend:
-            self._error_by_backend[backend] = self._add_endpoints(backend, service)
-        return backend, self._error_by_backend[backend]
+        key = (target_namespace, name, ref.get("port"))
+        if key not in self._resolved_ports:
+            self._resolved_ports[key] = self._resolve_service(service, ref.get("port"))
+        return self._resolved_ports[key]
 
-    def _get_mesh_service(self, service: KubeObject) -> str:
-        """Return the identifier that a Service has once it is in the mesh, or "" if its name is invalid there."""
+    def _resolve_service(self, service: KubeObject, port_ref: int | str | None) -> ResolvedBackend:
         namespace, name = get_namespaced_name(service)
+        port = next(
+            (port for port in _list_tcp_ports(service) if port_ref in (port["port"], port.get("name", ""))), None
+        )
+        own_service = self._get_mesh_service(namespace, name)
+        evidence = find_sidecar_evidence(service, self._objects)
+        is_meshed = bool(evidence) or own_service in self._mesh_services
+        address = self._find_mesh_address(service, port, is_meshed)
+        backend = ServicePort(namespace, name, port_ref, address, is_meshed)
+        error = self._add_endpoints(backend, service, port)
+        has_direct_endpoints = backend in self.endpoints and bool(self.endpoints[backend].direct)
+        if not is_meshed or address is None or has_direct_endpoints:
+            return backend, error
+        explanation = f". Its Service is not proxied directly, because {evidence}"
+        mesh_name, _ = split_namespace(address.service)
+        mesh_backend, mesh_error = self._resolve_mesh_address(mesh_name, namespace, explanation)
+        if address.port is None:
+            return mesh_backend, mesh_error
+        return backend, error or mesh_error
+
+    def _find_mesh_address(self, service: KubeObject, port: KubeObject | None, is_meshed: bool) -> Address | None:
+        """Return the address that leads through the mesh to one of a Service's `ports`, or None if there is none.
+
+        For the app port of a mesh service's own Service, that is the plain address, which also accepts jobs. Any other
+        address names the pods and their port, as that of a captured call does.
+        """
+        namespace, name = get_namespaced_name(service)
+        spec = service["spec"]
+        own_service = self._get_mesh_service(namespace, name)
+        if port is None:
+            return Address(own_service) if own_service and not spec.get("ports") else None
+        pods = list_mesh_pods(service, self._objects)
+        names = {pod["service"] for pod in pods} - {""}
+        if pods and not names and is_meshed and own_service not in self._mesh_services:
+            names = {detect_service_name(pods[0], self._objects)}
+        mesh_name = name if name in names else min(names, default=name)
+        mesh_service = self._get_mesh_service(namespace, mesh_name)
+        if not mesh_service:
+            return None
+        if mesh_name == name and all(is_app_port(service, port, pod) for pod in pods or [_UNKNOWN_POD]):
+            return Address(mesh_service)
+        captured_port = capture.ServicePort(
+            name=name,
+            port=port["port"],
+            service=mesh_service,
+            addresses=(spec.get("clusterIP", ""),),
+            selector=tuple(sorted((spec.get("selector") or {}).items())),
+            target_port=str(port.get("targetPort") or port["port"]),
+        )
+        return Address(mesh_service, port=captured_port)
+
+    def _get_mesh_service(self, namespace: str, name: str) -> str:
+        """Return the identifier that a name has in the mesh, or "" if it is invalid there."""
         if not re.fullmatch(SERVICE_PATTERN, name):
             return ""
         return qualify(name, namespace if self._has_namespaces else "")
@@ -152,12 +208,9 @@ class BackendResolver:
             message = f"{name} has a namespace, but the gateway has none: ask an operator to set its MESHQ_NAMESPACE"
         return str(address), unresolved_condition("BackendNotFound", message)
 
-    def _add_endpoints(self, backend: ServicePort, service: KubeObject) -> Condition | None:
+    def _add_endpoints(self, backend: ServicePort, service: KubeObject, port: KubeObject | None) -> Condition | None:
         """Add a Service's ready endpoints to `endpoints`. Return the reason if it, or one of them, is rejected."""
-        spec = service["spec"]
-        ports = [port for port in spec.get("ports") or () if port.get("protocol", "TCP") == "TCP"]
-        port = next((port for port in ports if backend.port in (port["port"], port.get("name", ""))), None)
-        if spec.get("type") == "ExternalName":
+        if service["spec"].get("type") == "ExternalName":
             return unresolved_condition("InvalidKind", f"Service {backend} has the unsupported type ExternalName")
         if not self._has_selector_or_exemption(service):
             message = (
@@ -166,26 +219,57 @@ class BackendResolver:
             )
             return unresolved_condition("RefNotPermitted", message)
         if port is None:
-            available = ", ".join(str(port["port"]) for port in ports) or "none"
+            available = ", ".join(str(port["port"]) for port in _list_tcp_ports(service)) or "none"
             return unresolved_condition("BackendNotFound", f"name a TCP port of Service {backend}; it has {available}")
         if (port.get("appProtocol") or "").lower() in _UNSUPPORTED_APP_PROTOCOLS:
             message = f"Service {backend} has appProtocol {port['appProtocol']}, but the gateway sends plain HTTP/1.1"
             return unresolved_condition("UnsupportedProtocol", message)
 
         endpoints = set[Endpoint]()
+        sidecar_endpoints = set[Endpoint]()
         errors = set[str]()
-        pod_ips = {ip for pod in list_selected(service, self._objects, Kind.POD) for ip in pod["ips"]}
+        services = set() if backend.mesh_address is None else {backend.mesh_address.service}
+        pods = list_selected(service, self._objects, Kind.POD)
+        pod_ips = {ip for pod in pods for ip in pod["ips"]}
+        sidecar_ips = {ip for pod in pods if pod["has_sidecar"] for ip in pod["ips"]}
+        pod_addresses = {(pod["metadata"]["name"], ip) for pod in pods for ip in pod["ips"]}
         meshed_endpoints = self._get_meshed_endpoints(backend.namespace)
-        for (address, port_number), target_ref in self._iter_ready_endpoints(service, port.get("name") or ""):
+        for endpoint, target_ref in self._iter_ready_endpoints(service, port.get("name") or ""):
+            address, _ = endpoint
+            if address in sidecar_ips:
+                sidecar_endpoints.add(endpoint)
+                continue
             error = self._check_endpoint(address, target_ref, service, pod_ips)
-            if (address, port_number) in meshed_endpoints:
-                error = "it also belongs to a Service in the mesh"
+            may_have_sidecar = backend.is_meshed or endpoint in meshed_endpoints
+            if may_have_sidecar and (target_ref.get("name"), address) not in pod_addresses:
+                error = "it belongs to a Service in the mesh, and its pod is not known"
             if error:
                 errors.add(f"endpoint {address} of Service {backend} is not used, because {error}")
             else:
-                endpoints.add((address, port_number))
-        self.endpoints[backend] = sorted(endpoints)
+                endpoints.add(endpoint)
+                services.update(meshed_endpoints.get(endpoint, ()))
+        if self._may_have_allow_list(backend.namespace, services):
+            endpoints.clear()
+        self.endpoints[backend] = ReadyEndpoints(
+            direct=sorted(endpoints),
+            sidecar_count=len(sidecar_endpoints),
+            has_known_sidecars={each: self._has_known_sidecars(backend.namespace, each) for each in services},
+        )
         return unresolved_condition("RefNotPermitted", "; ".join(sorted(errors))) if errors else None
+
+    def _may_have_allow_list(self, namespace: str, services: Iterable[str]) -> bool:
+        """Return whether a MeshService restricts one of the services, or an ignored object may hide that."""
+        if self._objects.describe_rejected_object(namespace, Kind.MESH_SERVICE, Kind.POD, *WORKLOAD_KINDS):
+            return True
+        objects = [self._objects.get(Kind.MESH_SERVICE, namespace, split_namespace(each)[0]) for each in services]
+        return any(obj is not None and obj.get("has_allow") for obj in objects)
+
+    def _has_known_sidecars(self, namespace: str, service: str) -> bool:
+        name, _ = split_namespace(service)
+        if namespace not in self._sidecar_names:
+            pods = self._objects.find(Kind.POD, namespace)
+            self._sidecar_names[namespace] = {pod["service"] for pod in pods if pod["has_sidecar"]}
+        return name in self._sidecar_names[namespace]
 
     def _iter_ready_endpoints(self, service: KubeObject, port_name: str) -> Iterator[tuple[Endpoint, KubeObject]]:
         """Yield each ready endpoint of one of the Service's ports, with its `targetRef`."""
@@ -209,18 +293,20 @@ class BackendResolver:
         namespace, name = get_namespaced_name(service)
         return self._objects.find(Kind.ENDPOINT_SLICE, namespace, {_SERVICE_NAME_LABEL: name})
 
-    def _get_meshed_endpoints(self, namespace: str) -> set[Endpoint]:
-        """Return the endpoints of the namespace's registered Services, whose sidecars may not be recognizable."""
-        if namespace not in self._meshed_endpoints:
-            self._meshed_endpoints[namespace] = {
-                (endpoint["addresses"][0], port.get("port"))
-                for service in self._objects.find(Kind.SERVICE, namespace)
-                if self._get_mesh_service(service) in self._mesh_services
-                for item in self._find_slices(service)
-                for endpoint in item.get("endpoints") or ()
-                for port in item.get("ports") or ()
-            }
-        return self._meshed_endpoints[namespace]
+    def _get_meshed_endpoints(self, namespace: str) -> dict[Endpoint, set[str]]:
+        """Return the namespace's registered services by their Services' endpoints. A sidecar may be unrecognizable."""
+        if namespace in self._meshed_endpoints:
+            return self._meshed_endpoints[namespace]
+        services: dict[Endpoint, set[str]] = {}
+        for service in self._objects.find(Kind.SERVICE, namespace):
+            mesh_service = self._get_mesh_service(*get_namespaced_name(service))
+            if mesh_service not in self._mesh_services:
+                continue
+            for item in self._find_slices(service):
+                for endpoint, port in product(item.get("endpoints") or (), item.get("ports") or ()):
+                    services.setdefault((endpoint["addresses"][0], port.get("port")), set()).add(mesh_service)
+        self._meshed_endpoints[namespace] = services
+        return services
 
     def _check_endpoint(self, address: str, target_ref: KubeObject, service: KubeObject, pod_ips: set[str]) -> str:
         """Return why an endpoint must not be used, or "" if it may be.
@@ -262,6 +348,10 @@ class BackendResolver:
     @cached_property
     def _cluster_ips(self) -> set[str]:
         return {ip for service in self._objects.find(Kind.SERVICE, namespace=None) for ip in _get_cluster_ips(service)}
+
+
+def _list_tcp_ports(service: KubeObject) -> list[KubeObject]:
+    return [port for port in service["spec"].get("ports") or () if port.get("protocol", "TCP") == "TCP"]
 
 
 def _get_cluster_ips(service: KubeObject) -> set[str]:

@@ -29,6 +29,7 @@ from meshq.gateway.kube.sidecars import summarize_pod
 from meshq.gateway.kube.translate import Translation, translate_objects
 from meshq.interfaces import Clock
 from meshq.kube.errors import KubernetesApiError
+from meshq.kube.network_policy import restricts_callers
 from meshq.kube.watch import (
     RETRY_DELAY_SECONDS,
     KubeObject,
@@ -55,7 +56,7 @@ TMPFS_DIR = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 """In-memory directory for private keys; None selects the default temporary directory."""
 _REDUCERS_BY_KIND: dict[Kind, Callable[[KubeObject], KubeObject]] = {
     **dict.fromkeys((Kind.POD, *WORKLOAD_KINDS), summarize_pod),
-    Kind.MESH_SERVICE: lambda _: {},
+    Kind.MESH_SERVICE: lambda mesh_service: {"has_allow": restricts_callers(mesh_service)},
 }
 """Reduce the objects of some kinds to the parts that the gateway needs."""
 
@@ -110,7 +111,7 @@ class KubernetesController:
         base_config: The settings that do not come from Kubernetes, including the name of the gateway's Service.
         apply_config: Called with each new configuration.
         is_valid_key_pair: Validates the certificate and key from a TLS Secret.
-        set_endpoints: Called with the endpoints of the backends outside the mesh, which change more often than routes.
+        set_endpoints: Called with the endpoints of the backend Services, which change more often than routes.
         max_body_bytes: The highest `maxBody` that a policy may set.
         has_namespaces: Whether the mesh's services have namespaces.
     """

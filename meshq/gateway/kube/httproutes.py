@@ -87,7 +87,7 @@ def parse_rules(
     parsed_rules = ParsedRules(errors=list(route_errors))
 
     def resolve(ref: KubeObject, errors: list[str]) -> str | ServicePort | None:
-        """Return a mesh address, a Service port outside the mesh, or None.
+        """Return a mesh address, a Service port, or None.
 
         Problems that invalidate the rule are appended to `errors`.
         """
@@ -95,8 +95,7 @@ def parse_rules(
         if problem is not None:
             parsed_rules.unresolved_refs.append(problem)
         if address is not None:
-            is_meshed = isinstance(address, str)
-            service_errors, warnings = backend_resolver.review_service(ref, namespace, is_meshed)
+            service_errors, warnings = backend_resolver.review_service(ref, namespace)
             errors.extend(service_errors)
             parsed_rules.warnings += warnings
         return address

@@ -22,7 +22,7 @@ from meshq.gateway.config.fields import BackendName, ServicePort
 from meshq.gateway.config.loader import find_empty_values
 from meshq.gateway.config.model import KubernetesSettings
 from meshq.gateway.config.policy import GatewayPolicySpec, PolicyAccess, PolicyExternalAuth
-from meshq.gateway.config.routes import ResponseMode, Rule
+from meshq.gateway.config.routes import BackendRef, ResponseMode, Rule
 from meshq.gateway.kube.backends import BackendResolver
 from meshq.gateway.kube.objects import (
     CONTROLLER_NAME,
@@ -98,12 +98,12 @@ class RoutePolicies:
             settings |= attachment.settings
             if "mode" in attachment.settings:
                 mode_source = attachment
-        unmeshed_backends = [ref.name for ref in rule.backend_refs or () if isinstance(ref.name, ServicePort)]
-        if unmeshed_backends and mode_source is not None and settings["mode"] is ResponseMode.ASYNC:
-            mode_source.rule_error = (
-                f"`mode: async` needs a queue, but Service {unmeshed_backends[0]} is not in the mesh"
-            )
-            errors.append(f"GatewayPolicy {mode_source.policy_name} cannot be applied: {mode_source.rule_error}")
+        if rule.backend_refs and mode_source is not None and settings["mode"] is ResponseMode.ASYNC:
+            try:
+                settings["backend_refs"] = tuple(map(_to_job_backend, rule.backend_refs))
+            except ValueError as error:
+                mode_source.rule_error = str(error)
+                errors.append(f"GatewayPolicy {mode_source.policy_name} cannot be applied: {error}")
         return rule.model_copy(update=settings), errors
 
     def mark_served(self) -> None:
@@ -272,3 +272,18 @@ def _list_identity_headers(spec: KubeObject) -> frozenset[bytes]:
     names = list(claims.values())
     names += http.get("allowedResponseHeaders") or ()
     return to_identity_headers(has_api_keys="clients" in access, names=names)
+
+
+def _to_job_backend(ref: BackendRef) -> BackendRef:
+    """Replace a Service port with its mesh service. Raise ValueError if jobs cannot reach that port."""
+    backend = ref.name
+    if not isinstance(backend, ServicePort):
+        return ref
+    if not backend.is_meshed or backend.mesh_address is None:
+        raise ValueError(f"`mode: async` needs a queue, but Service {backend} is not in the mesh")
+    if backend.mesh_address.port is not None:
+        raise ValueError(
+            f"`mode: async` cannot be limited to port {backend.port} of Service {backend}: "
+            f"to reach the app port of {backend.mesh_address}, refer to it with `group: {MESH_API_GROUP}`"
+        )
+    return ref.model_copy(update={"name": backend.mesh_address})

@@ -1,14 +1,22 @@
-"""Decides from Kubernetes objects whether the pods of a Service have, or will get, sidecars.
-
-A direct request to such a pod would bypass the service's `allow` list, so a doubtful case counts as having sidecars.
-"""
+"""Decides from Kubernetes objects whether the pods of a Service have or will get sidecars, and with which settings."""
 
 from enum import Enum, auto
 
 from meshq.gateway.kube.objects import WORKLOAD_KINDS, Kind, ObjectSnapshot, get_annotations, get_labels
+from meshq.kube.detect import DetectionContext, Workload, detect_app
 from meshq.kube.pod import SIDECAR_CONTAINER, is_disabled, is_injected
-from meshq.kube.sidecar_config import ACME_SOLVER_LABEL, INJECT_METADATA_KEY, SKIPPED_ANNOTATION, asks_for_mesh
+from meshq.kube.ports import list_target_ports, select_app_ports
+from meshq.kube.sidecar_config import (
+    ACME_SOLVER_LABEL,
+    ANNOTATION_PREFIX,
+    INJECT_METADATA_KEY,
+    SERVICE_METADATA_KEY,
+    SKIPPED_ANNOTATION,
+    asks_for_mesh,
+)
 from meshq.kube.watch import KubeObject, get_namespaced_name
+
+_PROBES = ("readinessProbe", "livenessProbe", "startupProbe")
 
 
 class Injection(Enum):
@@ -21,7 +29,10 @@ class Injection(Enum):
 
 
 def summarize_pod(obj: KubeObject) -> KubeObject:
-    """Reduce a pod, or a workload's pod template, to its name, labels, `ips` and `injection`."""
+    """Reduce a pod, or a workload's pod template, to its name, labels, addresses, ports and sidecar settings.
+
+    `service` and `app_port` are "" if neither a sidecar nor an annotation sets them.
+    """
     template = (obj.get("spec") or {}).get("template") or obj
     status = obj.get("status") or {}
     pod = {"metadata": template.get("metadata") or {}, "spec": template.get("spec") or {}}
@@ -29,16 +40,30 @@ def summarize_pod(obj: KubeObject) -> KubeObject:
     ips = {entry["ip"] for entry in status.get("podIPs") or ()}
     if status.get("podIP") is not None:
         ips.add(status["podIP"])
+    sidecars = _list_sidecars(pod)
+    environment = {entry["name"]: entry.get("value") for sidecar in sidecars for entry in sidecar.get("env") or ()}
+    annotations = get_annotations(pod)
+    # Probes help to detect the app port of a workload's future pods.
+    keys = ("ports",) if template is obj else ("ports", *_PROBES)
+    containers = [{key: each[key] for key in keys if key in each} for each in pod["spec"].get("containers") or ()]
     return {
         "metadata": {"namespace": namespace, "name": name, "labels": get_labels(pod)},
+        "spec": {"containers": containers},
         "ips": ips,
         "injection": _classify(pod),
+        "has_sidecar": is_injected(pod) or bool(sidecars),
+        "service": environment.get("MESHQ_SERVICE") or annotations.get(SERVICE_METADATA_KEY, ""),
+        "app_port": environment.get("MESHQ_APP_PORT") or annotations.get(f"{ANNOTATION_PREFIX}app-port", ""),
     }
 
 
-def _classify(pod: dict[str, KubeObject]) -> Injection:
+def _list_sidecars(pod: dict[str, KubeObject]) -> list[KubeObject]:
     containers = [container for key in ("initContainers", "containers") for container in pod["spec"].get(key) or ()]
-    if is_injected(pod) or any(map(_is_sidecar, containers)):
+    return list(filter(_is_sidecar, containers))
+
+
+def _classify(pod: dict[str, KubeObject]) -> Injection:
+    if is_injected(pod) or _list_sidecars(pod):
         return Injection.ENABLED
     if is_disabled(pod):
         return Injection.DISABLED
@@ -63,6 +88,34 @@ def list_selected(service: KubeObject, objects: ObjectSnapshot, *kinds: Kind) ->
     namespace, _ = get_namespaced_name(service)
     selector = service["spec"].get("selector")
     return [pod for kind in kinds for pod in objects.find(kind, namespace, selector)] if selector else []
+
+
+def list_mesh_pods(service: KubeObject, objects: ObjectSnapshot) -> list[KubeObject]:
+    """Return the Service's pods that serve mesh calls or, if there are none, stand-ins for its future pods."""
+    pods = list_selected(service, objects, Kind.POD)
+    serving_pods = [pod for pod in pods if pod["has_sidecar"] and pod["app_port"]]
+    return serving_pods or list_selected(service, objects, *WORKLOAD_KINDS) or pods
+
+
+def detect_service_name(pod: KubeObject, objects: ObjectSnapshot) -> str:
+    """Return the service name that the injector detects for a pod's summary."""
+    namespace, name = get_namespaced_name(pod)
+    context = DetectionContext(services=list(objects.find(Kind.SERVICE, namespace)))
+    return detect_app(pod, Workload(kind="", name=name), context).service.value
+
+
+def is_app_port(service: KubeObject, port: KubeObject, pod: KubeObject) -> bool:
+    """Return whether one of a Service's `ports` leads to the app port that the pod's sidecar has or will get."""
+    containers = pod["spec"]["containers"]
+    targets = [str(target.number) for target in list_target_ports({"spec": {"ports": [port]}}, containers)]
+    if pod["app_port"]:
+        return pod["app_port"] in targets
+    port_count = len(service["spec"]["ports"])
+    known_ports = list_target_ports(service, containers)
+    detected_ports = select_app_ports(known_ports)
+    if detected_ports and len(known_ports) == port_count:
+        return str(detected_ports[0].number) in targets
+    return port_count == 1
 
 
 def find_sidecar_evidence(service: KubeObject, objects: ObjectSnapshot) -> str:

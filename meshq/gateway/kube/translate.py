@@ -42,7 +42,7 @@ class Translation(NamedTuple):
     reserved_hosts: frozenset[tuple[int, str]] = frozenset()
     """The port and hostname of each listener, including the invalid ones."""
     endpoints: EndpointTable = MappingProxyType({})
-    """The ready endpoints of each backend outside the mesh."""
+    """The ready endpoints of each Service port."""
     identity_headers: frozenset[tuple[str, bytes]] = frozenset()
     """(namespace, lower-case name) of the headers that tell apps who the client is, and that clients must not set."""
 

@@ -192,5 +192,5 @@ async def test_second_service_does_not_lead_to_the_endpoints_of_a_registered_one
         gateway.put(*service("selector: {app: bank}"))
         gateway.put_endpoint("web", port)
         gateway.put_route("web", f"{{{WEB}}}")
-        await gateway.wait_for_report("httproutes/web", "also belongs to a Service in the mesh")
+        await gateway.wait_for_report("httproutes/web", "belongs to a Service in the mesh")
         assert (await gateway.request("GET /")).status == 503

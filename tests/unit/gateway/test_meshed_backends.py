@@ -1,0 +1,142 @@
+"""A route reaches the same pods and the same port of a Service, with or without sidecars."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from meshq.core.registry.capture import CaptureTable, ServicePort
+from meshq.gateway.kube.objects import Kind
+from tests.support.gateway import poll_until
+from tests.support.gateway_cluster import ClusterGateway, RecordingApp
+from tests.support.http_tools import running_server
+
+OLD_POD = "{metadata: {labels: {app: web}}, status: {podIP: 127.0.0.1}}"
+OLD_ENDPOINT = "{addresses: [127.0.0.1], targetRef: {kind: Pod, name: old}}"
+NEW_ENDPOINT = "{addresses: [127.0.0.2], targetRef: {kind: Pod, name: new}}"
+LABEL = "metadata: {labels: {meshq.io/inject: enabled}}"
+ASYNC_POLICY = "spec: {targetRefs: [{kind: HTTPRoute, name: web}], mode: async}"
+
+
+@asynccontextmanager
+async def gateway_and_app(folder: Path) -> AsyncIterator[tuple[ClusterGateway, int]]:
+    """Yield a gateway, and the port of an app that has no sidecar yet."""
+    async with running_server(RecordingApp(b"new")) as (_, port), ClusterGateway(folder, namespace="infra") as gateway:
+        yield gateway, port
+
+
+def put_new_pod(gateway: ClusterGateway, app_port: int) -> None:
+    env = f"[{{name: MESHQ_SERVICE, value: web}}, {{name: MESHQ_APP_PORT, value: '{app_port}'}}]"
+    spec = f"{{initContainers: [{{name: meshq, env: {env}}}]}}"
+    gateway.put(Kind.POD, "new", f"{{metadata: {{labels: {{app: web}}}}, spec: {spec}, status: {{podIP: 127.0.0.2}}}}")
+
+
+def put_service(gateway: ClusterGateway, name: str, app_port: int, api_port: int = 1) -> None:
+    ports = f"[{{name: http, port: 80, targetPort: {app_port}}}, {{name: http-api, port: 81, targetPort: {api_port}}}]"
+    gateway.put(Kind.SERVICE, name, f"spec: {{selector: {{app: web}}, ports: {ports}}}")
+
+
+async def wait_for_bodies(gateway: ClusterGateway, *bodies: bytes) -> None:
+    async def has_bodies() -> bool:
+        return {(await gateway.request("GET /")).body for _ in range(20)} == set(bodies)
+
+    await poll_until(has_bodies)
+
+
+async def start_old_pod(gateway: ClusterGateway, backend: str, app_port: int) -> None:
+    """Route to a pod without a sidecar, in a namespace that has injection enabled."""
+    old_port = await gateway.start_outside("web", RecordingApp(b"old"))
+    gateway.put(Kind.NAMESPACE, "/shop", LABEL)
+    gateway.put(Kind.POD, "old", OLD_POD)
+    for name in ("web", backend):
+        put_service(gateway, name, app_port)
+        gateway.put_endpoint(name, old_port, OLD_ENDPOINT)
+    gateway.put_route("web", f"{{backendRefs: [{{name: {backend}, port: 80}}]}}")
+    await wait_for_bodies(gateway, b"old")
+
+
+@pytest.mark.parametrize("backend", ["web", "web-public"])
+async def test_ready_pods_serve_while_injection_is_enabled_and_disabled(tmp_path: Path, backend: str) -> None:
+    async with gateway_and_app(tmp_path) as (gateway, app_port):
+        await start_old_pod(gateway, backend, app_port)
+
+        put_new_pod(gateway, app_port)  # it registers, but is not ready
+        sidecar = await gateway.start_sidecar("web", app_port, namespace="shop", labels="app=web")
+        await wait_for_bodies(gateway, b"old")
+
+        gateway.put_endpoint(backend, app_port, NEW_ENDPOINT)
+        await wait_for_bodies(gateway, b"old", b"new")
+
+        gateway.put(Kind.NAMESPACE, "/shop")
+        gateway.put_endpoint(backend, app_port, endpoint="")
+        await wait_for_bodies(gateway, b"old")
+        await sidecar.stop()
+        gateway.put(Kind.POD, "new")
+        gateway.put_route("web", f"{{backendRefs: [{{name: {backend}, port: 80}}]}}", "{matches: [{method: PUT}]}")
+        await gateway.wait_for_status(500, "PUT /")
+        assert (await gateway.request("GET /")).body == b"old"
+
+
+@pytest.mark.parametrize("backend", ["web", "web-public"])
+async def test_allow_list_stops_direct_requests(tmp_path: Path, backend: str) -> None:
+    async with gateway_and_app(tmp_path) as (gateway, app_port):
+        await start_old_pod(gateway, backend, app_port)
+        gateway.put(Kind.MESH_SERVICE, "web", "spec: {route: {allow: [billing]}}")
+        await gateway.wait_for_status(503)
+
+
+async def test_unrecognized_sidecar_stops_direct_requests(tmp_path: Path) -> None:
+    async with gateway_and_app(tmp_path) as (gateway, app_port):
+        await start_old_pod(gateway, "web", app_port)
+        await gateway.start_sidecar("web", app_port, namespace="shop")
+        assert (await gateway.request("GET /")).body == b"new"
+
+
+async def test_async_route_queues_jobs_while_pods_without_sidecars_remain(tmp_path: Path) -> None:
+    async with gateway_and_app(tmp_path) as (gateway, app_port):
+        await start_old_pod(gateway, "web", app_port)
+        put_new_pod(gateway, app_port)
+        await gateway.start_sidecar("web", app_port, namespace="shop")
+        gateway.put(Kind.POLICY, "jobs", ASYNC_POLICY)
+        await gateway.wait_for_status(202, "POST /")
+
+
+@pytest.mark.parametrize("has_pod", [True, False])
+async def test_route_to_second_port_never_reaches_the_app_port(tmp_path: Path, has_pod: bool) -> None:
+    async with gateway_and_app(tmp_path) as (gateway, app_port):
+        api_port = await gateway.start_outside("web", RecordingApp(b"api"))
+        await gateway.start_sidecar("web", app_port, namespace="shop", labels="app=web")
+        if has_pod:
+            put_new_pod(gateway, app_port)
+        put_service(gateway, "web", app_port, api_port)
+        gateway.put_route("web", "{backendRefs: [{name: web, port: 81}]}")
+        await gateway.wait_for_report("httproutes/web", "ResolvedRefs")
+        assert (await gateway.request("GET /")).status == 421
+
+        row = ServicePort(name="web", port=81, service="web_shop", addresses=("10.0.0.1",), target_port=str(api_port))
+        await gateway.connect_registry().put_capture_table(
+            "meshq-capture-a_shop", CaptureTable(ports=(row,), callers=())
+        )
+        await wait_for_bodies(gateway, b"api")
+
+        gateway.put(Kind.POLICY, "jobs", ASYNC_POLICY)
+        await gateway.wait_for_status(500)
+
+
+@pytest.mark.parametrize("has_pod", [True, False])
+async def test_second_service_reaches_only_its_own_pods_through_the_mesh(tmp_path: Path, has_pod: bool) -> None:
+    async with gateway_and_app(tmp_path) as (gateway, app_port):
+        await gateway.start_service(
+            "web", RecordingApp(b"other"), namespace="shop", labels="app=other", instance="other"
+        )
+        await gateway.start_sidecar("web", app_port, namespace="shop", labels="app=web")
+        gateway.put(Kind.NAMESPACE, "/shop", LABEL)
+        gateway.put(Kind.DEPLOYMENT, "web", "spec: {template: {metadata: {labels: {app: web}}}}")
+        if has_pod:
+            put_new_pod(gateway, app_port)
+        put_service(gateway, "web", app_port)
+        put_service(gateway, "web-public", app_port)
+        gateway.put_route("web", "{backendRefs: [{name: web-public, port: 80}]}")
+        await gateway.wait_for_report("httproutes/web", "ResolvedRefs")
+        assert {(await gateway.request("GET /")).body for _ in range(20)} == {b"new"}
