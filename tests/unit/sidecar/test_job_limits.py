@@ -306,6 +306,19 @@ async def test_instance_without_the_store_wastes_no_turns(harness: Harness) -> N
     assert len(healthy.app.requests) == 8
 
 
+async def test_running_job_keeps_its_permit_through_a_long_store_outage(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"concurrency": 1}, after=40)
+    await send(shop, 1)
+    await harness.settle()
+    with harness.faults.outage("store"):
+        await asyncio.sleep(15.5)
+
+    await send(shop, 1)
+    await harness.until(lambda: len(ocr.app.requests) == 2)
+
+    assert len(ocr.app.in_flight) == 1
+
+
 async def test_only_limited_jobs_wait_while_the_store_is_unavailable(harness: Harness) -> None:
     shop, ocr = await start(harness, {"path": "/limited", "concurrency": 5})
     outage = harness.faults.outage("store")
