@@ -69,8 +69,9 @@ class DeadLetterJobs:
             return replay._replace(note=f"{replay.note}; {note}" if replay.note else note)
         if record is None:
             return replay
-        if record.state in (JobState.SUCCEEDED, JobState.CANCELLED):
-            return ReplaySkipped(f"the job's state is now {record.state}, so it would not run: drop the dead letter")
+        state = JobState.CANCELLED if record.cancelled_by else record.state  # its holder may have died
+        if state in (JobState.SUCCEEDED, JobState.CANCELLED):
+            return ReplaySkipped(f"the job's state is now {state}, so it would not run: drop the dead letter")
         return replay._replace(body=encode(job.with_delivery(replays=max(job.replays, record.replays + 1))))
 
     async def record_replay(self, letter: DeadLetterEntry, replay: ReplayMessage) -> None:

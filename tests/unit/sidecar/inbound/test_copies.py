@@ -242,6 +242,21 @@ async def test_expired_copy_does_not_fail_a_job_that_has_been_replayed(harness: 
     assert await harness.dead_letters("orders.v1") == []
 
 
+async def test_replay_keeps_the_dead_letter_of_a_job_that_is_being_cancelled(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    shop = await harness.start_client("shop")
+    job_id = await shop.send("orders")
+    request = await orders.app.next_request()
+    with harness.faults.outage("store", orders):
+        await harness.cli("jobs", "cancel", job_id)
+        request.respond(400)
+        await asyncio.sleep(1)
+
+        await harness.cli("dead", "replay", "orders.v1", job_id)
+
+        assert len(await harness.dead_letters("orders.v1")) == 1
+
+
 async def test_copy_of_a_running_job_frees_the_prefetch_even_if_it_is_requeued_repeatedly(harness: Harness) -> None:
     holder = await harness.start("ocr", MESHQ_APP_TIMEOUT="5m")
     shop = await harness.start_client("shop")
