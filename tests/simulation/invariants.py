@@ -454,6 +454,13 @@ def error_has_cause(history: History) -> Iterator[Finding]:
                 yield Finding(submission.ended_at, f"failed with {submission.error}", message)
 
 
+def _is_first_use(history: History, message: Message, submission: Submission) -> bool:
+    """Return whether the sender has not reached the message's service before, and so has no routes to it."""
+    requests = [each for each in history.messages.values() if each.service == message.service and each.kind != "event"]
+    own = [each for request in requests for each in request.submissions if each.sender is submission.sender]
+    return not any(each.ended_at < submission.sent_at and each.error in ("", "denied") for each in own)
+
+
 def _is_error_justified(history: History, message: Message, submission: Submission) -> bool:
     since = submission.sent_at - 1
     until = submission.ended_at
@@ -462,12 +469,15 @@ def _is_error_justified(history: History, message: Message, submission: Submissi
     has_spool = message.is_durable and submission.sender.service == "front" and history.scenario.has("spool")
     lacks_store = message.has_idempotency_key and not message.is_durable and history.had(REDIS_DOWN, since, until)
     is_purged = not message.is_durable and history.had({"purge"}, until - PROPAGATION_SECONDS, until)
+    lacks_routes = history.had(REDIS_LOSS, since - LEASE_SECONDS, until) and _is_first_use(history, message, submission)
     is_justified = {
         **dict.fromkeys(TIMEOUTS, True),  # invariants 3 and 5 check where the time has gone
         "denied": message.is_forbidden,
         "disconnected": submission.sender.stopping_at <= until,
         "no-such-version": bool(message.version),
+        "unknown-service": lacks_routes,
         "unavailable": (lacks_broker and not has_spool)
+        or lacks_routes
         or lacks_store
         or is_purged
         or submission.sender.stopping_at <= until,
@@ -553,6 +563,8 @@ def listed_state_is_true(history: History) -> Iterator[Finding]:
             is_unrecorded = state == "missing" and "queued" in states and not has_started
             if is_unrecorded and analysis.has_sender_exited_before_recording(history, job):
                 continue
+            if state == "running" and any(each.fault and at <= each.ended_at < at + 0.1 for each in history.attempts):
+                continue  # a circuit that opens during a job's claim requeues it
             excuses = REDIS_FAULTS if state == "cancelled" else REDIS_LOSS  # in an outage, a cancelled job can start
             if job.kind == "job" and job.id and state not in states and not history.had(excuses, job.sent_at):
                 yield Finding(at, f"is listed as {state} instead of {' or '.join(states)}", job)

@@ -153,7 +153,10 @@ async def drain(cluster: Cluster, rng: Random) -> None:
     if workers := cluster.list_ready("work"):
         member = rng.choice(workers)
         with cluster.record_period("drain", member.replica):
-            if (await run_command(cluster, f"POST /v1/instances/{member.replica.name}/drain")).status < 300:
+            response = await run_command(cluster, f"POST /v1/instances/{member.replica.name}/drain", refusals={404})
+            is_stopping = member.replica.stopping_at <= cluster.history.now
+            assert response.status != 404 or is_stopping or cluster.history.had(REDIS_FAULTS), response
+            if response.status < 300:
                 with cluster.record_period("confirmed-drain", member.replica):
                     await asyncio.sleep(draw_duration(rng))
             member.deployment.delete(member)
@@ -164,14 +167,15 @@ async def pause(cluster: Cluster, rng: Random) -> None:
     path = f"/v1/services/{cluster.qualify('work')}"
     if not cluster.history.had({"pause"}, since=cluster.history.now):
         with cluster.record_period("pause"):
-            if (await run_command(cluster, f"POST {path}/pause", json={})).status == 200:
+            refusals = {404} if cluster.history.had({"retire"}) else set()  # its only version may be gone
+            if (await run_command(cluster, f"POST {path}/pause", refusals=refusals, json={})).status == 200:
                 with cluster.record_period("confirmed-pause"):
                     await asyncio.sleep(draw_duration(rng))
                     if "purge" in cluster.scenario.options:
                         await purge(cluster, rng)
                         await asyncio.sleep(2)
-            while not await _try_resume(cluster, path):
-                await asyncio.sleep(2)
+                while not await _try_resume(cluster, path):
+                    await asyncio.sleep(2)
 
 
 async def _try_resume(cluster: Cluster, path: str) -> bool:
