@@ -17,7 +17,9 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, get_error_code, get_header
 from meshq.core.names import get_namespace
 from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call, CaptureOptions
+from meshq.core.registry.capture import CaptureCaller
 from meshq.core.selectors import Address
+from meshq.core.traffic.capture import find_mesh_only_reason, find_policy_reason
 from meshq.core.traffic.routing import TERMINATING_STATES
 from meshq.core.url_rewriting import PathMount, add_mount_prefix
 from meshq.gateway.config.fields import ServicePort
@@ -42,6 +44,8 @@ class ReadyEndpoints(NamedTuple):
     """The number of endpoints that have one."""
     has_known_sidecars: Mapping[str, bool]
     """For each mesh service to which the endpoints may belong, whether any pod shows a sidecar of that service."""
+    cluster_address: Endpoint
+    """The Service's cluster IP and port, under which the capture table lists it."""
 
 
 EndpointTable = Mapping[ServicePort, ReadyEndpoints]
@@ -76,16 +80,25 @@ class BackendClient:
             return address if self._is_mesh_only(address.service, has_known_sidecars=False) else None
         if any(self._is_mesh_only(service, is_known) for service, is_known in endpoints.has_known_sidecars.items()):
             return backend.mesh_address
-        if not endpoints.direct:
+        if not endpoints.direct or self._fails_closed(endpoints.cluster_address):
             return backend.mesh_address if backend.is_meshed else backend
         has_sidecar = random.randrange(endpoints.sidecar_count + len(endpoints.direct)) < endpoints.sidecar_count
         return backend.mesh_address if has_sidecar else backend
 
-    def _is_mesh_only(self, service: str, has_known_sidecars: bool) -> bool:
-        """Return whether a direct request could bypass the service's `allow` list, or an unrecognized sidecar."""
+    def _fails_closed(self, cluster_address: Endpoint) -> bool:
+        """Return whether captured calls to a Service port must not pass through, as in strict mode."""
         snapshot = self.sender.snapshots.snapshot
-        is_policy_known = snapshot.scope.covers(service) and not snapshot.is_policy_unknown(service)
-        if not is_policy_known or snapshot.get_policy(service).allow is not None:
+        port = snapshot.captured_ports.get(cluster_address)
+        if port is None:
+            return False
+        return bool(find_mesh_only_reason(snapshot, port, CaptureCaller(service=self.sender.service)))
+
+    def _is_mesh_only(self, service: str, has_known_sidecars: bool) -> bool:
+        """Return whether a direct request could bypass the service's policy or settings, or an unrecognized sidecar."""
+        snapshot = self.sender.snapshots.snapshot
+        if not snapshot.scope.covers(service):
+            return True
+        if find_policy_reason(snapshot, service) or snapshot.requires_mesh(service):
             return True
         is_running = any(instance.state not in TERMINATING_STATES for instance in snapshot.get_instances(service))
         return is_running and not has_known_sidecars

@@ -131,6 +131,8 @@ class BackendResolver:
         own_service = self._get_mesh_service(namespace, name)
         evidence = find_sidecar_evidence(service, self._objects)
         is_meshed = bool(evidence) or own_service in self._mesh_services
+        if port_ref is None and is_meshed:  # only `externalAuth` may omit the port, and then means the app port
+            return self._resolve_mesh_address(name, namespace)
         address = self._find_mesh_address(service, port, is_meshed)
         backend = ServicePort(namespace, name, port_ref, address, is_meshed)
         error = self._add_endpoints(backend, service, port)
@@ -163,7 +165,8 @@ class BackendResolver:
         mesh_service = self._get_mesh_service(namespace, mesh_name)
         if not mesh_service:
             return None
-        if mesh_name == name and all(is_app_port(service, port, pod) for pod in pods or [_UNKNOWN_POD]):
+        own_pods = [pod for pod in pods if pod["service"] in ("", name)] or [_UNKNOWN_POD]
+        if mesh_name == name and all(is_app_port(service, port, pod) for pod in own_pods):
             return Address(mesh_service)
         captured_port = capture.ServicePort(
             name=name,
@@ -254,6 +257,7 @@ class BackendResolver:
             direct=sorted(endpoints),
             sidecar_count=len(sidecar_endpoints),
             has_known_sidecars={each: self._has_known_sidecars(backend.namespace, each) for each in services},
+            cluster_address=(service["spec"].get("clusterIP", ""), port["port"]),
         )
         return unresolved_condition("RefNotPermitted", "; ".join(sorted(errors))) if errors else None
 

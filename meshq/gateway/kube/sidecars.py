@@ -5,7 +5,7 @@ from enum import Enum, auto
 from meshq.gateway.kube.objects import WORKLOAD_KINDS, Kind, ObjectSnapshot, get_annotations, get_labels
 from meshq.kube.detect import DetectionContext, Workload, detect_app
 from meshq.kube.pod import SIDECAR_CONTAINER, is_disabled, is_injected
-from meshq.kube.ports import list_target_ports, select_app_ports
+from meshq.kube.ports import describe_port, list_target_ports, select_app_ports
 from meshq.kube.sidecar_config import (
     ACME_SOLVER_LABEL,
     ANNOTATION_PREFIX,
@@ -41,7 +41,9 @@ def summarize_pod(obj: KubeObject) -> KubeObject:
     if status.get("podIP") is not None:
         ips.add(status["podIP"])
     sidecars = _list_sidecars(pod)
-    environment = {entry["name"]: entry.get("value") for sidecar in sidecars for entry in sidecar.get("env") or ()}
+    variables = [entry for sidecar in sidecars for entry in sidecar.get("env") or () if entry.get("value")]
+    # Only the kubelet can expand a reference such as `$(APP)`.
+    environment = {entry["name"]: entry["value"] for entry in variables if "$(" not in entry["value"]}
     annotations = get_annotations(pod)
     # Probes help to detect the app port of a workload's future pods.
     keys = ("ports",) if template is obj else ("ports", *_PROBES)
@@ -110,12 +112,13 @@ def is_app_port(service: KubeObject, port: KubeObject, pod: KubeObject) -> bool:
     targets = [str(target.number) for target in list_target_ports({"spec": {"ports": [port]}}, containers)]
     if pod["app_port"]:
         return pod["app_port"] in targets
-    port_count = len(service["spec"]["ports"])
+    entries = service["spec"]["ports"]
     known_ports = list_target_ports(service, containers)
+    if len(known_ports) < len(entries):  # named target ports need a pod, so judge by the Service's own ports
+        known_ports = [describe_port(containers=[], number=entry["port"], service_port=entry) for entry in entries]
+        targets = [str(port["port"])]
     detected_ports = select_app_ports(known_ports)
-    if detected_ports and len(known_ports) == port_count:
-        return str(detected_ports[0].number) in targets
-    return port_count == 1
+    return str(detected_ports[0].number) in targets if detected_ports else len(entries) == 1
 
 
 def find_sidecar_evidence(service: KubeObject, objects: ObjectSnapshot) -> str:

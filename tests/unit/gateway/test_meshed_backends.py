@@ -26,15 +26,15 @@ async def gateway_and_app(folder: Path) -> AsyncIterator[tuple[ClusterGateway, i
         yield gateway, port
 
 
-def put_new_pod(gateway: ClusterGateway, app_port: int) -> None:
-    env = f"[{{name: MESHQ_SERVICE, value: web}}, {{name: MESHQ_APP_PORT, value: '{app_port}'}}]"
+def put_new_pod(gateway: ClusterGateway, app_port: int, service: str = "web") -> None:
+    env = f"[{{name: MESHQ_SERVICE, value: '{service}'}}, {{name: MESHQ_APP_PORT, value: '{app_port}'}}]"
     spec = f"{{initContainers: [{{name: meshq, env: {env}}}]}}"
     gateway.put(Kind.POD, "new", f"{{metadata: {{labels: {{app: web}}}}, spec: {spec}, status: {{podIP: 127.0.0.2}}}}")
 
 
 def put_service(gateway: ClusterGateway, name: str, app_port: int, api_port: int = 1) -> None:
     ports = f"[{{name: http, port: 80, targetPort: {app_port}}}, {{name: http-api, port: 81, targetPort: {api_port}}}]"
-    gateway.put(Kind.SERVICE, name, f"spec: {{selector: {{app: web}}, ports: {ports}}}")
+    gateway.put(Kind.SERVICE, name, f"spec: {{clusterIP: 10.0.0.1, selector: {{app: web}}, ports: {ports}}}")
 
 
 async def wait_for_bodies(gateway: ClusterGateway, *bodies: bytes) -> None:
@@ -84,6 +84,53 @@ async def test_allow_list_stops_direct_requests(tmp_path: Path, backend: str) ->
         await start_old_pod(gateway, backend, app_port)
         gateway.put(Kind.MESH_SERVICE, "web", "spec: {route: {allow: [billing]}}")
         await gateway.wait_for_status(503)
+
+
+async def test_app_token_stops_direct_requests(tmp_path: Path) -> None:
+    async with gateway_and_app(tmp_path) as (gateway, app_port):
+        put_new_pod(gateway, app_port)
+        await start_old_pod(gateway, "web", app_port)
+        await gateway.start_sidecar("web", app_port, namespace="shop", app_token="s" * 32)
+        await wait_for_bodies(gateway, b"new")
+
+
+async def test_strict_capture_stops_direct_requests(tmp_path: Path) -> None:
+    async with gateway_and_app(tmp_path) as (gateway, app_port):
+        await start_old_pod(gateway, "web", app_port)
+        row = ServicePort(name="web", port=80, service="web_shop", addresses=("10.0.0.1",), is_strict=True)
+        table = CaptureTable(ports=(row,), callers=())
+        await gateway.connect_registry().put_capture_table("meshq-capture-a_shop", table)
+        await gateway.wait_for_status(503)
+
+
+async def test_external_auth_needs_no_port_for_a_meshed_service(tmp_path: Path) -> None:
+    async with gateway_and_app(tmp_path) as (gateway, app_port):
+        await gateway.start_sidecar("web", app_port, namespace="shop")
+        put_service(gateway, "web", app_port)
+        access = "{externalAuth: {backendRef: {name: web}}}"
+        gateway.put(Kind.POLICY, "auth", f"spec: {{targetRefs: [{{kind: HTTPRoute, name: web}}], access: {access}}}")
+        gateway.put_route("web", "{backendRefs: [{name: web, port: 80}]}")
+        await gateway.wait_for_report("httproutes/web", "ResolvedRefs")
+        await gateway.wait_for_status(200)
+
+
+async def test_service_name_from_a_variable_reference_is_not_taken_literally(tmp_path: Path) -> None:
+    async with gateway_and_app(tmp_path) as (gateway, app_port):
+        put_new_pod(gateway, app_port, service="$(APP)")
+        await gateway.start_sidecar("web", app_port, namespace="shop")
+        put_service(gateway, "web", app_port)
+        gateway.put_route("web", "{backendRefs: [{name: web, port: 80}]}")
+        await wait_for_bodies(gateway, b"new")
+
+
+async def test_async_route_accepts_jobs_for_named_target_ports_without_pods(tmp_path: Path) -> None:
+    async with gateway_and_app(tmp_path) as (gateway, app_port):
+        await gateway.start_sidecar("web", app_port, namespace="shop")
+        ports = "[{name: metrics, port: 81, targetPort: metrics}, {name: http, port: 80, targetPort: http}]"
+        gateway.put(Kind.SERVICE, "web", f"spec: {{selector: {{app: web}}, ports: {ports}}}")
+        gateway.put(Kind.POLICY, "jobs", ASYNC_POLICY)
+        gateway.put_route("web", "{backendRefs: [{name: web, port: 80}]}")
+        await gateway.wait_for_status(202, "POST /")
 
 
 async def test_unrecognized_sidecar_stops_direct_requests(tmp_path: Path) -> None:
