@@ -157,8 +157,6 @@ def is_avoidable(history: History, attempt: Attempt, failures_to_detect: int) ->
         return False
     if attempt.message.is_durable and history.had(REDIS_FAULTS, at - LEASE_SECONDS, at):
         return False  # an instance needs the registry to compare itself with its peers
-    if any(cut.replica is attempt.replica for cut in history.find_periods({"redis-cut"}, at - LEASE_SECONDS, at)):
-        return False  # callers keep no statistics for an instance whose registration has expired
     similar = [each for each in history.attempts if each.message.is_durable == attempt.message.is_durable]
     failure_count = 0
     for earlier in sorted((each for each in similar if each.ended_at < at - 1), key=lambda each: each.ended_at):

@@ -47,6 +47,7 @@ FULL_SECONDS = 30.0
 """How long a sidecar counts as full after it has reported that, unless it reports otherwise."""
 UNREACHABLE_SECONDS = 0.5
 """How long an instance's queue counts as missing after the broker has returned a message. Pings keep renewing this."""
+EXPIRED_LEASE_STATES = frozenset({InstanceState.SUSPECT, InstanceState.DOWN})
 
 
 class Restriction(NamedTuple):
@@ -152,6 +153,11 @@ class Target:
         return now - self.owes_response_since >= SILENT_SECONDS
 
     @property
+    def is_down(self) -> bool:
+        """Whether its registration has expired. If it has merely lost the registry, it still claims queued calls."""
+        return self.instance is not None and self.instance.state is InstanceState.DOWN
+
+    @property
     def id(self) -> str:
         return "" if self.instance is None else self.instance.id
 
@@ -239,8 +245,7 @@ class Balancer:
             return [_hash_session(restriction.session, peers)]
         max_ejected = len(peers) // 2
         ejected = [target for target in peers if target in self._ejected][:max_ejected]
-        # Once its time is up, an ejected instance gets one call at a time, as a probe.
-        excluded = [target for target in ejected if now < target.health.ejected_until or target.held_call_count]
+        excluded = [target for target in ejected if not _is_probe_due(target, now)]
         eligible = [target for target in peers if target not in excluded]
         return self._apply_throttling(eligible, now) if self._throttled else eligible
 
@@ -316,6 +321,9 @@ class Balancer:
         if target in self._list_ready(topic):
             return target in self.list_eligible(topic, restriction, now)
         # The snapshot lists the instance, but not as ready.
+        is_excluded = target in self._ejected and not _is_probe_due(target, now)
+        if is_excluded and any(peer.is_reachable(now) for peer in self.list_eligible(topic, restriction, now)):
+            return False
         eligibility = self._build_eligibility(topic, restriction, now)
         side = pick_side(eligibility.split, restriction.draw)
         return eligibility.may_take(target.instance, restriction.selector, side, restriction.preview)
@@ -393,7 +401,10 @@ class Balancer:
         if restriction.session or not self._snapshot.get_policy(target.service).outlier_detection:
             return []
         group = self._list_peers(topic, restriction, now)
-        return group if target in group else []
+        if target in group:
+            return group
+        has_expired_lease = target.instance is not None and target.instance.state in EXPIRED_LEASE_STATES
+        return [*group, target] if has_expired_lease else []
 
     def _update_throttles(
         self, target: Target, topic: str, restriction: Restriction, now: float, *, is_error: bool
@@ -442,7 +453,7 @@ class Balancer:
     def list_ejected(self) -> tuple[str, ...]:
         """Return the ejected instances as `<service>/<instance ID>`, for load reports."""
         self._adopt_latest_snapshot()
-        return tuple([f"{target.service}/{target.id}" for target in self._ejected])
+        return tuple([f"{target.service}/{target.id}" for target in self._ejected if not target.is_down])
 
     # --- instances ----------------------------------------------------------------------------------------------------
 
@@ -486,7 +497,7 @@ class Balancer:
     def list_owing_response(self) -> list[Target]:
         """Return the instances that owe this caller a response."""
         self._adopt_latest_snapshot()
-        return [target for target in self._targets.values() if target.owes_response]
+        return [target for target in self._targets.values() if target.owes_response and not target.is_down]
 
     def _list_ready(self, topic: str) -> list[Target]:
         """Return a topic's ready instances. The first call for each snapshot creates or updates their targets."""
@@ -515,7 +526,7 @@ class Balancer:
         return targets
 
     def _adopt_latest_snapshot(self) -> None:
-        """If the snapshot has changed, clear the caches and forget the instances that have stopped."""
+        """If the snapshot has changed, clear the caches and forget the instances that it no longer lists."""
         snapshot = self._snapshots.snapshot
         if snapshot is not self._snapshot:
             self._snapshot = snapshot
@@ -523,8 +534,12 @@ class Balancer:
             self._peers = {}
             services = [snapshot.services.get(name) for name in {name for name, _ in self._targets}]
             instances = [instance for service in services if service for instance in service.instances]
-            listed = {(each.service, each.inbox) for each in instances if each.state is not InstanceState.DOWN}
+            listed = {(each.service, each.inbox): each for each in instances}
             self._targets = {key: target for key, target in self._targets.items() if key in listed}
+            for key, target in self._targets.items():
+                if target.is_down and listed[key].state is not InstanceState.DOWN:
+                    target.on_heard()  # it got no pings while it was down
+                target.instance = listed[key]
             self._ejected = self._drop_obsolete(self._ejected)
             self._throttled = self._drop_obsolete(self._throttled)
             self._own_sessions = {name: ids for name, ids in self._own_sessions.items() if name in snapshot.services}
@@ -545,6 +560,11 @@ def _get_service(topic: str) -> str:
 def _hash_session(session: bytes, targets: list[Target]) -> Target:
     """Rendezvous hashing (Thaler and Ravishankar 1998): a new instance takes only its share of the sessions."""
     return max(targets, key=lambda target: hash_key(session + target.id.encode()))
+
+
+def _is_probe_due(target: Target, now: float) -> bool:
+    """Once its time is up, an ejected instance gets one call at a time, as a probe."""
+    return now >= target.health.ejected_until and not target.held_call_count
 
 
 def _should_eject(target: Target, group: list[Target], now: float) -> bool:

@@ -454,6 +454,20 @@ async def test_instance_that_stays_broken_after_a_shared_outage_is_ejected(harne
     assert statuses[-20:] == [200] * 20
 
 
+async def test_broken_instance_is_ejected_although_its_registration_has_expired(harness: Harness) -> None:
+    await start(harness)
+    broken = await start(harness)
+    web = await harness.start_client("web")
+    await harness.set_route("ocr", fastPath=False)
+
+    with harness.faults.outage("registry", broken):
+        await asyncio.sleep(60)
+        broken.app.respond_with(500)
+        await get_instances(web, 40)
+
+    assert 5 <= len(broken.app.requests) <= 8
+
+
 async def test_success_of_a_call_from_before_the_ejection_readmits_no_instance(harness: Harness) -> None:
     broken = await start(harness, seconds=5)
     web = await harness.start_client("web")
