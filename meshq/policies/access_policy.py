@@ -106,7 +106,7 @@ NetworkPolicyPeers = Annotated[list[dict[str, Any]], Field(min_length=1)]
 
 
 class ServiceAccess(StrictModel):
-    """The permissions of one service. Anything that is not listed is denied."""
+    """The permissions of one service."""
 
     # None in the first three fields stands for "*".
     calls: Annotated[tuple[ServiceReference, ...] | None, NAMES_OR_WILDCARD] = ()
@@ -120,9 +120,9 @@ class ServiceAccess(StrictModel):
     sources: Sources = Field((), alias="from")
     """The queues, exchanges and streams outside the mesh that this service may consume from."""
     destinations: Destinations = Field((), alias="to")
-    """The queues and exchanges outside the mesh that this service may publish to."""
+    """The external queues and exchanges that this service may publish to. Listing one queue allows all queues."""
     replies: StrictBool = False
-    """Whether this service may send replies to external AMQP clients that set `reply_to`."""
+    """Whether this service may reply to external AMQP clients, and so publish to any queue."""
 
     def list_callees(self, service: str) -> list[str] | None:
         """Return the identifiers of the services that `service` may call, or None for all."""

@@ -420,7 +420,7 @@ class RoutePolicy(StrictModel):
     That version must not already receive all calls through `weights`.
     """
     fallback: FallbackVersions | None = None
-    """The major versions to use, in order of preference, when the selected version has no ready instance."""
+    """The major versions to try, in order, if an unversioned or `@latest` call finds no ready instance."""
     when_absent: WhenAbsent | None = None
     """What to do when no instance is ready: queue the call (`wait`), use `fallback`, or `fail`.
 
@@ -437,9 +437,9 @@ class RoutePolicy(StrictModel):
         ]
         | None
     ) = None
-    """Retries of jobs: `{attempts: 5, delays: [1s, 5s]}`, or the short form `5:1s,5s`."""
+    """Retries of jobs and events: `{attempts: 5, delays: [1s, 5s]}`, or `5:1s,5s`."""
     backlog_limit: Annotated[int, integer(0, MAX_BACKLOG_LIMIT)] | None = None
-    """The maximum number of queued messages. Further calls are rejected with `overloaded`."""
+    """The maximum length of each queue. Further calls are rejected with `overloaded`."""
     limits: Annotated[list[Limit], Field(max_length=MAX_LIMITS)] | None = None
     """Rate and concurrency limits for jobs: `[{label: tenant, rate: 2/s}]`. Every entry that matches a job applies."""
     schedules: (
@@ -459,7 +459,7 @@ class RoutePolicy(StrictModel):
     scale: ServiceScaling | None = None
     """The autoscaling targets: `{min: 0, max: 20, wait: 10s}`."""
     managed_by: str | None = Field(default=None, json_schema_extra={"readOnly": True})
-    """Read-only: the MeshService that defines this policy. Such a policy can be changed only through that resource."""
+    """Read-only: the MeshService or HTTPRoute that defines this policy. Only that resource can change it."""
 
     # Unlike model validators, field validators also run when another key is invalid. Invalid keys are missing from
     # `info.data`.

@@ -113,7 +113,7 @@ class AccessSettings(StrictModel):
     tokens: TokenRules | None = None
     """The requirements for bearer tokens (JWT). Requests without valid credentials get 401."""
     rate: ClientRateLimit | None = None
-    """The rate limit for each authenticated client, or for each IP address if no authentication is required."""
+    """The rate limit for each client of `clients` or `tokens`. Without those, for each IP address."""
     address_rate: RateLimit | None = None
     """The rate limit for each client address, applied before authentication."""
 

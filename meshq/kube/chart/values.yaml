@@ -112,7 +112,7 @@ webhook:
   env: []
   # What happens to new pods while the webhook is unavailable. Fail: creation fails and is retried, because the pod is
   # useless without a sidecar. Ignore: the pod starts without one. Pods that the label does not select are unaffected.
-  # In a labelled namespace, pods with a well-known database port always start.
+  # In a labelled namespace, pods with a well-known database port start anyway, except with `classic`.
   failurePolicy: Fail
   # The API server's timeout for the webhook, in seconds. A request normally takes milliseconds.
   timeoutSeconds: 5
@@ -182,14 +182,14 @@ priorityClass:
   name: ""
   # Whether to create the class, with the highest priority that is not reserved for Kubernetes.
   create: false
-# The node selector of all pods.
+# The node selector of all pods but the CNI plugin's.
 nodeSelector: {}
-# The tolerations of all pods.
+# The tolerations of all pods but the CNI plugin's.
 tolerations: []
 # The security context of the pods of meshq's own components.
 # On OpenShift, unset runAsUser, runAsGroup and fsGroup: {runAsUser: null, ...}.
 podSecurityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
-# The security context of all containers.
+# The security context of all containers but the CNI plugin's.
 securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
 
 # --- Bundled RabbitMQ and Redis ---------------------------------------------------------------------------------------

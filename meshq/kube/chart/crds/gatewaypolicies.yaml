@@ -170,8 +170,8 @@ spec:
                         description: The JWT claim that identifies a client.
                           Tokens with the same value share one rate limit.
                         nullable: true
-                    description: The rate limit for each authenticated client,
-                      or for each IP address if no authentication is required.
+                    description: The rate limit for each client of `clients` or
+                      `tokens`. Without those, for each IP address.
                     nullable: true
                   addressRate:
                     type: object

@@ -86,12 +86,13 @@ spec:
                   to:
                     x-kubernetes-preserve-unknown-fields: true
                     nullable: true
-                    description: The queues and exchanges outside the mesh that
-                      this service may publish to.
+                    description: The external queues and exchanges that this
+                      service may publish to. Listing one queue allows all
+                      queues.
                   replies:
                     type: boolean
-                    description: Whether this service may send replies to
-                      external AMQP clients that set `reply_to`.
+                    description: Whether this service may reply to external AMQP
+                      clients, and so publish to any queue.
                 description: What the service may call, publish and subscribe
                   to. Anything that is not listed is denied. Without this block,
                   the Helm value `defaultAccess` applies. The keys `from`, `to`
@@ -222,9 +223,8 @@ spec:
                     items:
                       x-kubernetes-int-or-string: true
                     nullable: true
-                    description: The major versions to use, in order of
-                      preference, when the selected version has no ready
-                      instance.
+                    description: The major versions to try, in order, if an
+                      unversioned or `@latest` call finds no ready instance.
                   whenAbsent:
                     type: string
                     enum:
@@ -271,15 +271,15 @@ spec:
                   retry:
                     x-kubernetes-preserve-unknown-fields: true
                     nullable: true
-                    description: 'Retries of jobs: `{attempts: 5, delays: [1s, 5s]}`,
-                      or the short form `5:1s,5s`.'
+                    description: 'Retries of jobs and events: `{attempts: 5, delays:
+                      [1s, 5s]}`, or `5:1s,5s`.'
                   backlogLimit:
                     type: integer
                     minimum: 0
                     maximum: 2147483647
                     nullable: true
-                    description: The maximum number of queued messages. Further
-                      calls are rejected with `overloaded`.
+                    description: The maximum length of each queue. Further calls
+                      are rejected with `overloaded`.
                   limits:
                     type: array
                     maxItems: 16
