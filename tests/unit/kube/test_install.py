@@ -229,6 +229,13 @@ def test_every_chart_pod_is_hardened_and_replicated_pods_are_spread_across_nodes
             assert "zone" not in str(pod.get("topologySpreadConstraints"))
 
 
+def test_rabbitmq_operator_cluster_has_a_disruption_budget() -> None:
+    values = {"password": "0" * 16, **BUNDLED_SERVERS, "rabbitmq": {"create": True, "operator": True}}
+    found = parse_manifests(render_manifests("meshq", values))
+    kinds = {each["kind"] for each in found if each["metadata"]["name"] == "meshq-rabbitmq"}
+    assert {"RabbitmqCluster", "PodDisruptionBudget"} <= kinds
+
+
 def test_chart_gateway_has_valid_config_and_documented_rbac(tmp_path: Path) -> None:
     guides = BROKER_CONFIG.parent / "docs" / "mesh"
     blocks = [*code_blocks(guides / "gateway.md"), *code_blocks(guides / "gateway-api.md")]

@@ -28,6 +28,8 @@ data:
       {server, [{certfile, "/etc/rabbitmq-tls/tls.crt"}, {keyfile, "/etc/rabbitmq-tls/tls.key"}]},
       {client, [{cacertfile, "/etc/rabbitmq-tls/ca.crt"}, {verify, verify_peer}]}
     ].
+---
+{{ include "meshq.disruptionBudget" $component }}
 {{- if .Values.rabbitmq.operator }}
 ---
 apiVersion: rabbitmq.com/v1beta1
@@ -227,8 +229,6 @@ spec:
         storageClassName: {{ . }}
         {{- end }}
         resources: {requests: {storage: {{ .Values.rabbitmq.storage }}}}
----
-{{ include "meshq.disruptionBudget" $component }}
 {{- if .Values.networkPolicies }}
 ---
 {{ include "meshq.networkPolicy" $component }}
