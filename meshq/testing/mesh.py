@@ -394,7 +394,9 @@ class TestMesh:
         snapshot = await self._infrastructure.registry.snapshot()
         old_policy = policy_as_json(snapshot.policies[service]) if service in snapshot.policies else {}
         merged_policy = {key: value for key, value in (old_policy | policy).items() if value is not None}
-        route = RoutePolicy.model_validate(merged_policy).to_policy(service, now_ms=self._time.clock.mesh_ms())
+        route = RoutePolicy.model_validate(merged_policy).to_policy(
+            service, now_ms=self._time.clock.mesh_ms(), previous_policy=snapshot.policies.get(service)
+        )
         await self._infrastructure.registry.put_policy(service, route)
         await self._time.run_with_auto_advance(self._wait_until_sidecars_synced())
 

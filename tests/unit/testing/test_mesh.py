@@ -410,6 +410,19 @@ async def test_misusing_test_mesh_raises_descriptive_errors() -> None:
         await mesh.__aenter__()
 
 
+async def test_set_route_keeps_the_start_of_a_repeated_deprecation() -> None:
+    async with TestMesh() as mesh:
+        await mesh.serve(Shop().orders)
+        starts = []
+        for _ in range(2):
+            await mesh.set_route("orders", deprecated={2: {}})
+            async with mesh.client("web").stream("orders", "POST /fast", Order("tea")) as response:
+                starts.append(response.headers["Deprecation"])
+            await mesh.advance(5)
+
+    assert starts[0] == starts[1]
+
+
 async def test_set_route_keeps_other_keys_and_removes_those_set_to_none() -> None:
     async with TestMesh() as mesh:
         await mesh.serve(Shop().orders)
