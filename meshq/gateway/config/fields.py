@@ -88,6 +88,8 @@ class ServicePort(NamedTuple):
     """The address of this port on the pods that have or get a sidecar; None if they have no valid service name."""
     is_meshed: bool
     """Whether it is in the registry, or its pods have or will get sidecars."""
+    job_address: Address | None
+    """The mesh service that takes the jobs of an async route; None if this is not its app port."""
 
     def __str__(self) -> str:
         return f"{self.namespace}/{self.service}"

@@ -36,6 +36,7 @@ from meshq.gateway.kube.sidecars import (
     detect_service_name,
     find_sidecar_evidence,
     is_app_port,
+    is_app_port_in_rollout,
     list_mesh_pods,
     list_selected,
     summarize_pod,
@@ -134,7 +135,10 @@ class BackendResolver:
         if port_ref is None and is_meshed:  # only `externalAuth` may omit the port, and then means the app port
             return self._resolve_mesh_address(name, namespace)
         address = self._find_mesh_address(service, port, is_meshed)
-        backend = ServicePort(namespace, name, port_ref, address, is_meshed)
+        job_address = address if address is not None and address.port is None else None
+        if own_service and port is not None and is_app_port_in_rollout(service, port, self._objects):
+            job_address = Address(own_service)
+        backend = ServicePort(namespace, name, port_ref, address, is_meshed, job_address)
         error = self._add_endpoints(backend, service, port)
         has_direct_endpoints = backend in self.endpoints and bool(self.endpoints[backend].direct)
         if not is_meshed or address is None or has_direct_endpoints:

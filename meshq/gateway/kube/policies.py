@@ -281,9 +281,9 @@ def _to_job_backend(ref: BackendRef) -> BackendRef:
         return ref
     if not backend.is_meshed or backend.mesh_address is None:
         raise ValueError(f"`mode: async` needs a queue, but Service {backend} is not in the mesh")
-    if backend.mesh_address.port is not None:
+    if backend.job_address is None:
         raise ValueError(
             f"`mode: async` cannot be limited to port {backend.port} of Service {backend}: "
             f"to reach the app port of {backend.mesh_address}, refer to it with `group: {MESH_API_GROUP}`"
         )
-    return ref.model_copy(update={"name": backend.mesh_address})
+    return ref.model_copy(update={"name": backend.job_address})

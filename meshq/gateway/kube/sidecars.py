@@ -121,6 +121,20 @@ def is_app_port(service: KubeObject, port: KubeObject, pod: KubeObject) -> bool:
     return str(detected_ports[0].number) in targets if detected_ports else len(entries) == 1
 
 
+def is_app_port_in_rollout(service: KubeObject, port: KubeObject, objects: ObjectSnapshot) -> bool:
+    """Return whether `port` leads to the app port of some pods of the mesh service that has the Service's name.
+
+    Return False if another of the Service's ports leads to the app port of the remaining pods. That port may serve a
+    different API, which the route must not expose.
+    """
+    _, name = get_namespaced_name(service)
+    pods = [pod for pod in list_mesh_pods(service, objects) if pod["app_port"] and pod["service"] == name]
+    remaining_pods = [pod for pod in pods if not is_app_port(service, port, pod)]
+    if len(remaining_pods) == len(pods):
+        return False
+    return not any(is_app_port(service, other, pod) for pod in remaining_pods for other in service["spec"]["ports"])
+
+
 def find_sidecar_evidence(service: KubeObject, objects: ObjectSnapshot) -> str:
     """Return the reason why a Service belongs to the mesh, or an empty string if no object indicates that."""
     namespace, name = get_namespaced_name(service)

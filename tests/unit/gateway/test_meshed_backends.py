@@ -26,10 +26,12 @@ async def gateway_and_app(folder: Path) -> AsyncIterator[tuple[ClusterGateway, i
         yield gateway, port
 
 
-def put_new_pod(gateway: ClusterGateway, app_port: int, service: str = "web") -> None:
+def put_new_pod(
+    gateway: ClusterGateway, app_port: int, service: str = "web", name: str = "new", ip: str = "127.0.0.2"
+) -> None:
     env = f"[{{name: MESHQ_SERVICE, value: '{service}'}}, {{name: MESHQ_APP_PORT, value: '{app_port}'}}]"
     spec = f"{{initContainers: [{{name: meshq, env: {env}}}]}}"
-    gateway.put(Kind.POD, "new", f"{{metadata: {{labels: {{app: web}}}}, spec: {spec}, status: {{podIP: 127.0.0.2}}}}")
+    gateway.put(Kind.POD, name, f"{{metadata: {{labels: {{app: web}}}}, spec: {spec}, status: {{podIP: {ip}}}}}")
 
 
 def put_service(gateway: ClusterGateway, name: str, app_port: int, api_port: int = 1) -> None:
@@ -187,3 +189,18 @@ async def test_second_service_reaches_only_its_own_pods_through_the_mesh(tmp_pat
         gateway.put_route("web", "{backendRefs: [{name: web-public, port: 80}]}")
         await gateway.wait_for_report("httproutes/web", "ResolvedRefs")
         assert {(await gateway.request("GET /")).body for _ in range(20)} == {b"new"}
+
+
+async def test_async_route_accepts_jobs_while_a_rollout_changes_the_app_port(tmp_path: Path) -> None:
+    async with gateway_and_app(tmp_path) as (gateway, app_port):
+        await gateway.start_sidecar("web", app_port, namespace="shop")
+        put_new_pod(gateway, app_port=2, name="old", ip="127.0.0.3")
+        put_new_pod(gateway, app_port)
+        put_service(gateway, "web", app_port)
+        gateway.put(Kind.POLICY, "jobs", ASYNC_POLICY)
+        gateway.put_route("web", "{backendRefs: [{name: web, port: 80}]}")
+        await gateway.wait_for_report("httproutes/web", "ResolvedRefs")
+        assert (await gateway.request("POST /")).status == 202
+
+        put_service(gateway, "web", app_port, api_port=2)  # jobs would reach a port that the route does not name
+        await gateway.wait_for_status(500, "POST /")
