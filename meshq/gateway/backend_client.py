@@ -40,8 +40,8 @@ class ReadyEndpoints(NamedTuple):
 
     direct: Sequence[Endpoint]
     """The endpoints that have no sidecar, as far as Kubernetes objects show."""
-    sidecar_count: int
-    """The number of endpoints that have one."""
+    meshed: Sequence[Address | None]
+    """The mesh address of each endpoint that has one; None if its service name is invalid."""
     has_known_sidecars: Mapping[str, bool]
     """For each mesh service to which the endpoints may belong, whether any pod shows a sidecar of that service."""
     cluster_address: Endpoint
@@ -78,12 +78,13 @@ class BackendClient:
                 return None
             # A Service without a selector becomes valid when its service registers.
             return address if self._is_mesh_only(address.service, has_known_sidecars=False) else None
+        address = random.choice(endpoints.meshed) if endpoints.meshed else backend.mesh_address
         if any(self._is_mesh_only(service, is_known) for service, is_known in endpoints.has_known_sidecars.items()):
-            return backend.mesh_address
+            return address
         if not endpoints.direct or self._fails_closed(endpoints.cluster_address):
-            return backend.mesh_address if backend.is_meshed else backend
-        has_sidecar = random.randrange(endpoints.sidecar_count + len(endpoints.direct)) < endpoints.sidecar_count
-        return backend.mesh_address if has_sidecar else backend
+            return address if backend.is_meshed else backend
+        has_sidecar = random.randrange(len(endpoints.meshed) + len(endpoints.direct)) < len(endpoints.meshed)
+        return address if has_sidecar else backend
 
     def _fails_closed(self, cluster_address: Endpoint) -> bool:
         """Return whether captured calls to a Service port must not pass through, as in strict mode."""

@@ -140,8 +140,10 @@ class BackendResolver:
             job_address = Address(own_service)
         backend = ServicePort(namespace, name, port_ref, address, is_meshed, job_address)
         error = self._add_endpoints(backend, service, port)
-        has_direct_endpoints = backend in self.endpoints and bool(self.endpoints[backend].direct)
-        if not is_meshed or address is None or has_direct_endpoints:
+        if not is_meshed or address is None:
+            return backend, error
+        endpoints = self.endpoints.get(backend)
+        if endpoints is not None and (endpoints.direct or any(each != address for each in endpoints.meshed)):
             return backend, error
         explanation = f". Its Service is not proxied directly, because {evidence}"
         mesh_name, _ = split_namespace(address.service)
@@ -151,11 +153,7 @@ class BackendResolver:
         return backend, error or mesh_error
 
     def _find_mesh_address(self, service: KubeObject, port: KubeObject | None, is_meshed: bool) -> Address | None:
-        """Return the address that leads through the mesh to one of a Service's `ports`, or None if there is none.
-
-        For the app port of a mesh service's own Service, that is the plain address, which also accepts jobs. Any other
-        address names the pods and their port, as that of a captured call does.
-        """
+        """Return the mesh address of one of a Service's `ports` for when no ready pod determines it, or None."""
         namespace, name = get_namespaced_name(service)
         spec = service["spec"]
         own_service = self._get_mesh_service(namespace, name)
@@ -166,12 +164,23 @@ class BackendResolver:
         if pods and not names and is_meshed and own_service not in self._mesh_services:
             names = {detect_service_name(pods[0], self._objects)}
         mesh_name = name if name in names else min(names, default=name)
+        return self._build_mesh_address(service, port, mesh_name)
+
+    def _build_mesh_address(self, service: KubeObject, port: KubeObject, mesh_name: str) -> Address | None:
+        """Return the address of one of a Service's `ports` on one mesh service's pods, or None if the name is invalid.
+
+        For the app port of a mesh service's own Service, that is the plain address, which also accepts jobs. Any other
+        address names the pods and their port, as that of a captured call does.
+        """
+        namespace, name = get_namespaced_name(service)
+        spec = service["spec"]
         mesh_service = self._get_mesh_service(namespace, mesh_name)
         if not mesh_service:
             return None
-        own_pods = [pod for pod in pods if pod["service"] in ("", name)] or [_UNKNOWN_POD]
-        if mesh_name == name and all(is_app_port(service, port, pod) for pod in own_pods):
-            return Address(mesh_service)
+        if mesh_name == name:
+            own_pods = [pod for pod in list_mesh_pods(service, self._objects) if pod["service"] in ("", name)]
+            if all(is_app_port(service, port, pod) for pod in own_pods or [_UNKNOWN_POD]):
+                return Address(mesh_service)
         captured_port = capture.ServicePort(
             name=name,
             port=port["port"],
@@ -233,18 +242,20 @@ class BackendResolver:
             return unresolved_condition("UnsupportedProtocol", message)
 
         endpoints = set[Endpoint]()
-        sidecar_endpoints = set[Endpoint]()
+        sidecar_endpoints: dict[Endpoint, Address | None] = {}
         errors = set[str]()
         services = set() if backend.mesh_address is None else {backend.mesh_address.service}
         pods = list_selected(service, self._objects, Kind.POD)
         pod_ips = {ip for pod in pods for ip in pod["ips"]}
         sidecar_ips = {ip for pod in pods if pod["has_sidecar"] for ip in pod["ips"]}
+        addresses_by_ip = self._find_mesh_addresses_by_ip(service, port)
+        services.update(address.service for address in addresses_by_ip.values() if address is not None)
         pod_addresses = {(pod["metadata"]["name"], ip) for pod in pods for ip in pod["ips"]}
         meshed_endpoints = self._get_meshed_endpoints(backend.namespace)
         for endpoint, target_ref in self._iter_ready_endpoints(service, port.get("name") or ""):
             address, _ = endpoint
             if address in sidecar_ips:
-                sidecar_endpoints.add(endpoint)
+                sidecar_endpoints[endpoint] = addresses_by_ip.get(address, backend.mesh_address)
                 continue
             error = self._check_endpoint(address, target_ref, service, pod_ips)
             may_have_sidecar = backend.is_meshed or endpoint in meshed_endpoints
@@ -259,11 +270,18 @@ class BackendResolver:
             endpoints.clear()
         self.endpoints[backend] = ReadyEndpoints(
             direct=sorted(endpoints),
-            sidecar_count=len(sidecar_endpoints),
+            meshed=list(sidecar_endpoints.values()),
             has_known_sidecars={each: self._has_known_sidecars(backend.namespace, each) for each in services},
             cluster_address=(service["spec"].get("clusterIP", ""), port["port"]),
         )
         return unresolved_condition("RefNotPermitted", "; ".join(sorted(errors))) if errors else None
+
+    def _find_mesh_addresses_by_ip(self, service: KubeObject, port: KubeObject) -> dict[str, Address | None]:
+        """Return the mesh address of a Service's port on each pod. The pods may belong to several mesh services."""
+        pods = [pod for pod in list_mesh_pods(service, self._objects) if pod["has_sidecar"] and pod["service"]]
+        names = {pod["service"] for pod in pods}
+        addresses = {name: self._build_mesh_address(service, port, name) for name in names}
+        return {ip: addresses[pod["service"]] for pod in pods for ip in pod["ips"]}
 
     def _may_have_allow_list(self, namespace: str, services: Iterable[str]) -> bool:
         """Return whether a MeshService restricts one of the services, or an ignored object may hide that."""

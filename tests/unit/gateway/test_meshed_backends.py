@@ -30,7 +30,8 @@ def put_new_pod(
     gateway: ClusterGateway, app_port: int, service: str = "web", name: str = "new", ip: str = "127.0.0.2"
 ) -> None:
     env = f"[{{name: MESHQ_SERVICE, value: '{service}'}}, {{name: MESHQ_APP_PORT, value: '{app_port}'}}]"
-    spec = f"{{initContainers: [{{name: meshq, env: {env}}}]}}"
+    app = f"{{name: app, ports: [{{name: http, containerPort: {app_port}}}]}}"
+    spec = f"{{initContainers: [{{name: meshq, env: {env}}}], containers: [{app}]}}"
     gateway.put(Kind.POD, name, f"{{metadata: {{labels: {{app: web}}}}, spec: {spec}, status: {{podIP: {ip}}}}}")
 
 
@@ -204,3 +205,21 @@ async def test_async_route_accepts_jobs_while_a_rollout_changes_the_app_port(tmp
 
         put_service(gateway, "web", app_port, api_port=2)  # jobs would reach a port that the route does not name
         await gateway.wait_for_status(500, "POST /")
+
+
+@pytest.mark.parametrize("first_service", ["web", "blue"])
+async def test_service_reaches_the_ready_pods_of_several_mesh_services(tmp_path: Path, first_service: str) -> None:
+    async with gateway_and_app(tmp_path) as (gateway, app_port):
+        green_port = await gateway.start_outside("unused", RecordingApp(b"green"))
+        pods = [(first_service, app_port, "127.0.0.2"), ("green", green_port, "127.0.0.3")]
+        for name, port, ip in pods:
+            await gateway.start_sidecar(name, port, namespace="shop", labels="app=web", pod_ports=f"http={port}")
+            put_new_pod(gateway, port, service=name, name=name, ip=ip)
+            gateway.put_endpoint("web", port, f"{{addresses: [{ip}]}}")
+        ports = "[{name: http, port: 80, targetPort: http}]"
+        gateway.put(Kind.SERVICE, "web", f"spec: {{clusterIP: 10.0.0.1, selector: {{app: web}}, ports: {ports}}}")
+        gateway.put_route("web", "{backendRefs: [{name: web, port: 80}]}")
+        await wait_for_bodies(gateway, b"new", b"green")
+
+        gateway.put_endpoint("web", app_port, endpoint="")
+        await wait_for_bodies(gateway, b"green")
