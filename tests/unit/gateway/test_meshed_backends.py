@@ -97,6 +97,17 @@ async def test_app_token_stops_direct_requests(tmp_path: Path) -> None:
         await wait_for_bodies(gateway, b"new")
 
 
+async def test_access_policy_stops_direct_requests(tmp_path: Path) -> None:
+    async with gateway_and_app(tmp_path) as (gateway, app_port):
+        await start_old_pod(gateway, "web", app_port)
+        row = ServicePort(
+            name="web", port=80, reason="unmeshed-pods", service="web_shop", addresses=("10.0.0.1",), mesh_only="access"
+        )
+        table = CaptureTable(ports=(row,), callers=(), policy_services=("web_shop",))
+        await gateway.connect_registry().put_capture_table("meshq-capture-a_shop", table)
+        await gateway.wait_for_status(503)
+
+
 async def test_strict_capture_stops_direct_requests(tmp_path: Path) -> None:
     async with gateway_and_app(tmp_path) as (gateway, app_port):
         await start_old_pod(gateway, "web", app_port)
