@@ -149,7 +149,8 @@ class BackendClient:
             self.sender.metrics.count("mirror_dropped")
         else:
             self._direct_mirrors_in_flight += 1
-            self.call(destination, replace(call, accepts_stream=True), self._on_mirror_response)
+            headers = [*call.headers, (b"Meshq-Mirror", b"1")]
+            self.call(destination, replace(call, headers=headers, accepts_stream=True), self._on_mirror_response)
 
     def _on_mirror_response(self, response: HttpResponse) -> None:
         self._direct_mirrors_in_flight -= 1

@@ -47,6 +47,8 @@ async def test_direct_request_has_the_same_filters_and_header_protection_as_a_me
         assert [(request.target, request.body) for request in app.requests] == [(b"/a?b", b"body")]
         assert (app.headers["x-forwarded-for"], app.headers["x-forwarded-prefix"]) == ("127.0.0.1", "/old")
         assert "meshq-caller" not in app.headers
+    assert "meshq-mirror" not in web.headers
+    assert shadow.headers["meshq-mirror"] == "1"
 
 
 async def test_requests_follow_ready_endpoints_and_skip_one_that_refuses_connections(tmp_path: Path) -> None:
