@@ -438,6 +438,7 @@ class _TableBuilder:
             policy_mesh_only=find_policy_reason(self._snapshot, target.service),
             ready=ready,
             unready=frozenset(pod.instance for pod in pods) - ready,
+            terminating=frozenset(pod.instance for pod in pods if pod.is_terminating) - ready,
             is_pod_coming=not ready and self._is_pod_coming(target, pods),
             pod_labels=_get_stable_labels(target.labels),
             workload=target.workload,

@@ -258,12 +258,13 @@ async def run_orders_service(cluster: Cluster, patch: pytest.MonkeyPatch) -> Non
     CaptureRules(patch, resolve).has_rules = True
     while True:
         has_changed.clear()
-        pods = {each.name for each in cluster.history.replicas if each.service == "orders" and each.gone_at == NEVER}
+        pods = [each for each in cluster.history.replicas if each.service == "orders" and each.gone_at == NEVER]
         ready = frozenset(member.replica.name for member in orders.ready)
         port = replace(
             ORDERS,
             ready=ready,
-            unready=frozenset(pods - ready),
+            unready=frozenset(pod.name for pod in pods) - ready,
+            terminating=frozenset(pod.name for pod in pods if pod.stopping_at < NEVER) - ready,
             is_pod_coming=not ready,
             is_strict=cluster.scenario.has("strict"),
         )

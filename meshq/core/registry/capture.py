@@ -108,6 +108,8 @@ class ServicePort(Struct, frozen=True, kw_only=True, array_like=True):
     """The instance IDs of its Ready pods that have a sidecar."""
     unready: frozenset[str] = frozenset()
     """The instance IDs of its pods that are not Ready. An instance that is in neither set is newer than the table."""
+    terminating: frozenset[str] = frozenset()
+    """Those of `unready` that are being deleted."""
     is_pod_coming: bool = False
     """Whether it has no Ready pod, but one is starting or an autoscaler can start one."""
     last_ready_ms: int = 0
@@ -138,6 +140,7 @@ class PortEndpoints(Struct, frozen=True, kw_only=True, array_like=True):
     port: int
     ready: tuple[str, ...] = ()
     unready: tuple[str, ...] = ()
+    terminating: tuple[str, ...] = ()
     is_pod_coming: bool = False
     last_ready_ms: int = 0
 
@@ -148,6 +151,7 @@ class PortEndpoints(Struct, frozen=True, kw_only=True, array_like=True):
             port=port.port,
             ready=tuple(sorted(port.ready)),
             unready=tuple(sorted(port.unready)),
+            terminating=tuple(sorted(port.terminating)),
             is_pod_coming=port.is_pod_coming,
             last_ready_ms=port.last_ready_ms,
         )
@@ -157,6 +161,7 @@ class PortEndpoints(Struct, frozen=True, kw_only=True, array_like=True):
             port,
             ready=frozenset(self.ready),
             unready=frozenset(self.unready),
+            terminating=frozenset(self.terminating),
             is_pod_coming=self.is_pod_coming,
             last_ready_ms=self.last_ready_ms,
         )

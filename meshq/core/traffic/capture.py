@@ -132,7 +132,11 @@ def find_reach(snapshot: Snapshot, port: ServicePort, is_silent: Callable[[Insta
     has_unresponsive_pod = not port.ready.issubset(responding_pods)
     if snapshot.stale or has_unlisted_pod or has_unresponsive_pod:
         return Reach.UNREACHABLE
-    draining = {pod for pod, state in responding_pods.items() if state is InstanceState.DRAINING}
+    # A deleted pod begins to drain only when its preStop hook runs. Without Ready pods, kube-proxy still sends it
+    # connections, for which the drain would not wait.
+    draining = {
+        pod for pod, state in responding_pods.items() if state is InstanceState.DRAINING or pod in port.terminating
+    }
     is_draining = bool(draining) and port.ready <= draining
     return Reach.DRAINING if is_draining else Reach.NONE
 

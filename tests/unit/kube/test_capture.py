@@ -197,8 +197,10 @@ def test_table_follows_the_ready_condition_and_records_the_loss_of_the_last_pod(
     rows = []
     for pods in ([pod()], [pod() | READY], [pod(metadata=TERMINATING) | READY], []):
         table = build(service(), pods, previous=table)
-        rows += [(len(port.ready), len(port.unready), port.last_ready_ms) for port in table.ports]
-    assert rows == [(0, 1, 0), (1, 0, 0), (0, 1, NOW_MS), (0, 0, NOW_MS)]
+        rows += [
+            (len(port.ready), len(port.unready), len(port.terminating), port.last_ready_ms) for port in table.ports
+        ]
+    assert rows == [(0, 1, 0, 0), (1, 0, 0, 0), (0, 1, 1, NOW_MS), (0, 0, 0, NOW_MS)]
 
 
 @pytest.mark.parametrize(

@@ -277,6 +277,22 @@ async def test_paused_or_draining_pod_is_not_bypassed(harness: Harness, monkeypa
     assert (await shop.call(headers=headers)).error == "deadline"
 
 
+async def test_call_waits_for_the_replacement_of_a_deleted_pod_that_has_not_begun_to_drain(
+    harness: Harness, monkeypatch: Patch
+) -> None:
+    shop, deleted = await start_shop(harness, monkeypatch)
+    await shop.start_destination()
+    await shop.set_table(replace(COMING, terminating=frozenset({deleted.instance})))
+    await shop.set_ready(deleted, is_ready=False)
+
+    call = harness.spawn(get_status(shop))
+    await harness.settle()
+    await shop.start()
+
+    assert await call == 200
+    assert deleted.app.requests == []
+
+
 async def test_ready_pod_that_fails_its_sidecars_probe_gets_calls_during_a_rollout(
     harness: Harness, monkeypatch: Patch
 ) -> None:
