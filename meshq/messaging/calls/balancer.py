@@ -243,6 +243,9 @@ class Balancer:
             if restriction.is_own_session:
                 return [self._assign_own_session(topic, restriction, peers)]
             return [_hash_session(restriction.session, peers)]
+        return self._exclude_outliers(peers, now)
+
+    def _exclude_outliers(self, peers: list[Target], now: float) -> list[Target]:
         max_ejected = len(peers) // 2
         ejected = [target for target in peers if target in self._ejected][:max_ejected]
         excluded = [target for target in ejected if not _is_probe_due(target, now)]
@@ -321,9 +324,10 @@ class Balancer:
         if target in self._list_ready(topic):
             return target in self.list_eligible(topic, restriction, now)
         # The snapshot lists the instance, but not as ready.
-        is_excluded = target in self._ejected and not _is_probe_due(target, now)
-        if is_excluded and any(peer.is_reachable(now) for peer in self.list_eligible(topic, restriction, now)):
-            return False
+        if self.is_outlier(target):
+            peers = [peer for peer in self.list_eligible(topic, restriction, now) if peer.is_reachable(now)]
+            if target not in self._exclude_outliers([target, *peers], now):
+                return False
         eligibility = self._build_eligibility(topic, restriction, now)
         side = pick_side(eligibility.split, restriction.draw)
         return eligibility.may_take(target.instance, restriction.selector, side, restriction.preview)

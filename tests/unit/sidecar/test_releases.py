@@ -468,6 +468,19 @@ async def test_broken_instance_is_ejected_although_its_registration_has_expired(
     assert 5 <= len(broken.app.requests) <= 8
 
 
+async def test_instance_with_4xx_errors_is_throttled_although_its_registration_has_expired(harness: Harness) -> None:
+    await start(harness, seconds=0.1, MESHQ_APP_CONCURRENCY="1")
+    broken = await start(harness)
+    web = await harness.start_client("web")
+
+    with harness.faults.outage("registry", broken):
+        await asyncio.sleep(60)
+        broken.app.respond_with(404)
+        await asyncio.gather(*(get_instances(web, 50) for _ in range(4)))
+
+    assert 0 < len(broken.app.requests) <= 120  # half of the calls, plus those needed for detection
+
+
 async def test_success_of_a_call_from_before_the_ejection_readmits_no_instance(harness: Harness) -> None:
     broken = await start(harness, seconds=5)
     web = await harness.start_client("web")
