@@ -62,7 +62,9 @@ from tests.support.servers.redis import RedisServer
 
 DURATION_SECONDS = float(os.environ.get("SOAK_SECONDS") or 20)
 MAX_SUCCESS_GAP_SECONDS = 15.0
-"""The longest time that a sender may go without a success, whatever fails."""
+"""The longest time that a sender may go without a success, apart from what `count_silence` leaves out."""
+HUNG_CALL_SECONDS = 3.0
+"""What one call to a hung app costs a request-reply sender: its timeout of 2 s, and its interval of 1 s."""
 SEED = int(os.environ.get("SOAK_SEED") or random.randrange(10**6))
 APP_TIMEOUT_SECONDS = 5
 REDIS_RECONNECT_SECONDS = 5.0
@@ -508,17 +510,32 @@ def test_no_message_is_lost_under_random_overlapping_failures(
         for pods in twins.values():
             assert_no_duplicate_posts(pods[0].app)
         assert [call for each in calls.values() for call in each.calls if call.error] == []
+        delivered_ids = {record.headers.get("x-id", "") for record in deployment.one.app.handled()}
     gaps = {sender: round(gap.seconds, 1) for sender, gap in history.longest_gaps.items()}
     print(f"chaos: seconds without a success, at most: {gaps}")
 
-    def count_silence(gap: SuccessGap) -> float:
-        """An alarm blocks all publishers, and clearing it can take long on a busy machine."""
+    def count_silence(sender: str, gap: SuccessGap) -> float:
+        """Return the seconds of a gap, without broker alarms and the calls that an unhealthy app has failed.
+
+        An alarm blocks all publishers, and clearing it can take long on a busy machine. An unhealthy app can fail
+        several calls in a row, as invariant 6 allows: a caller ejects it only after five failures, and not at all
+        while the failing instance is ejected, because that would be more than half of the stable release.
+        """
+        gap_end = gap.since + gap.seconds
         alarms = [(since, until) for since, until, name in monkey.injected if name == "broker alarm"]
-        return gap.seconds - sum(max(0, min(end, gap.since + gap.seconds) - max(at, gap.since)) for at, end in alarms)
+        seconds = gap.seconds - sum(max(0, min(until, gap_end) - max(since, gap.since)) for since, until in alarms)
+        if not sender.startswith("waited"):
+            return seconds
+        sent_times = sorted(history.sent_at[key] for key in delivered_ids if key.startswith(f"{sender}-"))
+        failure_times = [at for at in sent_times if gap.since < at < gap_end][:-1]  # the last call ends the gap
+        for since, until, name in monkey.injected:
+            if name == "app unhealthy":
+                seconds -= HUNG_CALL_SECONDS * sum(since < at < until for at in failure_times)
+        return seconds
 
     too_long = {
         sender: [f"{since - gap.since:+.1f} to {until - gap.since:+.1f} s: {name}" for since, until, name in monkey.injected
                  if gap.since - MAX_SUCCESS_GAP_SECONDS < until and since < gap.since + gap.seconds]
-        for sender, gap in history.longest_gaps.items() if count_silence(gap) > MAX_SUCCESS_GAP_SECONDS
+        for sender, gap in history.longest_gaps.items() if count_silence(sender, gap) > MAX_SUCCESS_GAP_SECONDS
     }  # fmt: skip
     assert too_long == {}, f"silent for too long, and the faults around its beginning: {too_long}"
