@@ -18,6 +18,7 @@ from redis import Redis
 from meshq.control.app import ControlServer, build_mesh
 from meshq.core.job_updates import Accept, Report
 from meshq.core.jobs import JobState
+from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.store import RedisStore
 from meshq.runtime.clock import SystemClock
 from tests.support.http_tools import RawPeer, connected
@@ -76,7 +77,7 @@ async def fill_history(store: RedisStore, scenario: Scenario, job_ids: Sequence[
 async def run_scenario(url: str, redis: Redis, scenario: Scenario, job_count: int, repetitions: int) -> float:
     """Print the memory per job and the latency of each listing. Return the slowest median latency, in seconds."""
     clock, job_ids = SystemClock(), [secrets.token_hex(24) for _ in range(job_count)]
-    writer = RedisStore(url, "bench", timeout=30)
+    writer = RedisStore(RemoteRedis(url), "bench", timeout=30)
     redis.flushall()
     empty_bytes = redis.info("memory")["used_memory"]
     await fill_history(writer, scenario, job_ids, clock.mesh_ms())
@@ -88,7 +89,7 @@ async def run_scenario(url: str, redis: Redis, scenario: Scenario, job_count: in
         "label=order=0", "label=tenant=customer-7", "since=10m",
     )  # fmt: skip
     targets = (*(f"/v1/jobs?{query}" for query in queries), f"/v1/jobs/{job_ids[0][:12]}", f"/v1/jobs/{job_ids[0]}")
-    control = ControlServer(build_mesh(None, None, None, clock, store=RedisStore(url, "bench")), dict)
+    control = ControlServer(build_mesh(None, None, None, clock, store=RedisStore(RemoteRedis(url), "bench")), dict)
     try:
         async with connected(await control.start(0)) as peer:
             return max([await _measure_target(peer, redis, target, repetitions) for target in targets])

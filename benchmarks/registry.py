@@ -32,6 +32,7 @@ from meshq.core.registry.instances import LEASE_TTL_MS, Instance, InstanceLoad, 
 from meshq.core.registry.load_reports import InboundStats, LoadReport, OutboundStats
 from meshq.core.registry.scope import Scope
 from meshq.messaging.topic_usage import TopicUsage
+from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.tasks import BackgroundTasks, noop
@@ -92,7 +93,7 @@ class LoopClock(SystemClock):
 
 
 def connect(network: Network) -> RedisRegistry:
-    registry = RedisRegistry(network.url, "bench", ttl_ms=LEASE_TTL_MS * network.slowdown)
+    registry = RedisRegistry(RemoteRedis(network.url), "bench", ttl_ms=LEASE_TTL_MS * network.slowdown)
     registry._script_runner.connection = LightRedisConnection(network)
     registry._blocking_runner.connection = LightRedisConnection(network)
     return registry

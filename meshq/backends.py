@@ -13,11 +13,15 @@ loads no unused code. A `mesh` argument is the mesh's name, which separates mesh
 import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from meshq.core.blobs import parse_blob_url
 from meshq.interfaces import BlobStore, Broker, Clock, Registry, Spool, Store, Tracer
 from meshq.runtime.extras import describe_missing_package
 from meshq.runtime.tls import SYSTEM_TLS_FILES, ClientTlsFiles, ReloadingTlsContext
+
+if TYPE_CHECKING:
+    from meshq.registry.redis.connection import RedisEndpoint
 
 logger = logging.getLogger(__name__)
 
@@ -70,13 +74,9 @@ def create_registry(
         ValueError: The URL is not supported.
         OSError: A certificate file cannot be loaded.
     """
-    if url == "embedded:":
-        from meshq.registry.embedded.registry import EmbeddedRegistry
-
-        return EmbeddedRegistry(clock)
     from meshq.registry.redis.registry import RedisRegistry
 
-    return RedisRegistry(url, mesh, tls=_create_redis_tls(url, tls_files), password=get_password)
+    return RedisRegistry(_create_redis_endpoint(url, clock, tls_files, get_password), mesh)
 
 
 def create_store(
@@ -90,13 +90,9 @@ def create_store(
 
     It takes the same arguments and raises the same errors as `create_registry`.
     """
-    if url == "embedded:":
-        from meshq.registry.embedded.store import EmbeddedStore
-
-        return EmbeddedStore(clock)
     from meshq.registry.redis.store import RedisStore
 
-    return RedisStore(url, mesh, tls=_create_redis_tls(url, tls_files), password=get_password)
+    return RedisStore(_create_redis_endpoint(url, clock, tls_files, get_password), mesh)
 
 
 def create_spool(directory: Path | None, max_bytes: int) -> Spool | None:
@@ -167,5 +163,19 @@ def create_tracer(
     return OtelTracer(resource_attributes, clock, messaging_system)
 
 
-def _create_redis_tls(url: str, tls_files: ClientTlsFiles) -> ReloadingTlsContext | None:
-    return ReloadingTlsContext(tls_files) if url.startswith("rediss") else None
+def _create_redis_endpoint(
+    url: str, clock: Clock, tls_files: ClientTlsFiles, get_password: PasswordProvider | None
+) -> "RedisEndpoint":
+    if url == "embedded:":
+        try:
+            from meshq.registry.embedded.server import EmbeddedRedis
+        except ModuleNotFoundError as error:
+            raise ValueError(
+                "set MESHQ_REGISTRY_URL to a Redis URL. The embedded registry is unavailable, because "
+                + describe_missing_package(error)
+            ) from error
+        return EmbeddedRedis(clock)
+    from meshq.registry.redis.connection import RemoteRedis
+
+    tls_context = ReloadingTlsContext(tls_files) if url.startswith("rediss") else None
+    return RemoteRedis(url, tls=tls_context, password=get_password)

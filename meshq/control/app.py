@@ -186,9 +186,7 @@ class ControlServer:
         self._mesh.start_sweeping_dead_letters()
         if self._runs_schedules:
             self._mesh.start_scheduler()
-        # The sweeper deletes the expired message bodies that this API has put in the object store. Its state can stay
-        # in each replica's memory (`embedded:`), because a replica is long-lived and such bodies are few.
-        self._mesh.start_sweeping(backends.create_store("embedded:", mesh="", clock=self._mesh.clock))
+        self._mesh.start_sweeping()
         return port
 
     async def close(self) -> None:

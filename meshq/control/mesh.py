@@ -240,15 +240,14 @@ class ControlledMesh:
                 self.dead_letters.run_sweeps(self._store, send, self._sender.instance), "sweep dead letters"
             )
 
-    def start_sweeping(self, sweep_state: Store) -> None:
-        """Periodically delete expired message bodies. `sweep_state` keeps earlier sweeps' results."""
-        if self._broker is not None and self._claim_check.is_enabled:
+    def start_sweeping(self) -> None:
+        """Periodically delete the expired message bodies that this API has put in the object store."""
+        if self._broker is not None and self._store is not None and self._claim_check.is_enabled:
             sweeper = OperatorBlobSweeper(
                 service=SERVICE,
                 blob_store=self._claim_check.store,
                 get_queue_stats=self._broker.stats,
-                store=sweep_state,
-                job_store=self._store,
+                store=self._store,
                 clock=self.clock,
                 read_snapshot=self._get_recovered_snapshot,
                 list_queues=self._try_list_queues,

@@ -1,4 +1,4 @@
-"""The commands that change a `JobRecord`, and the rules by which the store applies them.
+"""The commands that change a `JobRecord`, and the decision whether a job may start.
 
 A job normally gets an `Accept`, and then for each attempt a `Claim` followed by `Report`s. The broker can deliver
 several copies of a job's message, so a claim takes a *lease* on the record, which keeps other copies from starting. The
@@ -10,18 +10,17 @@ the caller sends the job again with the same idempotency key.
 Three parties write to a job's record: the caller's sidecar, the instance that holds its message, and anyone who cancels
 it. Most commands are written in the background, so they can arrive in any order, and each can create the record.
 
-Redis runs the same rules in lua/store/update_jobs.lua, in functions of the same names. Times are in mesh time (Unix
-milliseconds). A field without a description sets the record's field of the same name.
+lua/store/update_jobs.lua applies the commands. Times are in mesh time (Unix milliseconds).
+A field without a description sets the record's field of the same name.
 """
 
 from collections.abc import Mapping
 from enum import Enum
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from meshq.core.delivery.idempotency import KEY_TTL_SECONDS
-from meshq.core.jobs import FINISHED_STATES, NO_MAJOR, NO_PERCENT, JobRecord, JobState, is_same_run
+from meshq.core.jobs import NO_MAJOR, NO_PERCENT, JobRecord, JobState, is_same_run
 
 SUCCESSOR_GRACE_MS = 5000
 """How long after a retry is due a copy of an earlier attempt's message is still kept from starting.
@@ -150,50 +149,6 @@ class Miss(_Command, frozen=True):
 JobUpdate = Accept | Claim | Report | Cancel | Defer | Read | Miss
 
 
-def apply_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> JobRecord | None:
-    """Return the record that results from a command, or None if the command does not apply."""
-    found = None
-    if stored is not None and stored.misses and not isinstance(update, Cancel | Miss):
-        found = replace(stored, misses=0, state=JobState.QUEUED if stored.state == JobState.UNKNOWN else stored.state)
-        stored = found
-    match update:
-        case Accept():
-            record: JobRecord | None = _apply_accept(stored, update, now_ms)
-        case Claim():
-            record = _apply_claim(stored, update, now_ms)
-        case Report():
-            record = _apply_report(stored, update, now_ms)
-        case Cancel():
-            record = _apply_cancel(stored, update)
-        case Defer():
-            record = _apply_defer(stored, update, now_ms)
-        case Read():
-            record = None
-        case Miss():
-            record = _apply_miss(stored, now_ms)
-    record = record or found
-    if record is None:
-        return None
-    if record.cancelled_by and not record.lease_until_ms and not record.is_finished:  # there is no attempt to stop
-        record = replace(record, state=JobState.CANCELLED)
-    finished_ms = (record.finished_ms or now_ms) if record.is_finished else 0
-    return replace(record, created_ms=record.created_ms or now_ms, finished_ms=finished_ms)
-
-
-def is_noteworthy(record: JobRecord, update: JobUpdate) -> bool:
-    """Return whether the store must send the resulting record back to the writer of `update`.
-
-    Without a record, the writer assumes the usual case: the job is not being cancelled, and a claim was granted for the
-    requested attempt, with no earlier crash.
-    """
-    if record.cancelled_by or record.state == JobState.CANCELLED or isinstance(update, Cancel):
-        return True
-    if not isinstance(update, Claim):
-        return False
-    is_granted = record.holder == update.holder and record.lease_until_ms == update.lease_until_ms
-    return not is_granted or record.attempt != update.attempt or record.crashes > 0
-
-
 def list_cancelled_parents(records: Mapping[str, JobRecord], updates: Mapping[str, JobUpdate]) -> list[str]:
     """Return the IDs of the jobs with children that `updates` may have cancelled, given the noteworthy records."""
     return [
@@ -216,7 +171,10 @@ class StartDecision(Enum):
 
 
 def decide_start(stored: JobRecord | None, update: Claim | Report, attempt: int, now_ms: int) -> StartDecision:
-    """Decide whether the writer of `update` may run its copy of the job's message, which is for attempt `attempt`."""
+    """Decide whether the writer of `update` may run its copy of the job's message, which is for attempt `attempt`.
+
+    The store grants a `Claim` exactly if this returns START. tests/property/core/test_job_claims.py checks that.
+    """
     if stored is None or _is_restart(stored, update, now_ms):
         return StartDecision.START
     if stored.state in (JobState.SUCCEEDED, JobState.FAILED):
@@ -259,186 +217,3 @@ def _is_new_submission(stored: JobRecord, update: _MessageCommand) -> bool:
     if stored.state == JobState.SUCCEEDED:
         return update.submission != stored.submission
     return not is_same_run(update.submission, stored.submission)
-
-
-def _reopen(record: JobRecord) -> JobRecord:
-    return JobRecord(
-        created_ms=record.created_ms,
-        labels=record.labels,
-        path=record.path,
-        restarts=record.restarts + 1,
-        has_children=record.has_children,
-        root=record.root,
-        parent=record.parent,
-    )
-
-
-# --- the commands -----------------------------------------------------------------------------------------------------
-
-
-def _apply_accept(stored: JobRecord | None, accept: Accept, now_ms: int) -> JobRecord:
-    if stored is None or _is_restart(stored, accept, now_ms):
-        record = JobRecord(created_ms=accept.created_ms) if stored is None else _reopen(stored)
-        state = JobState.SCHEDULED if accept.due_ms else JobState.QUEUED
-        record = replace(
-            record, state=state, due_ms=accept.due_ms, submission=accept.submission, replays=accept.replays
-        )
-        may_set_parent = True
-    else:  # an instance was faster than the caller, or the job was submitted again
-        record = stored
-        if stored.lease_until_ms and _is_new_submission(stored, accept):
-            record = replace(record, resubmitted_ms=max(stored.resubmitted_ms, accept.created_ms))
-        may_set_parent = not stored.parent
-    if record.major == NO_MAJOR:
-        record = replace(record, major=accept.major)
-    if accept.parent and may_set_parent:
-        record = replace(record, root=accept.root, parent=accept.parent)
-    return replace(
-        record,
-        labels=accept.labels or record.labels,
-        path=accept.path or record.path,
-        is_unversioned=accept.is_unversioned,
-    )
-
-
-def _apply_claim(stored: JobRecord | None, claim: Claim, now_ms: int) -> JobRecord | None:
-    if decide_start(stored, claim, claim.attempt, now_ms) is not StartDecision.START:
-        return None
-    record = stored or JobRecord(created_ms=claim.created_ms)
-    if stored is not None and _is_restart(stored, claim, now_ms):
-        record = _reopen(stored)
-    attempt = max(claim.attempt, record.next_attempt)
-    crashes = record.crashes
-    if crashes:  # a requeued message does not know of the attempts that they have cost
-        attempt = max(attempt, record.attempt)
-    has_holder_died = record.lease_until_ms != 0 and record.holder != claim.holder
-    if has_holder_died:
-        crashes += 1
-        # The crash costs an attempt only if no other message can have caused it.
-        attempt_after_crash = record.attempt + 1 if record.is_alone else record.attempt
-        attempt = max(attempt, attempt_after_crash)
-    return replace(
-        _set_holder(record, claim),
-        state=JobState.RUNNING,
-        attempt=attempt,
-        crashes=crashes,
-        started_ms=claim.claimed_ms,
-        progress_percent=NO_PERCENT,
-        progress_message="",
-        due_ms=0,
-        reason="",
-        resubmitted_ms=0,
-    )
-
-
-def _apply_report(stored: JobRecord | None, report: Report, now_ms: int) -> JobRecord | None:
-    if stored is not None and _is_superseded(stored, report, now_ms):
-        return None
-    record = stored or JobRecord(created_ms=report.created_ms)
-    record = replace(
-        _set_holder(record, report),
-        state=report.state,
-        due_ms=report.due_ms,
-        reason=report.reason,
-        has_children=record.has_children or report.has_children,
-        status=record.status if report.status is None else report.status,
-        cause=record.cause if report.cause is None else report.cause,
-        finished_ms=record.finished_ms if report.finished_ms is None else report.finished_ms,
-        next_attempt=record.next_attempt if report.next_attempt is None else report.next_attempt,
-        deferrals=record.deferrals if report.deferrals is None else report.deferrals,
-    )
-    if report.attempt is not None:
-        record = replace(
-            record,
-            attempt=report.attempt,
-            started_ms=report.claimed_ms,
-            progress_percent=report.progress_percent,
-            progress_message=report.progress_message,
-        )
-    # A caller can see the failure, and submit the job again, before this report is written.
-    # A cancellation must also cover a slightly earlier submission, whose claim would restart the job.
-    tolerance_ms = CLOCK_TOLERANCE_MS if record.cancelled_by and record.resubmitted_ms else 0
-    is_resubmitted_since_end = 0 < record.finished_ms <= record.resubmitted_ms + tolerance_ms
-    if report.state == JobState.FAILED and is_resubmitted_since_end:
-        return replace(_reopen(record), cancelled_by=record.cancelled_by)
-    if report.state in FINISHED_STATES:
-        return replace(record, cancelled_by="", holder="", is_alone=False)
-    return record
-
-
-def _set_holder(record: JobRecord, update: Claim | Report) -> JobRecord:
-    return replace(
-        record,
-        path=update.path or record.path,
-        submission=update.submission,
-        replays=update.replays,
-        major=update.major,
-        limit="",
-        instance=update.instance,
-        version=update.version or record.version,
-        holder=update.holder,
-        claimed_ms=update.claimed_ms,
-        lease_until_ms=update.lease_until_ms,
-        is_alone=update.is_alone,
-    )
-
-
-def _is_superseded(stored: JobRecord, report: Report, now_ms: int) -> bool:
-    """Return whether a report must be ignored, because the record has a final outcome or another holder."""
-    is_success_or_cancellation = report.state in (JobState.SUCCEEDED, JobState.CANCELLED)
-    is_leased = stored.lease_until_ms > now_ms
-    if stored.state == JobState.SUCCEEDED:  # the report is about a duplicate delivery
-        return True
-    if stored.state == JobState.CANCELLED:
-        return not is_success_or_cancellation
-    if not report.overrides_lease:
-        if stored.state == JobState.FAILED and not _is_restart(stored, report, now_ms):
-            return True  # a copy has started without a claim, and its retry may have been dropped already
-        is_holder = stored.lease_until_ms > 0 and stored.holder == report.holder
-        if not is_holder and (is_leased or report.state == JobState.QUEUED):
-            return True  # only its holder may renew a valid lease, or return a job to its queue
-    if is_success_or_cancellation or report.instance == stored.instance:
-        return False
-    # The previous holder can report after the next one: its write was delayed, or it has lost its broker connection.
-    if report.claimed_ms == stored.claimed_ms:
-        is_earlier = not report.lease_until_ms  # in a tie, the instance that has given up the lease counts as previous
-    else:
-        is_earlier = report.claimed_ms < stored.claimed_ms
-    return is_earlier and (is_leased or stored.state == JobState.FAILED)
-
-
-def _apply_cancel(stored: JobRecord | None, cancel: Cancel) -> JobRecord | None:
-    record = stored or JobRecord()
-    if record.is_finished:
-        return None
-    return replace(record, cancelled_by=cancel.cancelled_by)
-
-
-def _apply_miss(stored: JobRecord | None, now_ms: int) -> JobRecord | None:
-    if stored is None or stored.is_finished or max(stored.lease_until_ms, stored.due_ms) > now_ms:
-        return None
-    record = replace(stored, misses=stored.misses + 1)
-    if record.misses < MAX_MISSES:
-        return record
-    return replace(record, state=JobState.UNKNOWN, lease_until_ms=0, limit="")
-
-
-def _apply_defer(stored: JobRecord | None, defer: Defer, now_ms: int) -> JobRecord | None:
-    record = stored or JobRecord(
-        created_ms=defer.created_ms, submission=defer.submission, replays=defer.replays, attempt=defer.attempt - 1
-    )
-    is_copy = record.lease_until_ms > now_ms or _awaits_retry(record, defer.attempt, now_ms)
-    is_unchanged = (record.limit, record.due_ms, record.major) == (defer.limit, defer.due_ms, defer.major)
-    if record.is_finished or is_copy or is_unchanged:
-        return None
-    return replace(
-        record,
-        state=record.state if record.lease_until_ms else JobState.QUEUED,  # the next claim counts the crash
-        limit=defer.limit,
-        due_ms=defer.due_ms,
-        major=defer.major,
-        labels=record.labels or defer.labels,
-        path=record.path or defer.path,
-        root=record.root or defer.root,
-        parent=record.parent or defer.parent,
-    )

@@ -63,7 +63,13 @@ def _as_settings_error() -> Iterator[None]:
         else:
             setting_error = SettingError(location="", message=str(error))
         raise InvalidSettingsError([setting_error]) from error
-    except (AlreadyRunningError, PortUnavailableError, StorageUnavailableError, ValueError) as error:
+    except (
+        AlreadyRunningError,
+        PortUnavailableError,
+        RegistryUnavailableError,
+        StorageUnavailableError,
+        ValueError,
+    ) as error:
         raise InvalidSettingsError([SettingError(location="", message=str(error))]) from error
 
 

@@ -1,8 +1,7 @@
 """Connects `meshq dev` to its broker and registry (embedded or external), and creates the sidecars.
 
-An embedded server is an in-process replacement that keeps its data in `.meshq/`. `EmbeddedHub` replaces RabbitMQ. Redis
-has two roles, with a replacement each: the registry of instances and routes, and the store for idempotency keys and job
-results. All sidecars share the embedded objects, whereas each has its own clients for external servers.
+An embedded server is an in-process replacement that keeps its data in `.meshq/`. `EmbeddedHub` replaces RabbitMQ, and
+`EmbeddedRedis` replaces Redis. Each sidecar has its own clients, as it does for external servers.
 """
 
 import os
@@ -21,8 +20,9 @@ from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
 from meshq.dev.output import current_label
 from meshq.dev.plan import GATEWAY_HOST, Plan, PlannedGateway, PlannedReplica
 from meshq.interfaces import Broker, Clock, Delivery, QueueStats, Registry, Store
-from meshq.registry.embedded.registry import EmbeddedRegistry
-from meshq.registry.embedded.store import EmbeddedStore
+from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.store import RedisStore
 from meshq.runtime.tls import ClientTlsFiles
 from meshq.settings import Settings, with_instance_defaults
 from meshq.settings.servers import tls_files
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+EMBEDDED_MESH_NAME = "default"
+"""The name in the embedded Redis's keys. A renamed mesh keeps its queued jobs, so it must also keep their records."""
 EMBEDDED_STATS_INTERVAL_SECONDS = 1.0
 """Sampling interval for the embedded broker, whose statistics are always current."""
 
@@ -68,21 +70,23 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
     """
     own_tls_files = _choose_own_tls_files(plan)
     embedded_hub = None
-    embedded_registry = None
-    embedded_store = None
+    embedded_redis = None
     if plan.broker == "embedded:":
         embedded_hub = EmbeddedHub(state_dir / "broker.db", clock)
         stack.push_async_callback(embedded_hub.close)
     if plan.registry == "embedded:":
-        embedded_registry = EmbeddedRegistry(clock, state_dir / "registry.json")
-        embedded_store = EmbeddedStore(clock, state_dir / "store.db")
-        stack.push_async_callback(embedded_store.shutdown)
+        embedded_redis = EmbeddedRedis(clock, state_dir / "registry.db")
+        stack.push_async_callback(embedded_redis.shutdown)
 
     def make_registry(files: ClientTlsFiles = own_tls_files) -> Registry:
-        return embedded_registry or backends.create_registry(plan.registry, plan.mesh, clock, files)
+        if embedded_redis is not None:
+            return RedisRegistry(embedded_redis, EMBEDDED_MESH_NAME)
+        return backends.create_registry(plan.registry, plan.mesh, clock, files)
 
     def make_store(files: ClientTlsFiles = own_tls_files) -> Store:
-        return embedded_store or backends.create_store(plan.registry, plan.mesh, clock, files)
+        if embedded_redis is not None:
+            return RedisStore(embedded_redis, EMBEDDED_MESH_NAME)
+        return backends.create_store(plan.registry, plan.mesh, clock, files)
 
     def make_sidecar_or_gateway(constructor: Callable[..., T], settings: Settings, label: str) -> T:
         """Create a sidecar or a gateway, which take the same arguments. `label` prefixes its log lines."""

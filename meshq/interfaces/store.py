@@ -143,7 +143,7 @@ class Store(Protocol):
     async def update_jobs(
         self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int = 0
     ) -> dict[str, JobRecord]:
-        """Apply updates to jobs, each atomically and by the rules of `meshq.core.job_updates.apply_update`.
+        """Apply updates to jobs, each atomically and by the rules of lua/store/update_jobs.lua.
 
         If the history is full, the oldest finished jobs are evicted. If it holds only unfinished jobs, new ones are not
         listed. Neither affects a cancellation.
@@ -156,7 +156,7 @@ class Store(Protocol):
 
         Returns:
             Only the records that the writer must react to, by job ID: for example a cancelled job, or a job that
-            another instance is already running. `meshq.core.job_updates.is_noteworthy` has the rule.
+            another instance is already running. `is_noteworthy` in that script has the rule.
         """
 
     async def get_job(self, service: str, caller: str, job_id: str) -> JobRecord | None:

@@ -57,9 +57,8 @@ class BlobSweeper:
     """Periodically deletes the expired objects that `service` has written.
 
     Attributes:
-        store: Holds the lease that selects one instance, and the results of earlier sweeps.
+        store: Holds the lease that selects one instance, the results of earlier sweeps, and the job history.
         read_snapshot: Returns a snapshot of the whole mesh, because any service can subscribe to an event.
-        job_store: Holds the job history, if there is one.
         retention: The age below which an object is always kept, in seconds (MESHQ_BLOB_RETENTION).
         has_spooled_messages: Returns whether this instance holds messages that are not in any queue yet.
         is_removed: Returns whether a service is known to have no queues. Its absence from the registry is no proof.
@@ -71,7 +70,6 @@ class BlobSweeper:
     store: Store
     clock: Clock
     read_snapshot: Callable[[], Awaitable[Snapshot]]
-    job_store: Store | None = None
     retention: float = DEFAULT_RETENTION_SECONDS
     has_spooled_messages: Callable[[], bool] = lambda: False
     is_removed: Callable[[str], bool] = lambda _: False
@@ -150,10 +148,8 @@ class BlobSweeper:
 
     async def _has_waiting_jobs(self, recipient: str) -> bool:
         """Consult the records, because held jobs are unacknowledged, and a queue's depth omits such messages."""
-        if self.job_store is None:
-            return False
         query = JobQuery(service=recipient, caller=self.service)
-        return bool(await self.job_store.count_waiting_jobs(query, self.clock.mesh_ms()))
+        return bool(await self.store.count_waiting_jobs(query, self.clock.mesh_ms()))
 
 
 def _is_being_browsed(stats: QueueStats) -> bool:

@@ -8,7 +8,7 @@ state. A cancellation only marks the record, where that instance finds it.
 import asyncio
 import logging
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import suppress
 from enum import Enum
@@ -273,10 +273,13 @@ async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> 
     Raises:
         StoreUnavailableError: The store is unavailable. Repeating the call is safe.
     """
-    updates: defaultdict[str, dict[str, JobUpdate]] = defaultdict(dict)
+    # Only the submission that is running can cancel a running job, so each message of a job needs its own write.
+    message_counts = Counter[str]()
+    updates: defaultdict[tuple[str, int], dict[str, JobUpdate]] = defaultdict(dict)
     for call in calls:
         if call.is_job and re.fullmatch(SERVICE_ID_PATTERN, call.caller):
-            updates[call.caller][call.id] = Report(
+            message_counts[call.id] += 1
+            updates[call.caller, message_counts[call.id]][call.id] = Report(
                 state=JobState.CANCELLED,
                 overrides_lease=True,
                 created_ms=call.durable.accepted_ms,
@@ -284,9 +287,9 @@ async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> 
                 replays=call.replays,
                 path=get_job_path(call.target),
             )
-    for caller, caller_updates in updates.items():
+    for (caller, _), caller_updates in updates.items():
         for batch in _split_into_batches(caller_updates):
-            # A job that is not returned has already succeeded: its message was a duplicate.
+            # A job that is not returned is running or has succeeded: its message was a duplicate.
             cancelled_records = await store.update_jobs(callee, caller, batch)
             await asyncio.gather(
                 *(_put_cancelled_result(store, caller, callee, job_id) for job_id in cancelled_records)

@@ -1,4 +1,4 @@
-"""SQLite files with group commit, used by the embedded broker, the embedded store and the spool.
+"""SQLite files with group commit, used by the embedded broker, the embedded Redis and the spool.
 
 Files use WAL mode and are synced at every commit. New changes accumulate during a commit, so under load many changes
 share one sync. If a commit fails, for example on a full disk, it is rolled back. Its new messages are rejected, because

@@ -20,12 +20,15 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshq.broker.embedded.broker import EmbeddedHub
 from meshq.core.http import HttpRequest, get_header
+from meshq.core.jobs import JobRecord
 from meshq.core.names import OPERATOR_NAME, parse_topic
 from meshq.core.registry.instances import InstanceState
 from meshq.core.subscriptions.records import EVENTS_PATH
 from meshq.messaging.scheduler import Scheduler
-from meshq.registry.embedded.registry import EmbeddedRegistry
-from meshq.registry.embedded.store import EmbeddedStore
+from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.registry.redis.jobs import decode_job_record
+from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.store import RedisStore
 from meshq.sdk.asgi import is_wsgi
 from meshq.sdk.errors import Problem
 from meshq.sdk.mesh import Mesh
@@ -91,8 +94,9 @@ class SharedInfrastructure:
         self.loop = asyncio.get_running_loop()
         self.hub = EmbeddedHub(path=None, clock=self.clock)
         """The in-memory broker, which takes the place of RabbitMQ."""
-        self.registry = EmbeddedRegistry(self.clock, ttl_ms=LEASE_MS)
-        self.store = EmbeddedStore(self.clock)
+        self._redis = EmbeddedRedis(self.clock)
+        self.registry = self.connect_registry()
+        self.store = self.connect_store()
         self.blob_directory = TemporaryDirectory(prefix="meshq-testing-")
         """The default object store, for large jobs and events."""
         self.recorder = MessageRecorder(lambda: time.elapsed)
@@ -100,6 +104,19 @@ class SharedInfrastructure:
         self.scheduler = Scheduler(self.scheduler_broker, self.registry, self.store, self.clock, instance="test")
         self.injected_failures: defaultdict[str, list[InjectedFailure]] = defaultdict(list)
         """The injected faults by service name. The first fault that matches a request applies."""
+
+    def connect_registry(self) -> RedisRegistry:
+        """Create a registry client."""
+        return RedisRegistry(self._redis, mesh="default", ttl_ms=LEASE_MS)
+
+    def connect_store(self) -> RedisStore:
+        """Create a store client."""
+        return RedisStore(self._redis, mesh="default")
+
+    def get_job(self, service: str, caller: str, job_id: str) -> JobRecord | None:
+        """Read a job's record without the event loop."""
+        value = self._redis.execute_nowait("GET", self.store.jobs.get_record_key(service, caller, job_id))
+        return None if value is None else decode_job_record(value)
 
 
 _NON_CONFIGURABLE_SETTINGS = frozenset(
@@ -181,8 +198,8 @@ class RunningInstance:
         self._sidecar = Sidecar(
             self._settings,
             self.broker,
-            infrastructure.registry,
-            infrastructure.store,
+            infrastructure.connect_registry(),
+            infrastructure.connect_store(),
             infrastructure.clock,
             listeners=SidecarListeners(self._server, MemoryServer(max_body=1), NullNameServer()),
             rng=lambda: 0.0,  # disables jitter and keeps tests deterministic
@@ -236,10 +253,13 @@ class RunningInstance:
 
     async def is_up_to_date(self) -> bool:
         """Return whether the sidecar has the latest registry snapshot, and the registry shows its actual readiness."""
-        snapshot = await self._infrastructure.registry.snapshot()
         if not self._started:
             return True
-        if self._sidecar.watcher.snapshot.revision != snapshot.revision or self.name not in snapshot.services:
+        snapshot = self._sidecar.watcher.snapshot
+        if (
+            snapshot.revision != await self._infrastructure.registry.get_revision()
+            or self.name not in snapshot.services
+        ):
             return False
         if not self.has_app:
             return True

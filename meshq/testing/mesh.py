@@ -105,6 +105,7 @@ class TestMesh:
         self._shared_infrastructure = SharedInfrastructure(time, self.keep_running)
         self._sidecar_stack.enter_context(self._shared_infrastructure.blob_directory)
         self._sidecar_stack.push_async_callback(self._shared_infrastructure.hub.close)
+        self._sidecar_stack.push_async_callback(self._shared_infrastructure.store.close)
         self._sidecar_stack.push_async_callback(self._shared_infrastructure.scheduler_broker.close)
         await self._shared_infrastructure.scheduler_broker.open()
         self._patch_context_clock()
@@ -475,7 +476,7 @@ class TestMesh:
     def _has_succeeded(self, service: str, letter: DeadLetterEntry) -> bool:
         if letter.request is None:
             return False
-        return is_obsolete(letter, self._infrastructure.store.get_job_nowait(service, letter.request.caller, letter.id))
+        return is_obsolete(letter, self._infrastructure.get_job(service, letter.request.caller, letter.id))
 
     def _read_dead_letters(self, queue: str) -> list[DeadLetterEntry]:
         # Browsing takes the messages without acknowledging them, and `requeue_all` puts them back.

@@ -8,11 +8,10 @@ from tempfile import TemporaryDirectory
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
+from meshq import backends
 from meshq.broker.embedded.broker import EmbeddedHub
 from meshq.control.metrics import REDIS_GAUGES, render_metrics
 from meshq.interfaces import Metrics
-from meshq.registry.embedded.registry import EmbeddedRegistry
-from meshq.registry.embedded.store import EmbeddedStore
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.metrics import EVENT_COUNTERS, EVENTS_WITH_REASON, SignalMetrics
 from meshq.scaling.signals import GAUGES, LABELS
@@ -47,8 +46,10 @@ async def scrape_sidecar() -> str:
             }
         )
         clock = SystemClock()
-        hub, store = EmbeddedHub(None, clock), EmbeddedStore(clock)
-        sidecar = Sidecar(settings, hub.connect("orders"), EmbeddedRegistry(clock), store, clock)
+        hub = EmbeddedHub(None, clock)
+        registry = backends.create_registry(settings.registry_url, settings.mesh, clock)
+        store = backends.create_store(settings.registry_url, settings.mesh, clock)
+        sidecar = Sidecar(settings, hub.connect("orders"), registry, store, clock)
         try:
             _record_sample_traffic(sidecar.metrics)
             return sidecar.metrics.render().decode()

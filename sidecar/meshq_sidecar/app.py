@@ -633,7 +633,6 @@ class Sidecar:
                 store=self._store,
                 clock=self._clock,
                 read_snapshot=self._read_whole_mesh,
-                job_store=self._store,
                 retention=settings.blob_retention,
                 has_spooled_messages=lambda: self.spool is not None and self.spool.message_count > 0,
             )

@@ -25,7 +25,7 @@ from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.vhosts import mesh_vhost
 
 DEFAULT_RABBITMQ_SUITES = ("test_broker", "test_durable")
-"""The core broker suites, which `make test` also runs on RabbitMQ.
+"""The core broker suites, which the main suite also runs on RabbitMQ.
 
 `make test-all` runs all suites on the pinned release.
 """
@@ -63,8 +63,8 @@ def backend(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[BrokerBa
 
 @pytest.fixture(params=REGISTRY_BACKENDS)
 def registries(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[RegistryBackend]:
-    for module in ("scripts", "registry"):  # these tests check Redis's responses, not its latency
-        monkeypatch.setattr(f"meshq.registry.redis.{module}.CALL_TIMEOUT_SECONDS", 60.0)
+    # These tests check Redis's responses, not its latency.
+    monkeypatch.setattr("meshq.registry.redis.scripts.CALL_TIMEOUT_SECONDS", 60.0)
     if request.param == "embedded":
         yield EmbeddedRegistryBackend()
         return

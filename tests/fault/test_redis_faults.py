@@ -13,6 +13,7 @@ from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.names import parse_version
 from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, Snapshot
 from meshq.interfaces import ClaimState, RegistryUnavailableError, StoreUnavailableError
+from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.store import RedisStore
 from tests.fault.proxy import proxies
@@ -40,7 +41,7 @@ def states(snapshot: Snapshot) -> dict[str, InstanceState]:
 @asynccontextmanager
 async def registries(url: str, count: int = 2) -> AsyncIterator[list[RedisRegistry]]:
     async with AsyncExitStack() as stack:
-        made = [RedisRegistry(url, "test", ttl_ms=TTL_MS) for _ in range(count)]
+        made = [RedisRegistry(RemoteRedis(url), "test", ttl_ms=TTL_MS) for _ in range(count)]
         for registry in made:
             stack.push_async_callback(registry.close)
         yield made
@@ -185,7 +186,7 @@ async def test_instance_is_evicted_if_its_deregistration_is_lost_in_a_redis_fail
 
 
 async def test_store_keeps_idempotency_claims_across_sentinel_failover(fault_sentinel: SentinelDeployment) -> None:
-    store = RedisStore(fault_sentinel.url, "test")
+    store = RedisStore(RemoteRedis(fault_sentinel.url), "test")
     try:
         await store.open()
         assert (

@@ -5,7 +5,17 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from meshq.core.job_limits import PERMIT_LEASE_MS
-from tests.simulation.history import DEAD_LETTER_KINDS, NEVER, Attempt, History, Message, Replica
+from tests.simulation.history import (
+    DEAD_LETTER_KINDS,
+    NEVER,
+    Attempt,
+    History,
+    Message,
+    Period,
+    Purge,
+    Replica,
+    Submission,
+)
 from tests.simulation.scenario import (
     DEFERRAL_SECONDS,
     MAX_ATTEMPTS,
@@ -23,9 +33,13 @@ REDIS_FAULTS = REDIS_LOSS | REDIS_DOWN
 BROKER_DOWN = {"broker-outage", "broker-cut", "broker-alarm"}
 BROKER_FAULTS = BROKER_DOWN | {"broker-freeze", "slow-confirms", "nack"}
 BROKEN_INSTANCE = {"failing-instance", "hanging-instance"}
+IMPAIRMENTS = BROKEN_INSTANCE | {"drain", "app-crash", "broker-cut", "redis-cut"}
+"""What keeps a ready pod from taking work."""
 
 LEASE_SECONDS = 15.0
 """The longest lease of an instance, a job, a permit or an idempotency key, and so the time to detect a failure."""
+DETECTION_SECONDS = 30.0
+"""The time within which meshq promises to detect a fault."""
 PROPAGATION_SECONDS = 3.0
 """The time for an operator's command or a cancellation to reach the sidecars."""
 CIRCUIT_SECONDS = 30.0
@@ -39,16 +53,45 @@ def was_cancellation_requested(message: Message) -> bool:
     return any(each.cancel_requested_at < NEVER for each in filter(None, (message, message.parent)))
 
 
-def may_be_purged(history: History, message: Message) -> bool:
+def find_purge(history: History, message: Message) -> Purge | None:
+    """Return the first purge that may have removed a message. It lets a running attempt finish, but prevents a retry."""
+    if message.parent and (purge := find_purge(history, message.parent)):
+        return purge  # a purged parent cancels its children
     arrived_at = max([message.sent_at, *message.replayed_at])
-    is_in_scope = "work" in (message.service, message.parent and message.parent.service)
-    if message.parent:  # a purged parent cancels its children
-        arrived_at = message.parent.sent_at
-    return is_in_scope and any(purge.ended_at >= arrived_at for purge in history.purges)
+    last = next((each for each in reversed(message.attempts) if each.started_at >= arrived_at), None)
+    if last is not None and not _may_return_to_queue(history, last):
+        return None
+    return next((purge for purge in history.purges if purge.ended_at >= arrived_at), None)
+
+
+def _may_return_to_queue(history: History, attempt: Attempt) -> bool:
+    message = attempt.message
+    if attempt.status >= 429 or was_holder_lost(history, attempt, until=NEVER):
+        return True
+    if attempt.status:
+        return was_restarted(message, until=NEVER) or may_have_copies(history, message, until=NEVER)
+    # A purge cancels the jobs that it has listed as waiting, and one of them can start before that takes effect.
+    has_raced = history.had({"purge"}, attempt.started_at - PROPAGATION_SECONDS, attempt.started_at)
+    has_fault = history.had(REDIS_LOSS | {"app-crash"}, attempt.started_at, attempt.ended_at, pods=[attempt.replica])
+    # A purge cannot tell a copy from the only message of a job whose holder has just been lost.
+    has_fault |= history.had(BROKER_FAULTS, message.sent_at, attempt.ended_at, pods=message.pods)
+    has_expired = attempt.ended_at >= message.sent_at + message.timeout - 1
+    return has_raced or has_fault or has_expired or attempt.replica.stopping_at <= attempt.ended_at
 
 
 def may_be_cancelled(history: History, message: Message) -> bool:
-    return was_cancellation_requested(message) or may_be_purged(history, message)
+    return was_cancellation_requested(message) or find_purge(history, message) is not None
+
+
+def has_spool(history: History, message: Message) -> bool:
+    return message.is_durable and message.submissions[0].sender.service == "front" and history.scenario.has("spool")
+
+
+def is_first_use(history: History, message: Message, submission: Submission) -> bool:
+    """Return whether the sender has not reached the message's service before, and so has no routes to it."""
+    requests = [each for each in history.messages.values() if each.service == message.service and each.kind != "event"]
+    own = [each for request in requests for each in request.submissions if each.sender is submission.sender]
+    return not any(each.ended_at < submission.sent_at and each.error in ("", "denied") for each in own)
 
 
 def was_restarted(message: Message, until: float) -> bool:
@@ -59,16 +102,42 @@ def was_restarted(message: Message, until: float) -> bool:
 
 def may_have_copies(history: History, message: Message, until: float) -> bool:
     """Return whether a lost connection or confirm may have left two copies, with no record to tell them apart."""
-    has_record = message.kind == "job" and not history.had(REDIS_FAULTS, message.sent_at, until)
-    return not has_record and history.had(BROKER_FAULTS | {"kill", "kill-client"}, message.sent_at, until)
+    causes = _list_causes_of_copies(history, message, until)
+    if message.kind != "job" or history.had(REDIS_LOSS, message.sent_at, until):
+        return bool(causes)
+    outages = history.list_faults(REDIS_DOWN, message.sent_at, until, pods=message.pods)
+    return any(are_two_faults(cause, outage) for cause in causes for outage in outages)
+
+
+def _list_causes_of_copies(history: History, message: Message, until: float) -> list[Period]:
+    names = BROKER_FAULTS | {"kill", "kill-client"}
+    return list(history.find_periods(names, message.sent_at, until, pods=history.list_route(message)))
+
+
+def are_two_faults(one: Period, other: Period) -> bool:
+    """Return whether a second fault began before the recovery from a first. One machine counts as one fault."""
+    gap = max(one.started_at, other.started_at) - min(one.ended_at, other.ended_at)
+    return (
+        not (one.is_planned or other.is_planned)
+        and (one.cause or one) is not (other.cause or other)
+        and gap < LEASE_SECONDS
+    )
 
 
 def was_holder_lost(history: History, attempt: Attempt, until: float) -> bool:
     """Return whether an attempt's pod may have ended before it could record the outcome."""
     replica = attempt.replica
-    was_cut_off = history.had(BROKER_FAULTS, attempt.ended_at, attempt.ended_at + 1)
+    was_cut_off = history.had(BROKER_FAULTS, attempt.ended_at, attempt.ended_at + 1, pods=[replica])
     was_killed = replica.was_killed and replica.gone_at < attempt.ended_at + 1
     return replica.gone_at <= until and (was_cut_off or was_killed)
+
+
+def may_run_again(history: History, attempt: Attempt, at: float) -> bool:
+    """Return whether invariant 2 lets a job or an event start at `at`, whatever the outcome of an earlier attempt."""
+    since = attempt.started_at - 1
+    cuts = history.find_periods({"redis-cut"}, since, attempt.ended_at + 1, pods=[attempt.replica])
+    was_cut_off = any(min(at, attempt.replica.gone_at) <= cut.ended_at + PROPAGATION_SECONDS for cut in cuts)
+    return was_cut_off or history.had(REDIS_LOSS, since, at) or may_have_copies(history, attempt.message, at)
 
 
 def has_lost_permit(history: History, attempt: Attempt, at: float) -> bool:
@@ -135,8 +204,7 @@ def is_left_waiting(history: History, job: Message) -> bool:
 
 
 def list_healthy(history: History, service: str, at: float) -> list[Replica]:
-    faults = BROKEN_INSTANCE | {"drain", "app-crash", "broker-cut", "redis-cut"}
-    impaired = [period.replica for period in history.find_periods(faults, at - PROPAGATION_SECONDS, at)]
+    impaired = [period.replica for period in history.find_periods(IMPAIRMENTS, at - PROPAGATION_SECONDS, at)]
     return [replica for replica in history.list_ready(service, at) if replica not in impaired]
 
 
@@ -155,12 +223,14 @@ def is_avoidable(history: History, attempt: Attempt, failures_to_detect: int) ->
         return False
     if history.had({"canary", "major-rollout", "failing-dependency"}, at - CIRCUIT_SECONDS, at):
         return False
-    if attempt.message.is_durable and history.had(REDIS_FAULTS, at - LEASE_SECONDS, at):
+    if attempt.message.is_durable and history.had(REDIS_FAULTS, at - LEASE_SECONDS, at, pods=history.list_pods("work")):
         return False  # an instance needs the registry to compare itself with its peers
     similar = [each for each in history.attempts if each.message.is_durable == attempt.message.is_durable]
+    if not attempt.message.is_durable:  # each caller has to detect it for itself
+        similar = [each for each in similar if each.message.pods[0] is attempt.message.pods[0]]
     failure_count = 0
     for earlier in sorted((each for each in similar if each.ended_at < at - 1), key=lambda each: each.ended_at):
-        if earlier.fault == attempt.fault:
+        if earlier.fault == attempt.fault and earlier.replica is attempt.replica:
             failure_count += 1
         elif earlier.message.is_durable and earlier.replica is attempt.replica and earlier.status == 200:
             failure_count = 0  # a long job from before the fault ends a streak that has not opened the circuit yet
@@ -194,7 +264,11 @@ def list_waits(history: History) -> Iterator[Wait]:
 
 
 def _list_durable_waits(history: History, message: Message) -> Iterator[Wait]:
-    ends = [attempt.started_at for attempt in message.attempts] + [letter.at for letter in message.dead_letters]
+    starts = [attempt.started_at for attempt in message.attempts]
+    has_ended = message.dead_letters or 200 in message.statuses or was_cancellation_requested(message)
+    if not has_ended and (purge := find_purge(history, message)):  # a purge must not hide an earlier loss
+        starts.append(min(purge.started_at, message.sent_at + message.timeout))
+    ends = starts + [letter.at for letter in message.dead_letters]
     if not ends:
         return
     queued_at = message.accepted_at
@@ -202,12 +276,12 @@ def _list_durable_waits(history: History, message: Message) -> Iterator[Wait]:
         for period in history.find_periods(BROKER_FAULTS | {"kill-client"}, message.sent_at, ends[0]):
             queued_at = max(queued_at, period.ended_at)
     yield Wait(message, started_at=queued_at, due_at=queued_at + message.delay, ended_at=ends[0])
-    for previous, attempt in pairwise(message.attempts):
+    for previous, ended_at in zip(message.attempts, starts[1:], strict=False):
         if previous.status not in (200, 400):
             faults = history.find_periods({"broker-alarm"}, previous.ended_at, previous.ended_at)
             republished_at = max([previous.ended_at, *(fault.ended_at for fault in faults)])
             due_at = republished_at + MAX_JITTER * get_backoff(previous, counts_interruptions=True)
-            yield Wait(message, started_at=previous.ended_at, due_at=due_at, ended_at=attempt.started_at)
+            yield Wait(message, started_at=previous.ended_at, due_at=due_at, ended_at=ended_at)
 
 
 def list_waiting(history: History, since: float, until: float) -> list[Wait]:
@@ -275,22 +349,30 @@ def _is_in_quarantine(history: History, message: Message, at: float) -> bool:
 
     def is_suspect(candidate: Message) -> bool:
         ends = [each.ended_at for each in candidate.attempts if not each.status and each.ended_at <= at]
-        return candidate.is_durable and (len(ends) > 1 or any(history.had({"app-crash"}, end, end) for end in ends))
+        # A killed pod may also have prefetched it.
+        kills = [each.gone_at for each in history.list_pods(candidate.service) if each.was_killed]
+        loss_count = len({*ends, *(end for end in kills if candidate.sent_at <= end <= at)})
+        return candidate.is_durable and (loss_count > 1 or any(history.had({"app-crash"}, end, end) for end in ends))
 
     return is_suspect(message) and any(is_suspect(each.message) for each in history.list_open(at))
 
 
-def _is_disrupted(history: History, message: Message, at: float) -> bool:
+def is_disrupted(history: History, message: Message, at: float) -> bool:
     """Return whether a server that the message needs is down or its service is paused, or either has just been."""
-    for period in history.find_periods(
-        BROKER_FAULTS | REDIS_FAULTS | {"slow-redis", "pause", "app-crash"}, at - PROPAGATION_SECONDS, at
-    ):
+    route = history.list_route(message)
+    names = BROKER_DOWN | {"broker-freeze", "pause", "app-crash"}
+    if message.is_durable:
+        names |= BROKER_FAULTS
+    needs_records = message.is_durable or message.has_idempotency_key
+    if needs_records or _has_routing_changed(history, message.service, at - 2 * DETECTION_SECONDS, at):
+        names |= REDIS_FAULTS | {"slow-redis"}
+    for period in history.find_periods(names, at - PROPAGATION_SECONDS, at, pods=route):
         involved = [None, message.submissions[0].sender, *(attempt.replica for attempt in message.attempts)]
         if period.replica in involved or at < period.started_at + LEASE_SECONDS:
             return True
     if history.had(REDIS_LOSS, at - LEASE_SECONDS, at) and history.had({"major-rollout"}, message.sent_at, at):
         return True  # no version counts as stopped until its instances have had time to register again
-    killed = [replica for replica in history.replicas if replica.was_killed]
+    killed = [replica for replica in route if replica.was_killed]
     is_undetected = any(replica.gone_at <= at < replica.gone_at + LEASE_SECONDS for replica in killed)
     return is_undetected or history.had({"failing-dependency"}, at - CIRCUIT_SECONDS, at)
 
@@ -298,8 +380,14 @@ def _is_disrupted(history: History, message: Message, at: float) -> bool:
 def list_startable_seconds(history: History, wait: Wait) -> list[float]:
     """Return the times, a second apart, at which a waiting message needed nothing but a slot."""
     seconds = (wait.due_at + offset for offset in range(int(wait.ended_at - wait.due_at)))
-    obstacles = (_is_disrupted, is_limit_reached, _is_behind_its_key, _is_in_quarantine)
+    obstacles = (is_disrupted, is_limit_reached, _is_behind_its_key, _is_in_quarantine)
     return [at for at in seconds if not any(applies(history, wait.message, at) for applies in obstacles)]
+
+
+def list_idle_seconds(history: History, wait: Wait) -> list[float]:
+    """Return the times, a second apart, at which it had a free slot too. The gap between two requests does not count."""
+    free = [at for at in list_startable_seconds(history, wait) if has_free_slot(history, wait.message, at)]
+    return [at for previous, at in pairwise(free) if round(at - previous) == 1]
 
 
 def _list_unproven(history: History, at: float) -> list[Replica]:
@@ -315,7 +403,7 @@ def _have_subsets_swapped(history: History, message: Message, at: float) -> bool
     return len(heavier_versions) > 1
 
 
-def has_free_slot(history: History, message: Message, at: float) -> bool:
+def _list_eligible(history: History, message: Message, at: float) -> list[Replica]:
     eligible = [each for each in history.list_ready(message.service, at) if message.version in ("", each.version)]
     if message.is_preview and (canaries := history.list_canaries(at)):
         eligible = canaries
@@ -324,19 +412,49 @@ def has_free_slot(history: History, message: Message, at: float) -> bool:
     elif message.service == "work" and not message.version:
         weights = history.get_weights(at)
         eligible = [each for each in eligible if weights.get(each.version) != 0]
+    return eligible
+
+
+def is_candidate(history: History, message: Message, replica: Replica, at: float) -> bool:
+    """Return whether an instance may certainly take a waiting message."""
+    groups = _list_assignments(history, message, _list_eligible(history, message, at), at)
+    is_untried = history.had(BROKEN_INSTANCE, at - CIRCUIT_SECONDS, at, pods=[replica])
+    return bool(groups) and all(replica in group for group in groups) and not is_untried
+
+
+def has_free_slot(history: History, message: Message, at: float) -> bool:
+    eligible = _list_eligible(history, message, at)
     healthy = list_healthy(history, message.service, at)
     # Only the next trial shows that an instance has recovered.
     untried = [period.replica for period in history.find_periods(BROKEN_INSTANCE, at - CIRCUIT_SECONDS, at)]
     if message.is_durable and sum(each.ended_at <= at for each in message.attempts) >= MAX_ATTEMPTS - 1:
         untried += _list_unproven(history, at)  # a last attempt is never risked on a trial
-    is_free = [
-        replica in healthy and replica not in untried and not is_full(history, replica, at) for replica in eligible
-    ]
-    # The client cannot see to which instance, subset or major version such a message is assigned.
-    is_assigned = (
-        message.session
-        or message.ordering_key
-        or history.had({"canary"}, at, at)
-        or len({each.major for each in eligible}) > 1
+    free = [each for each in eligible if each in healthy and each not in untried and not is_full(history, each, at)]
+    return bool(free) and all(
+        any(each in free for each in group) for group in _list_assignments(history, message, eligible, at)
     )
-    return any(is_free) and (all(is_free) or not is_assigned)
+
+
+def _list_assignments(history: History, message: Message, eligible: list[Replica], at: float) -> list[list[Replica]]:
+    """Return the groups of instances to which a key, session, subset or major version may bind a waiting message.
+
+    The message's next start shows its group, unless the instances or weights have changed until then.
+    """
+    if message.session or message.ordering_key:
+        groups = [[replica] for replica in eligible]
+    elif history.had({"canary"}, at, at) or len({each.major for each in eligible}) > 1:
+        versions = dict.fromkeys(each.version for each in eligible)
+        groups = [[each for each in eligible if each.version == version] for version in versions]
+    else:
+        return [eligible]
+    start = next((each for each in message.attempts if each.started_at >= at), None)
+    if start is None or _has_routing_changed(history, message.service, message.sent_at, start.started_at):
+        return groups
+    return [group for group in groups if start.replica in group] or groups
+
+
+def _has_routing_changed(history: History, service: str, since: float, until: float) -> bool:
+    pods = history.list_pods(service)
+    times = [*history.weights, *(at for pod in pods for at in (pod.ready_at, pod.stopping_at, pod.gone_at))]
+    has_changed = any(since - PROPAGATION_SECONDS <= at <= until + 1 for at in times)
+    return has_changed or history.had(IMPAIRMENTS, since, until, pods=pods)

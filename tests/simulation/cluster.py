@@ -38,6 +38,8 @@ class Cluster:
         """The route policy of `work`."""
         self.release_lock = asyncio.Lock()
         """Held during a rollout, because a pipeline deploys one release at a time."""
+        self.node_lock = asyncio.Lock()
+        """Held while the node with Redis is drained or lost."""
         self.autoscaler: asyncio.Task[None] | None = None
 
     def qualify(self, service: str) -> str:
@@ -55,13 +57,15 @@ class Cluster:
         return task
 
     @contextmanager
-    def record_period(self, name: str, replica: Replica | None = None) -> Iterator[None]:
+    def record_period(
+        self, name: str, replica: Replica | None = None, *, cause: Period | None = None
+    ) -> Iterator[Period]:
         assert name in PERIOD_NAMES, f"add {name!r} to PERIOD_NAMES"
-        period = Period(name, self.history.now, replica=replica)
+        period = Period(name, self.history.now, replica=replica, cause=cause)
         subject = f"{name} of {replica.name}" if replica else name
         self.history.periods.append(period)
         self.history.log(f"* {subject} begins")
-        yield
+        yield period
         period.ended_at = self.history.now
         self.history.log(f"* {subject} ends")
 

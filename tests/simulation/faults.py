@@ -1,22 +1,27 @@
 """What goes wrong. Each function injects one fault, and returns when it has ended."""
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from random import Random
+from typing import NamedTuple
 
 from meshq.interfaces import PublishOutcome
-from tests.simulation.cluster import Cluster, Member, run_autoscaler
-from tests.simulation.history import NEVER, Message
-from tests.simulation.operations import Action, draw_duration
-from tests.simulation.scenario import SLOTS
+from tests.simulation.analysis import DETECTION_SECONDS, PROPAGATION_SECONDS
+from tests.simulation.apps import install_client
+from tests.simulation.cluster import Cluster, Deployment, Member, run_autoscaler
+from tests.simulation.history import NEVER, Message, Period
+from tests.simulation.operations import Action, draw_duration, list_instances
+from tests.simulation.scenario import BROKER_DETECTION_SECONDS, OVERLOAD_CALL_SECONDS, OVERLOAD_TIMEOUT_SECONDS, SLOTS
 from tests.simulation.workload import plan_call, send
 
 OVERLOAD_FACTOR = 3
 OVERLOAD_SECONDS = 40.0
-OVERLOAD_CALL_SECONDS = 4.0
-OVERLOAD_TIMEOUT_SECONDS = 10.0
 BROKEN_SECONDS = 60.0
+IDLE_PODS = 3
+BROKER_RECONNECTION_SECONDS = 0.5
 
 
 def _choose_server(cluster: Cluster, rng: Random) -> Member | None:
@@ -70,11 +75,13 @@ async def crash_app(cluster: Cluster, rng: Random) -> None:
 
 
 async def break_instance(name: str, cluster: Cluster, rng: Random) -> None:
-    """Let one app fail or hang while it passes its health checks, under enough load for the mesh to notice."""
+    """Let apps fail or hang while they pass their health checks, under enough load for the mesh to notice."""
     workers = cluster.list_ready("work")
     if not workers or cluster.history.had({name}):
         return
-    with cluster.record_period(name, rng.choice(workers).replica):
+    with ExitStack() as periods:
+        for member in rng.sample(workers, rng.randint(1, 2) if len(workers) > 2 else 1):
+            periods.enter_context(cluster.record_period(name, member.replica))
         async with asyncio.TaskGroup() as requests:
             for number in range(int(BROKEN_SECONDS)):
                 if cluster.scenario.has("calls"):
@@ -180,30 +187,32 @@ async def lose_statistics(cluster: Cluster, rng: Random) -> None:
 # --- Redis ------------------------------------------------------------------------------------------------------------
 
 
-async def stop_redis(cluster: Cluster, rng: Random) -> None:
+async def restart_redis(cluster: Cluster, rng: Random, cause: Period | None = None) -> None:
+    """Stop Redis, and start it again with its data."""
     faults = cluster.harness.faults
-    with cluster.record_period("redis-outage"), faults.outage("store"), faults.outage("registry"):
+    with cluster.record_period("redis-outage", cause=cause), faults.outage("store"), faults.outage("registry"):
         await asyncio.sleep(draw_duration(rng))
+        faults.restart_redis()
 
 
 async def cut_redis_connection(cluster: Cluster, rng: Random) -> None:
-    faults = cluster.harness.faults
     if member := _choose_server(cluster, rng):
-        with (
-            cluster.record_period("redis-cut", member.replica),
-            faults.outage("store", member.pod),
-            faults.outage("registry", member.pod),
-        ):
+        with cluster.record_period("redis-cut", member.replica), cluster.harness.faults.partition_redis(member.pod):
             await asyncio.sleep(draw_duration(rng))
 
 
-async def slow_redis_down(cluster: Cluster, rng: Random) -> None:
-    faults = cluster.harness.faults
+async def reset_redis_connections(cluster: Cluster, rng: Random) -> None:
+    """Interrupt one pod's operations between their scripts, and lose the replies of scripts that have run."""
+    member = rng.choice(await cluster.wait_for_ready("work", "orders", "front"))
     with (
-        cluster.record_period("slow-redis"),
-        faults.latency("store", seconds=0.4),
-        faults.latency("registry", seconds=0.4),
+        cluster.record_period("redis-cut", member.replica),
+        cluster.harness.faults.reset_redis_connections(member.pod, rng),
     ):
+        await asyncio.sleep(draw_duration(rng))
+
+
+async def slow_redis_down(cluster: Cluster, rng: Random) -> None:
+    with cluster.record_period("slow-redis"), cluster.harness.faults.latency("redis", seconds=0.2):
         await asyncio.sleep(draw_duration(rng))
 
 
@@ -217,6 +226,77 @@ async def fail_redis_over(cluster: Cluster, rng: Random) -> None:
     """Promote a replica that lacks the latest writes."""
     with cluster.record_period("redis-failover"), cluster.harness.faults.stop_replication():
         await asyncio.sleep(rng.choice((0.2, 1, 5)))
+
+
+# --- nodes ------------------------------------------------------------------------------------------------------------
+
+
+class Node(NamedTuple):
+    """The machine that runs Redis and one of the broker's nodes."""
+
+    pods: list[Member]
+    broker_clients: list[Member]
+    """The pods on other machines that are connected to its broker node."""
+
+
+@asynccontextmanager
+async def _use_node(cluster: Cluster, rng: Random) -> AsyncIterator[Node]:
+    """Put half of the servers' pods on the node, and fill it up with those of an idle service."""
+    async with cluster.node_lock:
+        idle = Deployment(cluster=cluster, name="idle", service="idle", install_app=install_client, desired=IDLE_PODS)
+        idle.apply()
+        await idle.wait_until_available()
+        servers = cluster.list_ready("work", "orders")
+        pods = idle.ready + rng.sample(servers, (len(servers) + 1) // 2)
+        others = [member for member in cluster.list_ready("work", "orders", "front", "web") if member not in pods]
+        idle.desired = 0  # replacements would only slow the run down
+        yield Node(pods, broker_clients=[member for member in others if rng.random() < 0.5])
+
+
+async def _change_broker_node(cluster: Cluster, member: Member, cause: Period, silent_seconds: float) -> None:
+    faults = cluster.harness.faults
+    with cluster.record_period("broker-cut", member.replica, cause=cause):
+        with faults.lose_messages(member.pod):
+            await asyncio.sleep(silent_seconds)
+        with faults.outage("broker", member.pod):
+            await asyncio.sleep(BROKER_RECONNECTION_SECONDS)
+
+
+async def drain_node(cluster: Cluster, rng: Random) -> None:
+    """`kubectl drain`: the pods get SIGTERM, the broker node closes its connections, and Redis moves with its volume."""
+    async with _use_node(cluster, rng) as node:
+        with cluster.record_period("node-drain") as drain:
+            for member in node.pods:
+                member.deployment.delete(member)
+            await asyncio.gather(
+                restart_redis(cluster, rng, cause=drain),
+                *[_change_broker_node(cluster, member, drain, silent_seconds=0) for member in node.broker_clients],
+            )
+
+
+async def lose_node(cluster: Cluster, rng: Random) -> None:
+    """The machine stops responding. Its pods and Redis, which keeps its data, start again elsewhere."""
+    faults = cluster.harness.faults
+    seconds = rng.choice((15, 35, 60))
+
+    async def lose_pod(member: Member) -> None:
+        with cluster.record_period("kill", member.replica, cause=loss):
+            await member.deployment.kill(member, rescheduling_seconds=seconds)
+
+    async def lose_redis() -> None:
+        with cluster.record_period("redis-outage", cause=loss), faults.partition_redis():
+            await asyncio.sleep(seconds)
+            faults.restart_redis()
+
+    async with _use_node(cluster, rng) as node:
+        with cluster.record_period("node-loss") as loss:
+            await asyncio.gather(
+                lose_redis(),
+                *map(lose_pod, node.pods),
+                *[_change_broker_node(cluster, each, loss, BROKER_DETECTION_SECONDS) for each in node.broker_clients],
+            )
+        await asyncio.sleep(DETECTION_SECONDS + PROPAGATION_SECONDS)
+        await list_instances(cluster)
 
 
 FAULTS: dict[str, Action] = {
@@ -237,9 +317,12 @@ FAULTS: dict[str, Action] = {
     "slow-confirms": delay_confirms,
     "nack": change_queue_leader,
     "statistics-outage": lose_statistics,
-    "redis-outage": stop_redis,
+    "redis-outage": restart_redis,
     "redis-cut": cut_redis_connection,
+    "redis-resets": reset_redis_connections,
     "slow-redis": slow_redis_down,
     "redis-flush": flush_redis,
     "redis-failover": fail_redis_over,
+    "node-drain": drain_node,
+    "node-loss": lose_node,
 }

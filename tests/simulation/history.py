@@ -35,6 +35,8 @@ PERIOD_NAMES = {
     "kill-client",
     "major-rollout",
     "nack",
+    "node-drain",
+    "node-loss",
     "overload",
     "pause",
     "peer-cut",
@@ -135,6 +137,11 @@ class Message:
         return min((each.ended_at for each in self.submissions if each.status == 202), default=NEVER)
 
     @property
+    def pods(self) -> list[Replica]:
+        """The pods that have sent or run it."""
+        return [each.sender for each in self.submissions] + [each.replica for each in self.attempts]
+
+    @property
     def statuses(self) -> list[int]:
         return [attempt.status for attempt in self.attempts]
 
@@ -210,6 +217,13 @@ class Period:
     started_at: float
     ended_at: float = NEVER
     replica: Replica | None = None
+    """The affected pod. None affects all."""
+    cause: "Period | None" = None
+    """The drain or loss of a node that this is a part of."""
+
+    @property
+    def is_planned(self) -> bool:
+        return self.cause is not None and self.cause.name == "node-drain"
 
 
 class Inspection(NamedTuple):
@@ -257,6 +271,12 @@ class History:
     """The rows of `meshq queues --all` at the end."""
     final_gauges: dict[str, float] = field(default_factory=dict)
     """The sidecars' gauges of work in progress at the end."""
+    live_instances: dict[float, set[str]] = field(default_factory=dict)
+    """The instances that `meshq instances` has not shown as `down`, by the time of the command."""
+    idle_keys: dict[str, list[str]] = field(default_factory=dict)
+    """Redis's keys at the end, with their fields or members."""
+    permanent_keys: dict[str, list[str]] = field(default_factory=dict)
+    """The same, once all pods have vanished and every retention time has passed."""
     ended_at: float = NEVER
 
     @property
@@ -288,15 +308,43 @@ class History:
     def select_accepted(self, *kinds: Kind) -> list[Message]:
         return [message for message in self.select(*kinds) if message.id]
 
-    def find_periods(self, names: Collection[str], since: float = 0.0, until: float = NEVER) -> Iterator[Period]:
+    def find_periods(
+        self,
+        names: Collection[str],
+        since: float = 0.0,
+        until: float = NEVER,
+        *,
+        pods: Collection[Replica] | None = None,
+    ) -> Iterator[Period]:
+        """Yield the named faults and operations that were in effect at any time in an interval, at any of `pods`."""
         assert PERIOD_NAMES.issuperset(names), f"unknown period in {names}"
-        return (
-            each for each in self.periods if each.name in names and each.started_at <= until and each.ended_at >= since
-        )
+        for period in self.periods:
+            is_match = period.name in names and period.started_at <= until and period.ended_at >= since
+            if is_match and (pods is None or period.replica is None or period.replica in pods):
+                yield period
 
-    def had(self, names: Collection[str], since: float = 0.0, until: float = NEVER) -> bool:
-        """Return whether one of the named faults or operations was in effect at any time in an interval."""
-        return any(self.find_periods(names, since, until))
+    def had(
+        self,
+        names: Collection[str],
+        since: float = 0.0,
+        until: float = NEVER,
+        *,
+        pods: Collection[Replica] | None = None,
+    ) -> bool:
+        return any(self.find_periods(names, since, until, pods=pods))
+
+    def list_faults(
+        self, names: Collection[str], since: float, until: float, *, pods: Collection[Replica]
+    ) -> list[Period]:
+        """Like `find_periods`, without the effects of a node drain. Those may delay work, but excuse no failure."""
+        return [period for period in self.find_periods(names, since, until, pods=pods) if not period.is_planned]
+
+    def list_pods(self, *services: str) -> list[Replica]:
+        return [replica for replica in self.replicas if replica.service in services]
+
+    def list_route(self, message: Message) -> list[Replica]:
+        """Return the pods through which a message may have passed. No app sees which sidecar has prefetched it."""
+        return message.pods + self.list_pods(message.service)
 
     def list_ready(self, service: str, at: float) -> list[Replica]:
         return [replica for replica in self.replicas if replica.service == service and replica.is_ready(at)]

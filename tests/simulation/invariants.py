@@ -1,9 +1,11 @@
 """What users can rely on, checked against a run's history.
 
-docs/concepts/delivery-guarantees.md lists the ten invariants, and must name every exception that a check allows. A defect
-is not an exception: it belongs in `known_defects.py`.
+A check excuses a violation only by a feature's definition, or by a fault that the run has injected, at the pods and in
+the time in which it was in effect. docs/internals/simulation.md has the fault levels. A defect is not an excuse: it
+belongs in `known_defects.py`.
 """
 
+import re
 from collections.abc import Callable, Iterator
 from itertools import groupby, pairwise
 from typing import NamedTuple
@@ -14,6 +16,7 @@ from tests.simulation.analysis import (
     BROKER_DOWN,
     BROKER_FAULTS,
     CALLS,
+    DETECTION_SECONDS,
     LEASE_SECONDS,
     PROPAGATION_SECONDS,
     REDIS_DOWN,
@@ -21,8 +24,27 @@ from tests.simulation.analysis import (
     REDIS_LOSS,
     Wait,
 )
-from tests.simulation.history import DEAD_LETTER_KINDS, NEVER, Attempt, DeadLetter, History, Message, Submission
-from tests.simulation.scenario import MAX_ATTEMPTS, MAX_REPLICAS, SHARED_RATE, SLOTS, TENANT_CONCURRENCY, TENANT_RATE
+from tests.simulation.history import (
+    DEAD_LETTER_KINDS,
+    NEVER,
+    Attempt,
+    DeadLetter,
+    History,
+    Message,
+    Replica,
+    Submission,
+)
+from tests.simulation.scenario import (
+    BROKER_DETECTION_SECONDS,
+    MAX_ATTEMPTS,
+    MAX_REPLICAS,
+    OVERLOAD_CALL_SECONDS,
+    OVERLOAD_TIMEOUT_SECONDS,
+    SHARED_RATE,
+    SLOTS,
+    TENANT_CONCURRENCY,
+    TENANT_RATE,
+)
 
 ROUNDING_SECONDS = 0.01
 RATE_WINDOW_SECONDS = 5
@@ -36,9 +58,17 @@ PEER_FALLBACK_SECONDS = 7.0
 """The time in which first one end and then the other gives up a silent peer connection, and a probe gets through."""
 MAX_EJECTION_PROBES = 6
 """Five probes fit into a fault. Detection can take another call if the peers have errors of their own."""
-REDETECTION_SECONDS = 5
-MIN_GOODPUT = 0.6
-"""The share of an overloaded service's capacity that must yield responses that reach their clients."""
+OVERLOAD_DETECTION_SECONDS = 2 * OVERLOAD_TIMEOUT_SECONDS
+"""The time until calls begin to time out, and until the doomed ones have left the app."""
+MIN_GOODPUT = 0.95
+"""The share of an overloaded service's capacity that must yield responses that reach their clients (README.md)."""
+PERMANENT_KEYS = re.compile(
+    r"mq:\{default:?\}:(state|log|services|activations|decisions)"
+    r"|mq:\{default:[^}]+\}(:info|:subscriptions|/policy|/pauses)"
+    r"|mq:\{default:meshq-capture[^}]+\}:inst"
+    r"|meshq:default:\{quota\}:(bytes.*|tombstones|pending)"
+)
+"""The Redis keys of the mesh, and of each service and capture table. All others must expire or be deleted."""
 TIMEOUTS = ("deadline", "abandoned")
 
 
@@ -51,6 +81,7 @@ class Finding(NamedTuple):
     wait: Wait | None = None
     attempts: tuple[Attempt, ...] = ()
     """The attempts that are involved."""
+    submission: Submission | None = None
 
 
 Check = Callable[[History], Iterator[Finding]]
@@ -77,7 +108,7 @@ def nothing_is_lost(history: History) -> Iterator[Finding]:
             continue
         if message.parent and message.final_state == message.parent.final_state == "cancelled":
             continue  # the cancellation of a purged parent extends to the children that it has sent since
-        if not analysis.may_be_purged(history, message):
+        if not analysis.find_purge(history, message):
             yield Finding(history.ended_at, f"was neither handled nor dead-lettered: {message.statuses}", message)
 
 
@@ -119,7 +150,9 @@ def call_starts_once(history: History) -> Iterator[Finding]:
     for call in history.select(*CALLS):
         is_idempotent = call.method == "GET" or call.has_idempotency_key
         for first, second in pairwise(call.attempts):
-            has_cause = not first.status or history.had(BROKER_FAULTS | {"kill"}, call.sent_at, second.started_at)
+            has_cause = not first.status or history.had(
+                BROKER_FAULTS | {"kill"}, call.sent_at, second.started_at, pods=call.pods
+            )
             was_cut_off = _was_peer_connection_stalled(history, first, second.started_at)
             if not (is_idempotent and (has_cause or was_cut_off)):
                 yield Finding(second.started_at, f"({call.method}) started again", call)
@@ -130,19 +163,20 @@ def job_runs_once(history: History) -> Iterator[Finding]:
     for message in history.select("job", "event"):
         for first, second in pairwise(message.attempts):
             at = second.started_at
-            is_record_lost = history.had(REDIS_FAULTS, first.started_at - 1, at)
-            if is_record_lost or (message.kind == "event" and analysis.may_have_copies(history, message, at)):
+            if analysis.may_run_again(history, first, at):
                 continue
             if first.is_open(at):
-                yield Finding(at, "ran twice at once", message)
+                yield Finding(at, "ran twice at once", message, attempts=(first, second))
             elif first.status == 200 and not analysis.was_holder_lost(history, first, at):
-                yield Finding(at, "ran again after it had succeeded", message)
+                yield Finding(at, "ran again after it had succeeded", message, attempts=(first, second))
 
 
 @invariant(2)
 def due_time_runs_once(history: History) -> Iterator[Finding]:
     for first, second in pairwise(sorted(history.scheduled_runs)):
-        was_interrupted = history.had(REDIS_DOWN | BROKER_DOWN, first.started_at, first.started_at + 1)
+        was_interrupted = history.had(
+            REDIS_DOWN | BROKER_DOWN, first.started_at, first.started_at + 1, pods=history.list_pods("reports")
+        )
         has_cause = was_interrupted or history.had(REDIS_LOSS, first.started_at, second.started_at)
         if first.due_at == second.due_at and not has_cause:
             yield Finding(second.started_at, f"the run of {first.due_at:.0f} s started again")
@@ -186,7 +220,7 @@ def response_reaches_its_client(history: History) -> Iterator[Finding]:
         if submission.status == 200 and submission.body != call.name.encode():
             yield Finding(at, f"got another response than its own: {submission.body!r}", call)
         responded_at = min((each.ended_at for each in call.attempts if each.status), default=NEVER)
-        is_excused = history.had(BROKER_FAULTS | {"kill"}, at - LEASE_SECONDS, at)
+        is_excused = history.list_faults(BROKER_FAULTS | {"kill"}, at - LEASE_SECONDS, at, pods=call.pods)
         was_cut_off = any(_was_peer_connection_stalled(history, attempt, at) for attempt in call.attempts)
         max_delay = PEER_FALLBACK_SECONDS if was_cut_off else 1
         if submission.error in TIMEOUTS and responded_at < at - max_delay and not is_excused:
@@ -304,14 +338,15 @@ def retry_policy_holds(history: History) -> Iterator[Finding]:
             if is_outcome_lost or analysis.may_have_copies(history, message, at) or analysis.was_restarted(message, at):
                 break
             has_moved = len({each.replica for each in message.attempts if each.started_at <= at}) > 1
-            if message.ordering_key and has_moved and history.had(REDIS_FAULTS, message.attempts[0].started_at - 1, at):
+            if message.ordering_key and has_moved and analysis.may_run_again(history, first, at):
                 break  # it cannot leave its queue, so only Redis can carry its retries to another instance
             backoff = analysis.get_backoff(first, counts_interruptions=False)
             failures = sum(each.status >= 500 for each in message.attempts if each.started_at < at)
             if first.status == 400 or failures >= MAX_ATTEMPTS:
-                yield Finding(at, "was retried after its last attempt", message)
+                yield Finding(at, "was retried after its last attempt", message, attempts=(first, second))
             elif first.status >= 429 and at - first.ended_at < backoff - ROUNDING_SECONDS:
-                yield Finding(at, f"was retried after {at - first.ended_at:.1f} s instead of {backoff} s", message)
+                detail = f"was retried after {at - first.ended_at:.1f} s instead of {backoff} s"
+                yield Finding(at, detail, message, attempts=(first, second))
 
 
 @invariant(4)
@@ -338,15 +373,14 @@ def free_capacity_is_used(history: History) -> Iterator[Finding]:
     for wait in analysis.list_waits(history):
         message = wait.message
         limit = MAX_JOB_WAIT_SECONDS if message.is_durable else MAX_CALL_WAIT_SECONDS
-        is_owner_lost = history.had(REDIS_LOSS | {"kill"}, wait.started_at - 1, wait.ended_at)
-        has_left_without_redis = history.had(REDIS_DOWN, wait.started_at, wait.started_at + 1)
+        route = history.list_route(message)
+        is_owner_lost = history.had(REDIS_LOSS | {"kill"}, wait.started_at - 1, wait.ended_at, pods=route)
+        has_left_without_redis = history.had(REDIS_DOWN, wait.started_at, wait.started_at + 1, pods=route)
         if message.has_idempotency_key and (is_owner_lost or has_left_without_redis):
             limit += 2 * round(LEASE_SECONDS)  # each instance has to detect for itself that the key's owner is lost
         if wait.ended_at <= wait.due_at + limit:
             continue
-        startable = analysis.list_startable_seconds(history, wait)
-        free = [at for at in startable if analysis.has_free_slot(history, message, at)]
-        idle = [at for previous, at in pairwise(free) if round(at - previous) == 1]  # not the gap between two jobs
+        idle = analysis.list_idle_seconds(history, wait)
         if len(idle) > limit:
             detail = f"waited for {len(idle)} s beside a free slot, between {idle[0]:.0f} and {idle[-1]:.0f} s"
             yield Finding(idle[limit], detail, message, wait)
@@ -362,7 +396,9 @@ def backlog_adds_replicas(history: History) -> Iterator[Finding]:
         counts = [
             sum(each.created_at <= at < each.stopping_at for each in workers)
             for at in analysis.list_startable_seconds(history, wait)
-            if not history.had({"autoscaler-restart", "statistics-outage", "kill"}, at - LEASE_SECONDS, at)
+            if not history.had(
+                {"autoscaler-restart", "statistics-outage", "kill"}, at - LEASE_SECONDS, at, pods=workers
+            )
             and not analysis.has_free_slot(history, message, at)
         ]
         has_not_grown = len(counts) > MAX_SCALE_UP_SECONDS and max(counts) == counts[0] < MAX_REPLICAS
@@ -403,10 +439,9 @@ def _is_justified(history: History, message: Message, letter: DeadLetter, attemp
 def broken_instance_is_ejected(history: History) -> Iterator[Finding]:
     for fault in history.find_periods(BROKEN_INSTANCE):
         calls = [each for each in history.attempts if each.fault == fault.name and not each.message.is_durable]
+        calls = [each for each in calls if each.replica is fault.replica]
         avoidable = tuple(each for each in calls if analysis.is_avoidable(history, each, failures_to_detect=5))
-        # A new caller has to detect it again, and peers that fail too make it no outlier.
-        excuses = BROKER_DOWN | BROKEN_INSTANCE - {fault.name} | {"kill-client"}
-        if len(avoidable) > MAX_EJECTION_PROBES and not history.had(excuses, fault.started_at, fault.ended_at):
+        if len(avoidable) > MAX_EJECTION_PROBES:
             last = avoidable[-1]
             yield Finding(
                 last.started_at, f"{len(avoidable)} more calls went to {last.replica.name}", attempts=avoidable
@@ -423,7 +458,9 @@ def preview_selects_the_canary(history: History) -> Iterator[Finding]:
             canaries = set(history.list_canaries(since)) & set(history.list_canaries(until))
             # With these, the caller's view of the policy or of the canary's readiness can differ from the history's.
             excuses = BROKER_FAULTS | REDIS_FAULTS | {"pause", "drain", "app-crash", "peer-cut", "peer-stall"}
-            if not canaries or history.had(excuses, since - LEASE_SECONDS, until):
+            if not canaries or history.had(
+                excuses, since - LEASE_SECONDS, until, pods=[*call.pods, *canaries, *history.list_ready("work", since)]
+            ):
                 continue
             version = attempt.replica.version
             if call.is_preview and all(each.version != version for each in canaries):
@@ -442,8 +479,15 @@ def _was_instance_lost(history: History, call: Message) -> bool:
             may_exit_at = max(replica.stopping_at, attempt.ended_at)
             if may_exit_at <= freeze.ended_at and freeze.started_at <= replica.gone_at:
                 return True  # the sidecar has exited before the broker took its reply
-    losses = history.find_periods({"kill", "app-crash"}, call.sent_at - LEASE_SECONDS, call.submissions[0].ended_at)
-    return any(period.replica and period.replica.service == call.service for period in losses)
+    return _has_reached_fault(history, call, {"kill", "app-crash"})
+
+
+def _has_reached_fault(history: History, call: Message, names: set[str]) -> bool:
+    """Return whether a call was in progress at a pod when a fault began there, or was sent before its detection."""
+    pods = call.pods if call.attempts else history.list_route(call)
+    since = call.sent_at - LEASE_SECONDS
+    faults = history.list_faults(names, since, call.submissions[0].ended_at, pods=pods)
+    return any(fault.started_at >= call.sent_at - DETECTION_SECONDS for fault in faults)
 
 
 @invariant(6)
@@ -451,69 +495,94 @@ def error_has_cause(history: History) -> Iterator[Finding]:
     for message in history.select("job", "event", "call", "grpc"):
         for submission in message.submissions:
             if submission.error and not _is_error_justified(history, message, submission):
-                yield Finding(submission.ended_at, f"failed with {submission.error}", message)
+                yield Finding(submission.ended_at, f"failed with {submission.error}", message, submission=submission)
 
 
-def _is_first_use(history: History, message: Message, submission: Submission) -> bool:
-    """Return whether the sender has not reached the message's service before, and so has no routes to it."""
-    requests = [each for each in history.messages.values() if each.service == message.service and each.kind != "event"]
-    own = [each for request in requests for each in request.submissions if each.sender is submission.sender]
-    return not any(each.ended_at < submission.sent_at and each.error in ("", "denied") for each in own)
+def _is_timeout_justified(history: History, call: Message, submission: Submission) -> bool:
+    """Return whether a request has spent its whole timeout in an app, behind other work, or held up by a fault."""
+    if submission.ended_at < call.sent_at + call.timeout - ROUNDING_SECONDS:
+        return False
+    if call.is_durable:
+        is_resubmitted_late = submission.sent_at >= call.sent_at + call.timeout - ROUNDING_SECONDS
+        return is_resubmitted_late or analysis.is_disrupted(history, call, submission.ended_at)
+    wait = Wait(call, started_at=call.sent_at, due_at=call.sent_at, ended_at=submission.ended_at)
+    idle_seconds = sum(
+        not any(attempt.is_open(at) for attempt in call.attempts)
+        and not history.had({"peer-stall"}, at - PEER_FALLBACK_SECONDS, at, pods=history.list_route(call))
+        for at in analysis.list_idle_seconds(history, wait)
+    )
+    return idle_seconds <= min(MAX_CALL_WAIT_SECONDS, call.timeout / 3)
 
 
 def _is_error_justified(history: History, message: Message, submission: Submission) -> bool:
     since = submission.sent_at - 1
     until = submission.ended_at
-    broker_faults = history.find_periods(BROKER_FAULTS if message.is_durable else BROKER_DOWN, since, until)
-    lacks_broker = any(period.replica in (None, submission.sender) for period in broker_faults)
-    has_spool = message.is_durable and submission.sender.service == "front" and history.scenario.has("spool")
-    lacks_store = message.has_idempotency_key and not message.is_durable and history.had(REDIS_DOWN, since, until)
-    is_purged = not message.is_durable and history.had({"purge"}, until - PROPAGATION_SECONDS, until)
-    lacks_routes = history.had(REDIS_LOSS, since - LEASE_SECONDS, until) and _is_first_use(history, message, submission)
-    is_justified = {
-        **dict.fromkeys(TIMEOUTS, True),  # invariants 3 and 5 check where the time has gone
-        "denied": message.is_forbidden,
-        "disconnected": submission.sender.stopping_at <= until,
-        "no-such-version": bool(message.version),
-        "unknown-service": lacks_routes,
-        "unavailable": (lacks_broker and not has_spool)
-        or lacks_routes
-        or lacks_store
-        or is_purged
-        or submission.sender.stopping_at <= until,
-        "bad-gateway": _was_instance_lost(history, message)
-        or history.had(BROKER_DOWN, since, until)
-        or history.had({"broker-freeze"}, until, until)  # at its deadline, a call cannot tell this from a lost holder
-        or any(each.fault for each in message.attempts),
-    }
-    return is_justified.get(submission.error, False)
+    is_sender_lost = submission.sender.was_killed and submission.sender.gone_at <= until
+    has_expired = until >= message.sent_at + message.timeout - ROUNDING_SECONDS
+    lacks_routes = history.had(REDIS_LOSS, since - LEASE_SECONDS, until) and analysis.is_first_use(
+        history, message, submission
+    )
+    match submission.error:
+        case "deadline" | "abandoned":
+            return _is_timeout_justified(history, message, submission)
+        case "denied":
+            return message.is_forbidden
+        case "disconnected":
+            return is_sender_lost
+        case "no-such-version":
+            return bool(message.version)
+        case "unknown-service":
+            return lacks_routes
+        case "unavailable":
+            is_broker_full = history.had({"broker-alarm"}, since, until) and not analysis.has_spool(history, message)
+            is_purged = not message.is_durable and history.had({"purge"}, until - PROPAGATION_SECONDS, until)
+            has_waited = has_expired and analysis.is_disrupted(history, message, until)
+            return is_broker_full or is_purged or has_waited or lacks_routes or is_sender_lost
+        case "bad-gateway":
+            return (
+                _was_instance_lost(history, message)
+                or _has_reached_fault(history, message, BROKER_DOWN)
+                or (has_expired and history.had({"broker-freeze"}, until, until))  # this looks like a lost holder
+                or any(each.fault for each in message.attempts)
+            )
+    return False
 
 
 # --- 7. Overload degrades gracefully ----------------------------------------------------------------------------------
 
 
+def _list_overloaded(history: History, calls: list[Message], at: float) -> list[Replica]:
+    """Return the instances that had enough calls to choose from, and time to detect the overload since any fault."""
+    window = [at + offset for offset in range(-OVERLOAD_DETECTION_SECONDS, OVERLOAD_CALL_SECONDS + 2)]
+    healthy = analysis.list_healthy(history, "work", at)
+    fresh = [call for call in calls if 0 < at - call.sent_at < OVERLOAD_TIMEOUT_SECONDS - OVERLOAD_CALL_SECONDS]
+    if not fresh or any(analysis.is_disrupted(history, fresh[0], each) for each in window):
+        return []
+    if history.had({"purge", "kill-client"}, window[0], window[-1]):
+        return []  # the backlog is gone
+    waiting = [call for call in fresh if not any(each.started_at <= at for each in call.attempts)]
+    return [
+        replica
+        for replica in healthy
+        if all(replica in analysis.list_healthy(history, "work", each) for each in window)
+        and not history.had({"peer-stall"}, at - PEER_FALLBACK_SECONDS, window[-1], pods=[replica])
+        and any(analysis.is_candidate(history, call, replica, at) for call in waiting)
+    ]
+
+
 @invariant(7)
 def overloaded_service_stays_useful(history: History) -> Iterator[Finding]:
-    """Measure the second half of an overload, unless another fault takes capacity away."""
-    outages = (
-        BROKER_DOWN | REDIS_DOWN | BROKEN_INSTANCE | {"broker-freeze", "failing-dependency", "app-crash", "kill-client"}
-    )
+    """Measure an overload after its detection, in the seconds in which an instance could have served a waiting call."""
     for overload in history.find_periods({"overload"}):
-        since = (overload.started_at + overload.ended_at) / 2
-        if history.had(outages | {"pause", "purge", "canary", "major-rollout"}, since - 10, overload.ended_at + 5):
-            continue
+        calls = [call for call in history.select("call", "grpc") if call.sent_at >= overload.started_at - 1]
         capacity = 0
         working: list[Attempt] = []
-        for at in range(round(since), round(overload.ended_at)):
-            # A restart restores the normal order, so the overload has to be detected again.
-            if not all(analysis.list_healthy(history, "work", at - back) for back in range(REDETECTION_SECONDS)):
-                continue
-            working += analysis.list_working(history, at)
-            capacity += SLOTS * min(
-                len(analysis.list_healthy(history, "work", each)) for each in (at, overload.started_at)
-            )
+        for at in range(round(overload.started_at) + OVERLOAD_DETECTION_SECONDS, round(overload.ended_at)):
+            for replica in _list_overloaded(history, calls, at):
+                working += [each for each in analysis.list_working(history, at) if each.replica is replica]
+                capacity += SLOTS
         useful = sum(each.message.is_durable or each.message.submissions[0].status == 200 for each in working)
-        if useful < MIN_GOODPUT * capacity:
+        if useful + OVERLOAD_CALL_SECONDS < MIN_GOODPUT * capacity:  # one call is a twentieth of a small sample
             detail = f"successful work used {useful / capacity:.0%} of the capacity"
             yield Finding(overload.ended_at, detail, attempts=tuple(working))
 
@@ -527,7 +596,9 @@ def abandoned_call_is_dropped(history: History) -> Iterator[Finding]:
             # A call with a key finishes once it has started, so that a retry can get its response.
             used_at = attempt.started_at if call.has_idempotency_key else attempt.ended_at
             is_late = used_at > submission.ended_at + PROPAGATION_SECONDS
-            if is_late and not history.had(BROKER_FAULTS | {"kill-client"}, call.sent_at, attempt.ended_at):
+            if is_late and not history.had(
+                BROKER_FAULTS | {"kill-client"}, call.sent_at, attempt.ended_at, pods=call.pods
+            ):
                 yield Finding(attempt.ended_at, "occupied the app after its client had gone", call)
 
 
@@ -539,7 +610,12 @@ def backlog_is_counted(history: History) -> Iterator[Finding]:
     for at, queued_count, _ in history.inspections:
         waits = analysis.list_counted_waits(history, at)
         names = [wait.message.name for wait in waits if not analysis.is_overdue_in_delay_queue(history, wait, at)]
-        lacks_server = history.had(REDIS_FAULTS | BROKER_FAULTS | {"statistics-outage"}, at - LEASE_SECONDS, at)
+        lacks_server = history.had(
+            REDIS_FAULTS | BROKER_FAULTS | {"statistics-outage"},
+            at - LEASE_SECONDS,
+            at,
+            pods=history.list_pods("front", "work"),
+        )
         if len(names) > queued_count and not lacks_server:
             yield Finding(at, f"`meshq queues` shows {queued_count} messages, but these wait: {names}")
 
@@ -549,7 +625,9 @@ def listed_state_is_true(history: History) -> Iterator[Finding]:
     for inspection in history.inspections:
         at = inspection.at
         since = at - PROPAGATION_SECONDS
-        if history.had(BROKER_FAULTS | REDIS_DOWN | {"kill"}, at - LEASE_SECONDS, at):
+        if history.had(
+            BROKER_FAULTS | REDIS_DOWN | {"kill"}, at - LEASE_SECONDS, at, pods=history.list_pods("front", "work")
+        ):
             continue
         waits = analysis.list_waiting(history, since, until=at + 1)
         expected = {wait.message: ("scheduled", "queued", "retrying") for wait in waits}
@@ -565,8 +643,12 @@ def listed_state_is_true(history: History) -> Iterator[Finding]:
                 continue
             if state == "running" and any(each.fault and at <= each.ended_at < at + 0.1 for each in history.attempts):
                 continue  # a circuit that opens during a job's claim requeues it
-            excuses = REDIS_FAULTS if state == "cancelled" else REDIS_LOSS  # in an outage, a cancelled job can start
-            if job.kind == "job" and job.id and state not in states and not history.had(excuses, job.sent_at):
+            if (
+                job.kind == "job"
+                and job.id
+                and state not in states
+                and not history.had(REDIS_LOSS, job.sent_at, at + 1)
+            ):
                 yield Finding(at, f"is listed as {state} instead of {' or '.join(states)}", job)
 
 
@@ -582,18 +664,34 @@ def cancellation_stops_job(history: History) -> Iterator[Finding]:
             # A parent's holder cancels its children, so they continue until a dead holder's lease has expired.
             lease_ends_at = max(each.ended_at for each in parent.attempts) + LEASE_SECONDS
             cancelled_at = min(job.cancel_confirmed_at, max(cancelled_at, lease_ends_at))
-        started_late = attempt.started_at > job.cancel_confirmed_at + 1
-        ended_late = attempt.ended_at > cancelled_at + PROPAGATION_SECONDS
-        if (started_late or ended_late) and not history.had(REDIS_FAULTS, cancelled_at - 1, attempt.ended_at):
+        if cancelled_at > attempt.ended_at or history.had(REDIS_LOSS, cancelled_at - 1, attempt.ended_at):
+            continue
+        # A running job's sidecar learns of the cancellation only through Redis, and a child's through its parent's.
+        pods = [attempt.replica] if parent is job else history.list_pods("work")
+        outages = history.find_periods(REDIS_DOWN, cancelled_at - 1, attempt.ended_at, pods=pods)
+        known_at = max([cancelled_at, *(outage.ended_at for outage in outages)])
+        if attempt.started_at > job.cancel_confirmed_at + 1:
+            yield Finding(attempt.started_at, "started after its cancellation", job, attempts=(attempt,))
+        elif attempt.ended_at > known_at + PROPAGATION_SECONDS:
             yield Finding(attempt.ended_at, f"ran {attempt.ended_at - cancelled_at:.0f} s after the cancellation", job)
+
+
+@invariant(8)
+def lost_pod_is_shown_as_down(history: History) -> Iterator[Finding]:
+    for at, names in history.live_instances.items():
+        since = at - DETECTION_SECONDS - 1
+        lost = [each.name for each in history.replicas if each.gone_at < since and each.name in names]
+        if lost and not history.had(REDIS_LOSS | {"redis-outage"}, since, at):
+            yield Finding(at, f"{lost} still count as live")
 
 
 @invariant(8)
 def pause_and_drain_stop_starts(history: History) -> Iterator[Finding]:
     for period in history.find_periods({"confirmed-pause", "confirmed-drain"}):
-        if history.had(REDIS_FAULTS, period.started_at - LEASE_SECONDS, period.started_at + 1):
-            continue
         for attempt in history.attempts:
+            since = period.started_at - LEASE_SECONDS
+            if history.had(REDIS_FAULTS, since, period.started_at + PROPAGATION_SECONDS, pods=[attempt.replica]):
+                continue
             is_affected = attempt.replica.service == "work" and period.replica in (None, attempt.replica)
             if is_affected and period.started_at + PROPAGATION_SECONDS < attempt.started_at < period.ended_at:
                 yield Finding(attempt.started_at, f"started despite a {period.name}", attempt.message)
@@ -608,7 +706,11 @@ def purge_removes_waiting_jobs(history: History) -> Iterator[Finding]:
             recently_killed = [kill.replica for kill in kills if kill.started_at > purge.started_at - LEASE_SECONDS]
             if any(attempt.replica in recently_killed and not attempt.status for attempt in job.attempts):
                 continue  # the broker may not have redelivered it before the purge
-            if purge.is_complete and job.kind == "job" and not history.had(REDIS_FAULTS, job.sent_at, wait.ended_at):
+            if (
+                purge.is_complete
+                and job.kind == "job"
+                and not history.had(REDIS_FAULTS, job.sent_at, wait.ended_at, pods=job.pods)
+            ):
                 yield Finding(purge.started_at, f"survived a purge, until {wait.ended_at:.0f} s", job, wait)
 
 
@@ -623,8 +725,13 @@ def purge_prevents_retries(history: History) -> Iterator[Finding]:
             last_at = message.attempts[-1].started_at
             was_retrying = first.status in (429, 500, 503) and first.started_at < purge.started_at - 3
             is_excused = (
-                history.had(REDIS_FAULTS, message.sent_at - LEASE_SECONDS, last_at)
-                or history.had(BROKER_FAULTS | {"kill", "kill-client", "major-rollout"}, message.sent_at, last_at)
+                history.had(REDIS_FAULTS, message.sent_at - LEASE_SECONDS, last_at, pods=message.pods)
+                or history.had(
+                    BROKER_FAULTS | {"kill", "kill-client", "major-rollout"},
+                    message.sent_at,
+                    last_at,
+                    pods=history.list_route(message),
+                )
                 or analysis.was_restarted(message, last_at)
             )
             if was_retrying and last_at > purge.ended_at + 2 and not is_excused:
@@ -638,7 +745,12 @@ def purge_ends_waiting_calls(history: History) -> Iterator[Finding]:
         since = purge.started_at - PROPAGATION_SECONDS
         pauses = history.find_periods({"confirmed-pause"}, purge.started_at, purge.started_at)
         is_paused = any(pause.started_at < since for pause in pauses)
-        lacks_server = history.had(REDIS_FAULTS | BROKER_FAULTS, since - LEASE_SECONDS, purge.ended_at + 1)
+        lacks_server = history.had(
+            REDIS_FAULTS | BROKER_FAULTS,
+            since - LEASE_SECONDS,
+            purge.ended_at + 1,
+            pods=history.list_pods("front", "work"),
+        )
         if purge.is_complete and is_paused and not lacks_server:
             for wait in analysis.list_waiting(history, since=purge.started_at - 1, until=purge.ended_at + 1):
                 if not wait.message.is_durable:
@@ -652,15 +764,19 @@ def purge_ends_waiting_calls(history: History) -> Iterator[Finding]:
 def captured_call_works(history: History) -> Iterator[Finding]:
     for call in history.select("captured"):
         (submission,) = call.submissions
-        outages = list(history.find_periods(BROKER_DOWN, call.sent_at, submission.ended_at))
-        was_in_progress = any(period.started_at >= call.sent_at for period in outages)
-        fails_closed = history.scenario.has("strict") and history.had(
-            BROKER_DOWN | REDIS_DOWN, call.sent_at, submission.ended_at
+        pods = call.pods if call.attempts else history.list_route(call)
+        outages = history.list_faults(BROKER_DOWN, call.sent_at, submission.ended_at, pods=pods)
+        was_in_progress = any(period.started_at >= call.sent_at - BROKER_DETECTION_SECONDS for period in outages)
+        lacks_server = history.had(BROKER_DOWN | REDIS_DOWN, call.sent_at, submission.ended_at, pods=pods)
+        fails_closed = (
+            history.scenario.has("strict") and lacks_server and _is_error_justified(history, call, submission)
         )
         has_app_failed = _was_instance_lost(history, call) or any(each.fault for each in call.attempts)
         is_excused = was_in_progress or fails_closed or has_app_failed
         if submission.status != 200 and history.list_ready("orders", call.sent_at) and not is_excused:
-            yield Finding(submission.ended_at, f"failed with {submission.error} beside a Ready pod", call)
+            yield Finding(
+                submission.ended_at, f"failed with {submission.error} beside a Ready pod", call, submission=submission
+            )
 
 
 @invariant(9)
@@ -696,3 +812,18 @@ def resources_return(history: History) -> Iterator[Finding]:
             yield Finding(at, f"{replica.name} has left a queue behind")
     if history.scenario.has("autoscaler") and history.list_ready("work", at):
         yield Finding(at, "the idle service does not scale to zero")
+
+
+@invariant(10)
+def redis_keys_return(history: History) -> Iterator[Finding]:
+    at = history.ended_at
+    listed_states = history.inspections[-1].job_states
+    indexes = {key: members for key, members in history.idle_keys.items() if key.endswith((":unfinished", ":waiting"))}
+    for job in history.select_accepted("job"):
+        is_finished = listed_states.get(job.id) in ("succeeded", "failed", "cancelled")
+        for key, members in indexes.items():
+            if is_finished and any(member.endswith(job.id) for member in members):
+                yield Finding(at, f"has finished, but stays in {key}", job)
+    for key, members in history.permanent_keys.items():
+        if not PERMANENT_KEYS.fullmatch(key):
+            yield Finding(at, f"{key} stays in Redis forever: {members}")

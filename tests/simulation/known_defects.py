@@ -7,6 +7,17 @@ therefore fails `test_known_defect_still_occurs` until the entry is deleted.
 from collections.abc import Callable
 from typing import NamedTuple
 
+from tests.simulation import analysis, invariants
+from tests.simulation.analysis import (
+    BROKEN_INSTANCE,
+    BROKER_DOWN,
+    BROKER_FAULTS,
+    CIRCUIT_SECONDS,
+    DETECTION_SECONDS,
+    PROPAGATION_SECONDS,
+    REDIS_DOWN,
+    REDIS_FAULTS,
+)
 from tests.simulation.history import History
 from tests.simulation.invariants import Check, Finding
 from tests.simulation.scenario import Scenario
@@ -30,3 +41,100 @@ def known_defect(*checks: Check, seed: int, options: str) -> Callable[[Explanati
         return explains
 
     return register
+
+
+@known_defect(
+    invariants.job_runs_once,
+    invariants.retry_policy_holds,
+    invariants.cancellation_stops_job,
+    invariants.listed_state_is_true,
+    seed=3,
+    options="jobs,slow,cancel,node-drain",
+)
+def job_starts_without_its_record(history: History, finding: Finding) -> bool:
+    """Without Redis, a sidecar treats a job's record as empty. Afterwards, it takes over before a holder has renewed."""
+    job = finding.message
+    starts = finding.attempts[-1:] or [each for each in job.attempts if "listed as cancelled" in finding.detail]
+    return any(
+        history.had(REDIS_DOWN, each.started_at - PROPAGATION_SECONDS, each.started_at, pods=[each.replica])
+        for each in starts
+    )
+
+
+@known_defect(invariants.error_has_cause, invariants.captured_call_works, seed=1, options="calls,jobs,broker-outage")
+def wait_for_a_server_ends_before_the_deadline(history: History, finding: Finding) -> bool:
+    """Fixed timeouts end a request's wait for the broker, or for Redis if it needs routes or an idempotency key."""
+    message = finding.message
+    submission = finding.submission
+    may_pass_through = message.kind == "captured" and not history.scenario.has("strict")
+    if submission.error != "unavailable" or may_pass_through:
+        return False
+    since = finding.at - PROPAGATION_SECONDS
+    if history.had(
+        BROKER_FAULTS if message.is_durable else BROKER_DOWN, since, finding.at, pods=[submission.sender]
+    ) and not analysis.has_spool(history, message):
+        return True
+    if analysis.is_first_use(history, message, submission) and history.had(
+        REDIS_DOWN, since, finding.at, pods=[submission.sender]
+    ):
+        return True
+    needs_redis = message.has_idempotency_key and not message.is_durable
+    return needs_redis and history.had(REDIS_DOWN, since, finding.at, pods=history.list_pods(message.service))
+
+
+@known_defect(invariants.lost_pod_is_shown_as_down, seed=0, options="node-loss")
+def eviction_is_suspended(history: History, finding: Finding) -> bool:
+    """No instance is evicted while more than three leases are expired, or for 30 s after one has been renewed."""
+    lost = [
+        each
+        for each in history.replicas
+        if each.gone_at < finding.at and each.name in history.live_instances[finding.at]
+    ]
+    return len(lost) > 3 or history.had(REDIS_FAULTS, finding.at - 2 * DETECTION_SECONDS, finding.at)
+
+
+@known_defect(invariants.broken_instance_is_ejected, seed=2, options="calls,failing-instance")
+def only_half_of_the_instances_are_ejected(history: History, finding: Finding) -> bool:
+    """A second broken instance keeps its calls."""
+    broken = history.find_periods(BROKEN_INSTANCE, finding.attempts[0].started_at - CIRCUIT_SECONDS, finding.at)
+    return len({period.replica for period in broken}) > 1
+
+
+@known_defect(
+    invariants.redis_keys_return, invariants.listed_state_is_true, seed=1, options="jobs,slow,cancel,node-drain"
+)
+def unwritten_outcome_is_never_recorded(history: History, finding: Finding) -> bool:
+    """If a holder exits while it lacks Redis, its finished job's record stays unfinished until it expires."""
+    if finding.message is None or not finding.message.attempts:
+        return False
+    holder = finding.message.attempts[-1].replica
+    return history.had(REDIS_DOWN, holder.gone_at - PROPAGATION_SECONDS, holder.gone_at, pods=[holder])
+
+
+@known_defect(
+    invariants.error_has_cause,
+    invariants.captured_call_works,
+    invariants.response_reaches_its_client,
+    seed=158,
+    options="capture,node-drain",
+)
+def reply_is_lost_in_a_node_drain(history: History, finding: Finding) -> bool:
+    """A draining sidecar exits as soon as it has sent its reply, although the caller is changing its broker node."""
+    call = finding.message
+    return not call.is_durable and any(
+        attempt.status
+        and attempt.replica.gone_at <= finding.at
+        and any(
+            cut.is_planned
+            for cut in history.find_periods({"broker-cut"}, attempt.ended_at, attempt.ended_at, pods=call.pods)
+        )
+        for attempt in call.attempts
+    )
+
+
+@known_defect(invariants.captured_call_works, seed=3, options="capture,node-drain")
+def captured_call_fails_on_a_stale_table(history: History, finding: Finding) -> bool:
+    """Without Redis, a caller does not learn of a replacement pod. It neither waits for one nor tries the cluster IP."""
+    call = finding.message
+    lacks_redis = history.had(REDIS_DOWN, call.sent_at - PROPAGATION_SECONDS, finding.at, pods=call.pods)
+    return finding.submission.error == "no-instance" and lacks_redis

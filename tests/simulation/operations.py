@@ -73,6 +73,12 @@ async def inspect(cluster: Cluster) -> None:
         cluster.history.inspections.append(Inspection(started_at, count_queued(queues.json()) + outside_queues, states))
 
 
+async def list_instances(cluster: Cluster) -> None:
+    """`meshq instances`."""
+    instances = (await run_command(cluster, "GET /v1/instances")).json()
+    cluster.history.live_instances[cluster.history.now] = {each["id"] for each in instances if each["state"] != "down"}
+
+
 async def watch(cluster: Cluster, rng: Random) -> None:
     for _ in range(5):
         await asyncio.sleep(rng.uniform(5, 15))

@@ -2,10 +2,13 @@
 
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any, NamedTuple
 
 import pytest
 
+from meshq.registry.embedded.functions import FunctionLibrary
+from meshq.registry.redis.scripts import build_library
 from meshq_sidecar.inbound.admission.controller import Admission, Slot
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 from tests.simulation import invariants
@@ -23,6 +26,16 @@ class PlantedBug(NamedTuple):
     target: str
     """The dotted name of the attribute that `replacement` replaces."""
     replacement: Any
+
+
+def _plant_in_lua(check: Check, scenario: Scenario, correct: str, wrong: str) -> PlantedBug:
+    @cache
+    def load_library() -> FunctionLibrary:
+        source = build_library()
+        assert correct in source, f"the scripts no longer contain {correct!r}"
+        return FunctionLibrary(source.replace(correct, wrong))
+
+    return PlantedBug(check, scenario, "meshq.registry.embedded.server.load_library", load_library)
 
 
 async def _skip(*_: object) -> None:
@@ -129,6 +142,30 @@ PLANTED_BUGS = {
         Scenario.parse(seed=0, options="jobs,reject"),
         f"{INBOUND}.admission.controller.Admission.release",
         _keep_slot_after_400,
+    ),
+    "claim ignores another holder's lease": _plant_in_lua(
+        invariants.job_runs_once,
+        Scenario.parse(seed=1, options="jobs,slow,broker-outage,nack"),
+        correct="is_over or is_running or",
+        wrong="is_over or",
+    ),
+    "permits are off by one": _plant_in_lua(
+        invariants.tenant_concurrency_holds,
+        Scenario.parse(seed=0, options="jobs,tenant-concurrency"),
+        correct="used >= entry.concurrency",
+        wrong="used > entry.concurrency",
+    ),
+    "report overwrites a cancellation": _plant_in_lua(
+        invariants.cancellation_stops_job,
+        Scenario.parse(seed=0, options="jobs,slow,cancel,operator-cancel"),
+        correct="if IS_FINISHED[report.state] then",
+        wrong="if report.state then",
+    ),
+    "deleted instance keeps its load report": _plant_in_lua(
+        invariants.redis_keys_return,
+        Scenario.parse(seed=0, options="jobs,rollout"),
+        correct="checked_call('HDEL', REPORTS, id)",
+        wrong="",
     ),
 }
 

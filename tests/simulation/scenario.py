@@ -54,6 +54,10 @@ RETRY_DELAYS = (1, 5, 10, 20)
 """The seconds between the attempts of a job or an event."""
 MAX_ATTEMPTS = len(RETRY_DELAYS) + 1
 DEFERRAL_SECONDS = 8
+BROKER_DETECTION_SECONDS = 3.0
+"""The time after which the AMQP client gives up a silent broker node."""
+OVERLOAD_CALL_SECONDS = 4
+OVERLOAD_TIMEOUT_SECONDS = 10
 
 
 @dataclass(frozen=True)

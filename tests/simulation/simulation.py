@@ -19,6 +19,7 @@ from tests.simulation.analysis import REDIS_FAULTS
 from tests.simulation.cluster import Cluster, Deployment, run_autoscaler, run_orders_service
 from tests.simulation.faults import FAULTS
 from tests.simulation.history import History, Message
+from tests.simulation.redis_keys import record_keys
 from tests.simulation.scenario import (
     FEATURES,
     LOAD_SECONDS,
@@ -38,6 +39,7 @@ PROBABILITIES = {
     **dict.fromkeys(FEATURES, 0.3),
     **dict.fromkeys(ACTIONS, 0.15),
     **dict.fromkeys(("tenant-concurrency", "tenant-rate", "shared-rate"), 0.15),
+    **dict.fromkeys(("node-drain", "node-loss"), 0.1),
     "jobs": 0.85,
     "calls": 0.5,
     "watch": 0.5,
@@ -101,6 +103,8 @@ def simulate(harness: Harness, history: History) -> None:
 async def _deploy(cluster: Cluster, patch: pytest.MonkeyPatch, volume: str) -> None:
     scenario = cluster.scenario
     rng = scenario.get_random("deployment")
+    cluster.harness.simulates_remote_redis = True
+    cluster.harness.faults.restart_redis()
     # The registry shares this clock, so following its delayed responses would set the time back again and again.
     cluster.harness.clock.synchronize(cluster.harness.now_ms)
     patch.setattr(cluster.harness.clock, "synchronize", lambda _: None)
@@ -111,10 +115,12 @@ async def _deploy(cluster: Cluster, patch: pytest.MonkeyPatch, volume: str) -> N
         patch.setattr(connector, "BUSY_MESSAGES", 1)
         patch.setattr(session, "BUSY_MESSAGES", 1)
         if scenario.has("capture"):
-            await cluster.harness.set_route(cluster.qualify("orders"), peerToPeer=True)
+            await operations.run_command(
+                cluster, f"PUT /v1/routes/{cluster.qualify('orders')}", json={"peerToPeer": True}
+            )
     cluster.harness.jitter = rng.random()
-    if latency := rng.choice((0, 0.002, 0.03)):  # without it, no store request would overlap another event
-        cluster.harness.faults.latency("store", latency)
+    if latency := rng.choice((0, 0.002, 0.02)):  # without it, no Redis request would overlap another event
+        cluster.harness.faults.latency("redis", latency)
     await operations.change_policy(cluster, **_build_policy(cluster))
 
     def deploy(service: str, **fields: Any) -> None:
@@ -247,4 +253,6 @@ async def _record_outcomes(cluster: Cluster) -> None:
     await asyncio.gather(*map(record_state, history.select_accepted("job")))
     if cluster.scenario.has("autoscaler"):
         await _wait_for_scale_to_zero(cluster)
+    await operations.list_instances(cluster)
+    await record_keys(cluster)
     history.ended_at = history.now

@@ -24,6 +24,7 @@ SCENARIOS = [
     Scenario.parse(seed=183, options="calls,app-crash,overload"),
     Scenario.parse(seed=26, options="schedules,schedule-edits,control-restarts,redis-outage"),
 ]
+FAST_SEEDS = (1, 3, 4)
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +33,13 @@ def pool() -> Iterator[Executor]:
         yield pool
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: str(scenario.seed))
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        pytest.param(each, marks=[] if each.seed in FAST_SEEDS else pytest.mark.slow, id=str(each.seed))
+        for each in SCENARIOS
+    ],
+)
 def test_invariants_hold(pool: Executor, scenario: Scenario) -> None:
     result = pool.submit(run, scenario).result()
     if result.unexpected:
@@ -40,9 +47,11 @@ def test_invariants_hold(pool: Executor, scenario: Scenario) -> None:
 
 
 def test_scenarios_use_every_option() -> None:
-    assert {option for scenario in SCENARIOS for option in scenario.options} == PROBABILITIES.keys()
+    scenarios = SCENARIOS + [defect.scenario for defect in KNOWN_DEFECTS]
+    assert {option for scenario in scenarios for option in scenario.options} == PROBABILITIES.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("defect", KNOWN_DEFECTS, ids=lambda defect: defect.name)
 def test_known_defect_still_occurs(pool: Executor, defect: KnownDefect) -> None:
     result = pool.submit(run, defect.scenario).result()
@@ -53,6 +62,7 @@ def test_known_defect_still_occurs(pool: Executor, defect: KnownDefect) -> None:
     )
 
 
+@pytest.mark.slow
 def test_same_seed_gives_the_same_timeline_in_two_processes(pool: Executor) -> None:
     scenario = Scenario(
         seed=1, options=frozenset({*FEATURES, "kill", "rollout", "broker-outage", "redis-failover"}) - {"slow"}

@@ -11,13 +11,14 @@ from meshq.core.protocol.declarations import QueueSpec, Topology
 from meshq.gateway.app import Gateway
 from meshq.gateway.config.loader import load_config
 from meshq.interfaces import HttpHandler
-from meshq.registry.embedded.store import EmbeddedStore
+from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.store import RedisStore
 from meshq.runtime.clock import SystemClock
 from meshq.settings import Settings, load_settings, with_instance_defaults
 from meshq_sidecar.app import Sidecar
 from tests.support.fakes.doubles import until
 from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, RawResponse, connected, echo, running_server
-from tests.support.registries import EmbeddedRegistryHub
 from tests.support.servers.processes import LOOPBACK, free_port
 
 if TYPE_CHECKING:
@@ -53,8 +54,7 @@ class RunningGateway:
         self._overrides = overrides
         self._clock = SystemClock()
         self._hub = EmbeddedHub(None, self._clock)
-        self._registry = EmbeddedRegistryHub(self._clock)
-        self._store = EmbeddedStore(self._clock)
+        self._redis = EmbeddedRedis(self._clock)
         self._stack = AsyncExitStack()
 
     def write_config(self, text: str) -> None:
@@ -94,10 +94,13 @@ class RunningGateway:
     def _connections(self, service: str) -> Any:
         broker = self._hub.connect(service)
         broker.secret += self.password_suffix
-        return broker, self._registry.connect(), self._store
+        return broker, self.connect_registry(), self.connect_store()
+
+    def connect_store(self) -> RedisStore:
+        return RedisStore(self._redis, mesh="default")
 
     def connect_registry(self) -> Any:
-        return self._registry.connect()
+        return RedisRegistry(self._redis, mesh="default")
 
     async def declare_queue(self, name: str) -> None:
         """Declare the queue of an external AMQP worker."""

@@ -36,15 +36,18 @@ def adapters(harness: Harness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
     mock = Mock(sigterm=asyncio.Event(), files=tuple(tmp_path / name for name in ("CA", "CERT", "KEY")))
     mock.broker.side_effect = lambda *_, **__: harness.connect_broker("orders")
     mock.registry.side_effect = lambda *_, **__: harness.connect_registry()
-    mock.store.side_effect = lambda *_, **__: harness.store
+    mock.store.side_effect = lambda *_, **__: harness.connect_store()
     mock.management.return_value.queues = mock.prometheus.return_value.queues = harness.list_queues
     mock.prometheus.return_value.error = ""
     mock.spans.return_value, mock.keda.return_value, mock.http.return_value = AsyncMock(), AsyncMock(), AsyncMock()
     mock.http.return_value.listen.side_effect = lambda host, port, *_: port
     for target, replacement in {
         "meshq.broker.rabbitmq.broker.AmqpBroker": mock.broker,
-        "meshq.registry.redis.registry.RedisRegistry": mock.registry,
-        "meshq.registry.redis.store.RedisStore": mock.store,
+        "meshq.registry.redis.registry.RedisRegistry": lambda redis, mesh: mock.registry(
+            *redis.args, mesh, **redis.kwargs
+        ),
+        "meshq.registry.redis.store.RedisStore": lambda redis, mesh: mock.store(*redis.args, mesh, **redis.kwargs),
+        "meshq.registry.redis.connection.RemoteRedis": call,
         "meshq.broker.rabbitmq.management.ManagementQueueStats": mock.management,
         "meshq.backends.ReloadingTlsContext": lambda files: files,
         "meshq.backends.create_tracer": mock.spans,

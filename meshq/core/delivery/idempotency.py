@@ -34,7 +34,7 @@ class RetentionLimits(NamedTuple):
     """
 
     max_bytes: int = 256 * 1024 * 1024
-    """The storage quota for responses and results, shared by all services (see `is_within_quota`)."""
+    """The storage quota for responses and results, shared by all services (see `SERVICE_QUOTA_FACTOR`)."""
     result_ttl: float = 3600.0
     """How long a result is stored, unless the caller sets MESHQ_RESULT_TTL."""
     tombstone_ttl: float = DAY_SECONDS
@@ -42,7 +42,7 @@ class RetentionLimits(NamedTuple):
     max_tombstones: int = 200_000
     """The maximum number of tombstones for expired results. An expired call without one is reported as unknown."""
     max_pending_calls: int = 1_000_000
-    """The number of calls without a result that Redis keeps a record of. The embedded store keeps them all."""
+    """The number of calls without a result that Redis keeps a record of."""
     max_jobs: int = 200_000
     """The number of jobs in the history, shared by all services (see `job_history_share`)."""
     min_jobs_per_history: int = 1000
@@ -58,30 +58,19 @@ class RetentionLimits(NamedTuple):
 
 
 SERVICE_QUOTA_FACTOR = 3
+"""A service may use this multiple of the space that remains free (lua/store/reserve_quota.lua).
+
+So one service can fill three quarters of a quota, and some space always remains for the next.
+"""
 
 
 def job_history_share(retention: RetentionLimits, other_jobs: int) -> int:
-    """Return how many jobs one history may hold, by the rule of `is_within_quota`, if the others hold `other_jobs`.
+    """Return how many jobs one history may hold, by `SERVICE_QUOTA_FACTOR`, if the others hold `other_jobs`.
 
     A history lists the jobs that one caller has sent to one service.
     """
     share = (retention.max_jobs - other_jobs) * SERVICE_QUOTA_FACTOR // (SERVICE_QUOTA_FACTOR + 1)
     return max(retention.min_jobs_per_history, share)
-
-
-def is_within_quota(size: int, service_bytes: int, total_bytes: int, max_bytes: int) -> bool:
-    """Return whether a service may store `size` more bytes.
-
-    A service may use at most `SERVICE_QUOTA_FACTOR` times the space that would remain free. So a single service can
-    fill three quarters of the quota, and some space always remains for the next service.
-
-    Args:
-        size: The size of the new entry, in bytes.
-        service_bytes: The bytes already stored by this service.
-        total_bytes: The bytes already stored by all services.
-        max_bytes: The mesh's quota.
-    """
-    return service_bytes + size <= SERVICE_QUOTA_FACTOR * (max_bytes - total_bytes - size)
 
 
 def is_storable(encoded_response: bytes) -> bool:

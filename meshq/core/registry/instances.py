@@ -100,9 +100,6 @@ class ServicePause(NamedTuple):
     updated_ms: int
     """When the operator paused or resumed, by the registry's clock. Of two records, the newer one wins."""
 
-    def without_expired(self, now_ms: int) -> "ServicePause":
-        return self._replace(pause=drop_if_expired(self.pause, now_ms))
-
     def covers(self, majors: Collection[int], version: Version | None) -> bool:
         if not self.selector:
             return True
@@ -404,13 +401,6 @@ def visible_state(
     return InstanceState.SUSPECT if expired and reported_state is InstanceState.READY else reported_state
 
 
-def lowest_ready_version(instances: Iterable[Instance], major: int) -> Version | None:
-    ready_versions = [
-        instance.version for instance in instances if major in instance.majors and instance.state is InstanceState.READY
-    ]
-    return min(ready_versions, key=Version.sort_key, default=None)
-
-
 SELF_PRESERVATION_FRACTION = 0.15
 """Self-preservation mode starts when more than this fraction of all leases has expired."""
 MAX_TOLERATED_EXPIRED_LEASES = 3
@@ -419,11 +409,6 @@ EVICTION_GRACE_MS = 2 * LEASE_TTL_MS
 """How long evictions are suspended after the registry restarts, or after an expired lease is renewed.
 
 Both events indicate a registry or network failure, after which all instances need time to send a heartbeat.
-"""
-GRACE_PERIOD_SPACING_FACTOR = 4
-"""The minimum time between the starts of two grace periods that one service causes, as a multiple of `EVICTION_GRACE_MS`.
-
-This prevents one flapping instance from blocking all evictions.
 """
 MAX_SELF_PRESERVATION_MS = DOWN_RETENTION_MS
 """The time without a heartbeat after which an instance is evicted even in self-preservation mode.

@@ -1,1 +1,1 @@
-"""The registry and the store of `meshq dev` and `TestMesh`."""
+"""An in-process Redis, on which `meshq dev` and tests run the production registry and store."""

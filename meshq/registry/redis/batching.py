@@ -22,10 +22,9 @@ from msgspec import Struct
 from redis.exceptions import OutOfMemoryError
 
 from meshq.interfaces import StoreFullError, StoreUnavailableError
-from meshq.registry.redis.connection import RedisCommand, TlsContextFactory, connect
-from meshq.registry.redis.errors import REDIS_ERRORS, describe_error
+from meshq.registry.redis.connection import RedisCommand, RedisEndpoint, limit_call
+from meshq.registry.redis.errors import REDIS_ERRORS
 from meshq.registry.redis.scripts import FunctionCall, call_functions
-from meshq.registry.redis.url import RedisUrl
 from meshq.runtime.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
@@ -60,15 +59,14 @@ class RedisBatcher:
     """Sends the store's function calls to Redis in batches, over one connection per server.
 
     Args:
-        url: The parsed Redis URL.
+        endpoint: The Redis server.
         timeout: Time allowed for one call, including its wait for the previous batch, in seconds.
-        tls: Returns the TLS context for a `rediss` URL.
     """
 
-    def __init__(self, url: RedisUrl, timeout: float, tls: TlsContextFactory | None = None) -> None:
-        self._url = url
+    def __init__(self, endpoint: RedisEndpoint, timeout: float) -> None:
+        self._endpoint = endpoint
         self._round_trip_timeout = timeout / 2
-        self._connection = connect(url, self._round_trip_timeout, tls, single_connection=True)
+        self._connection = endpoint.connect(self._round_trip_timeout, single_connection=True)
         self._pending_calls: list[_PendingCall] = []
         self._pending_bytes = 0
         self._is_flushing = False
@@ -88,7 +86,7 @@ class RedisBatcher:
     async def _warn_if_eviction_enabled(self) -> None:
         """Log a warning if Redis is configured to evict keys, as some managed servers are by default."""
         with suppress(*REDIS_ERRORS):
-            async with asyncio.timeout(self._round_trip_timeout):
+            async with limit_call(self._endpoint, self._round_trip_timeout):
                 (memory_info,) = await self._connection.execute([RedisCommand(key="", args=("INFO", "memory"))])
             if (
                 isinstance(memory_info, dict)
@@ -99,7 +97,7 @@ class RedisBatcher:
                     "Redis at %s evicts keys when it is full (maxmemory-policy=%s). After the first eviction, calls "
                     "with an idempotency key are rejected, because duplicates can no longer be detected: set "
                     "maxmemory-policy to noeviction",
-                    self._url.location,
+                    self._endpoint.location,
                     memory_info["maxmemory_policy"],
                 )
 
@@ -148,7 +146,7 @@ class RedisBatcher:
         size = ESTIMATED_KEY_BYTES * len(call.keys) + sum([len(arg) for arg in call.args if type(arg) is bytes])
         if self._pending_calls and self._pending_bytes + size > MAX_PENDING_BYTES:
             raise StoreUnavailableError(
-                f"the write queue for Redis at {self._url.location} is full ({self._pending_bytes} bytes are waiting)"
+                f"the write queue for Redis at {self._endpoint.location} is full ({self._pending_bytes} bytes are waiting)"
             )
         self._pending_calls.append(call)
         self._pending_bytes += size
@@ -172,7 +170,7 @@ class RedisBatcher:
     async def _send_batch(self, calls: list[_PendingCall]) -> None:
         groups = _group_calls(calls)
         try:
-            async with asyncio.timeout(self._round_trip_timeout):
+            async with limit_call(self._endpoint, self._round_trip_timeout):
                 replies = await call_functions(self._connection, [_build_function_call(group) for group in groups])
         except REDIS_ERRORS as error:
             self._mark_unavailable(self._describe_error(error))
@@ -196,7 +194,7 @@ class RedisBatcher:
                 call.reply_future.set_exception(error_type(reason))
 
     def _describe_error(self, error: BaseException) -> str:
-        return describe_error(error, self._url, self._round_trip_timeout)
+        return self._endpoint.describe_error(error, self._round_trip_timeout)
 
     def _mark_unavailable(self, reason: str) -> None:
         was_unavailable = bool(self._unavailable_reason)
@@ -212,12 +210,12 @@ class RedisBatcher:
             await asyncio.sleep(delay)
             delay = min(2 * delay, MAX_PING_INTERVAL_SECONDS)
             self._unavailable_reason = await self._ping()
-        log.info("the store is available again (Redis at %s)", self._url.location)
+        log.info("the store is available again (Redis at %s)", self._endpoint.location)
 
     async def _ping(self) -> str:
         """Run a health check, and return the error message, or "" if Redis is available."""
         try:
-            async with asyncio.timeout(self._round_trip_timeout):
+            async with limit_call(self._endpoint, self._round_trip_timeout):
                 await self._connection.check_health()
         except REDIS_ERRORS as error:
             return self._describe_error(error)

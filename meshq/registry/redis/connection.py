@@ -12,7 +12,7 @@ Cluster: the slot map is fetched from the servers, updated by MOVED redirects, a
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -37,9 +37,15 @@ from redis.exceptions import (
     TryAgainError,
 )
 
-from meshq.registry.redis.errors import CONNECTION_ERRORS, REDIS_ERRORS, NotAClusterError, is_generic_error
+from meshq.registry.redis.errors import (
+    CONNECTION_ERRORS,
+    REDIS_ERRORS,
+    NotAClusterError,
+    describe_error,
+    is_generic_error,
+)
 from meshq.registry.redis.records import pairs_to_dict
-from meshq.registry.redis.url import Address, Password, RedisKind, RedisUrl
+from meshq.registry.redis.url import Address, Password, RedisKind, RedisUrl, parse_redis_url
 from meshq.runtime import tcp
 
 TlsContextFactory = Callable[[], ssl.SSLContext]
@@ -76,6 +82,54 @@ class RedisConnection(Protocol):
         """Check that all required servers respond. Raise the same errors as `execute` if one does not."""
 
     async def close(self) -> None: ...
+
+
+class RedisEndpoint(Protocol):
+    """A Redis that clients can connect to."""
+
+    location: str
+    """Names the server in messages, without credentials."""
+    is_remote: bool
+    """False for a server in this process. It cannot hang or serve a whole cluster, so clients neither time out nor
+    pace their reads.
+    """
+
+    def connect(self, timeout: float, *, single_connection: bool = False) -> RedisConnection:
+        """Create a connection. The function `connect` describes the arguments."""
+
+    def describe_error(self, error: BaseException, timeout: float) -> str:
+        """Return a message for a call that failed, and whose timeout was `timeout` seconds."""
+
+
+class RemoteRedis:
+    """A `RedisEndpoint` on the network.
+
+    Args:
+        url: Redis URL (see `parse_redis_url`).
+        tls: Returns the TLS context for a `rediss` URL. By default, the system's CAs are trusted.
+        password: Overrides the password in the URL.
+
+    Raises:
+        ValueError: The URL is invalid.
+    """
+
+    is_remote = True
+
+    def __init__(self, url: str, *, tls: TlsContextFactory | None = None, password: Password | None = None) -> None:
+        self._url = parse_redis_url(url, password)
+        self._tls = tls
+        self.location = self._url.location
+
+    def connect(self, timeout: float, *, single_connection: bool = False) -> RedisConnection:
+        return connect(self._url, timeout, self._tls, single_connection=single_connection)
+
+    def describe_error(self, error: BaseException, timeout: float) -> str:
+        return describe_error(error, self._url, timeout)
+
+
+def limit_call(endpoint: RedisEndpoint, seconds: float) -> AbstractAsyncContextManager[object]:
+    """Return a context that raises `TimeoutError` if a remote server takes longer than `seconds`."""
+    return asyncio.timeout(seconds) if endpoint.is_remote else nullcontext()
 
 
 def connect(

@@ -4,6 +4,7 @@ import json
 
 from msgspec.structs import astuple
 
+from meshq.core.job_limits import MAX_CONCURRENCY, PERMIT_LEASE_MS, RECHECK_MS
 from meshq.core.job_updates import CLOCK_TOLERANCE_MS, KEY_TTL_MS, MAX_MISSES, SUCCESSOR_GRACE_MS
 from meshq.core.jobs import CURSOR_TIME_DIGITS, FINISHED_STATES, NO_MAJOR, NO_PERCENT, RUN_DIGITS, JobRecord
 
@@ -11,6 +12,12 @@ JOB_SCRIPTS = ("update_jobs", "scan_jobs")
 _SUMMARY_FIELDS = ("created_ms", "cancelled_by", "state", "lease_until_ms", "due_ms", "labels")
 _ARRAY_HEADER_BYTES = 3
 """The size of the header of a MessagePack array with 16 or more items."""
+
+
+def build_limit_prelude() -> str:
+    """Return the Lua that precedes use_allowances.lua: the constants that the sidecar needs too."""
+    constants = {"MAX_CONCURRENCY": MAX_CONCURRENCY, "PERMIT_LEASE_MS": PERMIT_LEASE_MS, "RECHECK_MS": RECHECK_MS}
+    return "".join(f"local {name} = {value}\n" for name, value in constants.items())
 
 
 def build_job_prelude() -> str:

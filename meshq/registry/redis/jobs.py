@@ -19,7 +19,6 @@ ID. A *gap* records that jobs were evicted or never written, so that a listing c
 """
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -63,7 +62,7 @@ class _Share(NamedTuple):
 
     max_jobs: int
     report_due_at: float
-    """In monotonic seconds."""
+    """In the event loop's time, in seconds."""
 
 
 class _ScanArgs(NamedTuple):
@@ -125,7 +124,7 @@ class RedisJobHistory:
         # Listings find a history only through its size report. A new history must therefore report at once, also if
         # it is new because Redis has lost its data.
         may_be_new = size <= len(updates)
-        if time.monotonic() >= share.report_due_at or may_be_new:
+        if asyncio.get_running_loop().time() >= share.report_due_at or may_be_new:
             with suppress(StoreUnavailableError):  # the records matter more, and the next update tries again
                 await self._report_size(history, size)
         records = dict(_decode_records(records_for_writer))
@@ -152,12 +151,13 @@ class RedisJobHistory:
         if len(self._share_by_history) >= MAX_REMEMBERED_SHARES:
             self._share_by_history.clear()
         max_jobs = job_history_share(self._retention, other_jobs)
-        self._share_by_history[history] = _Share(max_jobs, report_due_at=time.monotonic() + REPORT_INTERVAL_SECONDS)
+        report_due_at = asyncio.get_running_loop().time() + REPORT_INTERVAL_SECONDS
+        self._share_by_history[history] = _Share(max_jobs, report_due_at)
 
     async def get(self, service: str, caller: str, job_id: str) -> JobRecord | None:
         history = f"{service}/{caller}"
-        (value,) = await self._batcher.call("get", history, [self._record_prefix(history) + job_id])
-        return _decode_record(value) if value else None
+        (value,) = await self._batcher.call("get", history, [self.get_record_key(service, caller, job_id)])
+        return decode_job_record(value) if value else None
 
     async def search(self, query: JobQuery, now_ms: int) -> JobListing:
         """Return the newest matching jobs of all histories. An unreadable history is reported as a gap."""
@@ -168,7 +168,9 @@ class RedisJobHistory:
         if states & FINISHED_STATES:
             index_kinds.append("finished")
 
-        jobs: dict[str, Job] = {}  # by ID: a job that finishes during the search is found in both indexes
+        # A job that finishes during the search is found in both indexes. Its ID alone does not identify it, because
+        # another service can write a record with that ID to its own history.
+        jobs: dict[tuple[str, str, str], Job] = {}
         gaps = []
         remaining_query = query
         for history in await self._list_histories(query):
@@ -179,11 +181,11 @@ class RedisJobHistory:
                     await self._raise_if_redis_is_down(query)
                     gaps.append(HistoryGaps(missed_ms=now_ms))
                     continue
-                jobs.update((job.id, job) for job in matches)
+                jobs |= _index_jobs(matches)
                 gaps.append(history_gaps)
                 if matches and len(jobs) >= query.limit:  # only newer jobs can still enter the page
                     page = build_listing(query, jobs.values(), gaps=()).jobs
-                    jobs = {job.id: job for job in page}
+                    jobs = _index_jobs(page)
                     remaining_query = query._replace(since_ms=page[-1].record.created_ms)
         return build_listing(query, jobs.values(), gaps)
 
@@ -284,6 +286,9 @@ class RedisJobHistory:
                 return
             before = last_cursor.decode()
 
+    def get_record_key(self, service: str, caller: str, job_id: str) -> str:
+        return self._record_prefix(f"{service}/{caller}") + job_id
+
     def _record_prefix(self, history: str) -> str:
         return f"{self._key_prefix}:job:{{{history}}}:"
 
@@ -294,6 +299,10 @@ class RedisJobHistory:
         return f"{self._key_prefix}:jobs:{{{history}}}:{suffix}"
 
 
+def _index_jobs(jobs: Sequence[Job]) -> dict[tuple[str, str, str], Job]:
+    return {(job.service, job.caller, job.id): job for job in jobs}
+
+
 def _to_pairs(keys_and_values: list[Any]) -> list[tuple[Any, Any]]:
     """Split the flat array in which a Redis function returns a map."""
     return [(keys_and_values[index], keys_and_values[index + 1]) for index in range(0, len(keys_and_values), 2)]
@@ -301,11 +310,11 @@ def _to_pairs(keys_and_values: list[Any]) -> list[tuple[Any, Any]]:
 
 def _decode_records(ids_and_values: list[bytes]) -> Iterator[tuple[str, JobRecord]]:
     for job_id, value in _to_pairs(ids_and_values):
-        if (record := _decode_record(value)) is not None:
+        if (record := decode_job_record(value)) is not None:
             yield job_id.decode(errors="replace"), record
 
 
-def _decode_record(value: bytes) -> JobRecord | None:
+def decode_job_record(value: bytes) -> JobRecord | None:
     """Decode a record, or return None if it is invalid, so that one service cannot break every listing."""
     try:
         return _RECORD_DECODER.decode(value)

@@ -54,15 +54,15 @@ from meshq.registry.redis.change_log import (
     format_service_data_subject,
     format_subject,
     format_subjects,
+    parse_revision,
 )
-from meshq.registry.redis.connection import RedisCommand, TlsContextFactory, connect
+from meshq.registry.redis.connection import RedisCommand, RedisEndpoint
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.leases import LeaseSweeper
 from meshq.registry.redis.overflows import read_overflows, write_overflows
 from meshq.registry.redis.quota import read_within_quota
 from meshq.registry.redis.reports import read_reports
 from meshq.registry.redis.scripts import (
-    CALL_TIMEOUT_SECONDS,
     FunctionCall,
     LogDeduplicator,
     ScriptRunner,
@@ -70,7 +70,6 @@ from meshq.registry.redis.scripts import (
     build_mark_logged_call,
 )
 from meshq.registry.redis.snapshot import SnapshotReader
-from meshq.registry.redis.url import Password, parse_redis_url
 from meshq.registry.redis.watch import ScopedWatch, WholeMeshWatch
 
 log = logging.getLogger(__name__)
@@ -122,32 +121,17 @@ class RedisRegistry:
     """Redis implementation of `interfaces.Registry`.
 
     Args:
-        url: Redis URL (see `parse_redis_url`).
+        endpoint: The Redis server.
         mesh: The mesh name, which is part of every key.
-        tls: Returns the TLS context for a `rediss` URL. By default, the system's CAs are trusted.
-        password: Overrides the password in the URL.
         ttl_ms: Lease TTL for instances that do not set their own.
-
-    Raises:
-        ValueError: The URL is invalid.
     """
 
-    def __init__(
-        self,
-        url: str,
-        mesh: str,
-        *,
-        tls: TlsContextFactory | None = None,
-        password: Password | None = None,
-        ttl_ms: int = LEASE_TTL_MS,
-    ) -> None:
-        redis_url = parse_redis_url(url, password)
+    def __init__(self, endpoint: RedisEndpoint, mesh: str, *, ttl_ms: int = LEASE_TTL_MS) -> None:
+        self._is_remote = endpoint.is_remote
         self._default_lease_ttl_ms = ttl_ms
         self._keys = RegistryKeys(mesh)
-        self._script_runner = ScriptRunner(
-            redis_url, connect(redis_url, CALL_TIMEOUT_SECONDS, tls, single_connection=True)
-        )
-        self._blocking_runner = ScriptRunner(redis_url, connect(redis_url, CALL_TIMEOUT_SECONDS, tls))
+        self._script_runner = ScriptRunner(endpoint, single_connection=True)
+        self._blocking_runner = ScriptRunner(endpoint, single_connection=False)
         """Runs blocking reads on separate connections, so that they do not delay other calls."""
         self._change_log = ChangeLog(self._script_runner, self._blocking_runner, self._keys)
         self._sweeper = LeaseSweeper(self._script_runner, self._keys, self._change_log, ttl_ms)
@@ -307,10 +291,15 @@ class RedisRegistry:
                 del self._write_counts[key]
 
     def open_watch(self) -> ScopedWatch:
-        return ScopedWatch(SnapshotReader(self._script_runner, self._keys, self._sweeper), self._sweeper)
+        reader = SnapshotReader(self._script_runner, self._keys, self._sweeper)
+        return ScopedWatch(reader, self._sweeper, skips_changes=self._is_remote)
 
     async def snapshot(self) -> Snapshot:
         return await self._whole_mesh_watch.snapshot()
+
+    async def get_revision(self) -> int:
+        """Return the revision of the latest change, at a fraction of the cost of a snapshot."""
+        return parse_revision((await self._change_log.get_latest_cursor()).change_id)
 
     async def wait_for_change(self, revision: int, timeout: float) -> int:
         return await self._whole_mesh_watch.wait_for_change(revision, timeout)

@@ -6,7 +6,6 @@ without permission to load code. If the library is missing, the first user with 
 Every call has a timeout. Every failure raises `RegistryUnavailableError` with a message that suggests a fix.
 """
 
-import asyncio
 import hashlib
 import logging
 from collections.abc import Awaitable, Hashable, Iterable, Iterator, Sequence
@@ -19,17 +18,15 @@ from redis.exceptions import NoPermissionError, RedisError
 
 from meshq.core.names import validate_service_id
 from meshq.interfaces import RegistryPermissionError, RegistryUnavailableError
-from meshq.registry.redis.connection import RedisCommand, RedisConnection, ReplyTooLargeError
+from meshq.registry.redis.connection import RedisCommand, RedisConnection, RedisEndpoint, ReplyTooLargeError, limit_call
 from meshq.registry.redis.errors import (
     REDIS_ERRORS,
     FunctionMissingError,
-    describe_error,
     is_data_error,
     is_generic_error,
 )
-from meshq.registry.redis.job_prelude import JOB_SCRIPTS, build_job_prelude
+from meshq.registry.redis.job_prelude import JOB_SCRIPTS, build_job_prelude, build_limit_prelude
 from meshq.registry.redis.keys import RegistryKeys
-from meshq.registry.redis.url import RedisUrl
 
 log = logging.getLogger(__name__)
 SCRIPT_DIRECTORIES = ("mesh", "service", "store")
@@ -113,6 +110,8 @@ def _read_sources() -> Iterator[tuple[str, str]]:
         sources = {file.name.removesuffix(".lua"): file.read_text("utf-8") for file in folder.iterdir()}
         prelude = sources.pop("common")
         sources |= {name: build_job_prelude() + sources[name] for name in JOB_SCRIPTS if name in sources}
+        if "use_allowances" in sources:
+            sources["use_allowances"] = build_limit_prelude() + sources["use_allowances"]
         sources |= {alias: sources[name] for alias, name in ALIASES.items() if name in sources}
         for name, source in sorted(sources.items()):
             # `checked_call`, from lua/errors.lua, gives each error a code that identifies its cause.
@@ -206,10 +205,10 @@ class LogDeduplicator:
 class ScriptRunner:
     """Runs the registry's functions and commands with a timeout, raising `RegistryUnavailableError` on failure."""
 
-    def __init__(self, url: RedisUrl, connection: RedisConnection) -> None:
-        self._url = url
+    def __init__(self, endpoint: RedisEndpoint, *, single_connection: bool) -> None:
+        self._endpoint = endpoint
         self._log_deduplicator = LogDeduplicator()
-        self.connection = connection
+        self.connection = endpoint.connect(CALL_TIMEOUT_SECONDS, single_connection=single_connection)
 
     async def run(self, name: str, keys: Sequence[str], args: Sequence[Any]) -> Any:
         return (await self.run_all([FunctionCall(name, keys, args)]))[0]
@@ -281,14 +280,14 @@ class ScriptRunner:
 
     async def _run_with_timeout(self, timeout: float, operation: Awaitable[list[Any]]) -> list[Any]:
         try:
-            async with asyncio.timeout(timeout):
+            async with limit_call(self._endpoint, timeout):
                 replies = await operation
             for reply in replies:
                 if isinstance(reply, RedisError):
                     raise reply
         except REDIS_ERRORS as error:
             error_type = _REGISTRY_ERROR_BY_REDIS_ERROR.get(type(error), RegistryUnavailableError)
-            raise error_type(describe_error(error, self._url, timeout)) from error
+            raise error_type(self._endpoint.describe_error(error, timeout)) from error
         return replies
 
 

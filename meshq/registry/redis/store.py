@@ -53,9 +53,8 @@ from meshq.core.job_updates import JobUpdate
 from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState, WaitingJobs
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, StoreFullError, StoreUnavailableError
 from meshq.registry.redis.batching import RedisBatcher
-from meshq.registry.redis.connection import TlsContextFactory
+from meshq.registry.redis.connection import RedisEndpoint
 from meshq.registry.redis.jobs import QUOTA_HASH_TAG, RedisJobHistory
-from meshq.registry.redis.url import Password, parse_redis_url
 
 logger = logging.getLogger(__name__)
 
@@ -96,37 +95,26 @@ class RedisStore:
     """Redis implementation of `interfaces.Store`.
 
     Args:
-        url: Redis URL (see `parse_redis_url`).
+        endpoint: The Redis server.
         mesh: The mesh name, which is part of every key.
-        tls: Returns the TLS context for a `rediss` URL. By default, the system's CAs are trusted.
-        password: Overrides the password in the URL.
         retention: TTLs and quotas for stored data. None selects the defaults.
         timeout: Timeout for one operation, in seconds.
-
-    Raises:
-        ValueError: The URL is invalid.
     """
 
     def __init__(
         self,
-        url: str,
+        endpoint: RedisEndpoint,
         mesh: str,
         *,
-        tls: TlsContextFactory | None = None,
-        password: Password | None = None,
         retention: RetentionLimits | None = None,
         timeout: float = CALL_TIMEOUT_SECONDS,
     ) -> None:
-        self._batcher = RedisBatcher(parse_redis_url(url, password), timeout, tls)
-        self._large_value_batcher = RedisBatcher(
-            parse_redis_url(url, password), timeout * LARGE_VALUE_TIMEOUT_FACTOR, tls
-        )
+        self._batcher = RedisBatcher(endpoint, timeout)
+        self._large_value_batcher = RedisBatcher(endpoint, timeout * LARGE_VALUE_TIMEOUT_FACTOR)
         self._large_value_lock = asyncio.Lock()
         self._key_prefix = f"meshq:{mesh}"
         self._retention_limits = retention or RetentionLimits()
-        self._jobs = RedisJobHistory(
-            self._batcher, self._call_for_large_value, self._key_prefix, self._retention_limits
-        )
+        self.jobs = RedisJobHistory(self._batcher, self._call_for_large_value, self._key_prefix, self._retention_limits)
 
     async def open(self) -> None:
         """Check that Redis is available. If it is not, keep checking in the background."""
@@ -303,22 +291,22 @@ class RedisStore:
     async def update_jobs(
         self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int = 0
     ) -> dict[str, JobRecord]:
-        return await self._jobs.update(service, caller, updates, lost_until_ms)
+        return await self.jobs.update(service, caller, updates, lost_until_ms)
 
     async def get_job(self, service: str, caller: str, job_id: str) -> JobRecord | None:
-        return await self._jobs.get(service, caller, job_id)
+        return await self.jobs.get(service, caller, job_id)
 
     async def list_jobs(self, query: JobQuery, now_ms: int) -> JobListing:
-        return await self._jobs.search(query, now_ms)
+        return await self.jobs.search(query, now_ms)
 
     async def count_jobs(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
-        return await self._jobs.count(query, now_ms)
+        return await self.jobs.count(query, now_ms)
 
     async def count_waiting_jobs(self, query: JobQuery, now_ms: int) -> list[WaitingJobs]:
-        return await self._jobs.count_waiting(query, now_ms)
+        return await self.jobs.count_waiting(query, now_ms)
 
     async def pop_cancelled_parents(self, service: str, max_count: int) -> set[tuple[str, str]]:
-        return await self._jobs.pop_cancelled_parents(service, max_count)
+        return await self.jobs.pop_cancelled_parents(service, max_count)
 
     async def add_signing_key(self, service: str, key: bytes, ttl_seconds: float) -> None:
         keys = [f"{self._key_prefix}:signing:{{{service}}}:keys"]

@@ -30,9 +30,13 @@ FULL_READ_INTERVAL_SECONDS = 60.0
 
 
 class ScopedWatch:
-    """Redis implementation of `interfaces.RegistryWatch`."""
+    """Redis implementation of `interfaces.RegistryWatch`.
 
-    def __init__(self, reader: SnapshotReader, sweeper: LeaseSweeper) -> None:
+    With `skips_changes`, it ignores changes outside its scope and pauses after them, so it can report a change late.
+    """
+
+    def __init__(self, reader: SnapshotReader, sweeper: LeaseSweeper, *, skips_changes: bool) -> None:
+        self._skips_changes = skips_changes
         self._reader = reader
         self._change_log = sweeper.change_log
         self._scope = Scope()
@@ -55,6 +59,8 @@ class ScopedWatch:
             try:
                 entries = await self._change_log.read_entries(cursor.change_id, MAX_SCOPED_CHANGES, deadline - clock())
             except UnreadableReplyError:  # an oversized entry
+                return True
+            if entries and not self._skips_changes:
                 return True
             if len(entries) == MAX_SCOPED_CHANGES:
                 await asyncio.sleep(random.uniform(*BEHIND_PAUSE_SECONDS))

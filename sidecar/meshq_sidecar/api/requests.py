@@ -43,7 +43,6 @@ from meshq.core.http import (
     method_not_allowed_response,
     problem_response,
 )
-from meshq.core.job_updates import apply_update
 from meshq.core.jobs import CANCELLED_BY_CALLER, JobRecord, JobState
 from meshq.core.labels import split_labels
 from meshq.core.names import get_topic_service
@@ -352,12 +351,9 @@ class RequestsApi:
         return job if job.is_reopened and not has_ended_again else None
 
     async def _read_callee_record(self, job_id: str, callee: str) -> JobRecord:
-        """Return the job's record, including an acceptance that this sidecar has not written to the store yet."""
-        acceptance = self._job_writer.get(callee, self._service, job_id)
-        job = await self._store.get_job(callee, self._service, job_id)
-        if acceptance is not None:
-            job = apply_update(job, acceptance, self._clock.mesh_ms()) or job
-        return job or JobRecord()
+        """Return the job's record, after writing an acceptance that this sidecar still has in its queue."""
+        await self._job_writer.write_queued(callee, self._service, [job_id])
+        return await self._store.get_job(callee, self._service, job_id) or JobRecord()
 
     async def _is_lost(self, job_id: str, callee: str) -> bool:
         """Return whether a job that has no `RequestRecord` may have finished, and its result may be gone."""

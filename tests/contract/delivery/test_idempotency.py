@@ -1,12 +1,10 @@
 """Idempotency keys across instances, with a real Redis as the store."""
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import pytest
 
-from meshq.registry.redis.store import RedisStore
+from meshq.registry.redis.connection import RemoteRedis
 from tests.contract.delivery.brokers import rabbitmq_only, rabbitmq_only_extended
 from tests.support.harness import Harness
 from tests.support.servers.redis import RedisServer
@@ -14,32 +12,18 @@ from tests.support.servers.redis import RedisServer
 pytestmark = pytest.mark.redis
 
 
-@asynccontextmanager
-async def redis_store(harness: Harness, url: str) -> AsyncIterator[None]:
-    """Use Redis as the store of the pods that the block starts."""
-    store = RedisStore(url, "test")
-    harness.store = store  # type: ignore[assignment]
-    try:
-        yield
-    finally:
-        await asyncio.gather(*(pod.stop() for pod in harness.pods))
-        await store.close()
-
-
 @rabbitmq_only
 async def test_concurrent_duplicates_are_processed_once_and_get_the_same_response(
     harness: Harness, redis_url: str
 ) -> None:
-    async with redis_store(harness, redis_url):
-        pods = [await harness.start("orders") for _ in range(3)]
-        for pod in pods:
-            pod.app.respond_with(200, pod.instance.encode(), after=0.1)
-        checkout = await harness.start_client("checkout")
-        keys = [str(number % 4) for number in range(20)]
+    harness.use_redis(RemoteRedis(redis_url))
+    pods = [await harness.start("orders") for _ in range(3)]
+    for pod in pods:
+        pod.app.respond_with(200, pod.instance.encode(), after=0.1)
+    checkout = await harness.start_client("checkout")
+    keys = [str(number % 4) for number in range(20)]
 
-        responses = await asyncio.gather(
-            *(checkout.call("orders", "POST /", headers={"Idempotency-Key": k}) for k in keys)
-        )
+    responses = await asyncio.gather(*(checkout.call("orders", "POST /", headers={"Idempotency-Key": k}) for k in keys))
 
     processed = [(request.headers["Idempotency-Key"], pod.instance) for pod in pods for request in pod.app.requests]
     assert sorted(key for key, _ in processed) == ["0", "1", "2", "3"]
@@ -50,20 +34,20 @@ async def test_concurrent_duplicates_are_processed_once_and_get_the_same_respons
 async def test_call_with_an_idempotency_key_is_not_processed_while_redis_is_down(
     harness: Harness, fault_redis: RedisServer
 ) -> None:
-    async with redis_store(harness, fault_redis.url):
-        orders = await harness.start("orders")
-        orders.app.respond_with(200)
-        checkout = await harness.start_client("checkout")
+    harness.use_redis(RemoteRedis(fault_redis.url))
+    orders = await harness.start("orders")
+    orders.app.respond_with(200)
+    checkout = await harness.start_client("checkout")
 
-        async def pay() -> int:
-            return (await checkout.call("orders", "POST /", headers={"Idempotency-Key": "k"})).status
+    async def pay() -> int:
+        return (await checkout.call("orders", "POST /", headers={"Idempotency-Key": "k"})).status
 
-        async def is_paid() -> bool:
-            return await pay() == 200
+    async def is_paid() -> bool:
+        return await pay() == 200
 
-        await asyncio.to_thread(fault_redis.kill)
-        assert (await pay(), orders.app.requests) == (503, [])
+    await asyncio.to_thread(fault_redis.kill)
+    assert (await pay(), orders.app.requests) == (503, [])
 
-        await asyncio.to_thread(fault_redis.start)
-        await harness.until(is_paid)
-        assert (await pay(), len(orders.app.requests)) == (200, 1)
+    await asyncio.to_thread(fault_redis.start)
+    await harness.until(is_paid)
+    assert (await pay(), len(orders.app.requests)) == (200, 1)

@@ -10,9 +10,10 @@ import redis.asyncio
 from meshq.core.names import parse_version
 from meshq.core.registry.instances import Instance, InstanceState, Snapshot
 from meshq.interfaces import Registry
+from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.runtime.clock import ManualClock
-from tests.support.registries import EmbeddedRegistryHub
 
 TTL_MS = 1000
 """The default lease TTL in these tests: long enough for several operations."""
@@ -81,17 +82,16 @@ class EmbeddedRegistryBackend(RegistryBackend):
     def __init__(self) -> None:
         super().__init__()
         self._clock = ManualClock()
-        self._hub = EmbeddedRegistryHub(self._clock, ttl_ms=TTL_MS)
+        self._redis = EmbeddedRedis(self._clock)
 
     def create_client(self) -> Registry:
-        return self._hub.connect()
+        return RedisRegistry(self._redis, "test", ttl_ms=TTL_MS)
 
     async def advance(self, ttls: float) -> None:
         self._clock.advance(ttls * TTL_MS / 1000)
-        self._hub.tick()
 
     async def lose_data(self) -> None:
-        self._hub.clear()
+        self._redis.keyspace.del_(*self._redis.keyspace.values)
         self._clock.advance(0.001)
 
 
@@ -101,7 +101,7 @@ class RedisBackend(RegistryBackend):
         self.url = url
 
     def create_client(self) -> Registry:
-        return RedisRegistry(self.url, "test", ttl_ms=TTL_MS)
+        return RedisRegistry(RemoteRedis(self.url), "test", ttl_ms=TTL_MS)
 
     async def advance(self, ttls: float) -> None:
         async with self.redis() as client:

@@ -27,6 +27,7 @@ from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.scope import Scope
 from meshq.interfaces import FencedError, Registry, RegistryUnavailableError
 from meshq.registry.redis.change_log import MAX_SCOPED_CHANGES
+from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.scripts import function_name
@@ -78,7 +79,7 @@ async def assert_unavailable(registry: Registry, generation: int) -> None:
 
 
 async def test_registry_fails_fast_while_redis_is_down_and_recovers(fault_redis: RedisServer) -> None:
-    registry = RedisRegistry(fault_redis.url, "test", ttl_ms=10_000)
+    registry = RedisRegistry(RemoteRedis(fault_redis.url), "test", ttl_ms=10_000)
     try:
         generation = await registry.register(make_instance())
         watch = asyncio.ensure_future(registry.wait_for_change((await registry.snapshot()).revision, 90))
@@ -97,7 +98,7 @@ async def test_registry_fails_fast_while_redis_is_down_and_recovers(fault_redis:
 
 
 async def test_broken_idle_connection_is_replaced_without_failing_a_call(fault_redis: RedisServer) -> None:
-    registry = RedisRegistry(fault_redis.url, "test")
+    registry = RedisRegistry(RemoteRedis(fault_redis.url), "test")
     try:
         await registry.register(make_instance())
         await asyncio.to_thread(fault_redis.stop)
@@ -114,7 +115,7 @@ async def test_unresponsive_redis_raises_unavailable_error() -> None:
 
     server = await asyncio.start_server(silent, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
-    registry = RedisRegistry(f"redis://127.0.0.1:{port}", "test")
+    registry = RedisRegistry(RemoteRedis(f"redis://127.0.0.1:{port}"), "test")
     try:
         with pytest.raises(RegistryUnavailableError, match="did not respond within 2 s"):
             await asyncio.wait_for(registry.snapshot(), WATCH_TIMEOUT_SECONDS)
@@ -125,7 +126,7 @@ async def test_unresponsive_redis_raises_unavailable_error() -> None:
 
 
 async def test_error_message_does_not_contain_password(fault_redis: RedisServer) -> None:
-    registry = RedisRegistry(fault_redis.url.replace("redis://", "redis://me:tops3cret@"), "test")
+    registry = RedisRegistry(RemoteRedis(fault_redis.url.replace("redis://", "redis://me:tops3cret@")), "test")
     try:
         with pytest.raises(RegistryUnavailableError) as raised:
             await registry.snapshot()
@@ -152,7 +153,7 @@ async def test_lua_functions_are_reloaded_after_function_flush(backend: RedisSer
 async def test_service_keys_share_a_hash_slot_and_meshes_are_isolated(backend: RedisServersRegistryBackend) -> None:
     registry = await backend.connect()
     await registry.register(make_instance())
-    other = RedisRegistry(backend.servers[0], "other")
+    other = RedisRegistry(RemoteRedis(backend.servers[0]), "other")
     try:
         assert (await other.snapshot()).services == {}
     finally:
@@ -843,4 +844,4 @@ async def test_cancelled_watch_leaves_registry_usable(backend: RedisServersRegis
 
 def test_non_redis_url_scheme_is_rejected() -> None:
     with pytest.raises(ValueError, match="must start with a Redis scheme"):
-        RedisRegistry("amqp://localhost", "test")
+        RedisRegistry(RemoteRedis("amqp://localhost"), "test")

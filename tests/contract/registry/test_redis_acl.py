@@ -41,6 +41,7 @@ from meshq.interfaces import (
     RequestRecord,
     StoreUnavailableError,
 )
+from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.scripts import function_name
@@ -67,8 +68,8 @@ T = TypeVar("T")
 class ServiceUsers(RedisUsers):
     @asynccontextmanager
     async def sidecar(self, name: str) -> AsyncIterator[tuple[RedisRegistry, RedisStore]]:
-        registry = RedisRegistry(self.url_for(name), MESH, ttl_ms=TTL_MS)
-        store = RedisStore(self.url_for(name), MESH, timeout=TIMEOUT_SECONDS)
+        registry = RedisRegistry(RemoteRedis(self.url_for(name)), MESH, ttl_ms=TTL_MS)
+        store = RedisStore(RemoteRedis(self.url_for(name)), MESH, timeout=TIMEOUT_SECONDS)
         try:
             yield registry, store
         finally:

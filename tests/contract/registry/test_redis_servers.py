@@ -32,7 +32,7 @@ from meshq.interfaces import (
     StoreUnavailableError,
 )
 from meshq.registry.redis.administration import RedisUserAdmin
-from meshq.registry.redis.connection import SentinelClient
+from meshq.registry.redis.connection import RemoteRedis, SentinelClient
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.store import RedisStore
 from meshq.registry.redis.url import parse_redis_url
@@ -59,7 +59,10 @@ def tls_server() -> Iterator[TlsRedis]:
 async def open_registry_and_store(
     url: str, tls: ReloadingTlsContext | None = None
 ) -> AsyncIterator[tuple[RedisRegistry, RedisStore]]:
-    registry, store = RedisRegistry(url, MESH, tls=tls), RedisStore(url, MESH, tls=tls, timeout=TIMEOUT_SECONDS)
+    registry, store = (
+        RedisRegistry(RemoteRedis(url, tls=tls), MESH),
+        RedisStore(RemoteRedis(url, tls=tls), MESH, timeout=TIMEOUT_SECONDS),
+    )
     try:
         yield registry, store
     finally:
@@ -342,7 +345,7 @@ async def test_untrusted_certificate_error_suggests_setting_ca(tls_server: TlsRe
 
 
 async def get_register_error(url: str) -> str:
-    registry = RedisRegistry(url, MESH)
+    registry = RedisRegistry(RemoteRedis(url), MESH)
     try:
         with pytest.raises(RegistryUnavailableError) as raised:
             await registry.register(make_instance())

@@ -147,6 +147,7 @@ async def test_deregistered_instance_disappears_immediately(registries: Registry
     assert [i.id for i in after.services["orders"].instances] == ["b"]
     assert after.revision > before.revision
     assert await registry.heartbeat("orders", "a", generation, InstanceLoad()) is None
+    await registries.advance(0.01)  # a generation is a timestamp
     again = await registry.register(make_instance("a"))
     assert again > generation
 

@@ -24,6 +24,7 @@ from tests.contract.registry.backends import (
     EXTRA_TTLS,
     LONG_TTL_MS,
     SLOW_TTL_MS,
+    TTLS_PER_SECOND,
     WATCH_TIMEOUT_SECONDS,
     RegistryBackend,
     make_instance,
@@ -320,8 +321,7 @@ async def test_corrupt_reports_key_does_not_hide_reports_of_other_services(
 async def test_reports_of_5000_instances_fit_the_quota_unless_their_parsed_fields_are_large(
     backend: RedisServersRegistryBackend, report: LoadReport, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in ("registry", "scripts"):  # a busy machine needs longer for 11 MB
-        monkeypatch.setattr(f"meshq.registry.redis.{module}.CALL_TIMEOUT_SECONDS", 30)
+    monkeypatch.setattr("meshq.registry.redis.scripts.CALL_TIMEOUT_SECONDS", 30)  # 11 MB on a busy machine
     registry = await backend.connect()
     instances = [f"orders-7d9f8b6c5d-{number}" for number in range(5000)]
     async with backend.redis() as client:
@@ -369,10 +369,9 @@ async def test_overflow_expires_while_other_instances_keep_reporting(
     alive = make_overflow("orders.v1", "web", "alive")
     with monkeypatch.context() as patch:
         patch.setattr("meshq.registry.redis.overflows.OVERFLOW_TTL_MS", 50)
-        patch.setattr("meshq.registry.embedded.registry.OVERFLOW_TTL_MS", 0)
         await registry.put_overflows("web", "dead", [make_overflow("orders.v1", "web", "dead")])
     await registry.put_overflows("web", "alive", [alive])
 
-    await asyncio.sleep(0.06)
+    await registries.advance(0.06 * TTLS_PER_SECOND)
 
     assert await registry.get_overflows() == [alive]

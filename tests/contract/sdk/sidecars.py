@@ -21,12 +21,13 @@ from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import Broker, Clock, QueueStats, Registry, Store
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.publisher import Publisher
-from meshq.registry.embedded.store import EmbeddedStore
+from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.store import RedisStore
 from meshq.runtime.clock import SystemClock
 from meshq.settings import load_settings, with_instance_defaults
 from meshq_sidecar.app import Sidecar
 from tests.contract.sdk.app import HandlerGates, Observations, build_orders_service
-from tests.support.registries import EmbeddedRegistryHub
 from tests.support.servers.processes import free_port
 
 T = TypeVar("T")
@@ -48,8 +49,11 @@ class AdapterFactories(NamedTuple):
 
 
 def embedded_adapters(clock: Clock) -> AdapterFactories:
-    hub, registry, store = EmbeddedHub(None, clock), EmbeddedRegistryHub(clock), EmbeddedStore(clock)
-    return AdapterFactories(hub.connect, registry.connect, lambda: store, hub.close, 4 * 2**20)
+    hub = EmbeddedHub(None, clock)
+    redis = EmbeddedRedis(clock)
+    return AdapterFactories(
+        hub.connect, lambda: RedisRegistry(redis, "sdk"), lambda: RedisStore(redis, "sdk"), hub.close, 4 * 2**20
+    )
 
 
 def external_adapters(broker_url: str, registry_url: str, clock: Clock) -> AdapterFactories:

@@ -8,7 +8,8 @@ import redis.asyncio
 
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.interfaces import Store
-from meshq.registry.embedded.store import EmbeddedStore
+from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.store import RedisStore
 from meshq.runtime.clock import ManualClock
 
@@ -47,22 +48,17 @@ class EmbeddedStoreBackend(StoreBackend):
     def __init__(self, path: Path | None = None) -> None:
         super().__init__()
         self.clock = ManualClock()
-        self._path = path
-        self._hub: EmbeddedStore | None = None
+        self._redis = EmbeddedRedis(self.clock, path)
 
     def create_client(self) -> Store:
-        if self._hub is None:
-            self._hub = EmbeddedStore(self.clock, self._path, retention=self.retention)
-        return self._hub
+        return RedisStore(self._redis, "test", retention=self.retention)
 
     async def advance(self, seconds: float) -> None:
         self.clock.advance(seconds)
 
     async def close(self) -> None:
         await super().close()
-        hub, self._hub = self._hub, None
-        if hub is not None:
-            await hub.shutdown()
+        await self._redis.shutdown()
 
 
 class RedisStoreBackend(StoreBackend):
@@ -71,7 +67,7 @@ class RedisStoreBackend(StoreBackend):
         self.url = url
 
     def create_client(self) -> Store:
-        return RedisStore(self.url, "test", retention=self.retention, timeout=TIMEOUT_SECONDS)
+        return RedisStore(RemoteRedis(self.url), "test", retention=self.retention, timeout=TIMEOUT_SECONDS)
 
     async def advance(self, seconds: float) -> None:
         async with self.redis() as client:

@@ -1,6 +1,6 @@
 """Contract tests for `Store.use_allowances`. Redis uses real time, so the rates are far slower than a test."""
 
-from meshq.core.job_limits import BRIEF_PERMIT_MS, Allowance, AllowanceAction, JobLimit, Refusal, find_allowances
+from meshq.core.job_limits import Allowance, AllowanceAction, JobLimit, Refusal, find_allowances
 from meshq.interfaces import Store
 from tests.contract.store.backends import StoreBackend
 
@@ -32,7 +32,7 @@ async def test_rate_is_shared_and_reports_the_wait(stores: StoreBackend) -> None
 async def test_freed_permit_goes_to_a_woken_job_and_not_to_a_new_one(stores: StoreBackend) -> None:
     store = await stores.connect()
     assert [await try_use(store, "take", permit) for permit in "ab"] == [True, False]
-    await stores.advance(2 * BRIEF_PERMIT_MS / 1000)
+    await stores.advance(0.2)  # beyond BRIEF_PERMIT_MS in use_allowances.lua
     await try_use(store, "release", "a")
 
     assert [len(await store.pop_freed_allowances("ocr")) for _ in range(2)] == [1, 0]

@@ -14,6 +14,7 @@ from meshq.core.job_updates import Accept, Cancel, Read, Report
 from meshq.core.jobs import JobQuery, JobState
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, Store, StoreFullError, StoreUnavailableError
 from meshq.registry.redis.batching import MAX_ITEMS_PER_CALL, MAX_PENDING_BYTES
+from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.store import RedisStore
 from tests.contract.broker.backends import eventually
@@ -62,7 +63,7 @@ async def wait_for_recovery(store: Store) -> None:
 
 
 async def test_store_fails_fast_while_redis_is_down_and_recovers(fault_redis: RedisServer) -> None:
-    store = RedisStore(fault_redis.url, "test")
+    store = RedisStore(RemoteRedis(fault_redis.url), "test")
     await store.open()
     try:
         await wait_for_recovery(store)
@@ -82,7 +83,7 @@ async def test_store_fails_fast_while_redis_is_down_and_recovers(fault_redis: Re
 
 async def test_store_opened_while_redis_is_down_works_after_redis_starts(fault_redis: RedisServer) -> None:
     await asyncio.to_thread(fault_redis.kill)
-    store = RedisStore(fault_redis.url, "test")
+    store = RedisStore(RemoteRedis(fault_redis.url), "test")
     await store.open()
     try:
         with pytest.raises(StoreUnavailableError):
@@ -94,7 +95,7 @@ async def test_store_opened_while_redis_is_down_works_after_redis_starts(fault_r
 
 
 async def test_broken_idle_connection_is_replaced_without_failing_an_operation(fault_redis: RedisServer) -> None:
-    store = RedisStore(fault_redis.url, "test", timeout=TIMEOUT_SECONDS)
+    store = RedisStore(RemoteRedis(fault_redis.url), "test", timeout=TIMEOUT_SECONDS)
     try:
         await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
         await asyncio.to_thread(fault_redis.stop)
@@ -122,7 +123,7 @@ async def silent_server() -> AsyncIterator[str]:
 
 async def test_store_operations_fail_immediately_after_a_redis_timeout() -> None:
     async with silent_server() as url:
-        store = RedisStore(url, "test", timeout=2)
+        store = RedisStore(RemoteRedis(url), "test", timeout=2)
         try:
             first = asyncio.gather(*(operation() for operation in all_operations(store)), return_exceptions=True)
             assert {type(error) for error in await first} == {StoreUnavailableError}
@@ -135,7 +136,9 @@ async def test_store_operations_fail_immediately_after_a_redis_timeout() -> None
 
 
 async def test_error_message_does_not_contain_password(fault_redis: RedisServer) -> None:
-    store = RedisStore(fault_redis.url.replace("redis://", "redis://me:tops3cret@"), "test", timeout=TIMEOUT_SECONDS)
+    store = RedisStore(
+        RemoteRedis(fault_redis.url.replace("redis://", "redis://me:tops3cret@")), "test", timeout=TIMEOUT_SECONDS
+    )
     try:
         with pytest.raises(StoreUnavailableError) as raised:
             await store.acquire_lease("r", "a", LONG_TTL_SECONDS)
@@ -167,7 +170,7 @@ async def test_cancelled_operation_leaves_store_usable(stores: RedisStoreBackend
 
 def test_non_redis_url_scheme_is_rejected() -> None:
     with pytest.raises(ValueError, match="must start with a Redis scheme"):
-        RedisStore("amqp://localhost", "test")
+        RedisStore(RemoteRedis("amqp://localhost"), "test")
 
 
 # --- rejected commands ------------------------------------------------------------------------------------------------
@@ -341,7 +344,7 @@ async def test_only_the_status_is_stored_when_redis_rejects_a_large_response(sto
 
 async def test_blocking_registry_read_does_not_block_store(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
-    registry = RedisRegistry(stores.url, "test")
+    registry = RedisRegistry(RemoteRedis(stores.url), "test")
     watch = asyncio.ensure_future(registry.wait_for_change(0, 90))
     try:
         for n in range(50):
@@ -391,7 +394,7 @@ async def test_store_keys_have_hash_tags_and_only_offset_and_quota_keys_lack_a_t
 async def test_meshes_are_isolated(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     await asyncio.gather(*(operation() for operation in all_operations(store)))
-    other = RedisStore(stores.url, "other", timeout=TIMEOUT_SECONDS)
+    other = RedisStore(RemoteRedis(stores.url), "other", timeout=TIMEOUT_SECONDS)
     try:
         assert await other.get_request("shop", "r") is None
         assert await other.get_job("orders", "shop", "r") is None

@@ -16,6 +16,7 @@ from meshq.cli.main import app
 from meshq.core.registry.instances import Snapshot
 from meshq.kube.controller import cleanup, name_lease, provisioner
 from meshq.kube.controller.app import Controller
+from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
 from tests.support.event_loops import in_thread
 from tests.support.fakes.kube_cluster import FakeCluster
@@ -69,7 +70,7 @@ class World:
 
     def snapshot(self) -> Snapshot:
         async def read() -> Snapshot:
-            registry = RedisRegistry(self.processes.registry_url, mesh="default")
+            registry = RedisRegistry(RemoteRedis(self.processes.registry_url), mesh="default")
             try:
                 return await registry.snapshot()
             finally:

@@ -1,11 +1,27 @@
 """The claim's state table, with copies of a job, instances that die, and late reports."""
 
+import asyncio
+from itertools import product
+
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from msgspec.structs import replace
 
-from meshq.core.job_updates import Accept, Cancel, Claim, JobUpdate, Report, StartDecision, apply_update, decide_start
-from meshq.core.jobs import JobRecord, JobState
+from meshq.core.job_updates import (
+    CLOCK_TOLERANCE_MS,
+    KEY_TTL_MS,
+    Accept,
+    Cancel,
+    Claim,
+    JobUpdate,
+    Report,
+    StartDecision,
+    decide_start,
+)
+from meshq.core.jobs import FINISHED_STATES, RUN_DIGITS, JobRecord, JobState
+from meshq.runtime.clock import ManualClock
+from tests.support.registries import create_store
 
 LEASE_MS = 10_000
 
@@ -14,13 +30,25 @@ class JobClaims(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.record: JobRecord | None = None
-        self.now_ms = self.process_count = self.next_attempt = 1
+        self.clock = ManualClock(mesh_ms=1)
+        self.store = create_store(self.clock)
+        self.runner = asyncio.Runner()
+        self.process_count = 1
+        self.next_attempt = 1
         self.running: list[Report] = []
         self.late_updates = [Accept(created_ms=1)]
         self.is_over = False
 
     def apply(self, update: JobUpdate) -> None:
-        self.record = apply_update(self.record, update, self.now_ms) or self.record
+        self.runner.run(self.store.update_jobs("ocr", "front", {"job": update}))
+        self.record = self.runner.run(self.store.get_job("ocr", "front", "job"))
+
+    @property
+    def now_ms(self) -> int:
+        return self.clock.mesh_ms()
+
+    def teardown(self) -> None:
+        self.runner.close()
 
     def build_claim(self, attempt: int, is_alone: bool = False) -> Claim:
         self.process_count += 1
@@ -70,7 +98,7 @@ class JobClaims(RuleBasedStateMachine):
 
     @rule(ms=st.sampled_from([1, LEASE_MS, 3 * LEASE_MS]))
     def wait(self, ms: int) -> None:
-        self.now_ms += ms
+        self.clock.advance(ms / 1000)
         for report in self.running:
             self.apply(replace(report, lease_until_ms=self.now_ms + LEASE_MS))
 
@@ -93,3 +121,25 @@ class JobClaims(RuleBasedStateMachine):
 
 
 TestJobClaims = JobClaims.TestCase
+
+
+@pytest.mark.parametrize("state", [JobState.RUNNING, JobState.RETRYING, *sorted(FINISHED_STATES)])
+async def test_store_and_sidecar_agree_on_which_replays_and_submissions_start(state: JobState) -> None:
+    clock = ManualClock()
+    store = create_store(clock)
+    now_ms = clock.mesh_ms()
+    first = "a" * RUN_DIGITS
+    lease_until_ms = now_ms + LEASE_MS if state is JobState.RUNNING else 0
+    report = Report(state=state, submission=first, lease_until_ms=lease_until_ms, next_attempt=2, due_ms=now_ms)
+    claim = Claim(instance="pod", holder="new", claimed_ms=now_ms, lease_until_ms=now_ms + LEASE_MS, attempt=1)
+    offsets_ms = (-CLOCK_TOLERANCE_MS - 1, -CLOCK_TOLERANCE_MS, -1, 0, KEY_TTL_MS - 1, KEY_TTL_MS)
+
+    for submission, replays, offset_ms in product(("", first, first + "b", "b" * RUN_DIGITS), (0, 1), offsets_ms):
+        job_id = f"{submission} {replays} {offset_ms}"
+        claim = replace(claim, submission=submission, replays=replays, created_ms=now_ms + offset_ms)
+        await store.update_jobs("ocr", "front", {job_id: report})
+        decision = decide_start(await store.get_job("ocr", "front", job_id), claim, claim.attempt, now_ms)
+        await store.update_jobs("ocr", "front", {job_id: claim})
+        record = await store.get_job("ocr", "front", job_id)
+
+        assert (record.holder == "new") == (decision is StartDecision.START), claim

@@ -1,15 +1,13 @@
-"""The fault injector, and the proxies through which it acts on a sidecar's broker, registry, store and disk."""
+"""The fault injector, and the proxies through which it acts on a sidecar's broker and disk. redis.py has the others."""
 
 import asyncio
-import copyreg
-import inspect
 import math
 import random
 import threading
 from collections.abc import Callable, Sequence
-from copy import deepcopy
+from copy import copy
 from dataclasses import dataclass, field
-from types import MappingProxyType, SimpleNamespace
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 import pytest
@@ -19,12 +17,9 @@ from meshq.interfaces import (
     Delivery,
     Publication,
     PublishOutcome,
-    RegistryUnavailableError,
     ReplyHandler,
-    StoreUnavailableError,
 )
-from meshq.registry.embedded.registry import EmbeddedRegistry
-from meshq.registry.embedded.store import EmbeddedStore
+from meshq.registry.redis.keys import RegistryKeys
 from meshq.runtime import sqlite
 
 if TYPE_CHECKING:
@@ -33,10 +28,8 @@ if TYPE_CHECKING:
 
 Dependency = Literal["broker", "registry", "store", "statistics"]
 """`statistics` is the broker's management API, which only the control plane uses."""
-REGISTRY_SESSION_STATE = ("_generation", "_changed", "_broadcasts", "_broadcast_count")
-"""The attributes of the embedded registry that a data loss leaves alone, because its waiting clients share them."""
-
-copyreg.pickle(MappingProxyType, lambda mapping: (MappingProxyType, (dict(mapping),)))  # for `deepcopy`
+REGISTRY_KEY_PREFIX = b"mq:"
+STORE_KEY_PREFIX = b"meshq:"
 
 
 @dataclass(eq=False)
@@ -115,13 +108,16 @@ class FaultInjector:
         self._faults: dict[str, list[InjectedFault]] = {}
         self._crash: Crash | None = None
         self._crashed: set[Pod] = set()
+        self.redis_restart_count = 0
 
     def outage(self, dependency: Dependency, pod: "Pod | None" = None, *, method: str | None = None) -> InjectedFault:
         """Make a dependency unavailable. `method` limits a registry or store outage to one of its operations.
 
         A real RabbitMQ connection is cut, and reconnects by itself without waiting for the end of the fault.
         """
-        fault = self._add(f"{dependency} outage", pod, method)
+        if method is not None:
+            return self._add(f"{dependency} error", pod, method)
+        fault = self._add(f"{dependency} outage", pod)
         if dependency == "broker":
             for affected_pod in [pod] if pod else self._harness.pods:
                 affected_pod.broker.disconnect(fault)
@@ -132,10 +128,18 @@ class FaultInjector:
         return self._add(f"{dependency} error", None, method, value=error)
 
     def latency(
-        self, dependency: Literal["registry", "store"], seconds: float, pod: "Pod | None" = None
+        self, dependency: Literal["registry", "store", "redis"], seconds: float, pod: "Pod | None" = None
     ) -> InjectedFault:
-        """Delay every response of the registry or the store. The operation itself takes effect immediately."""
+        """Delay the result of each registry or store operation, or of each round trip to Redis, but not its effect."""
         return self._add(f"{dependency} latency", pod, value=seconds)
+
+    def partition_redis(self, pod: "Pod | None" = None) -> InjectedFault:
+        """Drop all packets to and from Redis, so that requests time out. Needs `Harness.simulates_remote_redis`."""
+        return self._add("redis partition", pod)
+
+    def reset_redis_connections(self, pod: "Pod", rng: random.Random) -> InjectedFault:
+        """Fail a third of the round trips, after Redis has run none, some or all of their commands."""
+        return self._add("redis resets", pod, value=rng)
 
     def fail_publishes(
         self, outcome: PublishOutcome, pod: "Pod | None" = None, *, exchange: str | None = None, times: float = math.inf
@@ -244,26 +248,38 @@ class FaultInjector:
         Args:
             same_epoch: The registry keeps its identity, like a Redis that restarts from a very old backup.
         """
-        registry = self._harness.registry
-        preserved = (*REGISTRY_SESSION_STATE, "_epoch" if same_epoch else "")
-        empty = vars(EmbeddedRegistry(self._harness.clock, rng=random.Random(random.random())))
-        vars(registry).update({name: value for name, value in empty.items() if name not in preserved})
-        registry.tick()
+        keyspace = self._harness.redis.keyspace
+        state_key = RegistryKeys("default").state_key.encode()
+        epoch = keyspace.hget(state_key, b"epoch")
+        self._delete_keys(REGISTRY_KEY_PREFIX)
+        self.restart_redis()
+        if same_epoch and epoch:
+            keyspace.hset(state_key, b"epoch", epoch)
 
     def lose_store_data(self) -> None:
         """Empty the store, like a Redis without persistence that restarts."""
-        vars(self._harness.store).update(vars(EmbeddedStore(self._harness.clock)))
+        self._delete_keys(STORE_KEY_PREFIX)
+
+    def _delete_keys(self, prefix: bytes) -> None:
+        keyspace = self._harness.redis.keyspace
+        keyspace.del_(*[key for key in keyspace.values if key.startswith(prefix)])
+
+    def restart_redis(self) -> None:
+        """Give Redis a new run ID, and fail the requests in progress. The data stays."""
+        self.redis_restart_count += 1
+        self._harness.redis.keyspace.run_id = f"{self.redis_restart_count:040x}"
 
     def stop_replication(self) -> InjectedFault:
-        """When the fault ends, undo the registry's and the store's writes since now, like a Redis failover."""
-        harness = self._harness
-        registry = {name: value for name, value in vars(harness.registry).items() if name not in REGISTRY_SESSION_STATE}
-        registry, store = deepcopy((registry, vars(harness.store)), {id(harness.clock): harness.clock})
+        """When the fault ends, undo all writes to Redis since now, like a failover."""
+        keyspace = self._harness.redis.keyspace
+        values = {key: copy(value) for key, value in keyspace.values.items()}
+        expiries_ms = copy(keyspace.expiries_ms)
 
         def fail_over() -> None:
-            vars(harness.store).update(store)
-            vars(harness.registry).update(registry)
-            harness.registry.tick()
+            self._delete_keys(prefix=b"")
+            keyspace.values = values
+            keyspace.expiries_ms = expiries_ms
+            self.restart_redis()
 
         return self._add("replication", None, on_end=[fail_over])
 
@@ -284,53 +300,6 @@ class FaultInjector:
         fault = InjectedFault(kind, pod, target, **options)
         self._faults.setdefault(kind, []).append(fault)
         return fault
-
-
-class ServerProxy:
-    """One process's connection to the registry or the store."""
-
-    def __init__(
-        self, name: Literal["registry", "store"], server: Any, faults: FaultInjector, pod: "Pod | None"
-    ) -> None:
-        self.calls: list[str] = []
-        """The names of all operations so far, including failed ones."""
-        self._name = name
-        self._server = server
-        self._faults = faults
-        self._pod = pod
-
-    async def close(self) -> None:
-        """Other processes share the server, so the harness closes it."""
-
-    def open_watch(self) -> "ServerProxy":
-        watch = ServerProxy(self._name, self._server.open_watch(), self._faults, self._pod)
-        watch.calls = self.calls
-        return watch
-
-    def __getattr__(self, method: str) -> Any:
-        operation = getattr(self._server, method)
-        if method == "open" or not inspect.iscoroutinefunction(operation):
-            return operation
-
-        async def call(*args: Any, **kwargs: Any) -> Any:
-            self.calls.append(method)
-            self._check(method)
-            result = await operation(*args, **kwargs)
-            if seconds := self._faults.get_latency(self._name, self._pod):
-                await asyncio.sleep(seconds)
-            self._check(method)  # a blocking query may have started before the outage
-            return result
-
-        return call
-
-    def _check(self, method: str) -> None:
-        if fault := self._faults.hit(f"{self._name} error", self._pod, method):
-            raise fault.value
-        has_crashed = self._name == "store" and not self._faults.survives(self._pod, f"store {method}")
-        if has_crashed or self._faults.hit(f"{self._name} outage", self._pod, method):
-            raise (RegistryUnavailableError if self._name == "registry" else StoreUnavailableError)(
-                f"injected {self._name} outage"
-            )
 
 
 class DeliveryProxy:

@@ -24,21 +24,25 @@ from meshq.broker.rabbitmq import frames
 from meshq.broker.rabbitmq.delivery import AmqpDelivery
 from meshq.control import SERVICE as CONTROL_USER
 from meshq.control.app import ControlServer, build_mesh, build_queue_lister
+from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.names import qualify
 from meshq.interfaces import Broker, Publication, PublishOutcome, QueueStats
-from meshq.registry.embedded.registry import EmbeddedRegistry
-from meshq.registry.embedded.store import EmbeddedStore
+from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.registry.redis.connection import RedisEndpoint
+from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.store import RedisStore
 from meshq.runtime.clock import ManualClock, SystemClock
 from meshq.runtime.tls import SYSTEM_TLS_FILES
 from meshq.scaling.sampler import Sampler
 from meshq_sidecar.capture import rules
 from tests.support.harness import cli
 from tests.support.harness.cli import CliResult
-from tests.support.harness.faults import Disk, FaultInjector, ServerProxy
+from tests.support.harness.faults import Disk, FaultInjector
 from tests.support.harness.http import App, Response, fetch
 from tests.support.harness.network import Network
 from tests.support.harness.peers import replace_missing_tls
 from tests.support.harness.pod import Pod
+from tests.support.harness.redis import ClientProxy, EndpointProxy
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.virtual_time import VirtualLoop
 
@@ -102,6 +106,10 @@ class Harness:
         """The random number, from 0 to 1, that lengthens every retry delay by up to a fifth."""
         self.broker_limits: dict[str, int] = {}
         """Limits of the embedded broker, such as `max_messages` or `max_message_bytes`. Set them before the first pod."""
+        self.retention = RetentionLimits()
+        """The store's quotas and TTLs in later pods."""
+        self.simulates_remote_redis = False
+        """Whether later clients time out and skip registry changes, as with a real Redis. `sync` does not work then."""
         self.restricts_stats = False
         """Whether later pods on the embedded broker read queue depths from the registry, as on RabbitMQ 4.2.6."""
         self.broker_address = ""
@@ -199,7 +207,7 @@ class Harness:
         """Return when every sidecar that can reach the registry has its latest snapshot."""
 
         async def is_synced() -> bool:
-            revision = (await self.registry.snapshot()).revision
+            revision = await self.registry.get_revision()
             connected = (pod for pod in self.pods if pod.running and not self.faults.hit("registry outage", pod))
             return all(pod.revision == revision for pod in connected)
 
@@ -213,9 +221,24 @@ class Harness:
 
     # --- the control plane --------------------------------------------------------------------------------------------
 
-    def connect_registry(self) -> Any:
-        """Return a registry connection of the control plane. Faults without a `pod` affect it."""
-        return ServerProxy("registry", self.registry, self.faults, None)
+    def connect_registry(self, pod: Pod | None = None) -> Any:
+        """Return a registry client of a pod, or of the control plane, which only faults without a `pod` affect."""
+        registry = RedisRegistry(EndpointProxy(self, "registry", pod), mesh="default")
+        return ClientProxy("registry", registry, self.faults, pod)
+
+    def connect_store(self, pod: Pod | None = None) -> Any:
+        """Like `connect_registry`, for the store."""
+        store = RedisStore(EndpointProxy(self, "store", pod), mesh="default", retention=self.retention)
+        self._cleanup.push_async_callback(store.close)
+        return ClientProxy("store", store, self.faults, pod)
+
+    def use_redis(self, redis: RedisEndpoint) -> None:
+        """Use another Redis for later pods, and for the test's own clients `registry` and `store`, which have no faults."""
+        self.redis: Any = redis
+        self.registry = RedisRegistry(redis, mesh="default")
+        self.store = RedisStore(redis, mesh="default")
+        self._cleanup.push_async_callback(self.registry.close)
+        self._cleanup.push_async_callback(self.store.close)
 
     def sampler(self, **options: Any) -> Sampler:
         """Return the core of `meshq signals` for this mesh. Spawn its `run`, or await `evaluate` for one sample."""
@@ -240,7 +263,7 @@ class Harness:
     def _create_control(self, **options: Any) -> ControlServer:
         broker = self.connect_broker(CONTROL_USER)
         blob_store = backends.create_blob_store(self.blob_url, "default")
-        store: Any = ServerProxy("store", self.store, self.faults, None)
+        store = self.connect_store()
         mesh = build_mesh(
             broker, self.connect_registry(), self.list_queues, self.clock, blob_store=blob_store, store=store
         )
@@ -295,20 +318,20 @@ class Harness:
         return self._hub
 
     async def use_files(self, directory: Path) -> None:
-        """Replace the embedded broker and store with new ones that keep their data in `directory`, as in `meshq dev`.
+        """Replace the embedded broker and Redis with new ones that keep their data in `directory`, as in `meshq dev`.
 
         No pod may be running.
         """
         await self._close_servers()
         self._clients.clear()
         self._hub = EmbeddedHub(directory / "broker.db", self.clock, **self.broker_limits)
-        self.store = EmbeddedStore(self.clock, directory / "store.db")
+        self.use_redis(EmbeddedRedis(self.clock, directory / "registry.db"))
 
     async def _close_servers(self) -> None:
         if self._hub is not None:
             await self._hub.close()
-        if isinstance(self.store, EmbeddedStore):
-            await self.store.shutdown()
+        if isinstance(self.redis, EmbeddedRedis):
+            await self.redis.shutdown()
 
     def connect_broker(self, user: str) -> Broker:
         """Return a new broker connection. The caller opens and closes it."""
@@ -386,8 +409,7 @@ class Harness:
             lambda _, context: self.exceptions.append(context.get("exception") or RuntimeError(context["message"]))
         )
         self.network = Network(patch, isolated=self.virtual)
-        self.registry = EmbeddedRegistry(self.clock, rng=random.Random(0))
-        self.store = EmbeddedStore(self.clock)
+        self.use_redis(EmbeddedRedis(self.clock))
         try:
             async with asyncio.timeout(VIRTUAL_TEST_TIMEOUT_SECONDS if self.virtual else REAL_TEST_TIMEOUT_SECONDS):
                 return await test()

@@ -9,7 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from meshq import Mesh, Service
 from meshq.settings import load_settings, with_instance_defaults
 from meshq_sidecar.app import Sidecar
-from tests.support.harness.faults import BrokerProxy, ServerProxy
+from tests.support.harness.faults import BrokerProxy
 from tests.support.harness.http import App, HeaderItems, Response, fetch, header_list
 
 if TYPE_CHECKING:
@@ -36,13 +36,13 @@ class Pod:
         if app is not None:
             self.app = app
         self.broker = BrokerProxy(harness.connect_broker(user), harness.faults, self)
-        self.registry = ServerProxy("registry", harness.registry, harness.faults, self)
-        self.store = ServerProxy("store", harness.store, harness.faults, self)
+        self.registry = harness.connect_registry(self)
+        self.store = harness.connect_store(self)
         self._sidecar = Sidecar(
             settings,
             self.broker,  # type: ignore[arg-type]
-            self.registry,  # type: ignore[arg-type]
-            self.store,  # type: ignore[arg-type]
+            self.registry,
+            self.store,
             harness.clock,
             rng=lambda: harness.jitter,
         )

@@ -11,12 +11,11 @@ import uvloop
 
 from meshq.broker.embedded.broker import EmbeddedHub
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable
-from meshq.registry.embedded.store import EmbeddedStore
 from meshq.runtime import logs
 from meshq.runtime.clock import SystemClock
 from meshq.settings import load_settings, with_instance_defaults
 from meshq_sidecar.app import Sidecar
-from tests.support.registries import EmbeddedRegistryHub
+from tests.support.registries import create_registry, create_store
 
 EMBEDDED_SETTINGS = {
     "MESHQ_SERVICE_VERSION": "1.0.0",
@@ -41,14 +40,16 @@ async def run(table: CaptureTable, environments: list[Mapping[str, str]]) -> Non
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     clock = SystemClock()
-    broker, registry, store = EmbeddedHub(None, clock), EmbeddedRegistryHub(clock), EmbeddedStore(clock)
+    broker = EmbeddedHub(None, clock)
+    registry = create_registry(clock)
+    store = create_store(clock)
     name = f"{TABLE_PREFIX}a_shop"
-    await registry.connect().put_capture_table(name, table)
+    await registry.put_capture_table(name, table)
     sidecars = []
     for environment in environments:
         settings = with_instance_defaults(load_settings(environment))
         logs.configure_logging(settings.log_level, settings.log_format)
-        sidecar = Sidecar(settings, broker.connect(settings.service), registry.connect(), store, clock)
+        sidecar = Sidecar(settings, broker.connect(settings.service), registry, store, clock)
         await sidecar.start()
         sidecars.append(sidecar)
     await stop.wait()

@@ -21,8 +21,8 @@ from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import service_topology, shared_topology
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.interfaces import Publication, QueueStats
-from meshq.registry.embedded.registry import EmbeddedRegistry
 from meshq.runtime.clock import SystemClock
+from tests.support.registries import create_registry
 
 TIMEOUT_SECONDS = 120.0
 POLL_INTERVAL_SECONDS = 0.5
@@ -49,7 +49,7 @@ class Servers:
     def __init__(self) -> None:
         self.clock = SystemClock()
         self.hub = EmbeddedHub(None, self.clock)
-        self.registry = EmbeddedRegistry(self.clock, ttl_ms=3_600_000)  # no sidecar sends heartbeats
+        self.registry = create_registry(self.clock, ttl_ms=3_600_000)  # no sidecar sends heartbeats
         self.client = self.hub.connect("orders")
 
     async def list_queues(self) -> list[QueueStats]:
@@ -88,6 +88,7 @@ async def running_top() -> AsyncIterator[tuple[Servers, TopPilot]]:
         await servers.hub.close()
 
 
+@pytest.mark.slow
 async def test_top_opens_service_and_pauses_instance_after_confirmation() -> None:
     async with running_top() as (servers, pilot):
         assert [line.split()[:2] for line in screen_text(pilot).splitlines()[1:]] == [
@@ -111,6 +112,7 @@ async def test_top_opens_service_and_pauses_instance_after_confirmation() -> Non
         assert str(pilot.app._render_detail()) == "paused by an operator until it is resumed"
 
 
+@pytest.mark.slow
 async def test_top_queues_view_supports_sorting_filtering_and_opening_a_row() -> None:
     async with running_top() as (servers, pilot):
         await pilot.press("2", "s")

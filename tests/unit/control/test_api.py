@@ -20,10 +20,11 @@ from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.load_reports import InboundStats, InstanceReport, LoadReport
 from meshq.core.registry.retries import RetryBucket
 from meshq.interfaces import QueueStats, RegistryUnavailableError
+from meshq.registry.redis.registry import RedisRegistry
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.metrics import PrometheusMetrics
 from tests.support.http_tools import connected
-from tests.support.registries import EmbeddedRegistryHub
+from tests.support.registries import create_registry
 
 QUEUE_KEYS = [
     "topic", "queue", "kind", "ready", "inFlight", "consumers", "oldestAgeSeconds", "inRate", "outRate", "dead",
@@ -139,11 +140,9 @@ Get = Callable[..., Awaitable[ApiResponse]]
 
 
 @asynccontextmanager
-async def running_control(
-    *, registry: Any = None, listing_error: str = ""
-) -> AsyncIterator[tuple[Get, EmbeddedRegistryHub]]:
+async def running_control(*, registry: Any = None, listing_error: str = "") -> AsyncIterator[tuple[Get, RedisRegistry]]:
     clock = SystemClock()
-    hub, registry_hub = EmbeddedHub(None, clock), EmbeddedRegistryHub(clock)
+    hub = EmbeddedHub(None, clock)
     service = hub.connect("orders")
     await service.open()
     await service.declare(service_topology("orders.v2"))
@@ -153,7 +152,7 @@ async def running_control(
             raise OSError(listing_error)
         return hub.stats(hub.queue_names)
 
-    registry_client, metrics = registry or registry_hub.connect(), PrometheusMetrics()
+    registry_client, metrics = registry or create_registry(clock), PrometheusMetrics()
     mesh = ControlledMesh(hub.connect(SERVICE), registry_client, clock, metrics, list_queues, None, send_admin_request)
     control = ControlServer(mesh, lambda: {"mesh": "shop"})
     port = await control.start(0)
@@ -171,20 +170,22 @@ async def running_control(
         )
 
     try:
-        yield get, registry_hub
+        yield get, registry_client
     finally:
         await control.close()
         await hub.close()
 
 
-def register(hub: EmbeddedRegistryHub) -> None:
-    hub.register(Instance("orders", "host-a", Version(2, 0, 0), (2,), InstanceState.READY, address="host:3600"))
+async def register(registry: RedisRegistry) -> None:
+    await registry.register(
+        Instance("orders", "host-a", Version(2, 0, 0), (2,), InstanceState.READY, address="host:3600")
+    )
 
 
 async def test_registered_instance_appears_in_services_and_instances() -> None:
-    async with running_control() as (get, hub):
+    async with running_control() as (get, registry):
         assert (await get("/v1/services")).json == []
-        register(hub)
+        await register(registry)
         version = {"version": "2.0.0", "topic": "orders.v2", "instances": 1, "ready": 1, "states": {"ready": 1}}
         assert (await get("/v1/services")).json == [{"name": "orders", "versions": [version]}]
         (instance,) = (await get("/v1/instances")).json
@@ -220,8 +221,8 @@ async def test_queues_endpoint_filters_rows_and_status_reports_the_broker() -> N
 
 
 async def test_incomplete_header_is_set_if_the_broker_cannot_list_queues() -> None:
-    async with running_control(listing_error="nobody answers") as (get, hub):
-        register(hub)
+    async with running_control(listing_error="nobody answers") as (get, registry):
+        await register(registry)
         response = await get("/v1/queues")
         assert {row["queue"] for row in response.json} == {
             f"meshq.orders.v2.{kind}" for kind in ("call", "dead", "work")
@@ -232,8 +233,8 @@ async def test_incomplete_header_is_set_if_the_broker_cannot_list_queues() -> No
 
 
 async def test_failed_call_returns_the_mesh_error_code() -> None:
-    async with running_control() as (get, hub):
-        register(hub)
+    async with running_control() as (get, registry):
+        await register(registry)
         rejected = await get("/v1/call/nobody/x")
         assert (rejected.status, rejected.json["code"]) == (404, "unknown-service")
         malformed = await get("/v1/call/Nobody/x")

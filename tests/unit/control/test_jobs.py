@@ -10,7 +10,6 @@ from meshq.core.job_updates import Accept, Report
 from meshq.core.jobs import JobState
 from meshq.core.protocol.message import Response
 from meshq.core.protocol.message_codec import encode
-from meshq.registry.embedded.store import EmbeddedStore
 from tests.support.harness import Harness
 
 RUNNING: dict[str, Any] = {"state": JobState.RUNNING, "instance": "ocr-1", "version": "1.2.0", "attempt": 1}
@@ -100,7 +99,8 @@ async def test_cancel_reports_its_outcome_and_is_audited(harness: Harness, caplo
 
 
 async def test_listing_explains_evicted_jobs_and_missed_updates(harness: Harness) -> None:
-    harness.store = EmbeddedStore(harness.clock, retention=RetentionLimits(max_jobs=2, min_jobs_per_history=2))
+    harness.retention = RetentionLimits(max_jobs=2, min_jobs_per_history=2)
+    harness.store = harness.connect_store()
     await add_job(harness, "a", **SUCCEEDED)
     for name in "bcd":
         await add_job(harness, name)

@@ -49,7 +49,9 @@ async def test_delayed_and_limited_jobs_without_a_record_are_cancelled(
     await shop.send("ocr@1")
     (await ocr.app.next_request()).respond(200)
     list_jobs = harness.store.list_jobs
-    monkeypatch.setattr(harness.store, "list_jobs", lambda query, now: list_jobs(query._replace(caller="x"), now))
+    monkeypatch.setattr(
+        type(harness.store), "list_jobs", lambda _, query, now: list_jobs(query._replace(caller="x"), now)
+    )
     job_ids = [await shop.send("ocr@1"), await shop.send("ocr@1", headers={"Meshq-Delay": "30s"})]
 
     assert await purge(harness, "ocr@1") == 0
@@ -119,3 +121,20 @@ async def test_purge_frees_the_key_of_an_ordered_event_during_its_backoff(harnes
     await asyncio.sleep(10)
 
     assert [request.body for request in orders.app.requests] == [b"purged", b"later"]
+
+
+async def test_purging_a_duplicate_submission_lets_the_running_job_finish(harness: Harness) -> None:
+    ocr = await harness.start("ocr")
+    shop = await harness.start_client("shop")
+    job_id = await shop.send("ocr", headers={"Idempotency-Key": "a"})
+    request = await ocr.app.next_request()
+    await ocr.api("POST /v1/self/pause")
+    await asyncio.sleep(1)
+    await shop.send("ocr", headers={"Idempotency-Key": "a"})
+
+    await purge(harness, "ocr")
+
+    await asyncio.sleep(5)
+    assert (await shop.result(job_id)).status == 202
+    request.respond(201)
+    assert (await shop.result(job_id)).status == 201

@@ -14,6 +14,7 @@ from meshq.core.errors import Code, ProblemError
 from meshq.core.names import Version
 from meshq.core.registry.instances import Instance, InstanceState, Snapshot
 from meshq.core.registry.route_policy import Policy
+from meshq.registry.redis.registry import RedisRegistry
 from tests.support import control
 from tests.support.harness import Harness
 
@@ -166,14 +167,14 @@ def writes(calls: list[str]) -> list[str]:
 
 def register_again_before(harness: Harness, monkeypatch: pytest.MonkeyPatch, method: str) -> None:
     """Make another control API replica re-register the container just before the next call of `method`."""
-    operation = getattr(harness.registry, method)
+    operation = getattr(RedisRegistry, method)
 
     async def overtaken(*args: Any) -> Any:
-        monkeypatch.setattr(harness.registry, method, operation)
+        monkeypatch.setattr(RedisRegistry, method, operation)
         await harness.registry.register(container())
         return await operation(*args)
 
-    monkeypatch.setattr(harness.registry, method, overtaken)
+    monkeypatch.setattr(RedisRegistry, method, overtaken)
 
 
 async def test_container_is_registered_again_if_its_heartbeat_races_with_another_registration(

@@ -26,7 +26,6 @@ from meshq.core.protocol.declarations import (
 from meshq.core.registry.instances import InstanceLoad, InstanceState
 from meshq.core.subscriptions.parser import parse_short_form
 from meshq.interfaces import Broker, BrokerState, QueueStats
-from meshq.registry.embedded.store import EmbeddedStore
 from meshq.runtime.clock import SystemClock
 from tests.support.control import (
     declare,
@@ -38,7 +37,7 @@ from tests.support.control import (
     subscribe,
 )
 from tests.support.harness import Harness
-from tests.support.registries import EmbeddedRegistryHub
+from tests.support.registries import create_registry, create_store
 
 OLD, NEW = "orders.v1", "orders.v2"
 QUEUES = ["meshq.orders.v1.call", "meshq.orders.v1.work", "meshq.orders.v1.dead"]
@@ -274,9 +273,9 @@ async def retire_with_undeleting_broker(
         return None if names is None else [QueueStats(name, 0, 0, 0) for name in names]
 
     clock = SystemClock()
-    cache = RegistryCache(EmbeddedRegistryHub(clock).connect())
+    cache = RegistryCache(create_registry(clock))
     broker = cast(Broker, UndeletingBroker(silent))
-    retirer = VersionRetirer(cache, lambda: broker, listed, clock, lambda: EmbeddedStore(clock))
+    retirer = VersionRetirer(cache, lambda: broker, listed, clock, lambda: create_store(clock))
     outcome = await retirer.retire(ServiceMajor("orders", 1))
     await cache.close()
     return outcome, lists

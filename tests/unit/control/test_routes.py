@@ -79,6 +79,7 @@ async def test_policy_is_accepted_as_yaml(harness: Harness, kind: str) -> None:
     assert again.json() == put.json(), "`since` is unchanged"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "kind", "messages"),
     [
@@ -336,12 +337,12 @@ async def test_route_set_keeps_a_concurrent_change(
         await harness.set_route("orders", current=2)
     put_policy = harness.registry.put_policy
 
-    async def put_after_rival(service: str, policy: Policy, unchanged_since_ms: int | None) -> bool:
+    async def put_after_rival(_: object, service: str, policy: Policy, unchanged_since_ms: int | None) -> bool:
         if policy.current != 1:
             await put_policy(service, Policy(service, current=1))
         return await put_policy(service, policy, unchanged_since_ms)
 
-    monkeypatch.setattr(harness.registry, "put_policy", put_after_rival)
+    monkeypatch.setattr(type(harness.registry), "put_policy", put_after_rival)
     result = await harness.cli("route", "set", "orders", "--timeout", "5s", "-o", "json")
 
     assert result.json() == {"service": "orders", "current": 1, "timeout": "5s"}

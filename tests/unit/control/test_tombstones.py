@@ -18,6 +18,7 @@ TABLE = f"{TABLE_PREFIX}a_preview"
 
 async def test_only_tombstones_without_a_service_expire(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tombstones, "TOMBSTONE_TTL_MS", 20_000)
+    monkeypatch.setattr("meshq.registry.redis.registry.TOMBSTONE_TTL_MS", 20_000)
     registry = harness.registry
     await harness.control_port()
     await register(harness, "orders", "host-a")

@@ -59,6 +59,7 @@ async def test_limited_jobs_of_all_callers_count_toward_the_backlog_limit(harnes
     assert (await mail.call("ocr", "POST /", headers={"Meshq-Async": "1"})).error == "overloaded"
 
 
+@pytest.mark.slow
 async def test_purge_cancels_the_waiting_jobs_of_only_its_version(harness: Harness) -> None:
     shop, ocr, job_ids = await start_backlog(harness)
     await harness.start("ocr", "2.0.0")
@@ -166,6 +167,6 @@ async def test_idle_instance_rarely_checks_for_cancelled_parents_and_skips_unrea
             raise StoreUnavailableError("WRONGTYPE")
         return await get_job(service, caller, job_id)
 
-    monkeypatch.setattr(harness.store, "get_job", fail_for_first_parent)
+    monkeypatch.setattr(successor.store, "get_job", fail_for_first_parent)
     await asyncio.sleep(35)
     assert (await successor.result(child_id)).status == 410

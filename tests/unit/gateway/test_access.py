@@ -28,7 +28,8 @@ from meshq.gateway.matching import RequestAttributes
 from meshq.gateway.rate_limit import RateLimiter, SharedRateLimits
 from meshq.gateway.rules import compile_config
 from meshq.interfaces import StoreUnavailableError
-from meshq.registry.embedded.store import EmbeddedStore
+from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.registry.redis.store import RedisStore
 from meshq.runtime.clock import ManualClock
 from tests.support.fakes.doubles import until
 from tests.support.gateway import RunningGateway, poll_until
@@ -152,7 +153,7 @@ def test_address_rate_limit_applies_before_authentication(tmp_path: Path) -> Non
     assert get_status(limited.admit(keys[2], "10.0.0.2")) == 200
 
 
-class FlakyStore(EmbeddedStore):
+class FlakyStore(RedisStore):
     unavailable = False
 
     async def add_usage(self, service: str, usage_seconds: Mapping[str, float]) -> Mapping[str, float]:
@@ -168,7 +169,8 @@ async def test_gateways_share_rate_limit_and_count_locally_while_store_is_unavai
     clock = ManualClock()
     limit = ClientRateLimit.model_validate({"requests": 4, "per": "1m"})
 
-    store = FlakyStore(clock)
+    redis = EmbeddedRedis(clock)
+    store = FlakyStore(redis, mesh="default")
     gateways = [SharedRateLimits(store, "gateway", clock.monotonic) for _ in range(2)]
     here, there = (RateLimiter(limit, "routes[0]", "access.rate of shop", each) for each in gateways)
 
@@ -176,7 +178,7 @@ async def test_gateways_share_rate_limit_and_count_locally_while_store_is_unavai
         return rate.check(client, clock.monotonic()) is None
 
     assert [passes(here) for _ in range(3)] == [True] * 3
-    await until(lambda: store._get(f"rate:gateway:{here.store_key('ann')}", float))
+    await until(lambda: redis.keyspace.values)
     assert passes(there)
     await until(lambda: there._full_at_by_client["ann"] >= clock.monotonic() + 60)
     assert not passes(there), "with its first request it has learned of the others"
@@ -305,6 +307,7 @@ def test_only_valid_tokens_from_configured_issuer_are_accepted(tmp_path: Path) -
         guards.create(AccessRules.model_validate({"tokens": {**rules, "jwks": "wrong"}}), "shop", tmp_path)
 
 
+@pytest.mark.slow
 async def test_tokens_get_503_until_the_keys_can_be_downloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshq.gateway.jwt_auth.UNKNOWN_KEY_REFRESH_INTERVAL_SECONDS", 0)
     key, issuer = rsa.generate_private_key(65537, 2048), RecordingApp(b"<html>maintenance</html>")
@@ -327,6 +330,7 @@ async def test_tokens_get_503_until_the_keys_can_be_downloaded(tmp_path: Path, m
     assert issuer.headers["user-agent"].startswith("meshq/")
 
 
+@pytest.mark.slow
 async def test_token_with_a_new_key_waits_for_the_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     issuer = RecordingApp()

@@ -19,12 +19,12 @@ from meshq.gateway.matching import RuleTable
 from meshq.gateway.rules import CompiledConfig
 from meshq.interfaces import HttpExchange
 from meshq.messaging.signing_keys import SigningKeys
-from meshq.registry.embedded.store import EmbeddedStore
 from meshq.runtime.clock import ManualClock
 from tests.support.fakes.doubles import until
 from tests.support.fakes.exchange import FakeHttpExchange, header_text
 from tests.support.gateway import RunningGateway, poll_until
 from tests.support.http_tools import RawPeer, RecordingHandler, connected, with_timeout
+from tests.support.registries import create_store
 
 ROUTES = """
 listeners: [{port: PORT}]
@@ -72,7 +72,7 @@ async def test_async_route_returns_signed_status_url_that_serves_result(tmp_path
 async def fetch_status_url(outcome: ResultFetcher) -> HttpResponse:
     """Return the response that a client gets at the status URL, given this outcome."""
     clock = ManualClock()
-    async_results = AsyncResults(outcome, SigningKeys(b"secret", "gateway", EmbeddedStore(clock), clock))
+    async_results = AsyncResults(outcome, SigningKeys(b"secret", "gateway", create_store(clock), clock))
     receipt = async_results.build_accepted_response(
         HttpResponse(202, [(b"Meshq-Message-Id", b"m1")]), b"/jobs/", ANONYMOUS, "", []
     )
@@ -266,7 +266,7 @@ async def test_status_url_reports_progress_in_each_format_without_the_instance(t
         handler.respond(0, b"done")
         assert (await read_event_with(peer, b"done"))["state"] == "succeeded"
         await with_timeout(peer.reader.readuntil(b"0\r\n\r\n"))
-        (job,) = (await gateway._store.list_jobs(JobQuery(), 0)).jobs
+        (job,) = (await gateway.connect_store().list_jobs(JobQuery(), 0)).jobs
         assert job.record.labels == ""
 
 

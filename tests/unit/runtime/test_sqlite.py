@@ -13,7 +13,8 @@ from meshq.broker.embedded.broker import EmbeddedHub
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import service_topology
 from meshq.interfaces import Publication, PublishOutcome
-from meshq.registry.embedded.store import EmbeddedStore
+from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.registry.redis.store import RedisStore
 from tests.support.harness import Harness
 
 FULL = 2
@@ -96,8 +97,9 @@ async def test_embedded_broker_syncs_every_commit(harness: Harness, writes: Writ
 
 async def test_embedded_store_syncs_every_commit(harness: Harness, writes: Writes, tmp_path: Path) -> None:
     for run in ("new-file", "existing-file"):
-        store = EmbeddedStore(harness.clock, tmp_path / "store.db")
+        redis = EmbeddedRedis(harness.clock, tmp_path / "registry.db")
+        store = RedisStore(redis, mesh="default")
         for number in range(2):
             await store.put_result("checkout", f"{run}-{number}", "orders", b"result", 200)
             assert_synced(writes)
-        await store.shutdown()
+        await redis.shutdown()

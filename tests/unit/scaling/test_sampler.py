@@ -26,7 +26,7 @@ async def run_sampler(harness: Harness) -> tuple[Sampler, list[str]]:
     """Return a running sampler after its first evaluation, and a list of the topics that it reports afterwards."""
     sampler, changes = harness.sampler(), list[str]()
     harness.spawn(sampler.run())
-    await harness.settle()
+    await asyncio.sleep(0.01)  # a read of Redis's streams blocks for at least 1 ms
     sampler.on_change(changes.append)
     return sampler, changes
 
@@ -69,6 +69,7 @@ async def test_sampler_evaluates_every_five_seconds_and_notifies_its_listeners(h
     assert (len(durations), durations[-1]) == (6, sampler.evaluation_seconds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dependency", "unknown"), [("statistics", "waiting"), ("registry", "replicas")])
 async def test_no_replica_is_removed_during_an_outage(harness: Harness, dependency: str, unknown: str) -> None:
     """Missing statistics are not zero (KEDA issue 7180)."""
@@ -144,6 +145,7 @@ async def test_scale_from_zero_requested_during_a_registry_outage_happens_after_
     assert desired(sampler) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [0, 1])
 async def test_backlog_of_a_paused_service_adds_no_replica_until_it_is_resumed(harness: Harness, replicas: int) -> None:
     orders, shop = await harness.start("orders", "2.1.0", MESHQ_APP_CONCURRENCY="1"), await harness.start_client("shop")

@@ -5,7 +5,6 @@ from pathlib import Path
 
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.interfaces import StoreFullError
-from meshq.registry.embedded.store import EmbeddedStore
 from tests.support.harness import Harness
 
 
@@ -28,7 +27,7 @@ async def test_jobs_complete_during_a_broker_alarm(harness: Harness, tmp_path: P
 
 async def test_results_beyond_the_quota_go_to_the_object_store(harness: Harness, tmp_path: Path) -> None:
     harness.blob_url = tmp_path.as_uri()
-    harness.store = EmbeddedStore(harness.clock, retention=RetentionLimits(max_bytes=4000))
+    harness.retention = RetentionLimits(max_bytes=4000)
     shop, orders = await harness.start("shop", MESHQ_RESULT_TTL="20s"), await harness.start("orders")
     shop.app.respond_with(204)
     orders.app.respond_with(200, body := bytes(2800))
@@ -44,7 +43,7 @@ async def test_results_beyond_the_quota_go_to_the_object_store(harness: Harness,
 
 
 async def test_finished_job_does_not_become_pending_when_the_store_has_space_again(harness: Harness) -> None:
-    harness.store = EmbeddedStore(harness.clock, retention=RetentionLimits(max_tombstones=0))
+    harness.retention = RetentionLimits(max_tombstones=0)
     shop, orders = await harness.start_client("shop", MESHQ_RESULT_TTL="4s"), await harness.start("orders")
     orders.app.respond_with(200)
     with harness.faults.raise_error("store", "record_accepted", StoreFullError()):

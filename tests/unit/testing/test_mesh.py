@@ -317,9 +317,9 @@ async def test_messages_are_distributed_across_two_instances() -> None:
         await mesh.serve(one.orders)
         await mesh.serve(two.orders)
         web = mesh.client("web")
-        for number in range(10):
+        for number in range(40):
             await web.call("orders", "POST /fast", Order(str(number)))
-        assert len(one.handled) == len(two.handled) == 5
+        assert min(len(one.handled), len(two.handled)) >= 5, "the choice between idle instances is random"
         assert (await web.service("orders")).ready == 2
 
 

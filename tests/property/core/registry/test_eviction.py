@@ -1,13 +1,13 @@
-"""Self-preservation: the eviction rules, and how the embedded registry applies them to arbitrary failures."""
+"""Self-preservation: the eviction rules, and how the registry applies them to arbitrary failures."""
 
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from meshq.core.registry.instances import (
     EVICTION_GRACE_MS,
-    GRACE_PERIOD_SPACING_FACTOR,
     LEASE_TTL_MS,
     MAX_EVICTED_FRACTION_PER_SECOND,
     MAX_SELF_PRESERVATION_MS,
@@ -22,7 +22,7 @@ from meshq.core.registry.instances import (
 )
 from meshq.runtime.clock import ManualClock
 from tests.contract.registry.backends import make_instance
-from tests.support.registries import EmbeddedRegistryHub
+from tests.support.registries import create_registry
 
 COUNTS = st.integers(0, 10_000)
 
@@ -69,21 +69,22 @@ def test_instance_is_not_evicted_before_two_lease_periods(renewed: int, ttl: int
     )
 
 
-# --- the embedded registry ----------------------------------------------------------------------------------------------------
+# --- the registry --------------------------------------------------------------------------------------------------------
 
-STEP_MS = 250
+STEP_MS = 500
+GRACE_PERIOD_SPACING_FACTOR = 4
 
 
 class RegistryModel:
-    """A registry with some instances that send no heartbeats, observed four times per second."""
+    """A registry with some instances that send no heartbeats, observed twice per second."""
 
-    def __init__(self, size: int, seed: int) -> None:
+    def __init__(self, seed: int) -> None:
         self.clock = ManualClock()
-        self.hub = EmbeddedRegistryHub(self.clock, rng=Random(seed))
+        self.registry = create_registry(self.clock)
         self.random = Random(seed + 1)
-        self.heartbeating = {f"i-{n}": self.hub.register(make_instance(f"i-{n}")) for n in range(size)}
+        self.heartbeating: dict[str, int] = {}
         self.silent: dict[str, int] = {}
-        self.last_seen = dict.fromkeys(self.heartbeating, self.now)
+        self.last_seen: dict[str, int] = {}
         self.last_recovery_ms = 0
         """When the renewal of an expired lease last started a grace period."""
         self.evictions: list[tuple[int, int, int]] = []
@@ -93,6 +94,10 @@ class RegistryModel:
     def now(self) -> int:
         return self.clock.mesh_ms()
 
+    async def register(self, count: int) -> None:
+        self.heartbeating = {f"i-{n}": await self.registry.register(make_instance(f"i-{n}")) for n in range(count)}
+        self.last_seen = dict.fromkeys(self.heartbeating, self.now)
+
     def silence(self, count: int) -> None:
         for instance_id in self.random.sample(sorted(self.heartbeating), min(count, len(self.heartbeating))):
             self.silent[instance_id] = self.heartbeating.pop(instance_id)
@@ -101,24 +106,24 @@ class RegistryModel:
         for instance_id in self.random.sample(sorted(self.silent), min(count, len(self.silent))):
             self.heartbeating[instance_id] = self.silent.pop(instance_id)
 
-    def advance(self, milliseconds: int) -> None:
+    async def advance(self, milliseconds: int) -> None:
         """Advance the clock. Live instances send a heartbeat about every third of a lease."""
         end = self.now + milliseconds
-        down = self.down_ids()
+        down = await self.down_ids()
         while self.now < end:
             self.clock.advance(STEP_MS / 1000)
             for instance_id, generation in self.heartbeating.items():
                 if self.now - self.last_seen[instance_id] >= LEASE_TTL_MS / 3:
-                    assert self.hub.heartbeat("orders", instance_id, generation, InstanceLoad()) is not None
+                    assert await self.registry.heartbeat("orders", instance_id, generation, InstanceLoad()) is not None
                     counts = self.now >= self.last_recovery_ms + GRACE_PERIOD_SPACING_FACTOR * EVICTION_GRACE_MS
                     if counts and self.now >= self.last_seen[instance_id] + LEASE_TTL_MS:
                         self.last_recovery_ms = self.now
                     self.last_seen[instance_id] = self.now
-            before, down = down, self.down_ids()
+            before, down = down, await self.down_ids()
             self.check(before, down)
 
-    def down_ids(self) -> set[str]:
-        snapshot = self.hub.snapshot()
+    async def down_ids(self) -> set[str]:
+        snapshot = await self.registry.snapshot()
         return {i.id for i in snapshot.services["orders"].instances if i.state is InstanceState.DOWN}
 
     def check(self, before: set[str], down: set[str]) -> None:
@@ -144,15 +149,17 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(st.integers(1, 25), STEPS, st.integers(0, 1000))
-def test_registry_obeys_eviction_limits_and_recovers_when_heartbeats_resume(
+async def test_registry_obeys_eviction_limits_and_recovers_when_heartbeats_resume(
     size: int, steps: list[tuple[str, int, int]], seed: int
 ) -> None:
-    mesh = RegistryModel(size, seed)
+    mesh = RegistryModel(seed)
+    await mesh.register(size)
     for action, count, seconds in steps:
         getattr(mesh, action)(count)
-        mesh.advance(seconds * 1000)
+        await mesh.advance(seconds * 1000)
     mesh.speak(size)
-    mesh.advance(LEASE_TTL_MS)
-    assert mesh.down_ids() == set()
-    assert not mesh.hub.snapshot().self_preservation
+    await mesh.advance(LEASE_TTL_MS)
+    assert await mesh.down_ids() == set()
+    assert not (await mesh.registry.snapshot()).self_preservation

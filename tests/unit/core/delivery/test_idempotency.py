@@ -12,7 +12,6 @@ from meshq.core.delivery.idempotency import (
     completes_key,
     decode_stored_response,
     encode_stored_response,
-    is_within_quota,
     should_deduplicate,
 )
 from meshq.core.delivery.principal import get_principal, hash_credentials
@@ -129,13 +128,6 @@ def test_credentials_hash_covers_every_value_of_a_repeated_credential_header(nam
     assert hash_credentials([(name, b"a")]) != hash_credentials([(name, b"b")])
     assert hash_credentials([(name, b"a"), (name, b"b")]) != hash_credentials([(name, b"a"), (name, b"c")])
     assert hash_credentials([(name, b"a"), (b"Accept", b"*/*")]) == hash_credentials([(name.lower(), b"a")])
-
-
-@pytest.mark.parametrize(("own", "total", "max_size"), [(0, 0, 300), (100, 100, 200), (0, 200, 150)])
-def test_service_may_store_at_most_three_times_the_space_left_free_in_the_shared_quota(
-    own: int, total: int, max_size: int
-) -> None:
-    assert (is_within_quota(max_size, own, total, 400), is_within_quota(max_size + 1, own, total, 400)) == (True, False)
 
 
 def test_idempotency_fingerprint_depends_on_query_string_and_body() -> None:

@@ -29,8 +29,8 @@ from meshq.core.http import HttpRequest, HttpResponse, json_response
 from meshq.core.names import Version
 from meshq.core.protocol.message import DurableOptions, Request
 from meshq.core.registry.instances import ADMIN_ENDPOINT, Instance, InstanceState
-from meshq.registry.embedded.registry import EmbeddedRegistry
 from meshq.runtime.clock import SystemClock
+from tests.support.registries import create_registry
 
 JSON = [(b"Content-Type", b"application/json")]
 CALL = Request(
@@ -187,7 +187,7 @@ async def test_control_api_drops_malformed_tap_messages() -> None:
         return json_response({"messages": [7, *forged, slow, good], "omitted": 0})
 
     clock = SystemClock()
-    registry = EmbeddedRegistry(clock)
+    registry = create_registry(clock)
     at = {ADMIN_ENDPOINT: "127.0.0.1:3601"}
     await registry.register(Instance("orders", "a", Version(1, 0, 0), (1,), InstanceState.READY, endpoints=at))
     found = await TapCollector(respond, RegistryCache(registry), clock).poll({"tap": "a", "payload": "true"})

@@ -10,7 +10,6 @@ from meshq.core.registry.instances import (
     InstanceState,
     ServiceRecord,
     Snapshot,
-    lowest_ready_version,
 )
 from meshq.core.selectors import parse_address
 from meshq.core.traffic.routing import Route, explain_unroutable, resolve_route
@@ -135,16 +134,3 @@ def test_error_code_of_unroutable_call_depends_on_what_the_registry_snapshot_lis
     address: str, snapshot: Snapshot, code: Code
 ) -> None:
     assert explain_unroutable(parse_address(address), snapshot).code is code
-
-
-def test_lowest_ready_version_ignores_unready_instances() -> None:
-    some = [
-        make_instance("2.10.0"),
-        make_instance("2.9.0"),
-        make_instance("2.1.0", InstanceState.SUSPECT),
-        make_instance("3.0.0", InstanceState.READY, 2, 3),
-    ]
-    assert lowest_ready_version(some, 2) == parse_version("2.9.0")
-    assert lowest_ready_version(some, 3) == parse_version("3.0.0")
-    assert lowest_ready_version(some, 1) is None
-    assert Snapshot(1, {"orders": ServiceRecord("orders", {}, tuple(some))}).instance_count == 4

@@ -14,10 +14,9 @@ from meshq.kube.controller.provisioner import PROVISIONED
 from meshq.kube.controller.services import ServiceReconciler
 from meshq.kube.controller.shared_snapshot import SharedSnapshot
 from meshq.kube.controller.splits import RouteSplits
-from meshq.registry.embedded.registry import EmbeddedRegistry
 from meshq.runtime.clock import SystemClock
 from tests.support.fakes.kube_objects import KubeObjects
-from tests.support.registries import run_sync
+from tests.support.registries import create_registry
 
 PARENT = {"group": "core", "kind": "Service", "name": "orders"}
 MATCH_ALL = [{"path": {"type": "PathPrefix", "value": "/"}}]
@@ -54,7 +53,7 @@ class World(KubeObjects):
 
     def __init__(self) -> None:
         super().__init__()
-        self.registry = EmbeddedRegistry(SystemClock())
+        self.registry = create_registry(SystemClock())
 
     def put_route(self, name: str = "orders", namespace: str = "shop", **spec: Any) -> None:
         self.put("httproutes", name, {"parentRefs": [PARENT], "rules": [rule()], **spec}, namespace)
@@ -65,12 +64,12 @@ class World(KubeObjects):
         cluster = Cluster(api, api, lambda _: None)
         splits = RouteSplits(cluster, lambda _: None)
         for cache in (*cluster.caches, *(splits.caches if lists_routes else ())):
-            run_sync(cache.refresh())
+            asyncio.run(cache.refresh())
         services = ServiceReconciler(
             cluster, splits, SharedSnapshot(self.registry), SystemClock(), lambda _: PROVISIONED
         )
         asyncio.run(services.reconcile())
-        policy = run_sync(self.registry.snapshot()).policies.get("orders_shop")
+        policy = asyncio.run(self.registry.snapshot()).policies.get("orders_shop")
         return policy_as_json(policy) if policy else {}
 
     def get_conditions(self, name: str = "orders") -> dict[str, Any]:
@@ -90,7 +89,9 @@ def world() -> World:
     world.put("services", "orders-canary", {"selector": {"app": "orders"}})
     world.put("services", "external", {})
     world.put("services", "wide", {"selector": {f"label{index}": "a" for index in range(17)}})
-    run_sync(world.registry.register(Instance("orders_shop", "a", parse_version("1.0.0"), (1,), InstanceState.READY)))
+    asyncio.run(
+        world.registry.register(Instance("orders_shop", "a", parse_version("1.0.0"), (1,), InstanceState.READY))
+    )
     return world
 
 
@@ -190,7 +191,7 @@ def test_route_that_cannot_be_enforced_is_rejected(
     world.put_route(**spec)
     world.reconcile()
 
-    assert not run_sync(world.registry.snapshot()).policies
+    assert not asyncio.run(world.registry.snapshot()).policies
     conditions = world.get_conditions()
     assert [item["reason"] for item in conditions.values() if item["status"] == "False"] == reasons.split()
     assert message in conditions["Accepted"]["message"]
@@ -219,7 +220,7 @@ def test_oldest_route_wins_and_keeps_its_last_split_while_it_is_invalid(world: W
 
 def test_route_changes_only_the_split_of_a_policy_from_the_cli(world: World) -> None:
     policy = Policy("orders_shop", allow=frozenset(["cart_shop"]))
-    run_sync(world.registry.put_policy("orders_shop", policy))
+    asyncio.run(world.registry.put_policy("orders_shop", policy))
     world.put_route()
     assert world.reconcile().keys() == {*policy_as_json(policy), "split", "managedBy"}
 
@@ -236,7 +237,7 @@ def test_route_changes_only_the_split_of_a_policy_from_the_cli(world: World) -> 
     ids=["split from the CLI", "another cluster"],
 )
 def test_route_does_not_replace_another_writers_split(world: World, policy: Policy) -> None:
-    run_sync(world.registry.put_policy("orders_shop", policy))
+    asyncio.run(world.registry.put_policy("orders_shop", policy))
     world.put_route()
 
     assert world.reconcile() == policy_as_json(policy)

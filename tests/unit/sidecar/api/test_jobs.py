@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from meshq.core.jobs import CANCELLED_BY_OPERATOR, HistoryGaps, JobListing, JobQuery, JobRecord, JobState
 from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT
-from meshq.interfaces import StoreUnavailableError
 from meshq.messaging import jobs
 from tests.support.harness import Harness, Pod
 
@@ -165,6 +164,7 @@ async def test_event_stream_does_not_delay_a_shutdown(harness: Harness) -> None:
     assert harness.now - started_at < 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("headers", [{}, {"Meshq-Key": "k"}, {"Idempotency-Key": "k"}], ids=str)
 async def test_cancelling_a_running_job_closes_the_connection_and_frees_the_instance(
     harness: Harness, headers: dict[str, str]
@@ -214,6 +214,7 @@ async def test_shutdown_waits_for_a_cancelled_job_only_until_the_drain_timeout(h
     assert harness.now - started_at < 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("status", "state"), [(200, "succeeded"), (503, "cancelled"), (422, "cancelled")])
 async def test_job_that_ends_just_after_its_cancellation_is_neither_retried_nor_dead_lettered(
     harness: Harness, status: int, state: str
@@ -301,17 +302,8 @@ async def test_history_catches_up_after_a_store_outage_and_reports_the_updates_t
     assert listing.gaps != HistoryGaps()
 
 
-async def test_history_that_cannot_be_written_does_not_hold_up_the_others(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    update_jobs = harness.store.update_jobs
-
-    async def fail_for_one_caller(service: str, caller: str, *args: Any) -> dict[str, JobRecord]:
-        if caller == "broken":
-            raise StoreUnavailableError("the keys hold data that meshq did not write")
-        return await update_jobs(service, caller, *args)
-
-    monkeypatch.setattr(harness.store, "update_jobs", fail_for_one_caller)
+async def test_history_that_cannot_be_written_does_not_hold_up_the_others(harness: Harness) -> None:
+    harness.redis.execute_nowait("SET", "meshq:default:jobs:{ocr/broken}:unfinished", "not an index")
     ocr, front = await start_pods(harness)
     ocr.app.respond_with(200)
     await (await harness.start_client("broken")).send("ocr")

@@ -76,6 +76,7 @@ async def test_job_that_has_since_succeeded_is_not_a_dead_letter(harness: Harnes
 
     with harness.faults.outage("store"):
         assert len((await harness.control("GET /v1/dead")).json()) == 2
+    await asyncio.sleep(1)
     listing = await harness.cli("dead", "list", "--limit", "1", "-o", "json")
     assert [row["id"] for row in listing.json()] == [job_ids["failed"]]
     assert "omitted 1 dead letter" in listing.err
@@ -247,7 +248,7 @@ async def test_number_of_accepted_calls_kept_in_memory_is_limited(
 
 async def test_accepted_calls_are_flushed_to_the_store_at_shutdown(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
-    with harness.faults.outage("store", checkout):
+    with harness.faults.outage("store", checkout, method="record_accepted"):
         call_id = await checkout.send("orders")
         await harness.settle()
 

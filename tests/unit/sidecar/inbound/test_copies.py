@@ -38,6 +38,7 @@ async def test_copy_of_an_event_is_dropped_while_it_runs_and_after_it_is_settled
     assert await orders.metric("meshq_copies_dropped_total") == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [200, 400])
 async def test_copy_on_another_instance_waits_for_the_running_job_and_is_then_dropped(
     harness: Harness, status: int
@@ -68,6 +69,7 @@ async def test_job_runs_again_if_its_holder_dies_before_the_result_is_confirmed(
     assert (await shop.result(job_id)).status == 201
 
 
+@pytest.mark.slow
 async def test_pod_death_counts_as_an_attempt_only_for_a_job_that_ran_alone(harness: Harness) -> None:
     orders, shop = await harness.start("orders", MESHQ_RETRY="2:1s"), await harness.start_client("shop")
     poison, innocent = [await shop.send("orders", f"POST /{path}") for path in ("poison", "innocent")]
@@ -185,6 +187,7 @@ async def test_pod_death_counts_for_a_crash_suspect_on_a_busy_instance(harness: 
     assert await get_state(harness, job_id) == "failed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("iterations", range(5))
 async def test_cancellation_that_arrives_between_two_attempts_settles_the_job(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, iterations: int
@@ -203,7 +206,7 @@ async def test_cancellation_that_arrives_between_two_attempts_settles_the_job(
                 await asyncio.sleep(0)
         return records
 
-    monkeypatch.setattr(harness.store, "update_jobs", fail_during_read)
+    monkeypatch.setattr(orders.store, "update_jobs", fail_during_read)
     await asyncio.sleep(5)
 
     assert [publication.kind for publication in orders.broker.published] == ["result"]

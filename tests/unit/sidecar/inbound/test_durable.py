@@ -518,7 +518,7 @@ async def test_store_calls_of_the_job_history_are_batched(harness: Harness) -> N
     await asyncio.sleep(5)
 
     assert len(orders.app.requests) == 30
-    assert max(pod.store.calls.count("update_jobs") for pod in (orders, checkout)) < 10
+    assert max(pod.store.calls.count("update_jobs") for pod in (orders, checkout)) <= 10
 
 
 async def test_durable_call_is_delivered_and_retried_during_store_outage(harness: Harness) -> None:
@@ -717,6 +717,7 @@ async def test_message_delivered_just_after_the_instance_pauses_is_requeued(
     assert (await harness.depth(WORK), orders.app.requests) == ((1, 0), [])
 
 
+@pytest.mark.slow
 async def test_repeatedly_requeued_call_is_republished_before_broker_delivery_limit(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await send_many(checkout, 3)

@@ -8,8 +8,6 @@ from typing import Any
 import pytest
 
 from meshq import Context, MeshError, Problem, Retry, Service
-from meshq.core.delivery.idempotency import RetentionLimits
-from meshq.registry.embedded.store import EmbeddedStore
 from tests.support.harness import Harness, Pod, Response
 
 REPROCESSED = "meshq_idempotency_reprocessed_total"
@@ -25,15 +23,15 @@ def pay(pod: Pod, headers: dict[str, str]) -> "asyncio.Task[Response]":
     return pod.call("orders", "POST /pay", headers={"Idempotency-Key": "k", **headers})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cause", "method"), [(None, "call"), ("quota", "call"), ("quota", "send"), ("refreshed token", "call")]
 )
 async def test_generated_idempotency_key_of_a_nested_call_does_not_block_retries_of_the_outer_call(
-    harness: Harness, cause: str | None, method: str
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, cause: str | None, method: str
 ) -> None:
     if cause == "quota":
-        # The response never fits. The result of one `send` does, but only if the earlier results have expired.
-        harness.store = EmbeddedStore(harness.clock, retention=RetentionLimits(max_bytes=120_000))
+        monkeypatch.setattr("meshq.registry.redis.store.response_quota", lambda *_: 1)  # only results fit
     orders, jobs = (
         await harness.start("orders"),
         await harness.start_client("jobs", MESHQ_RETRY="2:1s", MESHQ_RESULT_TTL="500ms"),

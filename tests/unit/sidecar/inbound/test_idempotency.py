@@ -217,7 +217,7 @@ async def test_duplicate_is_not_reprocessed_when_stored_response_is_unreadable(
     orders.app.respond_with(200)
     done = harness.store.complete_key
     monkeypatch.setattr(
-        harness.store, "complete_key", lambda key, owner, _, *more: done(key, owner, b"newer format", *more)
+        orders.store, "complete_key", lambda key, owner, _, *more: done(key, owner, b"newer format", *more)
     )
     await pay(checkout)
 
@@ -277,6 +277,7 @@ async def test_pause_requeues_a_duplicate_that_is_waiting_for_the_original_call(
 # --- the lease of a claim ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("app_timeout", [5, 100])
 async def test_unrenewed_idempotency_claim_expires_after_the_app_timeout_plus_30_seconds(
     harness: Harness, app_timeout: int
@@ -294,6 +295,7 @@ async def test_unrenewed_idempotency_claim_expires_after_the_app_timeout_plus_30
     assert (await pay(checkout, body=b"6 EUR")).status == 200
 
 
+@pytest.mark.slow
 async def test_long_request_keeps_its_idempotency_claim_through_a_store_outage(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="5m")
     await pay_durably(checkout)
@@ -420,7 +422,7 @@ async def test_idempotency_key_is_released_after_a_store_outage_that_interrupted
     with harness.faults.latency("store", 1, orders):
         call = pay(checkout)
         await asyncio.sleep(0.5)
-    with harness.faults.outage("store", orders):
+    with harness.faults.outage("store", orders, method="claim_key"):
         assert (await call).error == "unavailable"
     started_at = harness.now
 
@@ -434,7 +436,10 @@ async def test_cleanup_of_idempotency_keys_after_a_store_outage_is_limited_by_co
 ) -> None:
     monkeypatch.setattr("meshq_sidecar.inbound.idempotency.MAX_UNCONFIRMED_CLAIMS", 3)
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="5s")
-    with harness.faults.outage("store", orders):
+    with (
+        harness.faults.outage("store", orders, method="claim_key"),
+        harness.faults.outage("store", orders, method="release_key"),
+    ):
         await asyncio.gather(*(pay(checkout) for _ in range(5)))
         await asyncio.sleep(outage)
         orders.store.calls.clear()
@@ -482,6 +487,7 @@ async def test_shutdown_waits_one_second_to_store_a_response(harness: Harness, o
     assert (await pay(checkout)).status == (201 if stored else 200)
 
 
+@pytest.mark.slow
 async def test_responses_that_wait_for_the_store_count_against_max_memory(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_MAX_MEMORY="16MiB", MESHQ_APP_CONCURRENCY="1")
     checkout = await harness.start_client("checkout")
@@ -521,7 +527,7 @@ async def test_unexpected_store_error_is_logged_and_leaves_no_call_waiting(
     async def fail(*_: object) -> None:
         raise error
 
-    monkeypatch.setattr(harness.store, method, fail)
+    monkeypatch.setattr(orders.store, method, fail)
 
     assert (await pay(checkout)).status == status
     harness.exceptions.remove(error)

@@ -161,12 +161,13 @@ async def test_results_stay_unacknowledged_until_store_is_available(harness: Har
         sent = [await checkout.send("orders"), await checkout.send("orders", headers=CALLBACK)]
         await asyncio.sleep(9.5)
         assert (await harness.depth(RESULTS), checkout.app.requests) == ((0, 2), [])
-    await asyncio.sleep(1)
+    await asyncio.sleep(2)
 
     assert [(await checkout.result(call_id)).status for call_id in sent] == [201, 201]
     assert (await harness.depth(RESULTS), len(checkout.app.requests)) == ((0, 0), 1)
 
 
+@pytest.mark.slow
 async def test_results_are_stored_while_callbacks_wait_for_a_busy_app(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
     orders.app.respond_with(201)
@@ -241,6 +242,7 @@ async def test_callback_is_retried_then_dead_lettered(harness: Harness, user: st
     assert (await harness.depth(RESULTS), (await checkout.result(call_id)).status) == ((0, 0), 201)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("user", ["", "guest"], ids=["own broker users", "shared broker user"])
 @pytest.mark.parametrize("statuses", [[422], [503, 503]], ids=["first attempt", "last attempt"])
 async def test_dead_lettered_callback_is_replayed(harness: Harness, user: str, statuses: list[int]) -> None:

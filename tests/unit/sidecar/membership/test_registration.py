@@ -125,7 +125,7 @@ async def test_repeated_registration_is_limited_to_once_per_second_and_stops_at_
     async def unknown_instance(*_: object) -> None: ...
 
     orders = await harness.start("orders")
-    monkeypatch.setattr(harness.registry, "heartbeat", unknown_instance)
+    monkeypatch.setattr(orders.registry, "heartbeat", unknown_instance)
     await asyncio.sleep(6)
     pop_registry_writes(orders)
     await asyncio.sleep(20)

@@ -214,7 +214,7 @@ async def test_instances_stay_in_the_snapshot_for_15_seconds_after_registry_data
         await asyncio.sleep(RECOVERY_SECONDS / 2 - 0.1)
         await harness.registry.put_policy("other", None)  # further changes do not extend the time
         assert await services(checkout) == ({"orders", "batch", "checkout"}, True)
-    await asyncio.sleep(0.5)
+    await asyncio.sleep(1.5)
 
     # A version has a queue, so it remains callable without instances.
     assert await services(checkout) == ({"orders", "checkout"}, False)

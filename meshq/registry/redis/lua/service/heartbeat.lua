@@ -5,7 +5,7 @@
 -- ARGV: instance ID, owner, load, expected write count, eviction guard period in ms, load report ('' for none).
 -- Returns: see update_instance() in common.lua.
 local id, owner, load, expected_writes, guard_ms, report = unpack(ARGV)
-local GRACE_PERIOD_SPACING_FACTOR = 4 -- as in core/registry/instances.py
+local GRACE_PERIOD_SPACING_FACTOR = 4 -- the minimum time between the starts of two grace periods, in guard periods
 
 local function renew(_, status)
   local deadline = tonumber(redis.call('ZSCORE', LEASES, id) or 0)

@@ -1,6 +1,6 @@
 -- Reserves or releases storage quota.
--- KEYS: the mesh-wide counter, and the service's counter. A service is limited to a share of the quota, by the same
---   rule as in core/delivery/idempotency.py. For a quota without shares, both keys are the same.
+-- KEYS: the mesh-wide counter, and the service's counter. A service is limited to a share of the quota
+--   (SERVICE_QUOTA_FACTOR in core/delivery/idempotency.py). For a quota without shares, both keys are the same.
 -- ARGS: amount (negative to release), TTL of the stored data, mesh-wide limit before scaling (see get_memory()).
 -- Returns: whether the reservation was granted.
 --

@@ -13,7 +13,7 @@ local CURSOR_TIME_FORMAT = '%0' .. CURSOR_TIME_DIGITS .. 'd'
 local WAITING_ENTRY_FORMAT = '%s %d:' .. CURSOR_TIME_FORMAT
 local now = now_ms()
 
--- The rules. They follow core/job_updates.py, which explains them, but they change `stored` in place.
+-- The rules. core/job_updates.py defines the commands and the terms. The functions change `stored` in place.
 -- A claim asks to start an attempt. If it is granted, its writer is the job's holder until its lease ends.
 
 local function is_new_submission(stored, update)
@@ -25,6 +25,7 @@ local function is_new_submission(stored, update)
   return update.submission:sub(1, RUN_DIGITS) ~= stored[SUBMISSION]:sub(1, RUN_DIGITS)
 end
 
+-- As `_is_restart` in core/job_updates.py, which explains it.
 local function is_restart(stored, update)
   local is_idle = not IS_FINISHED[stored[STATE]] and stored[CANCELLED_BY] == '' and stored[LEASE_UNTIL_MS] <= now
   if (stored[STATE] == 'failed' or is_idle) and update.replays > stored[REPLAYS] then
@@ -54,29 +55,34 @@ local function may_start(stored, claim)
   return not (is_over or is_running or awaits_retry(stored, claim.attempt))
 end
 
+-- Whether a report must be ignored, because the record has a final outcome or another holder.
 local function is_superseded(stored, report)
   local is_final = report.state == 'succeeded' or report.state == 'cancelled'
   local is_leased = stored[LEASE_UNTIL_MS] > now
   if stored[STATE] == 'succeeded' then
-    return true
+    return true -- the report is about a duplicate delivery
   elseif stored[STATE] == 'cancelled' then
     return not is_final
   end
+  if report.state == 'cancelled' and is_leased and report.submission ~= stored[SUBMISSION] then
+    return true -- a purge has removed the message of a duplicate submission, and the running one remains
+  end
   if not report.overrides_lease then
     if stored[STATE] == 'failed' and not is_restart(stored, report) then
-      return true
+      return true -- a copy has started without a claim, and its retry may have been dropped already
     end
     local is_holder = stored[LEASE_UNTIL_MS] > 0 and stored[HOLDER] == report.holder
     if not is_holder and (is_leased or report.state == 'queued') then
-      return true
+      return true -- only its holder may renew a valid lease, or return a job to its queue
     end
   end
   if is_final or report.instance == stored[INSTANCE] then
     return false
   end
+  -- The previous holder can report after the next one: its write was delayed, or it has lost its broker connection.
   local is_earlier = report.claimed_ms < stored[CLAIMED_MS]
   if report.claimed_ms == stored[CLAIMED_MS] then
-    is_earlier = report.lease_until_ms == 0
+    is_earlier = report.lease_until_ms == 0 -- in a tie, the instance that has given up the lease counts as previous
   end
   return is_earlier and (is_leased or stored[STATE] == 'failed')
 end
@@ -121,7 +127,7 @@ function apply.accept(stored, accept)
     record[DUE_MS] = accept.due_ms
     record[SUBMISSION] = accept.submission
     record[REPLAYS] = accept.replays
-  else
+  else -- an instance was faster than the caller, or the job was submitted again
     if stored[LEASE_UNTIL_MS] > 0 and is_new_submission(stored, accept) then
       record[RESUBMITTED_MS] = math.max(stored[RESUBMITTED_MS], accept.created_ms)
     end
@@ -148,11 +154,12 @@ function apply.claim(stored, claim)
     return nil
   end
   local attempt = math.max(claim.attempt, record[NEXT_ATTEMPT])
-  if record[CRASHES] > 0 then
+  if record[CRASHES] > 0 then -- a requeued message does not know of the attempts that they have cost
     attempt = math.max(attempt, record[ATTEMPT])
   end
   if record[LEASE_UNTIL_MS] > 0 and record[HOLDER] ~= claim.holder then -- the holder has died
     record[CRASHES] = record[CRASHES] + 1
+    -- The crash costs an attempt only if no other message can have caused it.
     attempt = math.max(attempt, record[IS_ALONE] and record[ATTEMPT] + 1 or record[ATTEMPT])
   end
   set_holder(record, claim)
@@ -188,6 +195,8 @@ function apply.report(stored, report)
     record[PROGRESS_PERCENT] = report.progress_percent
     record[PROGRESS_MESSAGE] = report.progress_message
   end
+  -- A caller can see the failure, and submit the job again, before this report is written.
+  -- A cancellation must also cover a slightly earlier submission, whose claim would restart the job.
   local tolerance_ms = record[CANCELLED_BY] ~= '' and record[RESUBMITTED_MS] > 0 and CLOCK_TOLERANCE_MS or 0
   local is_resubmitted_since_end = 0 < record[FINISHED_MS]
     and record[FINISHED_MS] <= record[RESUBMITTED_MS] + tolerance_ms
@@ -239,7 +248,7 @@ function apply.defer(stored, defer)
   if IS_FINISHED[record[STATE]] or is_copy or is_unchanged then
     return nil
   end
-  if record[LEASE_UNTIL_MS] == 0 then
+  if record[LEASE_UNTIL_MS] == 0 then -- otherwise the next claim counts the crash
     record[STATE] = 'queued'
   end
   record[LIMIT] = defer.limit
@@ -256,6 +265,7 @@ function apply.read()
   return nil
 end
 
+-- Returns the record that results from a command, or nil if the command does not apply.
 local function apply_update(stored, update)
   local found
   if stored and stored[MISSES] ~= 0 and update.type ~= 'cancel' and update.type ~= 'miss' then
@@ -268,7 +278,7 @@ local function apply_update(stored, update)
     return nil
   end
   if record[CANCELLED_BY] ~= '' and record[LEASE_UNTIL_MS] == 0 and not IS_FINISHED[record[STATE]] then
-    record[STATE] = 'cancelled'
+    record[STATE] = 'cancelled' -- there is no attempt to stop
   end
   if record[CREATED_MS] == 0 then
     record[CREATED_MS] = now

@@ -1,35 +1,40 @@
--- Follows `use_allowances` in core/job_limits.py, which explains the terms, and bounds the number of buckets.
--- KEYS: a hash of the service's buckets, a sorted set of their names by `Bucket.idle_at_ms`, and a sorted set of the
---   names of the freed allowances.
+-- Applies an action to all allowances of one job. core/job_limits.py explains the terms, and defines the constants that
+-- job_prelude.py adds.
+-- KEYS: a hash of the service's buckets, a sorted set of their names by the time at which they can be deleted, and a
+--   sorted set of the names of the freed allowances.
 -- ARGS: the `AllowanceAction`, a list of {name, interval, concurrency}, the permit, the job's depth, the
 --   reservation, and the maximum number of buckets.
 -- Returns: {}, or the `Refusal`.
 
 -- The positions of the fields of a stored bucket, of a permit, and of a reservation.
-local NEXT_START = 1
-local NEXT_WAKE = 2
+local NEXT_START = 1 -- GCRA's theoretical arrival time
+local NEXT_WAKE = 2 -- the same for reservations
 local CONTENDED_UNTIL = 3
-local RESERVATIONS = 4
+local RESERVATIONS = 4 -- oldest first
 local PERMITS = 5
-local WAS_BRIEF = 6
-local WAS_ORDERED = 7
+local WAS_BRIEF = 6 -- about the last permit
+local WAS_ORDERED = 7 -- about the last start
 local ORDERED_TURN_UNTIL = 8
 local ORDERED_TURN_DEPTH = 9
-local STATE = 1
+local STATE = 1 -- 'working', 'lent', or 'resuming', which no further job may borrow
 local DEPTH = 2
 local EXPIRES = 3
 local TAKEN = 4
 local TOKEN = 1
 local RESERVED_UNTIL = 2
 
-local PERMIT_LEASE_MS = 10000
-local RECHECK_MS = 5000
+-- GCRA's burst tolerance for jobs that have waited, so that one late start does not cost the next job its turn.
 local TOLERANCE_MS = 500
+-- How long before its start a job may be woken, so that its trip through the broker does not lower the rate.
 local WAKE_LEAD_MS = 250
+-- How much of a rate may be reserved for jobs that have not started, so that they do not pile up at busy instances.
 local MAX_RESERVED_MS = 1000
-local MAX_CONCURRENCY = 1000
+-- After a permit this brief, new jobs may use free permits during a wake. Otherwise one burst would make every later
+-- job wait for a wake, which takes longer than the job.
 local BRIEF_PERMIT_MS = 100
+-- How long a turn is kept for an ordered job. It polls every second, so the dispatcher would otherwise always be first.
 local ORDERED_TURN_MS = 2000
+-- How late the dispatcher can be without lowering the rate.
 local WAKE_CATCH_UP_MS = 100
 local MAX_REMOVALS = 100
 local now = now_ms()
@@ -80,6 +85,7 @@ local function get_wake_time(entry)
   return math.max(entry.bucket[NEXT_WAKE], entry.bucket[NEXT_START] - lead)
 end
 
+-- Returns whether held jobs go first. Ordered jobs alternate with them.
 local function must_give_way(action, bucket)
   if action == 'take-ordered' then
     return bucket[WAS_ORDERED]
@@ -87,6 +93,7 @@ local function must_give_way(action, bucket)
   return action == 'take' and not bucket[WAS_BRIEF]
 end
 
+-- Deeper jobs ignore an ordered job's turn, because it may be waiting for their parent.
 local function is_ordered_job_next(bucket, depth)
   return bucket[ORDERED_TURN_UNTIL] > now and depth <= bucket[ORDERED_TURN_DEPTH]
 end
@@ -129,6 +136,7 @@ local function get_wait(action, entry, own_permit, depth)
   return used >= entry.concurrency and RECHECK_MS or 0
 end
 
+-- Returns why the action is refused, and marks the exhausted allowances as contended if the job will be held.
 local function find_refusal(action, entries, permit, depth)
   local refusal
   local exhausted = {}
@@ -144,9 +152,10 @@ local function find_refusal(action, entries, permit, depth)
       end
     elseif must_give_way(action, entry.bucket) and entry.bucket[CONTENDED_UNTIL] > now then
       refusal = refusal or {entry.name, 0}
-      entry.bucket[WAS_ORDERED] = false
+      entry.bucket[WAS_ORDERED] = false -- give way only once, because the held jobs may be gone by now
     end
   end
+  -- With a second exhausted allowance, the job might not be able to use the turn.
   if action == 'take-ordered' and #exhausted == 1 and not exhausted[1][WAS_ORDERED] then
     exhausted[1][ORDERED_TURN_UNTIL] = now + ORDERED_TURN_MS
     exhausted[1][ORDERED_TURN_DEPTH] = depth
@@ -154,6 +163,8 @@ local function find_refusal(action, entries, permit, depth)
   return refusal
 end
 
+-- Returns whether the job still had its reservation. A job ends only its own, or later jobs would keep renewing one
+-- whose job has been lost.
 local function end_reservation(bucket, token)
   for i, reservation in ipairs(bucket[RESERVATIONS]) do
     if reservation[TOKEN] == token then

@@ -1,0 +1,40 @@
+"""Records what an operator would find in Redis after a run."""
+
+from copy import copy
+
+from meshq.core.delivery.idempotency import DAY_SECONDS
+from meshq.registry.embedded.server import EmbeddedRedis
+from meshq.registry.redis.registry import RedisRegistry
+from meshq.runtime.clock import ManualClock
+from tests.simulation.cluster import Cluster
+
+MAX_RETENTION_SECONDS = 31 * DAY_SECONDS
+"""Exceeds every retention time in docs/reference/limits.md."""
+
+
+async def record_keys(cluster: Cluster) -> None:
+    """Record the keys of the idle mesh, and those that remain long after all its pods have vanished.
+
+    The second part runs on a copy with its own clock, because the sidecars' timers make a month too slow.
+    """
+    keyspace = cluster.harness.redis.keyspace
+    clock = ManualClock(mesh_ms=cluster.harness.now_ms)
+    redis = EmbeddedRedis(clock)
+    redis.keyspace.values = {key: copy(value) for key, value in keyspace.values.items()}
+    redis.keyspace.expiries_ms = copy(keyspace.expiries_ms)
+    cluster.history.idle_keys = _list_keys(redis)
+
+    control_plane = RedisRegistry(redis, mesh="default")
+    for _ in range(len(cluster.history.replicas) + 3):  # a sweep may evict only one instance
+        clock.advance(MAX_RETENTION_SECONDS)
+        snapshot = await control_plane.snapshot()
+        if not any(service.instances for service in snapshot.services.values()):
+            break
+    cluster.history.permanent_keys = _list_keys(redis)
+
+
+def _list_keys(redis: EmbeddedRedis) -> dict[str, list[str]]:
+    return {
+        key.decode(): [name.decode(errors="replace") for name in value] if isinstance(value, dict) else []
+        for key, value in redis.keyspace.values.items()
+    }

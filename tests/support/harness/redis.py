@@ -1,0 +1,114 @@
+"""The proxies through which faults act on a process's Redis connections, and on its registry and store clients."""
+
+import asyncio
+import inspect
+from collections.abc import Sequence
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any, Literal
+
+from meshq.interfaces import RegistryUnavailableError, StoreUnavailableError
+from meshq.registry.redis.connection import RedisCommand
+
+if TYPE_CHECKING:
+    from tests.support.harness.faults import FaultInjector
+    from tests.support.harness.mesh import Harness
+    from tests.support.harness.pod import Pod
+
+Client = Literal["registry", "store"]
+
+
+class EndpointProxy:
+    """The harness's Redis, as one client of one process reaches it. A `pod` of None stands for the control plane."""
+
+    def __init__(self, harness: "Harness", client: Client, pod: "Pod | None") -> None:
+        self.server = harness.redis
+        self.faults = harness.faults
+        self.client = client
+        self.pod = pod
+        self.location = self.server.location
+        self.is_remote = self.server.is_remote or harness.simulates_remote_redis
+
+    def connect(self, timeout: float, *, single_connection: bool = False) -> "ConnectionProxy":
+        return ConnectionProxy(self, timeout, single_connection=single_connection)
+
+    def describe_error(self, error: BaseException, timeout: float) -> str:
+        return str(error) or f"Redis did not respond within {timeout:g} s"
+
+
+class ConnectionProxy:
+    """A `RedisConnection` that can fail before a round trip, between two of its commands, or before its replies."""
+
+    def __init__(self, endpoint: EndpointProxy, timeout: float, *, single_connection: bool) -> None:
+        self._connection = endpoint.server.connect(timeout, single_connection=single_connection)
+        self._faults = endpoint.faults
+        self._client = endpoint.client
+        self._pod = endpoint.pod
+        self._lock = asyncio.Lock() if single_connection and endpoint.is_remote else nullcontext()
+        self.execute_on_masters = self._connection.execute_on_masters
+        self.close = self._connection.close
+
+    async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
+        async with self._lock:
+            await self._transmit("request")
+            resets = self._faults.hit("redis resets", self._pod)
+            if resets and resets.value.random() < 1 / 3:
+                if received := commands[: resets.value.randint(0, len(commands))]:
+                    await self._connection.execute(received)
+                raise ConnectionResetError("injected reset of a Redis connection")
+            restart_count = self._faults.redis_restart_count
+            replies = await self._connection.execute(commands)
+            if self._faults.redis_restart_count != restart_count:
+                raise ConnectionResetError("injected Redis restart")
+            if seconds := self._faults.get_latency("redis", self._pod):
+                await asyncio.sleep(seconds)
+            await self._transmit("reply")
+            return replies
+
+    async def check_health(self) -> None:
+        await self._transmit("ping")
+        await self._connection.check_health()
+
+    async def _transmit(self, direction: str) -> None:
+        has_crashed = self._client == "store" and not self._faults.survives(self._pod, f"store {direction}")
+        if has_crashed or self._faults.hit(f"{self._client} outage", self._pod):
+            raise ConnectionRefusedError(f"injected {self._client} outage")
+        if self._faults.hit("redis partition", self._pod):
+            await asyncio.Event().wait()  # until the client's timeout
+
+
+class ClientProxy:
+    """A registry or store client that records its operations, and lets a test fail or delay them one by one."""
+
+    def __init__(self, name: Client, client: Any, faults: "FaultInjector", pod: "Pod | None") -> None:
+        self.calls: list[str] = []
+        """The names of all operations so far, including failed ones."""
+        self._name = name
+        self._client = client
+        self._faults = faults
+        self._pod = pod
+
+    def open_watch(self) -> "ClientProxy":
+        watch = ClientProxy(self._name, self._client.open_watch(), self._faults, self._pod)
+        watch.calls = self.calls
+        return watch
+
+    def __getattr__(self, method: str) -> Any:
+        operation = getattr(self._client, method)
+        if method in ("open", "close") or not inspect.iscoroutinefunction(operation):
+            return operation
+
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            self.calls.append(method)
+            self._check(method)
+            result = await operation(*args, **kwargs)
+            if seconds := self._faults.get_latency(self._name, self._pod):
+                await asyncio.sleep(seconds)
+            self._check(method)  # a blocking query may have started before the fault
+            return result
+
+        return call
+
+    def _check(self, method: str) -> None:
+        if fault := self._faults.hit(f"{self._name} error", self._pod, method):
+            error_type = RegistryUnavailableError if self._name == "registry" else StoreUnavailableError
+            raise fault.value or error_type(f"injected {self._name} outage")
