@@ -14,6 +14,8 @@ BUILD ?=
 include scripts/setup.mk
 
 pytest := $(bin)/python -m pytest
+# Precedes every command that starts real servers, and waits until no other is running on this machine.
+alone := $(bin)/python -m scripts.run_alone
 # Fails on a broken link or anchor.
 build-site := $(bin)/zensical build --clean --strict
 
@@ -23,7 +25,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help setup demo demo-search demo-kubernetes check check-imports format clean
-.PHONY: test test-all test-kubernetes test-upgrade unit test-python-versions soak compat conformance migration bench
+.PHONY: test test-slow test-all test-kubernetes test-upgrade test-python-versions soak compat conformance migration bench
 .PHONY: definitions screenshots docs docs-serve proto lock pin image release
 
 ##@ Development
@@ -72,11 +74,17 @@ clean:  ## Remove .venv, caches and build output
 # $(call workers,N): run test files in parallel, in JOBS or else N processes.
 workers = -n $(or $(JOBS),$(1)) --dist loadfile --no-loadscope-reorder
 durations := --durations=15 --durations-min=0.5
-# The workers share one RabbitMQ. The slowest directories come first.
-main-suite = $(call workers,4) --one-rabbitmq $(durations) tests/simulation tests/fault tests/e2e tests/contract tests/property
+# The mark `slow` divides the main suite between the next two targets. The slowest directories come first.
+main-suite = --one-rabbitmq $(addprefix tests/,simulation fault e2e contract property repo unit) \
+	$(addprefix --deselect=,$(static-checks))
 
-test: $(test-packages) need-test-tools  ## Run the main test suite (starts RabbitMQ and Redis)
-	@$(pytest) $(main-suite) tests/repo tests/unit $(addprefix --deselect=,$(static-checks)) $(ARGS)
+test: $(test-packages)  ## Run the fast tests, and smoke tests on RabbitMQ and Redis
+	@$(prepare) optional-servers
+	@$(alone) $(pytest) -q $(call workers,auto) --maxprocesses=$(or $(JOBS),8) $(main-suite) -m "not slow" $(ARGS)
+
+# Many of these tests wait for servers, so they use more workers than a small machine has cores.
+test-slow: need-test-tools  ## Run the rest of the main suite, as CI does
+	@$(alone) $(pytest) $(call workers,4) $(durations) $(main-suite) -m slow $(ARGS)
 
 # $(call check-suite,NAMES): stop unless every word of SUITE is one of the names.
 check-suite = $(if $(filter-out $(1),$(SUITE)),$(error unknown SUITE "$(SUITE)"; choose from: $(1)))
@@ -90,7 +98,7 @@ test-all:  ## Run the extended suite, or a part: SUITE=faults
 		summary="$$summary$$suite: $$result in $$(($$(date +%s) - start)) s\n"; \
 	done; printf "\n$$summary"; exit $$status
 
-long-pytest = $(long-environment) $(pytest)
+long-pytest = $(long-environment) $(alone) $(pytest)
 # $(call run-suite,OPTIONS). pytest exits with 5 if ARGS or a missing server leaves no test.
 run-suite = $(long-pytest) --suite $(@:test-all-%=%) $(durations) $(1) $(ARGS) || test $$? = 5
 
@@ -140,26 +148,22 @@ soak-tests.outage := gateway_outage.py
 soak:  ## Run a soak test: SUITE=chaos SECONDS=600 SEED=7
 	@$(call check-suite,backlog chaos crash hostile limits operations outage simulation) $(MAKE) --silent $(addprefix soak-,$(or $(SUITE),chaos))
 
+# It needs no servers, but would starve those of another suite.
 soak-simulation: $(test-packages)
-	@$(bin)/python -m tests.simulation $(SEED) --count=$(or $(SEEDS),1000) $(addprefix --jobs=,$(JOBS)) $(ARGS)
+	@$(alone) $(bin)/python -m tests.simulation $(SEED) --count=$(or $(SEEDS),1000) $(addprefix --jobs=,$(JOBS)) $(ARGS)
 
 soak-%: need-all-test-tools
 	@SOAK_SECONDS=$(or $(SECONDS),$(if $(filter outage,$*),60,600)) SOAK_SEED=$(SEED) $(long-pytest) -s tests/fault/$(soak-tests.$*) $(ARGS)
 
 # The tests read these variables from the environment. tests/cluster/README.md describes them.
 test-kubernetes: $(test-packages)  ## Run the destructive tests on the cluster of KUBECONFIG
-	@$(pytest) tests/cluster $(ARGS)
+	@$(alone) $(pytest) tests/cluster $(ARGS)
 
 test-upgrade: need-servers  ## Upgrade a loaded mesh and roll it back: FROM=v0.1.0
 	@commit=$$(git rev-parse --quiet --verify "$(FROM)^{commit}") || \
 		{ echo 'make: FROM="$(FROM)" is not a git revision; name one: make test-upgrade FROM=v0.1.0' >&2; exit 1; }; \
 	$(MAKE) --silent build/upgrade/$$commit/.installed && \
-	UPGRADE_FROM_VENV="$(CURDIR)/build/upgrade/$$commit" $(pytest) -s tests/upgrade $(ARGS)
-
-# Run the tests that need no servers.
-unit: $(test-packages)
-	@$(prepare) node
-	@$(pytest) -m "not rabbitmq and not redis and not docker and not kubernetes" tests/unit tests/property tests/simulation tests/repo $(ARGS)
+	UPGRADE_FROM_VENV="$(CURDIR)/build/upgrade/$$commit" $(alone) $(pytest) -s tests/upgrade $(ARGS)
 
 # uv finds or downloads each Python version.
 # Run the SDK tests on other Python versions: VERSIONS="3.12 3.13 3.14".
@@ -168,19 +172,19 @@ test-python-versions: .venv/.locked
 		python=.venv/pythons/$$version; echo "make: Python $$version"; \
 		$(uv) venv --quiet --clear --python $$version $$python; \
 		$(call install,$$python,test,cli) || exit 1; \
-		$$python/bin/python -m pytest -q tests/unit/sdk tests/typing tests/e2e/sdk/test_asgi.py tests/e2e/sdk/test_flask_example.py $(ARGS); \
+		$(alone) $$python/bin/python -m pytest -q tests/unit/sdk tests/typing tests/e2e/sdk/test_asgi.py tests/e2e/sdk/test_flask_example.py $(ARGS); \
 	done
 
 # Compare real HTTP clients and servers with and without the mesh.
 compat: $(all-packages) need-servers need-node
-	@$(bin)/python -m tests.compat $(ARGS)
+	@$(alone) $(bin)/python -m tests.compat $(ARGS)
 
 conformance: $(test-packages) need-kubernetes  ## Run the Gateway API conformance suite (Go, root)
-	@$(bin)/python -m tests.conformance $(ARGS)
+	@$(alone) $(bin)/python -m tests.conformance $(ARGS)
 
 # Migrate apps from five AMQP libraries to sidecars under load (needs Go, Maven and npm).
 migration: $(test-packages) need-servers $(addprefix build/migration/,celery node_modules shop java/shop-1.jar)
-	@$(bin)/python -m tests.migration $(ARGS)
+	@$(alone) $(bin)/python -m tests.migration $(ARGS)
 
 # Each suite and its prerequisites. docs/reference/benchmarks.md describes them.
 bench.messaging := build/bench/.installed build/moleculer/node_modules build/job-peers need-servers need-nginx
@@ -192,7 +196,7 @@ $(foreach suite,control idle jobs registry,$(eval bench.$(suite) := need-servers
 bench-suites := $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
 
 bench: $(bench.$(or $(SUITE),messaging))  ## Run a benchmark: SUITE=name ARGS=--help
-	@$(call check-suite,$(bench-suites)) $(if $(filter build/bench/%,$^),build/bench/bin,$(bin))/python \
+	@$(call check-suite,$(bench-suites)) $(alone) $(if $(filter build/bench/%,$^),build/bench/bin,$(bin))/python \
 		-m benchmarks$(addprefix .,$(filter-out messaging,$(SUITE))) $(ARGS)
 
 ##@ Generate and release

@@ -10,6 +10,7 @@ import os
 import random
 import signal
 import warnings
+from collections import Counter, defaultdict
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, suppress
 from importlib import import_module
@@ -87,12 +88,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def _get_suite(item: pytest.Function) -> str | None:
-    """Return the part of `make test-all` that runs a test, or None if `make test` is enough."""
+    """Return the part of `make test-all` that runs a test, or None if the main suite is enough."""
     marks, folder = {mark.name for mark in item.iter_markers()}, item.path.relative_to(ROOT).parts[1]
     for mark in ("browser", "kubernetes", "docker", "peers"):
         if mark in marks:
             return mark
-    if folder == "contract":  # also the tests of `make test`, which may have run on other server versions
+    if folder == "contract":  # also the tests of the main suite, which may have run on other server versions
         uses_server = {"rabbitmq", "redis_server", "fault_redis"}.intersection(item.fixturenames)
         return "contract" if uses_server or marks & {"long", "rabbitmq", "redis"} else None
     if "long" not in marks:
@@ -165,6 +166,12 @@ def _precompile_worker_share(config: pytest.Config) -> None:
             import_module(".".join(file.relative_to(ROOT).with_suffix("").parts))
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    is_integration_test = item.nodeid.startswith(("tests/contract/", "tests/e2e/", "tests/fault/"))
+    if item.get_closest_marker("needs_program") or (is_integration_test and not item.get_closest_marker("smoke")):
+        item.add_marker(pytest.mark.slow)
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     excluded_marks = set() if find.IS_LONG_RUN else set(EXTENDED_MARKS)
     if _should_skip_docker():
@@ -217,10 +224,24 @@ def pytest_runtest_makereport(
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Report a test as skipped if it, or one of its fixtures, raised MissingRequirementError."""
     report = yield
-    if call.excinfo and call.excinfo.errisinstance(requirements.MissingRequirementError) and requirements.can_skip():
+    if call.excinfo and call.excinfo.errisinstance(requirements.MissingRequirementError) and not os.environ.get("CI"):
         report.outcome = "skipped"
         report.longrepr = (str(item.path), (item.location[1] or 0) + 1, f"Skipped: {call.excinfo.value}")
     return report
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """List the skipped tests by reason. The option `-rs` would print a line for each test."""
+    files_by_reason = defaultdict[str, Counter[str]](Counter)
+    for report in terminalreporter.stats.get("skipped", []):
+        _, _, reason = report.longrepr
+        files_by_reason[reason.removeprefix("Skipped: ")][report.fspath] += 1
+    if files_by_reason:
+        terminalreporter.section("not run on this machine", yellow=True)
+    for reason, files in sorted(files_by_reason.items()):
+        terminalreporter.line(reason)
+        for file, count in sorted(files.items()):
+            terminalreporter.line(f"{count:6} in {file}")
 
 
 # --- async tests ----------------------------------------------------------------------------------------------------------

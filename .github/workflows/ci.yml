@@ -27,7 +27,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [check, test, demo]
+        target: [check, test, test-slow, demo]
         # The oldest supported version, and the images' version (sidecar/base.lock).
         python: ["3.11", "3.13"]
     steps:
@@ -36,8 +36,8 @@ jobs:
           persist-credentials: false
       # The checkout belongs to the runner's user, and some tests run git in it as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      # `make test` builds Helm with Go.
-      - if: matrix.target == 'test'
+      # `make test-slow` builds Helm with Go.
+      - if: matrix.target == 'test-slow'
         uses: actions/setup-go@44694675825211faa026b3c33043df3e48a5fa00 # v6.0.0
         with:
           go-version: "1.26"

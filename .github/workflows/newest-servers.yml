@@ -30,4 +30,5 @@ jobs:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with:
           persist-credentials: false
-      - run: make test-all SUITE=contract
+      # Without root, make cannot install optional programs, and in CI their tests would fail instead of being skipped.
+      - run: env --unset=CI make test-all SUITE=contract

@@ -78,7 +78,7 @@ class Scenario(NamedTuple):
     receiver_in_gate: bool = True
     """False if shorter scenarios take the receiver through the same kinds of step."""
     sender_in_gate: bool = False
-    """Most scenarios are alike for the sender, so `make test` kills it only in these."""
+    """Most scenarios are alike for the sender, so the main suite kills it only in these."""
     fast_path: bool = False
 
 

@@ -10,9 +10,10 @@ from tests.fault.deployment import TARGETS, deploy
 from tests.support.processes.pods import http_request, running_process_mesh
 from tests.support.servers.redis_sets import SentinelDeployment
 
-pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long]
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
 
+@pytest.mark.smoke
 def test_job_of_a_killed_worker_moves_to_another_and_can_be_cancelled_there(
     broker_url: str, redis_url: str, tmp_path: Path
 ) -> None:
@@ -37,6 +38,7 @@ def test_job_of_a_killed_worker_moves_to_another_and_can_be_cancelled_there(
         shop.wait(lambda: http_request(shop.port, url).status == 410, "the cancellation")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_replica_behind", [False, True], ids=["replica in sync", "replica behind"])
 def test_sentinel_failover_under_load_loses_no_job(
     broker_url: str, fault_sentinel: SentinelDeployment, tmp_path: Path, is_replica_behind: bool

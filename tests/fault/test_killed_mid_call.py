@@ -55,6 +55,7 @@ def wait_within_deadline(call: "Future[PodResponse]", started: float) -> PodResp
     return response
 
 
+@pytest.mark.smoke
 @all_paths
 def test_get_is_retried_but_post_fails_with_502_when_the_callee_sidecar_is_killed(
     cluster_of_pods: ProcessMesh, threads: ThreadPoolExecutor, fast_path: bool, peer_to_peer: bool

@@ -47,6 +47,7 @@ def test_relative_links_in_markdown_resolve(page: Path) -> None:
     assert list(find_broken_links(page)) == []
 
 
+@pytest.mark.slow
 def test_example_test_in_the_docs_passes_against_the_example_service(tmp_path: Path) -> None:
     blocks = [
         *code_blocks(ROOT / "docs" / "develop" / "write-a-service.md"),

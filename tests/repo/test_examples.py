@@ -22,6 +22,8 @@ from ruamel.yaml import YAML
 from tests.support import ROOT
 from tests.support.servers.requirements import require_program
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = ROOT / "examples"
 SHOP = EXAMPLES / "shop"
 DEADLINE_SECONDS = 60

@@ -36,13 +36,14 @@ def test_site_navigation_lists_every_page_once() -> None:
     assert sorted(listed) == sorted(page.relative_to(ROOT / "docs").as_posix() for page in ROOT.glob("docs/**/*.md"))
 
 
+@pytest.mark.slow
 def test_every_environment_variable_read_by_the_code_is_a_known_setting() -> None:
     shown = {*OTHER_COMPONENT_VARIABLES, *(f"MESHQ_{name.upper()}" for name in Settings.__dataclass_fields__)}
     assert set(find_variable_readers()) <= shown
 
 
 def runs_in_main_suite(path: str, name: str) -> bool:
-    """Whether `make test` selects at least one case of the test function."""
+    """Whether the main suite selects at least one case of the test function."""
     module = import_module(path.removesuffix(".py").replace("/", "."))
     module_marks = getattr(module, "pytestmark", [])
     marks = [
@@ -117,6 +118,7 @@ def test_paths_code_symbols_and_make_targets_cited_in_the_docs_exist(page: Path)
     assert set(re.findall(r"`make ([a-z0-9-]+)", text)) <= targets
 
 
+@pytest.mark.slow
 def test_docs_pages_and_headings_cited_in_source_exist() -> None:
     """Checks citations such as `docs/reference/cli.md`, or `docs/reference/cli.md, "Exit codes"` with a heading."""
     folders = ("meshq", "sidecar", "tests", "examples", "benchmarks", "scripts", "broker-config", "deploy")

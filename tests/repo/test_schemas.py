@@ -74,6 +74,7 @@ def examples() -> Iterator[Any]:
 EXAMPLES = list(examples())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PARSERS)
 def test_schema_is_valid_and_describes_every_key(name: str) -> None:
     schema: Any = validator(name).schema

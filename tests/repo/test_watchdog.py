@@ -11,6 +11,8 @@ from meshq.testing import TestMesh
 from tests.support import virtual_time, watchdog
 from tests.support.watchdog import StuckError
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _low_limits(monkeypatch: pytest.MonkeyPatch) -> None:

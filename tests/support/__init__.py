@@ -6,4 +6,4 @@ ROOT = Path(__file__).parents[2]
 """The root of the repository."""
 
 EXTENDED_MARKS = frozenset({"long", "docker", "kubernetes", "browser"})
-"""A test with one of these marks runs in `make test-all`, not in `make test`."""
+"""A test with one of these marks runs in `make test-all`, not in the main suite."""

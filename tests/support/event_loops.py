@@ -22,7 +22,7 @@ from tests.support.harness import Harness
 AsyncTest = Callable[..., Coroutine[Any, Any, None]]
 
 BOTH_LOOPS = ("uvloop", pytest.param("asyncio", marks=pytest.mark.long))
-"""The sidecar runs on uvloop. In `make test`, the harness covers asyncio's own event loop."""
+"""The sidecar runs on uvloop. In the main suite, the harness covers asyncio's own event loop."""
 UVLOOP_TIMEOUT_SECONDS = 240
 """pytest-timeout raises from a signal handler, which does not reliably stop uvloop."""
 

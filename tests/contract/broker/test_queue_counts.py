@@ -128,7 +128,7 @@ servers_in_extended_suite = pytest.mark.parametrize(
     ],
     indirect=True,
 )
-"""RabbitMQ updates its statistics only every five seconds, so `make test` waits for them in one test."""
+"""RabbitMQ updates its statistics only every five seconds, so the main suite waits for them in one test."""
 
 
 async def fill_queue(client: Broker, count: int, name: str = NAME, **more: object) -> None:

@@ -25,7 +25,7 @@ from tests.support.servers.processes import LOOPBACK
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases
 
-pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.smoke]
 
 ASYNC = {"Prefer": "respond-async"}
 

@@ -70,6 +70,7 @@ steps = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(steps, min_size=1, max_size=3), st.sampled_from([20_000, 10**6]))
 async def test_spool_matches_list_model_across_restarts(lives: list[list[tuple[str, int]]], limit: int) -> None:
     """Across restarts, no message is lost, order is preserved, and no process reads a message twice."""

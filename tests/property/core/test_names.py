@@ -27,6 +27,7 @@ PARSERS: list[Callable[[str], object]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parser", PARSERS)
 def test_name_parsers_raise_only_invalid_name_error(parser: Callable[[str], object]) -> None:
     @given(TEXTS)

@@ -104,6 +104,7 @@ SHORT_RESPONSE = txt_response("x")
 LONG_RESPONSE = txt_response(*["x" * 250] * 20)
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(
     packet=queries() | mutated_queries() | st.binary(max_size=600),

@@ -1,5 +1,6 @@
 """The gateway's indexed route lookup agrees with a linear scan of all rules."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -50,6 +51,7 @@ def matches_rule(
     )
 
 
+@pytest.mark.slow
 @given(rules, st.sampled_from(HOSTS[2::2]), paths, st.sampled_from((b"GET", b"POST")), PAIRS, PAIRS)
 def test_rule_table_returns_matching_rule_with_highest_precedence(rules, host, sent, method, headers, queries) -> None:
     path = normalize_path(sent) or b""

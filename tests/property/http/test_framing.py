@@ -61,6 +61,7 @@ def generate_bodies() -> Iterator[bytes]:
                 yield body[:at] + byte + body[at + removed :]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("read", "head", "error"),
     [(read_request, REQUEST, 400), (read_response, RESPONSE, FailureKind.CONNECTION_BROKEN)],

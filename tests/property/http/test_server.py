@@ -140,6 +140,7 @@ def _chunks(draw: st.DrawFn, body: bytes) -> bytes:
     return b"".join(parts) + b"0\r\n" + trailer + b"\r\n"
 
 
+@pytest.mark.slow
 @given(st.lists(valid_requests(), min_size=1, max_size=4), st.integers(1, 50))
 def test_valid_request_reaches_handler_unchanged(requests: list[tuple[HttpRequest, bytes]], step: int) -> None:
     raw = b"".join(text for _, text in requests)

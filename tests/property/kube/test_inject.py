@@ -4,6 +4,7 @@ import json
 from random import Random
 from typing import Any
 
+import pytest
 import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -141,6 +142,7 @@ def add_comments(text: str) -> str:
     return "\n".join(lines) + "\n"
 
 
+@pytest.mark.slow
 @settings(max_examples=settings().max_examples // 2)  # each example parses several manifests
 @given(st.integers(0, 2**64), st.booleans())
 def test_inject_is_correct_idempotent_and_reversible_for_any_manifest_style(seed: int, native: bool) -> None:

@@ -189,6 +189,7 @@ async def check_slots_are_free(harness: Harness, scenario: Scenario) -> None:
     assert [len(instance.app.in_flight) for instance in instances] == [CONCURRENCY] * len(instances)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("fault_set", FAULT_SETS, ids=lambda names: names.replace(" ", "+"))
 async def test_calls_keep_their_guarantees_despite_late_repeated_and_forged_records(

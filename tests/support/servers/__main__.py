@@ -2,6 +2,7 @@
 
 A requirement is `servers` (RabbitMQ and Redis), `libfaketime` or the name of a program. As root on Debian, missing ones
 are installed. For other users only missing servers are an error: a test that lacks a program is skipped.
+With `optional-servers`, so is a test that lacks a server.
 """
 
 import os
@@ -23,12 +24,13 @@ SERVERS = (
 
 
 def main(requirements: list[str]) -> int:
+    programs = [name for name in requirements if name not in ("servers", "optional-servers")]
     try:
-        packages = _prepare_servers() if "servers" in requirements else []
+        packages = _prepare_servers(are_required="servers" in requirements) if programs != requirements else []
     except ServerUnavailableError as error:
         print(f"tests: {error}", file=sys.stderr)
         return 1
-    missing = [name for name in requirements if name != "servers" and not _is_installed(name)]
+    missing = [name for name in programs if not _is_installed(name)]
     if _can_install():
         packages += sorted({DEBIAN_PACKAGES.get(name, name) for name in missing})
     elif missing:
@@ -43,7 +45,7 @@ def _is_installed(name: str) -> bool:
     return bool(faketime.find_library() if name == "libfaketime" else shutil.which(name))
 
 
-def _prepare_servers() -> list[str]:
+def _prepare_servers(*, are_required: bool) -> list[str]:
     """Report the source of each server and pull its image. Returns the Debian packages to install."""
     packages = []
     for name, variable, image, package, installed in SERVERS:
@@ -63,8 +65,11 @@ def _prepare_servers() -> list[str]:
         elif _can_install():
             packages.append(package)
             source = f"the Debian package {package}"
-        else:
+        elif are_required:
             raise ServerUnavailableError(f"{name} not found: start Docker, install {package}, or set {variable}")
+        else:
+            print(f"tests: {name} not found; the tests that need it will be skipped", flush=True)
+            continue
         print(f"tests: {name} comes from {source}", flush=True)
     return packages
 

@@ -21,7 +21,7 @@ MANAGEMENT_URL_VARIABLE = "MESHQ_TEST_MANAGEMENT_URL"
 PROMETHEUS_URLS_VARIABLE = "MESHQ_TEST_PROMETHEUS_URLS"
 REDIS_URL_VARIABLE = "MESHQ_TEST_REDIS_URL"
 IS_LONG_RUN = bool(os.environ.get("MESHQ_TEST_LONG"))
-"""Whether this run includes the long tests that `make test` omits."""
+"""Whether this run includes the long tests that the main suite omits."""
 
 CLIENT_LOCAL_LEADERS = "queue_leader_locator = client-local"
 """Setting for the shared cluster, on which tests declare thousands of queues on a busy machine.
@@ -51,7 +51,7 @@ def should_use_docker(installed: object) -> bool:
 def _unavailable_error(server: str, variable: str) -> ServerUnavailableError:
     if os.environ.get(variable):  # only the tests that start a server of their own are affected
         return MissingRequirementError(f"needs Docker or an installed {server}, to start a server of its own")
-    return ServerUnavailableError(f"the tests need {server}: start Docker, install {server}, or set {variable}")
+    return MissingRequirementError(f"needs {server}: start Docker, install {server.lower()}-server, or set {variable}")
 
 
 @contextmanager

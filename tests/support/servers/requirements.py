@@ -1,7 +1,7 @@
-"""Optional requirements of individual tests: Linux, root and external programs.
+"""Optional requirements of individual tests: Linux, root, servers and external programs.
 
 A test declares one with a mark (`needs_linux`, `needs_root`, `needs_program("dig")`), or a helper raises
-MissingRequirementError. Either way, tests/conftest.py skips the test and reports the reason.
+MissingRequirementError. Either way, tests/conftest.py skips the test and reports the reason. In CI, the test fails.
 """
 
 import os
@@ -34,11 +34,6 @@ class MissingRequirementError(ServerUnavailableError):
     """This machine lacks something that only some tests need. The message names it."""
 
 
-def can_skip() -> bool:
-    """False in CI as root: there `make` installs every requirement, so a skip would hide a broken set-up."""
-    return not (os.environ.get("CI") and os.geteuid() == 0)
-
-
 def require_linux() -> None:
     if sys.platform != "linux":
         raise MissingRequirementError("needs Linux")
@@ -47,7 +42,7 @@ def require_linux() -> None:
 def require_root() -> None:
     require_linux()
     if os.geteuid() != 0:
-        raise MissingRequirementError("needs root")
+        raise MissingRequirementError("needs root: run the command with sudo")
 
 
 def require_program(name: str) -> str:

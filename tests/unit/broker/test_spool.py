@@ -444,6 +444,7 @@ async def test_spool_recovers_from_corruption_while_open(tmp_path: Path) -> None
         assert set(record_numbers(take_all(spool))) == {200}
 
 
+@pytest.mark.slow
 async def test_spool_with_truncated_wal_recovers_to_last_complete_commit(tmp_path: Path) -> None:
     """Simulates a power failure, after which only unacknowledged messages may be missing."""
     async with open_spool(tmp_path, limit=2**30) as spool:

@@ -107,6 +107,7 @@ def test_usage_error_exits_with_2(arguments: list[str]) -> None:
     assert result.output.startswith("Usage: ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -236,6 +237,7 @@ def test_dev_accepts_external_broker_without_external_registry(empty_folder: Pat
     assert run(app, ["dev", "--check", "--broker", "amqp://h/v", "--registry", "redis://r"]).exit_code == 0
 
 
+@pytest.mark.slow
 def test_python_m_meshq_prints_version_help_and_usage_errors() -> None:
     def meshq(*arguments: str) -> "subprocess.CompletedProcess[str]":
         command = [sys.executable, "-m", "meshq", *arguments]
@@ -249,6 +251,7 @@ def test_python_m_meshq_prints_version_help_and_usage_errors() -> None:
     assert meshq("call").returncode == 2
 
 
+@pytest.mark.slow
 def test_help_imports_no_server_code() -> None:
     """The help is fast only because the commands import their dependencies lazily."""
     script = (

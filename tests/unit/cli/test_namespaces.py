@@ -4,6 +4,8 @@ import asyncio
 import re
 from typing import Any
 
+import pytest
+
 from meshq.control.tokens import RegistrationTokens
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import service_topology, shared_topology
@@ -132,6 +134,7 @@ async def test_mesh_wide_deletions_require_a_choice_of_namespaces(harness: Harne
     assert await list_namespaces(harness, "dead list lost") == ["staging"]
 
 
+@pytest.mark.slow
 async def test_calls_and_events_reach_the_named_namespace(harness: Harness) -> None:
     subscribe = "paid:payments.settled=/paid"
     shop, staging = [await start(harness, "orders", each, MESHQ_SUBSCRIBE=subscribe) for each in NAMESPACES]
@@ -147,6 +150,7 @@ async def test_calls_and_events_reach_the_named_namespace(harness: Harness) -> N
     assert await list_namespaces(harness, "subscriptions -n staging orders") == ["staging"]
 
 
+@pytest.mark.slow
 async def test_records_and_hints_name_services_as_users_write_them(harness: Harness) -> None:
     shop, _ = [await start(harness, "orders", each, 422) for each in NAMESPACES]
     web = await start(harness, "web", "staging")

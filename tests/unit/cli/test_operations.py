@@ -68,6 +68,7 @@ async def test_name_that_matches_nothing_is_reported_with_the_closest_name(harne
 # --- route ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_route_set_and_clear_change_the_version_that_serves_calls(harness: Harness) -> None:
     await start_orders(harness, "2.0.0")
     await start_orders(harness, "1.4.0")
@@ -169,6 +170,7 @@ async def test_resume_ends_only_the_named_pause_and_lists_those_that_remain(harn
     assert (await harness.cli("pause", "orders@3")).err.endswith("orders has no v3; it has v1, v2\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "unpaused"), [("2.1.1", {"2.1.0"}), ("2.1.1+abc", {"2.1.0", "2.1.1+def"})])
 async def test_paused_release_and_its_later_instances_receive_nothing(
     harness: Harness, release: str, unpaused: set[str]
@@ -226,6 +228,7 @@ async def test_drain_with_wait_returns_when_the_running_call_has_finished(harnes
 # --- retire -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_retire_removes_a_version_only_after_its_blockers_are_resolved(harness: Harness) -> None:
     old = await start_orders(harness, "1.4.0", 404, MESHQ_SUBSCRIBE="settled:payments.settled@1=/on/settled")
     await start_orders(harness, "2.0.0")

@@ -3,9 +3,13 @@
 import asyncio
 from typing import Any
 
+import pytest
+
 from meshq.core.traffic.admission import AdmissionReason, describe_reasons
 from tests.support import ROOT
 from tests.support.harness import Harness
+
+pytestmark = pytest.mark.slow
 
 REPORT_DELAY_SECONDS = 11
 """The virtual time of a heartbeat plus the control API's caching."""

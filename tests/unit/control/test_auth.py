@@ -206,6 +206,7 @@ def test_registration_token_is_specific_to_its_service_mesh_name_and_secret() ->
     assert not RegistrationTokens("shop", []).is_valid("orders", token.encode())
 
 
+@pytest.mark.slow
 async def test_configured_read_token_is_required_for_reads_and_allows_no_changes(harness: Harness) -> None:
     harness.control_options["access"] = ApiAccessRules("mesh", operator_token="operators", read_token="readers")
     await register(harness, "orders", "host-a")

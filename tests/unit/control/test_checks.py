@@ -265,6 +265,7 @@ async def test_mesh_check_reports_queued_messages_that_have_no_consumer(harness:
     assert "× orders@1 has no ready instance" in result.out.splitlines()
 
 
+@pytest.mark.slow
 async def test_mesh_check_reports_failures_that_are_too_rare_for_a_rate_until_an_attempt_succeeds(
     harness: Harness,
 ) -> None:

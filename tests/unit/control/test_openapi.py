@@ -14,6 +14,7 @@ async def test_document_is_valid_openapi(harness: Harness) -> None:
     validate((await harness.control("GET /openapi.json")).json())
 
 
+@pytest.mark.slow
 async def test_undocumented_method_gets_405_that_lists_the_allowed_methods(harness: Harness) -> None:
     for path, operations in (await harness.control("GET /openapi.json")).json()["paths"].items():
         if not path.startswith("/v1/call/"):

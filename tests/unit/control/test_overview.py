@@ -193,6 +193,7 @@ def test_versions_are_not_compared_after_few_attempts(fast_attempts: int, slow_a
     assert problems.find_problems(overview) == []
 
 
+@pytest.mark.slow
 async def test_check_reports_a_crash_for_a_minute_after_the_restart(harness: Harness) -> None:
     orders = await harness.start("orders")
     web = await harness.start_client("web")

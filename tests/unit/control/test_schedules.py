@@ -88,6 +88,7 @@ async def test_three_replicas_queue_one_job_for_a_service_without_instances(harn
     assert (await harness.depth("meshq.orders.v1.work")).ready == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [200, 400])
 async def test_runs_of_a_redis_outage_start_once_afterwards_and_keep_their_results(
     harness: Harness, status: int

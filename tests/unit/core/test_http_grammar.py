@@ -61,6 +61,7 @@ def test_header_names_must_be_non_empty_and_within_limit() -> None:
     assert not are_valid_header_names([b""])
 
 
+@pytest.mark.slow
 def test_header_name_caches_use_bounded_memory() -> None:
     """Header names are cached even if they never recur."""
     tracemalloc.start()

@@ -13,6 +13,8 @@ from socket import create_server
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from meshq.core.http import HttpRequest
 from meshq.core.selectors import parse_address
 from meshq.dev import checks, meshfile, servers
@@ -24,6 +26,8 @@ from meshq.dev.scaling import ReplicaScaler, select_replicas_to_remove
 from meshq.runtime.clock import SystemClock
 from tests.support.fakes.signals import FakeSignals, make_signal
 from tests.support.processes.dev_mesh import free_port_block, wait_for_exit
+
+pytestmark = pytest.mark.slow
 
 TIMEOUT_SECONDS = 60
 

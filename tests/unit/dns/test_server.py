@@ -195,6 +195,7 @@ async def test_unsupported_edns_version_gets_badvers() -> None:
         assert not response.answer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("payload", "max_bytes"), [(None, 512), (0, 512), (100, 512), (1232, 1232), (65535, 4096)])
 async def test_large_response_is_truncated_over_udp_but_complete_over_tcp(payload: int | None, max_bytes: int) -> None:
     async with running_dns_server(LARGE_SNAPSHOT) as harness:

@@ -98,6 +98,7 @@ async def test_large_bodies_and_websockets_are_streamed(tmp_path: Path) -> None:
             assert await peer.reader.readexactly(5) == b"frame"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("objects", "status", "report"),
     [
@@ -155,6 +156,7 @@ async def test_ingress_reaches_exempt_service_in_a_namespace_with_injection(tmp_
         await gateway.wait_for_status(200, "GET /\nHost: old.example")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("endpoint", "report"),
     [
@@ -172,6 +174,7 @@ async def test_unsafe_endpoint_is_not_used(tmp_path: Path, endpoint: str, report
         assert (await gateway.request("GET /")).get(b"meshq-error") == b"no-instance"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("gateway_namespace", "namespace", "body"),
     [("", "", b"mesh"), ("infra", "shop", b"mesh"), ("infra", "other", b"direct")],

@@ -214,6 +214,7 @@ async def test_request_waits_in_the_queue_until_its_stopped_service_starts_again
         assert (response.status, response.body) == (200, b"hi")
 
 
+@pytest.mark.slow
 async def test_requests_get_503_when_pending_requests_use_up_the_memory_budget(tmp_path: Path) -> None:
     held: list[HttpExchange] = []
     responding = asyncio.Event()
@@ -312,6 +313,7 @@ async def test_mirrored_request_with_an_idempotency_key_reaches_both_versions(tm
         assert mirrored == [b"1"]
 
 
+@pytest.mark.slow
 async def test_config_reload_keeps_connections_open_and_ignores_invalid_file(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -360,6 +362,7 @@ async def test_port_in_use_does_not_block_other_listeners_and_is_retried(tmp_pat
         await poll_until(partial(serves, taken))
 
 
+@pytest.mark.slow
 async def test_certificate_is_selected_by_sni_and_reloaded_on_change(tmp_path: Path) -> None:
     authority = trustme.CA()
     trust = ssl.create_default_context()
@@ -400,6 +403,7 @@ async def test_certificate_is_selected_by_sni_and_reloaded_on_change(tmp_path: P
         await poll_until(renewed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("host", "days", "reason"), [("shop.example", -1, "expired"), ("other.example", 90, "mismatch")]
 )
@@ -449,6 +453,7 @@ async def test_invalid_certificate_affects_only_its_listener_and_can_be_replaced
         await poll_until(silent)
 
 
+@pytest.mark.slow
 async def test_certificate_rotation_under_load_fails_no_request(tmp_path: Path) -> None:
     """The certificate and key are written one after the other, as usual, so they briefly do not match."""
     authority, trust = trustme.CA(), ssl.create_default_context()
@@ -529,6 +534,7 @@ async def test_request_gets_421_when_host_header_and_sni_select_different_listen
         await client.close()
 
 
+@pytest.mark.slow
 async def test_gateway_serves_http2_over_tls_and_cleartext(tmp_path: Path) -> None:
     authority, trust = trustme.CA(), ssl.create_default_context()
     authority.configure_trust(trust)
@@ -583,6 +589,7 @@ routes: [{{rules: [{{backendRefs: [orders]}}]}}]
         await poll_until(older)
 
 
+@pytest.mark.slow
 async def test_listener_with_client_ca_requires_valid_client_certificate(tmp_path: Path) -> None:
     authority, partners = trustme.CA(), trustme.CA()
     issued, shown = authority.issue_cert("shop.example"), partners.issue_cert("ann@partner.example")
@@ -692,6 +699,7 @@ async def test_gateway_drains_without_error_after_proxy_protocol_is_enabled_on_i
         await gateway.gateway.drain()
 
 
+@pytest.mark.slow
 async def test_rolling_restart_of_gateways_loses_no_request(tmp_path: Path) -> None:
     """The clients reuse their connections and never retry, like a load balancer that forwards a POST."""
     clients = 16

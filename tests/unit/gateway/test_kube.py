@@ -916,6 +916,7 @@ class TlsIngressApi(EmptyApi):
         ], "1"
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_rejected_status_write_backs_off_without_blocking_other_writes(
     clock: ManualClock, caplog: pytest.LogCaptureFixture

@@ -59,6 +59,7 @@ async def start_old_pod(gateway: ClusterGateway, backend: str, app_port: int) ->
     await wait_for_bodies(gateway, b"old")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["web", "web-public"])
 async def test_ready_pods_serve_while_injection_is_enabled_and_disabled(tmp_path: Path, backend: str) -> None:
     async with gateway_and_app(tmp_path) as (gateway, app_port):
@@ -128,6 +129,7 @@ async def test_external_auth_needs_no_port_for_a_meshed_service(tmp_path: Path) 
         await gateway.wait_for_status(200)
 
 
+@pytest.mark.slow
 async def test_service_name_from_a_variable_reference_is_not_taken_literally(tmp_path: Path) -> None:
     async with gateway_and_app(tmp_path) as (gateway, app_port):
         put_new_pod(gateway, app_port, service="$(APP)")
@@ -163,6 +165,7 @@ async def test_async_route_queues_jobs_while_pods_without_sidecars_remain(tmp_pa
         await gateway.wait_for_status(202, "POST /")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_pod", [True, False])
 async def test_route_to_second_port_never_reaches_the_app_port(tmp_path: Path, has_pod: bool) -> None:
     async with gateway_and_app(tmp_path) as (gateway, app_port):
@@ -185,6 +188,7 @@ async def test_route_to_second_port_never_reaches_the_app_port(tmp_path: Path, h
         await gateway.wait_for_status(500)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_pod", [True, False])
 async def test_second_service_reaches_only_its_own_pods_through_the_mesh(tmp_path: Path, has_pod: bool) -> None:
     async with gateway_and_app(tmp_path) as (gateway, app_port):
@@ -218,6 +222,7 @@ async def test_async_route_accepts_jobs_while_a_rollout_changes_the_app_port(tmp
         await gateway.wait_for_status(500, "POST /")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_service", ["web", "blue"])
 async def test_service_reaches_the_ready_pods_of_several_mesh_services(tmp_path: Path, first_service: str) -> None:
     async with gateway_and_app(tmp_path) as (gateway, app_port):

@@ -11,6 +11,7 @@ from tests.support.gateway import RunningGateway, poll_until
 from tests.support.gateway_cluster import RecordingApp
 
 
+@pytest.mark.slow
 async def test_bare_backend_is_in_the_namespace_of_the_gateway_and_a_qualified_one_in_its_own(tmp_path: Path) -> None:
     text = """
     listeners: [{port: PORT}]

@@ -130,6 +130,7 @@ async def test_targets_of_one_policy_share_its_rate_limit(tmp_path: Path) -> Non
         assert [(await gateway.request(f"GET /\nHost: {host}")).status for host in hosts] == [200, 200, 429, 429]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "report"),
     [
@@ -169,6 +170,7 @@ async def test_policy_that_cannot_be_applied_closes_only_its_route(tmp_path: Pat
         assert (await gateway.request("GET /admin")).get(b"strict-transport-security")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_meshed", [False, True])
 async def test_authorization_server_decides_and_its_failures_reject_the_request(
     tmp_path: Path, is_meshed: bool

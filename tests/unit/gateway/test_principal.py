@@ -53,6 +53,7 @@ async def start_gateway(folder: Path, access: str) -> AsyncIterator[RunningGatew
         yield gateway
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("access", "ann", "bob", "refreshed_ann"),
     [

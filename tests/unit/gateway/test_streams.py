@@ -94,6 +94,7 @@ async def test_event_stream_is_filtered_holds_its_slot_and_is_cancelled_with_its
         assert (await gateway.request(f"GET /jobs\n{WEBSOCKET}")).status == 400
 
 
+@pytest.mark.slow
 async def test_slow_bodies_are_streamed_up_to_the_limit_and_buffered_beyond_it(tmp_path: Path) -> None:
     routes = ROUTES.replace("waiting: 4", "waiting: 100")
     async with serving(tmp_path, routes, app_concurrency="2") as (gateway, app):

@@ -63,6 +63,7 @@ async def test_gateway_enforces_max_body_and_max_header_settings(harness: Harnes
         assert (await fetch(port, "GET /", headers={"X-Big": "x" * 2048})).status == 431
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "seconds"),
     [("", 60), ("trustedProxies: [127.0.0.1]", 960), ("trustedProxies: [127.0.0.1]\nlimits: {idleTimeout: 5s}", 5)],

@@ -177,6 +177,7 @@ async def test_connections_are_reused_after_the_app_has_paused(monkeypatch: pyte
         await asyncio.gather(send_get(client), serve(connection))
 
 
+@pytest.mark.slow
 async def test_app_connection_limit_is_detected_and_lifted_when_app_adds_threads() -> None:
     async with running_app() as (client, started), generate_load(client) as changed:
         while client.app_connection_limit != 1:

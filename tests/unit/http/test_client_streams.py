@@ -101,6 +101,7 @@ async def test_cancelling_idling_or_closing_ends_a_stream_and_its_connection() -
     assert open_stream.error == "the HTTP client is closed"
 
 
+@pytest.mark.slow
 async def test_full_duplex_transfer_is_paced_by_the_response_reader() -> None:
     async def script(peer: RawPeer, _: int) -> None:
         assert b"Content-Length: %d\r\n" % BULK_BYTES in await read_head(peer)

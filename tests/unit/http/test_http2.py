@@ -558,6 +558,7 @@ def window_update(more: int, stream: int = 0) -> bytes:
     return frame(WINDOW_UPDATE, more.to_bytes(4, "big"), stream)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flood_frame",
     [
@@ -655,6 +656,7 @@ def test_resets_of_older_streams_do_not_count_toward_flood_protection() -> None:
     assert not client.goaways
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "provoke",
     [lambda stream: window_update(2**31 - 1, stream), lambda stream: 2 * frame(DATA, b"x", stream)],
@@ -909,6 +911,7 @@ def test_pending_response_is_still_sent_after_client_sends_goaway() -> None:
 # --- over sockets -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_one_port_serves_http1_and_concurrent_http2_requests() -> None:
     large = bytes(range(256)) * 2048
 

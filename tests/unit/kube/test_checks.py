@@ -11,6 +11,8 @@ from meshq.core.diagnostics.findings import CheckStatus
 from meshq.kube.checks import ClusterFacts, DryRunResult, PodQuery, check_cluster, get_excluded_namespaces
 from tests.support.chart import parse_manifests, render_manifests
 
+pytestmark = pytest.mark.slow
+
 NOW = datetime(2026, 6, 1, tzinfo=UTC)
 WEBHOOK = {"webhooks": [{"clientConfig": {"service": {"name": "meshq-webhook", "namespace": "mesh"}}}]}
 

@@ -308,6 +308,7 @@ def test_inject_warns_when_two_workloads_share_service_name() -> None:
     assert "deployment/cart is also service orders" in warned[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("native", [True, False])
 def test_injected_manifest_matches_kubernetes_schema(native: bool) -> None:
     text = inject(with_annotations(host_ports="80", spool_dir="/spool"), SidecarDefaults(native=native)).text

@@ -57,6 +57,7 @@ async def test_called_version_gets_a_scale_from_zero_signal_even_if_the_call_fai
     assert await activated() == ["orders.v2"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when_absent", ["wait", "fail"])
 @pytest.mark.parametrize("state", ["starting", "ready", "paused", "unhealthy", "draining", "down"])
 async def test_scale_from_zero_is_signalled_only_if_all_instances_are_draining_or_down(

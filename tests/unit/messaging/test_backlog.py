@@ -10,6 +10,8 @@ from meshq.interfaces import BrokerUnavailableError, QueueStats
 from meshq.messaging import backlog_limiter
 from tests.support.harness import Harness, Pod
 
+pytestmark = pytest.mark.slow
+
 ASYNC = {"Meshq-Async": "1"}
 WORK = "meshq.orders.v1.work"
 

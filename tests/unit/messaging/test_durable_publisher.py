@@ -301,6 +301,7 @@ async def test_native_event_to_a_missing_queue_gets_404(harness: Harness) -> Non
 # --- with a spool -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("outcome", "seconds"),
     [

@@ -179,6 +179,7 @@ async def test_idempotency_key_deduplicates_across_instances(harness: Harness) -
     assert await shop.metric("meshq_fast_path_sent_total") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["pause", "drain", "exit", "app stop"])
 async def test_call_waits_in_the_shared_queue_if_its_instance_has_left_unnoticed(harness: Harness, event: str) -> None:
     shop, (orders,) = await start_mesh(harness)
@@ -285,6 +286,7 @@ async def test_reply_in_transit_is_not_resent_for_each_probe(harness: Harness, m
     assert ((await call).status, len(orders.app.requests)) == (200, 1)  # it was lost after all
 
 
+@pytest.mark.slow
 async def test_calls_use_the_shared_queue_if_an_instance_lacks_the_binding(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

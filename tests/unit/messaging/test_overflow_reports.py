@@ -164,6 +164,7 @@ async def test_report_of_a_caller_that_is_not_allowed_is_ignored(harness: Harnes
     assert (await get_queue_row(harness))["ready"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gives_up_by", ["timeout", "disconnect"])
 async def test_scaling_signal_has_the_depth_age_and_arrivals_of_an_overflow(harness: Harness, gives_up_by: str) -> None:
     orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")

@@ -14,6 +14,8 @@ from meshq.runtime.clock import ManualClock
 from meshq_sidecar.inbound.app_client import AppClient
 from tests.support.harness import Harness, Pod, Response
 
+pytestmark = pytest.mark.slow
+
 CALL_SECONDS = 0.25
 TIMEOUT_SECONDS = 2
 TIMEOUT = {"Meshq-Timeout": f"{TIMEOUT_SECONDS}s"}

@@ -99,6 +99,7 @@ async def test_new_major_version_gets_unversioned_calls_only_once_it_is_current(
 # --- weights and stickiness -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @both_kinds
 async def test_calls_are_split_between_versions_in_proportion_to_their_weights(harness: Harness, kind: Headers) -> None:
     *_, checkout = await start_versions(harness, "1.0.0", "2.0.0", "3.0.0")
@@ -120,6 +121,7 @@ async def test_weight_of_a_version_that_never_existed_is_ignored(harness: Harnes
     assert await routed_to(checkout) == "no-such-version"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("header", "weaker"), [("X-User", "Meshq-Key"), ("Meshq-Key", "Idempotency-Key"), ("Idempotency-Key", "X-Other")]
 )
@@ -156,6 +158,7 @@ async def test_raising_the_weight_of_a_version_moves_sticky_sessions_only_to_tha
 # --- no ready instance ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @both_kinds
 async def test_fallback_is_the_first_listed_version_with_a_ready_instance(harness: Harness, kind: Headers) -> None:
     v1, v2, v3, checkout = await start_versions(harness, "1.0.0", "2.0.0", "3.0.0")
@@ -188,6 +191,7 @@ async def test_call_waits_in_the_queue_by_default_if_its_version_has_no_ready_in
     assert await call == 2
 
 
+@pytest.mark.slow
 @both_kinds
 async def test_calls_get_503_if_no_instance_is_ready_and_the_route_policy_is_to_fail(
     harness: Harness, kind: Headers
@@ -339,6 +343,7 @@ async def test_mirrored_durable_call_has_no_result_or_callback(harness: Harness)
     assert mirrored.deadline_ms == mirrored.durable.accepted_ms + 60_000
 
 
+@pytest.mark.slow
 @both_kinds
 @pytest.mark.parametrize(("percent", "tolerance"), [(0, 0), (25, 10), (100, 0)])
 async def test_only_the_configured_percentage_of_calls_is_mirrored(
@@ -367,6 +372,7 @@ async def test_calls_are_not_mirrored_to_the_called_version_or_to_a_version_that
     assert (await mirror_counts(checkout), len(checkout.broker.published)) == ((0, 0), 2)
 
 
+@pytest.mark.slow
 @both_kinds
 @pytest.mark.parametrize("obstacle", ["denial", "backlog"])
 async def test_rejected_mirror_request_does_not_affect_original_call(
@@ -390,6 +396,7 @@ async def test_rejected_mirror_request_does_not_affect_original_call(
     assert (await mirror_counts(checkout), len(v2.app.requests)) == ((0, 1), before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("headers", [ASYNC, ASYNC | {"Meshq-Delay": "1s"}], ids=["durable", "delayed"])
 async def test_job_with_an_ordering_key_is_not_mirrored_to_a_version_without_ordered_queues(
     harness: Harness, headers: Headers
@@ -405,6 +412,7 @@ async def test_job_with_an_ordering_key_is_not_mirrored_to_a_version_without_ord
     assert await mirror_counts(checkout) == (0, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [{}, {"Meshq-Key": "a"}])
 async def test_mirrored_call_has_the_same_delay_as_the_original(harness: Harness, key: Headers) -> None:
     v1, v2, checkout = await start_mirror(harness, MESHQ_ORDERED="1")

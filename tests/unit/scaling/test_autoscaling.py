@@ -58,6 +58,7 @@ async def complete_one(checkout: Pod, orders: Pod, seconds: float) -> None:
     request.respond(200)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["request-reply", "fast path", "durable", "ordered", "event"])
 async def test_service_scales_to_zero_only_after_its_long_request_ends_and_the_idle_time_passes(
     harness: Harness, kind: str
@@ -80,6 +81,7 @@ async def test_service_scales_to_zero_only_after_its_long_request_ends_and_the_i
     assert await desired_during(harness, 15) == [1, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fast_path", [False, True])
 async def test_request_reply_calls_count_as_arrivals(harness: Harness, fast_path: bool) -> None:
     orders, checkout = await start_orders(harness), await harness.start_client("checkout")
@@ -102,6 +104,7 @@ async def test_fast_path_call_of_a_lost_instance_does_not_keep_the_service_busy(
     assert (await desired_during(harness, 120))[-1] == 0
 
 
+@pytest.mark.slow
 async def test_message_in_flight_at_a_draining_instance_keeps_the_service_from_being_idle(harness: Harness) -> None:
     """Only the broker shows this message: a draining instance is no replica, so its load report is ignored."""
     draining = await start_orders(harness)
@@ -120,6 +123,7 @@ async def test_message_in_flight_at_a_draining_instance_keeps_the_service_from_b
     assert await desired_during(harness, 35) == [3, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("service_time_is_known", [False, True])
 async def test_desired_replicas_stay_at_one_while_the_last_instance_drains_a_message(
     harness: Harness, service_time_is_known: bool
@@ -141,6 +145,7 @@ async def test_desired_replicas_stay_at_one_while_the_last_instance_drains_a_mes
     assert (row["past"][0]["desired"], row["limitedBy"]) == (1, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["request-reply", "durable"])
 async def test_version_is_not_scaled_to_zero_while_it_handles_a_request_for_another_version(
     harness: Harness, kind: str
@@ -159,6 +164,7 @@ async def test_version_is_not_scaled_to_zero_while_it_handles_a_request_for_anot
     assert await desired_during(harness, 35, "orders.v2") == [1, 0]
 
 
+@pytest.mark.slow
 async def test_replicas_busy_with_long_requests_are_not_scaled_down(harness: Harness) -> None:
     pods = [await start_orders(harness, MESHQ_APP_CONCURRENCY="2") for _ in range(3)]
     checkout = await harness.start_client("checkout")
@@ -288,6 +294,7 @@ async def test_call_scales_a_service_from_zero_without_waiting_for_the_next_eval
     assert harness.now - started_at < 0.1
 
 
+@pytest.mark.slow
 async def test_direct_scaling_drains_the_least_busy_pod_and_removes_it_when_its_work_is_done(harness: Harness) -> None:
     checkout = await harness.start_client("checkout")
     pods: dict[str, Pod] = {}

@@ -365,6 +365,7 @@ async def test_stale_scaling_decision_can_scale_up_but_not_down(tmp_path: Path) 
 # --- errors ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("verb", "resource"),
     [

@@ -215,6 +215,7 @@ def test_write_request_gets_405(signals: FakeSignals) -> None:
     assert request_json(signals, DESIRED, "DELETE") == (405, failure(405, "MethodNotAllowed", "metrics are read-only"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("selector", ["", "service=orders", "service=orders,version=2"])
 @pytest.mark.parametrize("metric", external_metrics.GAUGE_BY_METRIC_NAME)
 def test_whole_response_is_503_if_one_topic_has_stale_statistics(

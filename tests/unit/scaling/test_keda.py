@@ -351,6 +351,7 @@ print(json.dumps({
 """
 
 
+@pytest.mark.slow
 async def test_keda_client_without_the_stream_metric_spec_rpc_is_supported(
     signals: FakeSignals, tmp_path: Path
 ) -> None:

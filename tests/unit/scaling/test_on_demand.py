@@ -36,6 +36,7 @@ async def test_history_lists_only_decisions_that_changed_replica_counts(harness:
     assert row["past"][1].items() >= {"ready": 0, "reason": row["reason"]}.items()
 
 
+@pytest.mark.slow
 async def test_sampling_stops_ten_minutes_after_the_last_request_and_restarts_with_the_next(harness: Harness) -> None:
     sampler, evaluations = harness.sampler(), list[float]()
     sampler.on_evaluation(evaluations.append)

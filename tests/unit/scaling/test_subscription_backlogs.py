@@ -10,6 +10,8 @@ from meshq.scaling.sampler import Sampler
 from tests.contract.delivery.helpers import pause, publish_numbers, resume, subscription
 from tests.support.harness import Harness, Pod
 
+pytestmark = pytest.mark.slow
+
 
 async def start_versions(harness: Harness, mode: str = "shared") -> list[Pod]:
     subscribe = json.dumps([subscription(mode=mode)])

@@ -84,6 +84,7 @@ async def test_ctx_retry_repeats_the_last_nested_call_but_deduplicates_earlier_o
     assert billing.call_counts == {"charge": 1, "pack": 3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("distinct_calls", [1, 2, 100])
 async def test_retry_state_does_not_grow_with_deferrals(distinct_calls: int) -> None:
     billing, orders, sizes = Billing(), Service("orders"), list[int]()

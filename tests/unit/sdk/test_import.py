@@ -11,6 +11,8 @@ import pytest
 
 from tests.support import ROOT
 
+pytestmark = pytest.mark.slow
+
 HEAVY_MODULES = (
     *("pika", "redis", "httptools", "uvloop", "prometheus_client", "ruamel", "dns", "sqlite3"),
     *("pydantic", "pydantic_core", "anyio", "typer", "rich"),

@@ -52,6 +52,7 @@ async def test_watch_yields_each_state_and_progress_report_until_the_job_finishe
     assert [status for status in statuses if status in expected] == expected
 
 
+@pytest.mark.slow
 async def test_reports_in_a_tight_loop_are_merged_and_the_last_one_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     documents = Service("documents")
 
@@ -142,6 +143,7 @@ async def test_progress_stops_a_cancelled_sync_handler_and_its_dependency_can_ro
         assert errors == ["cancelled"]
 
 
+@pytest.mark.slow
 async def test_cancelled_sync_handler_keeps_its_slot_until_it_returns() -> None:
     documents, steps = Service("documents"), list[str]()
 

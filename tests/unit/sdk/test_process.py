@@ -67,6 +67,7 @@ else:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "argument", "expected"),
     [

@@ -111,6 +111,7 @@ def run_python(script: str, **environment: str) -> subprocess.CompletedProcess[s
     )
 
 
+@pytest.mark.slow
 def test_run_without_a_sidecar_exits_with_an_explanation() -> None:
     url = f"http://127.0.0.1:{free_port()}"
     script = "from meshq.sdk.transport import manager; manager.CONNECT_WARNING_DELAY_SECONDS = 0; import meshq; meshq.Service('orders').run()"
@@ -134,6 +135,7 @@ Service("orders").run()
 """
 
 
+@pytest.mark.slow
 def test_run_exits_even_if_handler_thread_hangs() -> None:
     process = run_python(HUNG_THREAD)
     assert process.returncode == 1

@@ -38,6 +38,7 @@ def test_problem_becomes_a_problem_json_response(where: str) -> None:
     assert response.json().items() >= {"code": "sold-out", "detail": "no tea", "left": 0, "retryable": False}.items()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["exception", "stop-iteration", "cancelled", "exit"])
 async def test_handler_exception_is_logged_and_its_details_are_hidden_from_caller(
     how: str, caplog: pytest.LogCaptureFixture
@@ -138,6 +139,7 @@ async def test_background_task_of_a_request_reply_call_outlives_the_response_and
         mesh.assert_published("orders.created", times=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_middleware", [False, True])
 @pytest.mark.parametrize(("mistake", "status"), [("forgotten-await", 500), ("caught-retry", 503)])
 async def test_transaction_is_rolled_back_if_handler_forgets_await_or_suppresses_retry(

@@ -108,6 +108,7 @@ async def test_streamed_json_of_known_length_needs_no_content_type(service: Serv
     assert response.body == b"2"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_no_garbage_collection")
 @pytest.mark.parametrize("path", ["/idle", "/endless", "/sync", "/sse"])
 @pytest.mark.parametrize("has_middleware", [False, True])

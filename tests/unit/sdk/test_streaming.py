@@ -65,6 +65,7 @@ async def async_chunks() -> AsyncIterator[bytes]:
     yield LARGE[10:]
 
 
+@pytest.mark.slow
 async def test_events_arrive_one_by_one_and_leaving_the_block_cancels_the_handler(mesh: TestMesh) -> None:
     shop, log = await start(mesh)
     async with shop.stream("llm", "/ticks", params={"interval": 45}) as response:
@@ -204,6 +205,7 @@ async def test_exception_of_the_body_source_propagates(mesh: TestMesh) -> None:
         await shop.call("llm", "POST /echo", iter([b"a", "b"]))
 
 
+@pytest.mark.slow
 def test_sync_mesh_streams_in_both_directions(sync_mesh: SyncTestMesh) -> None:
     log: list[str] = []
     wsgi_app = Flask(__name__)

@@ -73,6 +73,7 @@ def test_shortest_chain_of_event_upgrade_functions_is_used() -> None:
     assert seen == ["1>3>4"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "kind"), [("tea", str), (7, int), (b"\xff", bytes), ([1], list[int]), ([1], Any), (None, Any)]
 )

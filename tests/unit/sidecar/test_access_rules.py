@@ -14,6 +14,8 @@ from tests.support.harness import Harness, Pod, grpc
 from tests.support.harness.capture import ORDERS, PASSED_THROUGH, WEB, Shop
 from tests.support.policies import parse_policy
 
+pytestmark = pytest.mark.slow
+
 RECOVERY_SECONDS = 25
 """Enough time for running sidecars to detect an outage or a data loss, and to start replying to route lookups."""
 

@@ -134,6 +134,7 @@ async def assert_is_kept(path: Path) -> None:
     assert path.exists()  # noqa: ASYNC240 - time is virtual
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("headers", [{}, {"Meshq-Key": "a"}], ids=["unordered", "ordered"])
 async def test_job_for_any_major_version_keeps_objects_until_two_sweeps_after_it(
     harness: Harness, add_object: AddObject, headers: dict[str, str]

@@ -67,6 +67,7 @@ async def test_instance_cannot_release_or_write_to_the_call_of_another_instance(
     assert ((await call).body, orders.app.requests + other.app.requests) == (b"top secret", [request])
 
 
+@pytest.mark.slow
 @both_paths
 @pytest.mark.parametrize("is_streaming", [False, True])
 async def test_other_service_cannot_cancel_a_call_or_obtain_its_response(

@@ -122,6 +122,7 @@ async def test_post_that_an_instance_could_not_start_moves_to_another(harness: H
     assert ((await call).status, orders.app.requests, len(successor.app.requests)) == (201, [], 1)
 
 
+@pytest.mark.slow
 @both_paths
 async def test_post_is_not_entrusted_to_an_instance_in_a_stale_snapshot(harness: Harness, fast_path: bool) -> None:
     shop, orders = await start_shop_and_orders(harness, fast_path)

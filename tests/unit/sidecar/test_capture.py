@@ -42,6 +42,7 @@ async def test_post_with_an_idempotency_key_is_not_repeated_after_a_crash(
     assert (response.status, len(orders.app.requests)) == (502, 1)
 
 
+@pytest.mark.slow
 async def test_default_timeouts_end_neither_a_slow_call_nor_a_quiet_stream(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -58,6 +59,7 @@ async def test_default_timeouts_end_neither_a_slow_call_nor_a_quiet_stream(
     assert ((await call).body, "Meshq-Deadline" in request.headers) == (b"ab", False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["header", "route", "setting"])
 async def test_explicit_timeout_ends_a_running_call(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, source: str
@@ -78,6 +80,7 @@ async def test_explicit_timeout_ends_a_running_call(
 # --- a Service keeps its meaning --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_calls_are_spread_over_all_major_versions_until_a_policy_chooses(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -91,6 +94,7 @@ async def test_calls_are_spread_over_all_major_versions_until_a_policy_chooses(
     assert await shop.count_receivers(pods) == [0, 60, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("green_version", ["1.0.1", "2.0.0"])
 async def test_only_selected_pods_get_calls_even_when_they_are_busy(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, green_version: str
@@ -162,6 +166,7 @@ async def test_call_waits_30_s_for_a_pod_that_is_not_ready_yet(
     assert ((await call).status, len(orders.app.requests)) == (200, 1)
 
 
+@pytest.mark.slow
 async def test_client_ip_affinity_keeps_a_caller_on_one_pod(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     shop = Shop(harness, monkeypatch)
     pods = [await shop.start(version) for version in ("1.0.0", "1.0.0", "2.0.0", "2.0.0")]
@@ -169,6 +174,7 @@ async def test_client_ip_affinity_keeps_a_caller_on_one_pod(harness: Harness, mo
     assert sorted(await shop.count_receivers(pods)) == [0, 0, 0, 60]
 
 
+@pytest.mark.slow
 async def test_split_applies_unless_the_service_selects_only_one_subset(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -228,6 +234,7 @@ async def test_stopping_sidecar_releases_its_destinations(harness: Harness, monk
     assert not shop.captured
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("minimum", "replicas"), [({}, 1), ({"min": 0}, 0)])
 async def test_public_service_keeps_a_replica_unless_its_minimum_is_explicit(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, minimum: dict[str, int], replicas: int
@@ -293,6 +300,7 @@ async def test_app_loopback_applies_only_to_explicit_calls(harness: Harness, mon
     assert [(await shop.call()).status, (await shop.web.call("orders")).status] == [502, 200]
 
 
+@pytest.mark.slow
 async def test_pod_ports_resolve_a_named_target_port_for_each_pod(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

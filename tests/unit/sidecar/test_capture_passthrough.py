@@ -61,6 +61,7 @@ async def test_head_response_keeps_its_length_when_it_passes_through(harness: Ha
     assert (response.status, response.headers["Content-Length"]) == (PASSED_THROUGH, "5")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["memory", "count"])
 @pytest.mark.parametrize(("policy", "status"), [({}, PASSED_THROUGH), ({"allow": ["web"]}, 429)])
 async def test_calls_that_the_caller_cannot_hold_pass_through_unless_they_fail_closed(
@@ -85,6 +86,7 @@ async def test_calls_that_the_caller_cannot_hold_pass_through_unless_they_fail_c
     assert await get_status(shop, body=body) == 200
 
 
+@pytest.mark.slow
 async def test_grpc_calls_that_the_caller_cannot_hold_pass_through(harness: Harness, monkeypatch: Patch) -> None:
     shop = Shop(harness, monkeypatch)
     meshed = await grpc.GrpcApp.start(harness)
@@ -105,6 +107,7 @@ async def test_grpc_calls_that_the_caller_cannot_hold_pass_through(harness: Harn
     assert all(request.body == body for request in direct.requests)
 
 
+@pytest.mark.slow
 async def test_grpc_call_from_a_full_caller_survives_a_refusal_and_keeps_its_timeout(
     harness: Harness, monkeypatch: Patch
 ) -> None:
@@ -161,6 +164,7 @@ async def test_http2_upload_that_the_caller_cannot_buffer_is_streamed_through_th
     assert {(await grpc.finish(call)).status for call in burst} == {200}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("framing", "seconds"),
     [
@@ -192,6 +196,7 @@ async def test_incomplete_uploads_fill_the_caller_until_their_clients_disconnect
     assert await get_status(shop) == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("policy", "is_abandoned", "status"),
     [
@@ -239,6 +244,7 @@ async def test_first_call_to_a_hanging_broker_runs_once(harness: Harness, monkey
     assert orders.app.requests == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "status"), [("GET", PASSED_THROUGH), ("POST", 502), ("DELETE", 504)])
 async def test_started_call_passes_through_only_if_it_changes_nothing(
     harness: Harness, monkeypatch: Patch, method: str, status: int
@@ -328,6 +334,7 @@ async def test_call_passes_through_while_the_only_pod_cannot_reach_the_broker(
     assert (await get_status(shop), len(orders.app.requests)) == (200, 1)
 
 
+@pytest.mark.slow
 async def test_version_that_cannot_reach_the_broker_fails_no_call(harness: Harness, monkeypatch: Patch) -> None:
     shop, first = await start_shop(harness, monkeypatch)
     second = await shop.start("2.0.0")
@@ -391,6 +398,7 @@ async def test_call_fails_at_once_30_s_after_the_last_pod_has_gone(harness: Harn
         assert ((await shop.call()).error, harness.now - gone_at) == ("no-instance", pytest.approx(30.5, abs=1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["pod", "header", "policy"])
 async def test_backlog_waits_for_the_next_pod_and_does_not_pass_through_to_it(
     harness: Harness, monkeypatch: Patch, cause: str
@@ -441,6 +449,7 @@ async def open_connection() -> AsyncIterator[tuple[Stream, "asyncio.Queue[Stream
             each.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rule",
     [
@@ -528,6 +537,7 @@ async def test_capture_delays_the_app_without_a_table_and_if_strict_holds_it(
 # --- the mesh cannot carry the connection -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [TLS, b"*1\r\n$4\r\nPING\r\n", b"GET key\r\n", b"ruok", b""])
 async def test_other_protocol_is_relayed(harness: Harness, monkeypatch: Patch, first: bytes) -> None:
     await start_shop(harness, monkeypatch)
@@ -558,6 +568,7 @@ async def test_idle_connection_uses_the_mesh_although_its_server_times_out(
         assert b"Meshq-Served-By" in await reader.readuntil(b"\r\n\r\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "response", "is_tunnel"),
     [
@@ -624,6 +635,7 @@ async def test_ambiguous_request_is_rejected(harness: Harness, monkeypatch: Patc
 # --- the first call to a service --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("outages", "policy", "status"),
     [

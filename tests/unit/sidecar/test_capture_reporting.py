@@ -29,6 +29,7 @@ async def get_capture_rows(harness: Harness, *arguments: str) -> list[dict[str, 
     return [row for row in json.loads(await run(harness, "stat", *arguments, "-o", "json")) if "destination" in row]
 
 
+@pytest.mark.slow
 async def test_passthrough_is_reported_during_a_broker_outage_and_expires(
     harness: Harness, monkeypatch: Patch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -85,6 +86,7 @@ async def test_relayed_connection_has_no_success_rate(harness: Harness, monkeypa
     assert (row["reason"], row["requests"], row["successRate"]) == ("other-protocol", 1, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("port", "code"),
     [
@@ -152,6 +154,7 @@ async def test_check_lists_each_port_and_each_pod_that_cannot_capture(harness: H
     assert TABLE_PREFIX not in await run(harness, "route", "show")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("port", "caller", "finding"),
     [

@@ -128,6 +128,7 @@ async def test_parent_frees_its_slot_from_its_second_poll_until_it_gets_an_outco
     assert documents.app.in_flight == [parent]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["stream", "wait=60", "wait=1"])
 async def test_stream_or_send_with_wait_ends_only_when_the_parent_has_a_slot(harness: Harness, way: str) -> None:
     shop, documents, parent = await start_parent(harness, MESHQ_APP_CONCURRENCY="1")
@@ -207,6 +208,7 @@ def test_waiting_does_not_extend_an_attempt_beyond_its_maximum() -> None:
     assert [timeout.get_remaining_seconds(now) for now in (10, 28, 30)] == [6, 2, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("child", ["stranded", "running", "has a peer", "in another service"])
 async def test_drain_requeues_a_parent_only_if_its_child_cannot_start(harness: Harness, child: str) -> None:
     _, documents, parent = await start_parent(harness)
@@ -225,6 +227,7 @@ async def test_drain_requeues_a_parent_only_if_its_child_cannot_start(harness: H
         assert (again.id, again.headers["Meshq-Attempt"]) == (parent.id, "1")
 
 
+@pytest.mark.slow
 async def test_large_parents_that_time_out_do_not_hold_up_other_jobs(harness: Harness) -> None:
     documents, shop = await harness.start("documents", MESHQ_RETRY="1"), await harness.start_client("shop")
     for size in [0] * 12 + [4_000_000] * 2:
@@ -263,6 +266,7 @@ async def test_retry_gets_the_outcome_of_a_failed_child_and_a_replay_restarts_it
     assert len(ocr.app.requests) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "limits"),
     [
@@ -343,6 +347,7 @@ async def test_sdk_parent_has_its_slot_inside_and_after_a_watch_loop() -> None:
         assert steps == ["child", "inside", "after"]
 
 
+@pytest.mark.slow
 async def test_sdk_parent_that_watches_constant_progress_does_not_use_its_timeout() -> None:
     documents = Service("documents")
     ocr = Service("ocr")
@@ -366,6 +371,7 @@ async def test_sdk_parent_that_watches_constant_progress_does_not_use_its_timeou
         assert await job.result() >= 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [10, 200_000], ids=["in Redis", "in the object store"])
 async def test_sdk_wait_uses_neither_the_timeout_nor_the_lifetime_of_results(size: int, tmp_path: Path) -> None:
     documents = Service("documents")
@@ -427,6 +433,7 @@ async def test_sdk_parent_fails_without_a_retry_if_it_does_not_catch_the_failure
         assert (await job.status()).state == "failed"
 
 
+@pytest.mark.slow
 async def test_sdk_jobs_that_send_their_own_successors_can_still_wait_side_by_side() -> None:
     documents = Service("documents")
     waiting = []

@@ -116,6 +116,7 @@ async def test_object_is_deleted_only_if_publishing_definitely_failed(
     assert len(objects(store)) == kept
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["/v1/call/orders/", "/v1/publish/order.placed@1"])
 @pytest.mark.parametrize("ending", ["completes", "breaks", "stalls"])
 async def test_message_waits_for_an_upload_with_its_ordering_key(
@@ -326,6 +327,7 @@ async def test_job_does_not_start_if_its_deadline_passes_while_its_body_is_opene
 # --- results ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_large_result_is_served_until_it_expires(harness: Harness, store: Path) -> None:
     shop, orders = await start_pair(harness, MESHQ_APP_CONCURRENCY="1")
     orders.app.respond_with(200, RESULT)

@@ -53,6 +53,7 @@ async def test_other_http2_requests_keep_their_protocol_if_the_app_port_serves_g
     assert [request.protocol for request in app.requests] == ["grpc", "h2"]
 
 
+@pytest.mark.slow
 async def test_app_sees_the_timeout_minus_the_wait_and_may_use_all_of_it(harness: Harness) -> None:
     app, orders, web = await start(harness)
     await orders.api("POST /v1/self/pause")
@@ -138,6 +139,7 @@ async def test_cancelling_a_call_cancels_it_at_the_app(harness: Harness) -> None
         cancelled.clear()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("metadata", "status", "code", "hint"),
     [
@@ -262,6 +264,7 @@ async def test_idempotency_key_stores_only_a_call_that_ends_with_ok(harness: Har
     assert (statuses, len(app.requests)) == ([Status.ABORTED, Status.OK, Status.OK], 2)
 
 
+@pytest.mark.slow
 @BOTH_FORMS
 @pytest.mark.parametrize(("status", "is_ejected"), [(Status.UNAVAILABLE, True), (Status.NOT_FOUND, False)])
 async def test_one_connection_is_balanced_per_call_and_avoids_an_instance_with_server_errors(

@@ -4,6 +4,8 @@ import asyncio
 from collections import Counter
 from unittest.mock import Mock
 
+import pytest
+
 from tests.support.harness import Harness, Pod
 
 MEMBERSHIP_REQUESTS = ("heartbeat", "snapshot", "wait_for_change")
@@ -21,6 +23,7 @@ async def count_requests(pod: Pod, seconds: float) -> Counter[str]:
     return counts + Counter({name: spy.call_count for name, spy in spies.items()}, publish=len(pod.broker.published))
 
 
+@pytest.mark.slow
 async def test_only_three_instances_of_an_idle_service_poll(harness: Harness) -> None:
     harness.restricts_stats = True
     await harness.set_route("orders", limits=[{"rate": "1/m"}])

@@ -53,6 +53,7 @@ def list_requests(pods: Sequence[Pod], path: str = "") -> list[AppRequest]:
 # --- failing instances ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_instance_that_fails_beside_a_healthy_peer_takes_only_trials_until_it_recovers(harness: Harness) -> None:
     healthy = await start(harness, seconds=1, MESHQ_RETRY="2:1s")
     broken = await start(harness, status=500, seconds=0, MESHQ_RETRY="2:1s")
@@ -70,6 +71,7 @@ async def test_instance_that_fails_beside_a_healthy_peer_takes_only_trials_until
     assert (await broken.status())["circuit"] == "closed"
 
 
+@pytest.mark.slow
 async def test_instance_that_stays_broken_after_a_shared_outage_yields_to_a_recovered_peer(harness: Harness) -> None:
     recovered = await start(harness, status=500, MESHQ_RETRY="2:1h")
     broken = await start(harness, status=500, MESHQ_RETRY="2:1h")
@@ -131,6 +133,7 @@ async def test_circuit_that_500s_have_opened_closes_without_a_healthy_peer(harne
     assert (await broken.status())["circuit"] == "closed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["none", "no subscription", "no broker", "no capacity"])
 async def test_only_an_instance_that_can_consume_the_queue_is_a_healthy_peer(harness: Harness, obstacle: str) -> None:
     settings = {"MESHQ_SUBSCRIBE": "scans:scanned=/event", "MESHQ_RETRY": "2:1h"}
@@ -243,6 +246,7 @@ def test_partitions_are_divided_evenly(instance_count: int) -> None:
     assert max(shares) - min(shares) <= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "seconds"), [("job", 1), ("event", 5)])
 async def test_scaling_out_and_in_keeps_the_order_and_uses_every_instance(
     harness: Harness, kind: str, seconds: int
@@ -264,6 +268,7 @@ async def test_scaling_out_and_in_keeps_the_order_and_uses_every_instance(
     assert numbers == {key: list(range(12)) for key in KEYS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["no ordered queues", "no broker", "no capacity"])
 async def test_instances_that_cannot_consume_partitions_get_none(harness: Harness, obstacle: str) -> None:
     others = [await start(harness, **({} if obstacle == "no ordered queues" else ORDERED)) for _ in range(3)]
@@ -280,6 +285,7 @@ async def test_instances_that_cannot_consume_partitions_get_none(harness: Harnes
     assert len(pod.app.requests) == len(KEYS)
 
 
+@pytest.mark.slow
 async def test_failing_instance_loses_its_partitions_until_it_recovers(harness: Harness) -> None:
     healthy = await start(harness, **ORDERED)
     broken = await start(harness, status=500, **ORDERED)

@@ -57,6 +57,7 @@ async def test_submission_with_other_content_or_credentials_is_another_job(harne
     assert [(await shop.result(job_id)).status for job_id in ids] == [201, 422, 409]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cancelled", [False, True])
 @pytest.mark.parametrize("is_recorded", [False, True])
 async def test_submission_restarts_a_failed_job_at_once(

@@ -14,6 +14,8 @@ from meshq_sidecar.inbound.held import queue as held_queue
 from tests.support.harness import Harness, Pod
 from tests.support.harness.http import AppRequest
 
+pytestmark = pytest.mark.slow
+
 
 async def start(harness: Harness, *limits: Any, count: int = 1, after: float = 0.0, **settings: str) -> list[Pod]:
     """Return the pod of `shop`, and those of `ocr`."""

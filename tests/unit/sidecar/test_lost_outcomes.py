@@ -21,6 +21,7 @@ async def list_states(harness: Harness) -> dict[str, str]:
     return {job["id"]: job["state"] for job in (await harness.control("GET /v1/jobs")).json()["jobs"]}
 
 
+@pytest.mark.slow
 async def test_only_the_job_whose_outcome_is_lost_becomes_unknown_in_a_busy_service(harness: Harness) -> None:
     ocr = await harness.start("ocr", MESHQ_ORDERED="1", MESHQ_APP_TIMEOUT="10m")
     shop = await harness.start_client("shop")

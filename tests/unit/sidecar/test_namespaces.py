@@ -99,6 +99,7 @@ async def test_events_reach_their_own_namespace_and_subscriptions_that_name_it(h
     assert staging.app.requests == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["shared", "replay"])
 @pytest.mark.parametrize("caller", ["payments_evil", "payments_shop", "orders_shop", "meshq-control"])
 async def test_event_that_another_namespace_forged_never_reaches_the_app(

@@ -110,6 +110,7 @@ async def test_instance_with_an_unknown_policy_makes_calls_but_does_not_consume(
     await harness.until(lambda: any(pod.app.requests for pod in pods))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["peer", "control plane"])
 async def test_instance_without_a_snapshot_looks_up_its_policy_and_pause(harness: Harness, source: str) -> None:
     peer = await harness.start("vault")

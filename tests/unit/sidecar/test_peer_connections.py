@@ -10,7 +10,7 @@ from meshq_sidecar.peer_to_peer import table, tls
 from tests.support.harness import Harness, Pod
 from tests.support.harness.calls import chunk, stream_head
 
-pytestmark = pytest.mark.peers
+pytestmark = [pytest.mark.peers, pytest.mark.slow]
 
 MEGABYTE = bytes(range(256)) * 4096
 

@@ -11,6 +11,8 @@ import pytest
 from meshq.core.protocol import topology
 from tests.support.harness import Harness, Pod
 
+pytestmark = pytest.mark.slow
+
 STABLE, CANARY = "1.4.2", "1.4.3"
 KINDS = ("call", "job", "event")
 WORK = topology.work_queue("ocr.v1")

@@ -164,6 +164,7 @@ async def test_app_token_is_sent_with_requests_and_probes(harness: Harness) -> N
         assert request.headers.get_list("Meshq-App-Token") == ["s3cret"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [1, 5, 20])
 async def test_app_concurrency_limits_requests_in_flight(harness: Harness, limit: int) -> None:
     orders = await harness.start("orders", MESHQ_APP_CONCURRENCY=str(limit))
@@ -196,6 +197,7 @@ async def test_app_timeout_ends_a_request_that_takes_longer(harness: Harness) ->
     assert request.disconnected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "seconds"),
     [("/convert", 90), ("/convert/pdf?a=1", 90), ("/convert/preview/1", 2), ("/converter", 7), ("/?/convert", 7)],

@@ -54,6 +54,7 @@ async def raw_app(pod: Pod) -> AsyncIterator[asyncio.Queue[Connection]]:
         yield connections
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "host", "port"),
     [

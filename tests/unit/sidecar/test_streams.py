@@ -133,6 +133,7 @@ async def test_running_call_is_cancelled_when_its_caller_disconnects(harness: Ha
     await assert_nothing_is_open(harness, llm)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["response", "stream", "reset", "timeout"])
 async def test_cancelled_call_keeps_its_slot_until_the_app_stops(harness: Harness, ending: str) -> None:
     llm, web = await start(harness, MESHQ_APP_CONCURRENCY="1", MESHQ_APP_TIMEOUT="20s")
@@ -160,6 +161,7 @@ async def test_cancelled_call_keeps_its_slot_until_the_app_stops(harness: Harnes
     assert await llm.metric("meshq_cancelled_calls_total") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["GET", "POST"])
 @pytest.mark.parametrize("sidecar_stops", [False, True])
 async def test_queued_call_is_not_started_after_its_caller_has_left(
@@ -282,6 +284,7 @@ async def test_stream_is_cancelled_when_its_caller_is_gone(harness: Harness, vic
     await assert_nothing_is_open(harness, llm)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_bodies_survive_reconnections_of_both_sidecars(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, seed: int
@@ -341,6 +344,7 @@ async def test_recording_keeps_the_backpressure_and_trailers_of_a_stream(harness
     await client.expect(b"Checksum: 1")
 
 
+@pytest.mark.slow
 async def test_bulk_transfers_to_one_peer_share_a_limit_that_small_frames_pass(harness: Harness) -> None:
     llm, web = await start(harness)
     streams = [await open_stream(llm, web) for _ in range(40)]
@@ -509,6 +513,7 @@ async def get_requests_and_success_rate(harness: Harness) -> tuple[int, float | 
     return row["requests"], row["successRate"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("outcome", "state"), [("completed", "done"), ("cancelled", "cancelled"), ("aborted", "failed")]
 )
@@ -730,6 +735,7 @@ async def test_caller_that_grants_credit_but_acknowledges_nothing_pins_little_me
     assert RETRANSMIT_BUDGET_BYTES < sent_data_bytes(llm) < RETRANSMIT_BUDGET_BYTES + 2 * MIB
 
 
+@pytest.mark.slow
 async def test_slow_readers_of_chunked_responses_do_not_each_pin_max_body(harness: Harness) -> None:
     llm = await harness.start("llm")
     data = chunk(bytes(100_000))
@@ -752,6 +758,7 @@ async def start_unread_downloads(llm: Pod, web: Pod, count: int) -> None:
     await asyncio.sleep(5)
 
 
+@pytest.mark.slow
 async def test_unread_downloads_buffer_little_once_half_of_the_budget_is_used(harness: Harness) -> None:
     llm, web = await harness.start("llm", MESHQ_MAX_MEMORY="16MiB"), await harness.start_client("web")
 
@@ -761,6 +768,7 @@ async def test_unread_downloads_buffer_little_once_half_of_the_budget_is_used(ha
     assert 2 * MIB < await llm.metric("meshq_buffered_bytes") < 8 * MIB
 
 
+@pytest.mark.slow
 async def test_streams_that_exhaust_the_memory_budget_delay_calls_until_they_end(harness: Harness) -> None:
     llm, web = await start(harness, MESHQ_MAX_MEMORY="16MiB")
     for number in range(200):
@@ -782,6 +790,7 @@ async def test_streams_that_exhaust_the_memory_budget_delay_calls_until_they_end
     assert await llm.metric("meshq_buffered_bytes") == 0
 
 
+@pytest.mark.slow
 async def test_calling_sidecar_disconnects_slow_readers_above_its_memory_limit(harness: Harness) -> None:
     llm, web = await harness.start("llm"), await harness.start_client("web", MESHQ_MAX_MEMORY="16MiB")
 

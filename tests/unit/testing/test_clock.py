@@ -104,6 +104,7 @@ async def test_clock_does_not_advance_while_thread_is_working() -> None:
         opener.join()
 
 
+@pytest.mark.slow
 async def test_clock_advances_while_a_handler_thread_waits_for_a_nested_call() -> None:
     shop = Service("shop")
 
@@ -238,6 +239,7 @@ def _raise() -> None:
     raise KeyError("the body raises")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", [_succeed, _raise])
 def test_closed_mesh_leaks_no_tasks_timers_threads_or_files(
     ending: Callable[[], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -285,6 +287,7 @@ def test_closed_mesh_leaks_no_tasks_timers_threads_or_files(
     assert orders.mesh.url == own
 
 
+@pytest.mark.slow
 def test_mesh_for_testing_listens_on_no_port() -> None:
     """So a TestMesh can run next to a real sidecar, and many can run concurrently."""
     script = (
@@ -299,6 +302,7 @@ def test_mesh_for_testing_listens_on_no_port() -> None:
     subprocess.run([sys.executable, "-W", "error", "-c", script], check=True, timeout=60)
 
 
+@pytest.mark.slow
 def test_import_without_testing_extra_names_package_to_install() -> None:
     script = (
         "import sys\n"

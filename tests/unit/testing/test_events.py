@@ -125,6 +125,7 @@ async def test_events_from_publish_many_are_recorded_even_without_subscribers() 
             mesh.assert_published(SETTLED, {"n": 9})
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(30)  # this would take two minutes if every heartbeat were run
 @pytest.mark.parametrize("mode", ["shared", "broadcast", "ordered", "exclusive", "replay"])
 async def test_advancing_ten_idle_days_is_fast(mode: str) -> None:

@@ -8,6 +8,8 @@ import pytest
 from meshq import Problem, Service, SyncMesh
 from meshq.testing import MeshStalledError, SyncTestMesh
 
+pytestmark = pytest.mark.slow
+
 
 def build_orders_service(billing: "list[SyncMesh]") -> Service:
     orders = Service("orders")

@@ -304,6 +304,7 @@ waits = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(waits)
 @pytest.mark.uvloop
 async def test_delayed_messages_arrive_exactly_once_when_due(steps: list[tuple[str, float]]) -> None:

@@ -50,6 +50,7 @@ publications = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(publications, channels, st.dictionaries(st.sampled_from(["type", "app_id", "correlation_id"]), short_strings))
 def test_native_amqp_message_encoding_matches_pika(
     publication: Publication, channel: int, plain: dict[str, Any]

@@ -1,5 +1,6 @@
 """The wire format: messages round-trip, and arbitrary bytes either decode or raise DecodeError."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -141,6 +142,7 @@ messages: st.SearchStrategy[Record] = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(messages, min_size=1, max_size=5))
 def test_messages_round_trip_through_wire_format(batch: list[Record]) -> None:
     assert decode(b"".join(map(encode, batch))) == batch
@@ -171,6 +173,7 @@ keys = st.sampled_from("kimphefsdwnocytrqaxvbjuz") | texts
 kinds = st.sampled_from("qrfx")
 
 
+@pytest.mark.slow
 @given(st.dictionaries(keys, values, max_size=12), kinds, ids, st.binary(max_size=20))
 def test_arbitrary_header_map_decodes_or_raises_decode_error(
     header: dict[str, object], kind: str, message_id: str, payload: bytes

@@ -1,5 +1,6 @@
 """Delay routing: for any names and patterns, a delayed message reaches only its own destination."""
 
+import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
@@ -15,6 +16,8 @@ from meshq.core.protocol.topology import MAX_DELAY_SECONDS, PARTITION_COUNT, RET
 from meshq.core.subscriptions.model import SubscriptionMode
 from tests.support.subscriptions import subscription_topology
 from tests.support.topic_keys import topic_matches
+
+pytestmark = pytest.mark.slow
 
 services = st.from_regex(r"[a-z]([a-z0-9-]{0,6}[a-z0-9])?", fullmatch=True)
 topics = st.builds(lambda service, major: f"{service}.v{major}", services, st.integers(0, 30))

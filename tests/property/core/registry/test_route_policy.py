@@ -67,6 +67,7 @@ HOP_BY_HOP = {"connection", "keep-alive", "proxy-connection", "te", "trailer", "
 }
 
 
+@pytest.mark.slow
 @given(policies(), st.integers(0, MAX_TIMESTAMP_MS))
 def test_route_policy_round_trips_through_json(policy: Policy, now_ms: int) -> None:
     shown = json.loads(json.dumps(policy_as_json(policy)))
@@ -105,6 +106,7 @@ def expected_share(weights_by_major: dict[int, int], major: int) -> float:
     return weights_by_major[major] / sum(weights_by_major.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "weights_by_major", [{1: 90, 2: 10}, {1: 1}, {1: 1, 2: 1, 3: 1}, {1: 999, 2: 1}, {7: 3, 2: 5, 9: 2}]
 )
@@ -154,6 +156,7 @@ def test_weight_change_moves_sticky_keys_only_to_or_from_the_reweighted_version(
             assert (now if grows else was) == changed
 
 
+@pytest.mark.slow
 def test_weight_change_moves_no_more_sticky_keys_than_necessary() -> None:
     values, weights_by_major = [b"user-%d" % number for number in range(20_000)], {1: 90, 2: 10}
     for after in ({1: 80, 2: 20}, {1: 45, 2: 45, 3: 10}, {1: 0, 2: 100}):

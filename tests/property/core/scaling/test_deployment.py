@@ -5,6 +5,7 @@ No in-flight work may be interrupted, and the desired replica count must eventua
 
 from dataclasses import dataclass, replace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -125,6 +126,7 @@ def run_steps(replicas: list[Replica], desired: int, steps: list[tuple[str, int]
     return service
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(REPLICAS, st.integers(0, 3), STEPS)
 def test_scale_down_never_deletes_busy_pod(replicas: list[Replica], desired: int, steps: list[tuple[str, int]]) -> None:

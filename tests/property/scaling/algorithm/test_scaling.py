@@ -4,6 +4,7 @@ import math
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -179,6 +180,7 @@ class Scenario:
         return self.decision
 
 
+@pytest.mark.slow
 @given(steps(), policies, st.sampled_from([0, 1, 30]))
 def test_decisions_are_deterministic_and_within_policy_bounds(
     scenario: list[Step], policy: ScalingPolicy, replicas: int
@@ -209,6 +211,7 @@ ESSENTIAL_FIELDS = (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @given(
     steps(st.just({})),
     policies,

@@ -75,6 +75,7 @@ async def get_ready_count(broker: EmbeddedBroker) -> int | None:
     return (await broker.stats([NAME]))[0].ready
 
 
+@pytest.mark.slow
 async def test_confirmed_messages_keep_their_order_after_broker_is_killed(tmp_path: Path) -> None:
     path = tmp_path / "queues" / "broker.db"
     confirmed: list[int] = []
@@ -97,6 +98,7 @@ async def test_confirmed_messages_keep_their_order_after_broker_is_killed(tmp_pa
         await _assert_ready(broker, 0)
 
 
+@pytest.mark.slow
 async def test_delayed_messages_are_delivered_exactly_once_after_kill(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     confirmed: list[int] = []
@@ -132,6 +134,7 @@ async def _assert_ready(broker: EmbeddedBroker, number: int) -> None:
     assert await get_ready_count(broker) == number
 
 
+@pytest.mark.slow
 async def test_unacked_messages_are_marked_redelivered_after_kill(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     with spawn_broker_process("consume", path) as running:

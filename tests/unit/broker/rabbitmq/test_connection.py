@@ -331,6 +331,7 @@ async def test_connect_tries_next_address_after_connection_refused(monkeypatch: 
         assert feed.connection.is_open
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["amqp", "amqps"])
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def test_closing_during_handshake_with_unresponsive_broker_leaks_no_connection(

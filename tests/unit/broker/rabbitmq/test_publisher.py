@@ -240,6 +240,7 @@ async def test_failing_confirm_callback_does_not_affect_others() -> None:
 # --- limits -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_publish_is_rejected_when_unconfirmed_messages_reach_count_or_byte_limit() -> None:
     async with connect_publisher() as harness:
         for n in range(MAX_UNCONFIRMED_MESSAGES):

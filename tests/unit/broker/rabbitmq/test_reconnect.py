@@ -10,6 +10,7 @@ from meshq.broker.rabbitmq.url import parse_amqp_url
 from tests.support.servers.processes import free_port
 
 
+@pytest.mark.slow
 async def test_reconnect_loop_continues_after_1024_failures(monkeypatch: pytest.MonkeyPatch) -> None:
     """The backoff once overflowed a float, after about 85 minutes."""
     monkeypatch.setattr(reconnect, "MAX_BACKOFF_SECONDS", 0.0)

@@ -175,6 +175,7 @@ def test_decoding_copies_large_body_once() -> None:
     assert peak < 1.1 * len(wire)
 
 
+@pytest.mark.slow
 def test_decoding_worst_case_batch_uses_linear_memory() -> None:
     fields = [[b"A", b""]] * 512
     wire = record(MINIMAL_HEADER | {"h": fields}) * MAX_RECORDS_PER_MESSAGE

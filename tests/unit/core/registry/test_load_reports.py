@@ -61,11 +61,13 @@ ARBITRARY_VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(reports)
 def test_load_report_round_trips(report: LoadReport) -> None:
     assert decode_report(encode_report(report)) == report
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(LoadReport.__struct_fields__), ARBITRARY_VALUES))
 def test_any_map_decodes_as_report_or_is_rejected(content: dict[str, object]) -> None:
     try:

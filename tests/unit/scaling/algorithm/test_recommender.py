@@ -101,6 +101,7 @@ def test_replaying_all_samples_gives_the_same_decision_as_processing_them_one_by
     assert decide_after(iter(samples), ScalingPolicy()) == decision
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "lacks",
     [
@@ -444,6 +445,7 @@ def test_scale_up_after_flap_window_does_not_count_as_flapping() -> None:
     assert group.history.stabilization_factor == 1.0
 
 
+@pytest.mark.slow
 def test_scaling_history_stays_bounded() -> None:
     group = SimulatedGroup(ScalingPolicy(max=10_000, stabilization=86_400.0), replicas=1, ready=1)
     for number in range(3000):

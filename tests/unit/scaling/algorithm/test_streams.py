@@ -77,6 +77,7 @@ def test_queued_long_streams_get_one_replica_for_every_four_and_keep_it() -> Non
     assert service.group.decision.reason == "40 open streams keep 10 replicas busy"
 
 
+@pytest.mark.slow
 def test_idle_websockets_need_replicas_only_for_the_limit_of_open_requests() -> None:
     service = StreamingService(max_open=1024, stream_seconds=math.inf)
 

@@ -25,6 +25,7 @@ async def measure(caller: Pod, operation: str) -> float:
     return caller.harness.now - started_at
 
 
+@pytest.mark.slow
 @both_paths
 async def test_only_the_open_request_limit_applies_to_calls_by_default(harness: Harness, fast_path: bool) -> None:
     shop, orders = await start_shop_and_orders(harness, fast_path, MESHQ_APP_MAX_OPEN="40")
@@ -51,6 +52,7 @@ async def test_scaling_policy_limits_calls_and_no_policy_limits_jobs(harness: Ha
     assert len(orders.app.in_flight) == 16
 
 
+@pytest.mark.slow
 @both_paths
 @pytest.mark.parametrize("seconds", [pytest.param(0.005, marks=pytest.mark.long), 0.2])
 async def test_call_does_not_wait_at_a_busy_instance_beside_an_idle_one(
@@ -83,6 +85,7 @@ async def test_new_replica_takes_the_calls_that_wait_for_a_busy_one(harness: Har
     assert (sum(call.done() for call in calls), len(orders.app.requests)) == (3, 1)
 
 
+@pytest.mark.slow
 @both_paths
 async def test_calls_get_their_share_of_the_slots_beside_a_backlog_of_jobs(harness: Harness, fast_path: bool) -> None:
     shop, orders = await start_shop_and_orders(harness, fast_path, MESHQ_APP_CONCURRENCY="1")
@@ -95,6 +98,7 @@ async def test_calls_get_their_share_of_the_slots_beside_a_backlog_of_jobs(harne
     assert [call.done() and call.result().status for call in calls] == [200] * 3
 
 
+@pytest.mark.slow
 async def test_calls_return_to_the_fast_path_after_a_stall(harness: Harness) -> None:
     shop, orders = await start_shop_and_orders(harness, True, MESHQ_APP_CONCURRENCY="2")
     orders.app.respond_with(after=0.05)

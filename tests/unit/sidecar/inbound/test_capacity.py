@@ -157,6 +157,7 @@ async def test_prefetch_grows_early_once_the_app_has_completed_twice_its_concurr
     assert (await harness.depth(WORK)).in_flight == prefetched
 
 
+@pytest.mark.slow
 async def test_prefetched_messages_that_wait_too_long_are_requeued_before_the_consumer_timeout(
     harness: Harness,
 ) -> None:
@@ -176,6 +177,7 @@ async def test_prefetched_messages_that_wait_too_long_are_requeued_before_the_co
     assert [request.attempt for request in orders.app.requests] == [1, 1, 1]
 
 
+@pytest.mark.slow
 async def test_ordered_messages_that_wait_too_long_are_requeued_in_order(harness: Harness) -> None:
     orders, checkout = await start(harness, 2, MESHQ_APP_TIMEOUT="20m", MESHQ_ORDERED="1")
     ids = [await checkout.send("orders", headers=ORDERED) for _ in range(4)]
@@ -261,6 +263,7 @@ async def test_capacity_zero_stops_consuming_and_lets_running_calls_finish(harne
     assert [request.attempt for request in orders.app.in_flight] == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("capacity", [0, 1, 2])
 async def test_capacity_set_during_a_pause_applies_when_the_instance_resumes(harness: Harness, capacity: int) -> None:
     orders, checkout = await start_fast(harness, 4)

@@ -54,6 +54,7 @@ async def test_each_failed_trial_message_doubles_the_circuit_open_time_up_to_30_
     assert [round(second - first, 1) for first, second in pairwise(times)] == [1, 2, 4, 8, 16, 30, 30]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("status", "expected"), [(429, "open"), (502, "open"), (504, "open"), (500, "closed")])
 async def test_only_429_502_503_and_504_open_the_circuit_of_a_sole_instance(
     harness: Harness, status: int, expected: str

@@ -67,6 +67,7 @@ async def test_large_durable_calls_in_a_backlog_are_each_processed_once_within_t
     assert await harness.depth(queue) == (0, 0)
 
 
+@pytest.mark.slow
 async def test_large_ordered_backlog_behind_a_stuck_job_blocks_no_other_partition(harness: Harness) -> None:
     orders, checkout = await start(harness)
     for _ in range(10):
@@ -132,6 +133,7 @@ async def test_call_over_the_memory_budget_is_requeued_if_it_cannot_be_republish
     assert await harness.depth(CALLS) == (0, 0)
 
 
+@pytest.mark.slow
 async def test_prefetch_shrinks_for_large_messages_and_recovers_with_small_ones(harness: Harness) -> None:
     orders, checkout = await start(harness)
     for _ in range(12):

@@ -117,6 +117,7 @@ async def test_request_for_the_link_path_is_proxied_normally_if_it_is_addressed_
         assert (await orders.request("GET /v1/link", port=port, headers={**UPGRADE, "Host": host})).status == status
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("operation", "headers", "size", "status"),
     [

@@ -38,6 +38,7 @@ async def test_job_runs_once_for_longer_than_an_hour_and_a_drain_waits_for_it(ha
     assert not idle.app.requests
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("concurrency", "running"), [(1, 1), (5, 5), (None, 3)], ids=["one", "configured", "default"])
 async def test_idle_instance_takes_the_jobs_that_a_busy_one_cannot_start(
     harness: Harness, concurrency: int | None, running: int
@@ -105,6 +106,7 @@ async def test_instance_that_is_full_of_long_jobs_leaves_request_reply_calls_to_
     assert (await checkout.call("orders")).status == 200
 
 
+@pytest.mark.slow
 async def test_duplicate_of_a_running_long_job_neither_starts_nor_blocks_an_idle_instance(harness: Harness) -> None:
     busy, checkout = await start_worker(harness), await harness.start_client("checkout")
     await checkout.send("orders", "POST /long", headers={"Idempotency-Key": "k"})
@@ -124,6 +126,7 @@ async def test_duplicate_of_a_running_long_job_neither_starts_nor_blocks_an_idle
     assert (len(busy.app.requests), len(idle.app.requests)) == (1, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("deadline", "seconds"), [("3s", 3), ("1h", 20 * 60)])
 async def test_request_reply_call_ends_at_its_deadline_or_after_20_minutes(
     harness: Harness, deadline: str, seconds: int

@@ -85,6 +85,7 @@ async def test_mirrored_call_with_a_reply_address_gets_no_reply(
     assert "update_jobs" not in mirror.store.calls, "a mirrored call cannot be cancelled"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("outcome", "reason"), [("reset", "bad-gateway"), ("timeout", "deadline"), ("too large", "bad-gateway")]
 )
@@ -137,6 +138,7 @@ async def test_mirrored_call_from_a_denied_caller_is_discarded_and_counted_as_fa
     assert mirror.app.requests == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("status", "reason"), [(422, "rejected"), (500, "attempts")])
 @pytest.mark.parametrize("key", ["", "k"], ids=["unordered", "ordered"])
 async def test_failed_durable_mirrored_call_is_neither_retried_nor_dead_lettered(

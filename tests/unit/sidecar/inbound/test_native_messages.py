@@ -593,6 +593,7 @@ async def test_reply_over_size_limit_becomes_502(
 # --- an external dead-letter queue ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("failure", "times", "stays_in_mesh"),
     [

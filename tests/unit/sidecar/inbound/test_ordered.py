@@ -329,6 +329,7 @@ async def test_order_is_kept_if_the_instance_resumes_while_a_call_is_still_runni
     assert (await harness.depth(QUEUE), received_names(orders)) == ((0, 0), ["a1", "a2", "a3"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("failures", "attempt"), [(0, 2), (1, 3)])
 async def test_call_in_progress_is_retried_first_when_another_instance_takes_over_its_partition(
     harness: Harness, failures: int, attempt: int
@@ -445,6 +446,7 @@ async def test_prefetched_calls_do_not_start_during_broker_outage(harness: Harne
     assert (await harness.depth(QUEUE), received_names(orders)) == ((0, 0), ["a1", "a2", "a3"])
 
 
+@pytest.mark.slow
 async def test_deferrals_persist_when_another_instance_takes_over_the_partition(harness: Harness) -> None:
     holder, checkout = await start(harness)
     other = await start_orders(harness)

@@ -23,6 +23,7 @@ def count_requests(instances: list[Pod]) -> Counter[str]:
     return Counter(request.id for pod in instances for request in pod.app.requests)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_registry", [True, False])
 @pytest.mark.parametrize("responds", ["during the outage", "afterwards"])
 @pytest.mark.parametrize("side", ["caller", "receiver", "both"])
@@ -106,6 +107,7 @@ async def test_calls_of_a_caller_that_is_gone_do_not_block_the_queue(harness: Ha
     assert (len(orders.app.requests), await harness.depth(QUEUE)) == (0, (0, 0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 async def test_posts_succeed_exactly_once_despite_random_connection_losses(harness: Harness, seed: int) -> None:
     rng, loop = random.Random(seed), asyncio.get_running_loop()

@@ -41,6 +41,7 @@ async def test_simultaneous_replies_are_batched_per_caller(harness: Harness) -> 
     assert await harness.depth(QUEUE) == (0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "size", "batch_sizes"), [(51, 1, [50, 1]), (3, 32_000, [2, 1]), (2, 2**15, [1, 1])])
 async def test_batch_has_at_most_50_replies_and_64_kib(
     harness: Harness, count: int, size: int, batch_sizes: list[int]

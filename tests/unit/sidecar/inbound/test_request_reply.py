@@ -277,6 +277,7 @@ async def test_call_fails_after_three_requeues_if_its_version_range_excludes_the
 # --- application failures ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "headers", "attempts"),
     [
@@ -385,6 +386,7 @@ async def test_likeliest_poison_request_starts_after_the_other_suspects(harness:
     assert starts == [("/buy", 0), ("/crash", 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("target", "seconds"), [("/same", 0.3), ("/orders/{}", 0.005)])
 async def test_calls_that_a_crash_has_interrupted_finish_soon_after_the_restart(
     harness: Harness, target: str, seconds: float
@@ -406,6 +408,7 @@ async def test_calls_that_a_crash_has_interrupted_finish_soon_after_the_restart(
 # --- redelivery -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "headers", "status"),
     [("GET", {}, 200), ("POST", {"Idempotency-Key": "k"}, 200), ("POST", {}, 502)],

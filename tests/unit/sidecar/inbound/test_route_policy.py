@@ -53,6 +53,7 @@ async def dead_letter_reasons(harness: Harness) -> list[str]:
     return [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize(
     ("receiver_user", "accepted"),
@@ -81,6 +82,7 @@ async def test_allow_list_trusts_an_unauthenticated_caller_name_only_if_services
     assert await dead_letter_reasons(harness) == (["denied"] * (4 - len(accepted)) if "durable" in mode else [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 async def test_denied_caller_gets_403_and_a_policy_change_applies_to_the_next_call(harness: Harness, mode: str) -> None:
     orders = await harness.start("orders", MESHQ_ORDERED="1")
@@ -163,6 +165,7 @@ async def test_retry_does_not_turn_an_unverified_caller_name_into_an_authenticat
     assert (await dead_letter_reasons(harness), len(orders.app.requests)) == (["denied"], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delivery", [CallOptions(), DURABLE.delivery], ids=["request-reply", "durable"])
 @pytest.mark.parametrize(
     ("receiver_user", "publisher", "recorded_caller", "allowed"),
@@ -269,6 +272,7 @@ async def test_message_in_a_newer_wire_version_is_deferred_only_if_its_publisher
     assert await dead_letter_reasons(harness) == ([] if waits else ["undecodable"])
 
 
+@pytest.mark.slow
 async def test_message_in_a_newer_wire_version_is_dead_lettered_once_its_publisher_is_no_longer_allowed(
     harness: Harness,
 ) -> None:

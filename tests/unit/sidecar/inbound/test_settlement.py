@@ -91,6 +91,7 @@ async def test_acknowledgement_and_drain_wait_for_the_publisher_confirm(
     assert (await harness.depth(WORK), shutdown.done()) == ((0, 0), True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("status", "exchange"), OUTCOMES)
 async def test_message_stays_unacknowledged_until_its_result_retry_or_dead_letter_is_published(
     harness: Harness, status: int, exchange: str
@@ -180,6 +181,7 @@ async def test_result_batch_settles_all_its_calls_once_a_publish_retry_succeeds(
     assert [(await checkout.result(call_id)).body.decode() for call_id in sent] == sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "size", "batches"), [(52, 0, [50, 2]), (3, 30_000, [2, 1]), (2, 32_768, [1, 1])])
 async def test_result_batches_are_limited_in_count_and_bytes(
     harness: Harness, count: int, size: int, batches: list[int]
@@ -284,6 +286,7 @@ async def test_reply_address_of_a_prefer_wait_caller_is_not_used_again_after_a_b
 # --- lost connections -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("status", "exchange"), OUTCOMES)
 async def test_message_redelivered_while_its_result_is_unconfirmed_is_not_processed_again(
     harness: Harness, status: int, exchange: str

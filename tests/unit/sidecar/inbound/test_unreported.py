@@ -50,6 +50,7 @@ async def replay(harness: Harness, **options: Any) -> str:
     return str(response.json()["deadLetters"][0]["outcome"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("action", "expected"),
     [
@@ -179,6 +180,7 @@ async def test_older_dead_letter_of_a_job_reopens_it_and_runs(harness: Harness, 
     assert await observe(harness, front, job_id) == ("succeeded", "done", [])
 
 
+@pytest.mark.slow
 async def test_dropping_an_unroutable_job_cancels_it(harness: Harness) -> None:
     ocr, front = await start(harness)
     job_id = await front.send("ocr", headers={"Meshq-Delay": "5s"})
@@ -189,6 +191,7 @@ async def test_dropping_an_unroutable_job_cancels_it(harness: Harness) -> None:
     assert await observe(harness, front, job_id) == ("cancelled", "failed", [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", ["replay", "submission"])
 async def test_unroutable_job_fails_once_and_can_be_restarted(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, restart: str

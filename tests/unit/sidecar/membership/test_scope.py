@@ -41,6 +41,7 @@ async def test_first_call_fails_on_time_and_never_starts_if_the_read_outlasts_it
     assert orders.app.requests == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["outage", "outage at the caller", "data loss"])
 async def test_first_use_follows_the_route_policy_without_the_registry(harness: Harness, fault: str) -> None:
     (await harness.start("orders", "1.0.0")).app.respond_with(201)

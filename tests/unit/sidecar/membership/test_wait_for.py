@@ -16,6 +16,7 @@ async def start_waiting(harness: Harness, wait_for: str) -> Pod:
     return shop
 
 
+@pytest.mark.slow
 async def test_dependency_needs_a_ready_instance_that_matches_the_selector(harness: Harness) -> None:
     await harness.start("orders", "2.3.0", MESHQ_SERVES="1")
     await harness.start_client("batch")

@@ -37,6 +37,7 @@ def call(pod: Pod, mode: str, headers: Mapping[str, str] = {}, method: str = "PO
 # --- addressing modes -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "route"),
     [("path", "/v1/call/{address}/{path}"), ("host", "host"), ("proxy", "proxy"), ("port", "port"), ("name", "host")],

@@ -144,6 +144,7 @@ async def test_forwarding_resumes_as_soon_as_the_broker_is_back(harness: Harness
     assert forwarded(checkout) == "0 1 2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outcome", [PublishOutcome.UNAVAILABLE, PublishOutcome.FULL])
 async def test_unsent_message_keeps_its_position_in_the_spool_and_is_retried_at_least_every_5_s(
     harness: Harness, start: Start, outcome: PublishOutcome
@@ -207,6 +208,7 @@ async def test_nacked_spooled_message_is_retried_before_newer_ones(harness: Harn
     assert (await unconfirmed(harness, hold), await spool_status(checkout)) == ("4", (1, "ok"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["call", "event", "native event"])
 async def test_messages_with_one_ordering_key_are_forwarded_one_at_a_time(
     harness: Harness, start: Start, kind: str
@@ -247,6 +249,7 @@ async def test_undecodable_message_spooled_by_an_earlier_process_is_forwarded(
     assert await spool_status(checkout) == (0, "ok")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("outcome", "attempts", "detail"),
     # The first unknown outcome does not count, because other messages may have been in flight.
@@ -339,6 +342,7 @@ async def test_spool_forwarder_tracks_only_the_most_recent_failing_destinations(
     assert forwarded(checkout) == " ".join(f"{major} " * 5 + "dead" for major in (7, 8, 9, 7))
 
 
+@pytest.mark.slow
 async def test_message_that_closes_the_channel_is_isolated_and_the_others_stay_in_order(
     harness: Harness, start: Start
 ) -> None:
@@ -460,6 +464,7 @@ async def test_failing_destination_is_suspended_for_60_s_and_does_not_block_othe
     assert (forwarded(checkout), await spool_status(checkout)) == ("other 0 1", (0, "ok"))
 
 
+@pytest.mark.slow
 async def test_message_that_still_fails_after_a_suspension_stays_spooled_without_blocking_later_ones(
     harness: Harness, start: Start
 ) -> None:
