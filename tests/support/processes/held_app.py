@@ -1,8 +1,8 @@
 """An app whose requests the test holds and releases: `python -m tests.support.processes.held_app PORT JOURNAL`.
 
 Every request is written to the journal before it is processed, so the requests that a killed app had started are known.
-The apps of one service may share a journal. The start and end of each job and event are also written to JOURNAL.runs.
-The path selects the behaviour:
+The apps of one service may share a journal. The start and end of each job, each event and each call with an `X-Id` are
+also written to JOURNAL.runs. The path selects the behaviour:
 
     /hold/<name>       respond after the test has requested /release/<name>
     /sleep/<seconds>   work for that long, then continue as for any other path
@@ -112,7 +112,7 @@ class Handler(BaseHTTPRequestHandler):
         self.server.write_journal({"method": self.command, "path": path, "pid": os.getpid(), "headers": headers})
 
     def record_run(self, *fields: object) -> None:
-        if "Meshq-Durable" in self.headers:
+        if "Meshq-Durable" in self.headers or "X-Id" in self.headers:
             self.server.write_run(self.headers["Meshq-Message-Id"], self.headers.get("X-Id", ""), *fields)
 
     def handle_stream(self, action: str, name: str) -> None:

@@ -246,7 +246,7 @@ class HandledRequest(NamedTuple):
 
 
 class Run(NamedTuple):
-    """One execution of a job or an event, as the app recorded it. Times are from `time.monotonic()`."""
+    """One execution of a request, as the app recorded it. Times are from `time.monotonic()`."""
 
     app_port: int
     message_id: str

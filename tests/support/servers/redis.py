@@ -143,7 +143,7 @@ class RedisServer(RedisDatabases):
             raise TimeoutError(f"{error}; the end of its log:\n{self._process.tail()}") from None
 
     def kill(self) -> None:
-        """Send SIGKILL, and wait for the exit. All data is lost."""
+        """Send SIGKILL, and wait for the exit. Without `appendonly`, all data is lost."""
         self._process.kill()
 
     def stop(self) -> None:

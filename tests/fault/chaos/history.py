@@ -1,0 +1,123 @@
+"""The record of a chaos run: the injected faults, and what the clients and apps observed.
+
+It contains nothing from meshq's logs or metrics. Times are from `time.monotonic()`. A pod's name is `<service>-<suffix>`.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from functools import cached_property
+from math import inf
+from typing import Literal, NamedTuple
+
+Level = Literal["planned", "one fault", "worse"]
+
+POD_KILLS = {"pod-kill", "sidecar-kill", "app-kill"}
+POD_LOSSES = POD_KILLS | {"sidecar-freeze"}
+APP_FAULTS = {"app-error", "app-hang"}
+BROKER_LOSSES = {"broker-kill", "broker-freeze", "broker-cut", "broker-power-loss", "channel-kill"}
+BROKER_INTERRUPTIONS = BROKER_LOSSES | {"broker-drain", "majority-freeze", "slow-confirms"}
+"""These can lose a confirm or an acknowledgement. An alarm cannot."""
+REDIS_OUTAGES = {"redis-stop", "redis-kill", "redis-power-loss"}
+REDIS_DATA_LOSSES = {"redis-flush", "redis-replacement"}
+REDIS_FAULTS = REDIS_OUTAGES | REDIS_DATA_LOSSES | {"redis-full"}
+
+
+class Fault(NamedTuple):
+    """An injected fault or planned event. A node's drain or loss has one for its pods, its broker node and Redis."""
+
+    kind: str
+    level: Level
+    since: float
+    until: float
+    """When the affected process was running again."""
+    pods: Collection[str] = ()
+    """The affected pods. For a broker node, those that were connected to it, according to the kernel."""
+
+    def affects(self, service: str) -> bool:
+        return any(pod.startswith(f"{service}-") for pod in self.pods)
+
+
+class Sender(NamedTuple):
+    name: str
+    kind: Literal["call", "job", "event"]
+    pod: str
+    service: str
+    """The receiving service."""
+    path: str
+    """The path on the sidecar's port. Here and in the headers, `{id}` stands for the request's ID."""
+    interval: float
+    headers: tuple[tuple[str, str], ...] = ()
+    method: str = "POST"
+    body: bytes = b""
+    concurrency: int | None = None
+    """The shared limit for the jobs of this path."""
+
+    @property
+    def is_ordered(self) -> bool:
+        return "Meshq-Key" in dict(self.headers)
+
+    @property
+    def has_idempotency_key(self) -> bool:
+        return "Idempotency-Key" in dict(self.headers)
+
+
+class Request(NamedTuple):
+    """A call, or the submission of a job or of events, as its client saw it."""
+
+    id: str
+    sender: Sender
+    sent_at: float
+    ended_at: float
+    error: str = ""
+    """meshq's error code, the app's error status, or `no-response`."""
+    detail: str = ""
+    message_id: str = ""
+    accepted_count: int = 0
+    """The number of accepted jobs or events."""
+
+
+class Attempt(NamedTuple):
+    """One execution of a call, a job or an event, as the app recorded it."""
+
+    request_id: str
+    message_id: str
+    pod: str
+    started_at: float
+    ended_at: float = inf
+    has_succeeded: bool = False
+
+
+@dataclass
+class History:
+    faults: list[Fault]
+    requests: list[Request]
+    """In the order of sending."""
+    attempts: list[Attempt]
+    """In the order of starting."""
+    job_states: dict[str, str] = field(default_factory=dict)
+    """Message ID to the job's last known state."""
+    dead_letters: Collection[str] = ()
+    """Message IDs."""
+
+    @cached_property
+    def attempts_by_request(self) -> dict[str, list[Attempt]]:
+        attempts = defaultdict[str, list[Attempt]](list)
+        for attempt in self.attempts:
+            attempts[attempt.request_id].append(attempt)
+        return attempts
+
+    def group_attempts(self, request: Request) -> dict[str, list[Attempt]]:
+        """Return a request's attempts by message ID. A batch of events has several."""
+        attempts = defaultdict[str, list[Attempt]](list)
+        for attempt in self.attempts_by_request[request.id]:
+            attempts[attempt.message_id].append(attempt)
+        return attempts
+
+    def list_requests(self, *kinds: str) -> list[Request]:
+        return [request for request in self.requests if request.sender.kind in kinds]
+
+    def find_faults(self, kinds: Collection[str], since: float, until: float, pod: str | None = None) -> list[Fault]:
+        """Return the faults of these kinds that were in effect during a period, optionally only those at one pod."""
+        faults = [fault for fault in self.faults if fault.kind in kinds and (pod is None or pod in fault.pods)]
+        return [fault for fault in faults if fault.since <= until and since <= fault.until]

@@ -1,0 +1,71 @@
+"""The checks of the chaos test can fail, and a fault excuses a finding only where and when it was in effect."""
+
+from collections.abc import Iterable
+
+import pytest
+
+from tests.fault.chaos.checks import Finding, check_failures, check_losses, check_repeats, check_waits
+from tests.fault.chaos.history import Attempt, Fault, History, Level, Request, Sender
+from tests.fault.chaos.known_defects import KNOWN_DEFECTS
+
+CALLER = Sender(name="call", kind="call", pod="shop-1", service="orders", path="/", interval=1)
+CALL = Request(id="a", sender=CALLER, sent_at=100, ended_at=101, error="bad-gateway")
+JOB = Request(id="a", sender=CALLER._replace(kind="job"), sent_at=100, ended_at=100, message_id="m", accepted_count=1)
+SUCCESS = Attempt(request_id="a", message_id="m", pod="orders-1", started_at=100, ended_at=145, has_succeeded=True)
+
+
+def make_fault(kind: str, *, since: float, level: Level = "one fault", pod: str = "orders-1") -> Fault:
+    return Fault(kind, level, since, until=since + 60, pods=[pod])
+
+
+def list_verdicts(findings: Iterable[Finding]) -> list[str]:
+    return ["excused" if finding.excuse else "violation" for finding in findings]
+
+
+@pytest.mark.parametrize(
+    ("fault", "verdict"),
+    [
+        (make_fault("pod-kill", since=90), "excused"),
+        (make_fault("pod-kill", since=60), "violation"),
+        (make_fault("pod-kill", since=110), "violation"),
+        (make_fault("pod-kill", since=90, pod="reports-1"), "violation"),
+        (make_fault("pod-drain", since=90, level="planned"), "violation"),
+        (make_fault("broker-kill", since=90, pod="shop-1"), "excused"),
+        (make_fault("broker-kill", since=90, pod="shop-2"), "violation"),
+        (make_fault("broker-alarm", since=0, level="worse"), "excused"),
+        (make_fault("broker-alarm", since=-150, level="worse"), "violation"),
+    ],
+)
+def test_failed_call_needs_an_undetected_fault_on_its_path(fault: Fault, verdict: str) -> None:
+    assert list_verdicts(check_failures(History([fault], [CALL], attempts=[]))) == [verdict]
+
+
+@pytest.mark.parametrize(
+    ("fault", "verdict"),
+    [
+        (make_fault("sidecar-kill", since=110), "excused"),
+        (make_fault("sidecar-kill", since=110, pod="orders-2"), "violation"),
+        (make_fault("sidecar-kill", since=150), "violation"),
+        (make_fault("pod-drain", since=110, level="planned"), "excused"),
+        (make_fault("pod-drain", since=130, level="planned"), "violation"),
+        (make_fault("redis-kill", since=110), "violation"),
+        (make_fault("redis-flush", since=110, level="worse"), "excused"),
+    ],
+)
+def test_repeated_job_needs_the_loss_of_its_pod_or_its_record(fault: Fault, verdict: str) -> None:
+    repeat = SUCCESS._replace(pod="orders-2", started_at=160, ended_at=205)
+    assert list_verdicts(check_repeats(History([fault], [JOB], [SUCCESS, repeat]))) == [verdict]
+
+
+@pytest.mark.parametrize(("started_at", "verdict"), [(135, "excused"), (150, "violation")])
+def test_simultaneous_faults_excuse_one_detection_time_of_a_wait(started_at: float, verdict: str) -> None:
+    faults = [make_fault("pod-kill", since=100), make_fault("broker-power-loss", since=100)]
+    attempt = SUCCESS._replace(pod="orders-2", started_at=started_at, ended_at=started_at + 1)
+    assert list_verdicts(check_waits(History(faults, [JOB], [attempt]))) == [verdict]
+
+
+def test_neither_a_fault_nor_a_known_defect_excuses_a_loss() -> None:
+    history = History([make_fault("redis-kill", since=90, level="worse")], [JOB], attempts=[])
+    (loss,) = check_losses(history)
+    assert not loss.excuse
+    assert not any(defect(history, loss) for defect in KNOWN_DEFECTS)
