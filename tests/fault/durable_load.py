@@ -50,19 +50,11 @@ def batch_target(name: str, size: int) -> Target:
     return Target(f"/v1/publish/{name}", {"Content-Type": "application/cloudevents-batch+json"}, events)
 
 
-class SuccessGap(NamedTuple):
-    seconds: float
-    since: float
-    """The start of the gap, from `time.monotonic()`."""
-
-
 class History:
     """The record of sent messages and their outcomes. IDs are `<sender>-<hex>` and reach the app in `X-Id`."""
 
     def __init__(self, senders: Collection[str]) -> None:
         self.attempted: set[str] = set()
-        self.sent_at: dict[str, float] = {}
-        """ID to the start of its request, from `time.monotonic()`."""
         self.acknowledged: set[str] = set()
         self.accepted_events = Counter[str]()
         """Batch ID to its number of accepted events. A 202 response can report some events as refused."""
@@ -76,8 +68,8 @@ class History:
         """Response counts by status and error code, or by exception."""
         self.successes = Counter(dict.fromkeys(senders, 0))
         """Sender to its number of successful sends."""
-        self.longest_gaps = dict.fromkeys(senders, SuccessGap(0.0, 0.0))
-        """Sender to the longest gap between two successes while its sidecar was running."""
+        self.longest_gaps = dict.fromkeys(senders, 0.0)
+        """Sender to the most seconds between two successes while its sidecar was running."""
         self._stop = threading.Event()
 
     def run(self, name: str, sidecar: SidecarProcess, target: Target) -> None:
@@ -87,7 +79,6 @@ class History:
         while not self._stop.wait(interval):
             request_id = f"{name}-{uuid.uuid4().hex[:12]}"
             self.attempted.add(request_id)
-            self.sent_at[request_id] = time.monotonic()
             try:
                 connection = connection or KeepAliveConnection(sidecar.port, timeout=60)
                 response = connection.request("POST", path, {"X-Id": request_id, **headers}, body)
@@ -99,7 +90,7 @@ class History:
                     connection.close()
                 connection = None
                 continue
-            self.longest_gaps[name] = max(self.longest_gaps[name], SuccessGap(time.monotonic() - last, last))
+            self.longest_gaps[name] = max(self.longest_gaps[name], time.monotonic() - last)
             self.responses[f"{response.status} {response.code}".strip()] += 1
             if response.status in (200, 202) and b'"rejected"' not in response.body:
                 self.successes[name] += 1
@@ -118,8 +109,8 @@ class History:
 
     def reset_gaps(self) -> dict[str, float]:
         """Restart the gap measurement, to exclude startup. Return each sender's longest gap so far, in seconds."""
-        before, self.longest_gaps = self.longest_gaps, dict.fromkeys(self.longest_gaps, SuccessGap(0.0, 0.0))
-        return {name: round(gap.seconds, 1) for name, gap in before.items()}
+        before, self.longest_gaps = self.longest_gaps, dict.fromkeys(self.longest_gaps, 0.0)
+        return {name: round(gap, 1) for name, gap in before.items()}
 
     def stop(self) -> None:
         self._stop.set()

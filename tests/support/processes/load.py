@@ -6,8 +6,7 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from itertools import cycle
 from typing import NamedTuple
 
@@ -18,7 +17,6 @@ from tests.support.servers.processes import wait_for
 ERROR_CODES = {code.value for code in Code}
 CALL_INTERVAL_SECONDS = 0.02
 """Pause between two calls of one caller, so that the load does not saturate the machine."""
-FIXED_RATE_INTERVAL_SECONDS = 0.25
 
 
 class CallRecord(NamedTuple):
@@ -62,16 +60,6 @@ class BackgroundLoad:
             self.calls.append(_make_call(connection, next(methods), address, f"/load/{uuid.uuid4().hex}"))
         connection.close()
 
-    def run_at_fixed_rate(self, sidecar: SidecarProcess, address: str) -> None:
-        def call(method: str) -> None:
-            with closing(KeepAliveConnection(sidecar.port, timeout=90)) as connection:
-                self.calls.append(_make_call(connection, method, address, f"/load/{uuid.uuid4().hex}"))
-
-        with ThreadPoolExecutor(1000) as threads:
-            while not self._stop.wait(FIXED_RATE_INTERVAL_SECONDS):
-                threads.submit(call, "GET")
-                threads.submit(call, "POST")
-
     # --- what must hold -----------------------------------------------------------------------------------------------------
 
     def failed(self, since: float = 0.0) -> list[CallRecord]:
@@ -104,14 +92,10 @@ def _make_call(connection: KeepAliveConnection, method: str, address: str, path:
 
 
 @contextmanager
-def background_load(sidecar: SidecarProcess, *addresses: str, fixed_rate: bool = False) -> Iterator[BackgroundLoad]:
-    """Run two callers per address during the `with` block. Half of their calls are not idempotent.
-
-    With `fixed_rate`, the callers do not wait for responses, so that two loads make equally many calls during a failure.
-    """
+def background_load(sidecar: SidecarProcess, *addresses: str) -> Iterator[BackgroundLoad]:
+    """Run two callers per address during the `with` block. Half of their calls are not idempotent."""
     load = BackgroundLoad()
-    run = load.run_at_fixed_rate if fixed_rate else load.run
-    threads = [threading.Thread(target=run, args=(sidecar, address)) for address in addresses * 2]
+    threads = [threading.Thread(target=load.run, args=(sidecar, address)) for address in addresses * 2]
     for thread in threads:
         thread.start()
     try:
