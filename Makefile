@@ -78,9 +78,12 @@ durations := --durations=15 --durations-min=0.5
 main-suite = --one-rabbitmq $(addprefix tests/,simulation fault e2e contract property repo unit) \
 	$(addprefix --deselect=,$(static-checks))
 
+# One more than the cores, because some tests wait. Each worker collects every test, so more than eight gain little.
+fast-workers = $(shell $(PYTHON) -c 'import os; print(min(os.cpu_count() + 1, 8))')
+
 test: $(test-packages)  ## Run the fast tests, and smoke tests on RabbitMQ and Redis
 	@$(prepare) optional-servers
-	@$(alone) $(pytest) -q $(call workers,auto) --maxprocesses=$(or $(JOBS),8) $(main-suite) -m "not slow" $(ARGS)
+	@$(alone) $(pytest) -q $(call workers,$(fast-workers)) $(main-suite) -m "not slow" $(ARGS)
 
 # Many of these tests wait for servers, so they use more workers than a small machine has cores.
 test-slow: need-test-tools  ## Run the rest of the main suite, as CI does

@@ -10,8 +10,8 @@ the caller sends the job again with the same idempotency key.
 Three parties write to a job's record: the caller's sidecar, the instance that holds its message, and anyone who cancels
 it. Most commands are written in the background, so they can arrive in any order, and each can create the record.
 
-lua/store/update_jobs.lua applies the commands. Times are in mesh time (Unix milliseconds).
-A field without a description sets the record's field of the same name.
+lua/store/update_jobs.lua applies the commands. Times are in mesh time (Unix milliseconds). A field without a
+description sets the record's field of the same name.
 """
 
 from collections.abc import Mapping

@@ -9,7 +9,7 @@ from meshq.runtime.clock import ManualClock
 from tests.simulation.cluster import Cluster
 
 MAX_RETENTION_SECONDS = 31 * DAY_SECONDS
-"""Exceeds every retention time in docs/reference/limits.md."""
+"""Exceeds the longest retention time, which is that of an operator's pause."""
 
 
 async def record_keys(cluster: Cluster) -> None:

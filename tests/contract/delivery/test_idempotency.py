@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from meshq.registry.redis.connection import RemoteRedis
 from tests.contract.delivery.brokers import rabbitmq_only, rabbitmq_only_extended
 from tests.support.harness import Harness
 from tests.support.servers.redis import RedisServer
@@ -16,7 +15,7 @@ pytestmark = pytest.mark.redis
 async def test_concurrent_duplicates_are_processed_once_and_get_the_same_response(
     harness: Harness, redis_url: str
 ) -> None:
-    harness.use_redis(RemoteRedis(redis_url))
+    harness.store_url = redis_url
     pods = [await harness.start("orders") for _ in range(3)]
     for pod in pods:
         pod.app.respond_with(200, pod.instance.encode(), after=0.1)
@@ -34,7 +33,7 @@ async def test_concurrent_duplicates_are_processed_once_and_get_the_same_respons
 async def test_call_with_an_idempotency_key_is_not_processed_while_redis_is_down(
     harness: Harness, fault_redis: RedisServer
 ) -> None:
-    harness.use_redis(RemoteRedis(fault_redis.url))
+    harness.store_url = fault_redis.url
     orders = await harness.start("orders")
     orders.app.respond_with(200)
     checkout = await harness.start_client("checkout")

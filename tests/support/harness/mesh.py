@@ -28,7 +28,7 @@ from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.names import qualify
 from meshq.interfaces import Broker, Publication, PublishOutcome, QueueStats
 from meshq.registry.embedded.server import EmbeddedRedis
-from meshq.registry.redis.connection import RedisEndpoint
+from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.registry.redis.store import RedisStore
 from meshq.runtime.clock import ManualClock, SystemClock
@@ -108,6 +108,8 @@ class Harness:
         """Limits of the embedded broker, such as `max_messages` or `max_message_bytes`. Set them before the first pod."""
         self.retention = RetentionLimits()
         """The store's quotas and TTLs in later pods."""
+        self.store_url = ""
+        """A real Redis for the store of later pods."""
         self.simulates_remote_redis = False
         """Whether later clients time out and skip registry changes, as with a real Redis. `sync` does not work then."""
         self.restricts_stats = False
@@ -228,16 +230,16 @@ class Harness:
 
     def connect_store(self, pod: Pod | None = None) -> Any:
         """Like `connect_registry`, for the store."""
-        store = RedisStore(EndpointProxy(self, "store", pod), mesh="default", retention=self.retention)
+        endpoint = RemoteRedis(self.store_url) if self.store_url else EndpointProxy(self, "store", pod)
+        store = RedisStore(endpoint, mesh="default", retention=self.retention)
         self._cleanup.push_async_callback(store.close)
         return ClientProxy("store", store, self.faults, pod)
 
-    def use_redis(self, redis: RedisEndpoint) -> None:
+    def _use_redis(self, redis: EmbeddedRedis) -> None:
         """Use another Redis for later pods, and for the test's own clients `registry` and `store`, which have no faults."""
-        self.redis: Any = redis
+        self.redis = redis
         self.registry = RedisRegistry(redis, mesh="default")
         self.store = RedisStore(redis, mesh="default")
-        self._cleanup.push_async_callback(self.registry.close)
         self._cleanup.push_async_callback(self.store.close)
 
     def sampler(self, **options: Any) -> Sampler:
@@ -325,13 +327,12 @@ class Harness:
         await self._close_servers()
         self._clients.clear()
         self._hub = EmbeddedHub(directory / "broker.db", self.clock, **self.broker_limits)
-        self.use_redis(EmbeddedRedis(self.clock, directory / "registry.db"))
+        self._use_redis(EmbeddedRedis(self.clock, directory / "registry.db"))
 
     async def _close_servers(self) -> None:
         if self._hub is not None:
             await self._hub.close()
-        if isinstance(self.redis, EmbeddedRedis):
-            await self.redis.shutdown()
+        await self.redis.shutdown()
 
     def connect_broker(self, user: str) -> Broker:
         """Return a new broker connection. The caller opens and closes it."""
@@ -409,7 +410,7 @@ class Harness:
             lambda _, context: self.exceptions.append(context.get("exception") or RuntimeError(context["message"]))
         )
         self.network = Network(patch, isolated=self.virtual)
-        self.use_redis(EmbeddedRedis(self.clock))
+        self._use_redis(EmbeddedRedis(self.clock))
         try:
             async with asyncio.timeout(VIRTUAL_TEST_TIMEOUT_SECONDS if self.virtual else REAL_TEST_TIMEOUT_SECONDS):
                 return await test()

@@ -26,7 +26,7 @@ class EndpointProxy:
         self.client = client
         self.pod = pod
         self.location = self.server.location
-        self.is_remote = self.server.is_remote or harness.simulates_remote_redis
+        self.is_remote = harness.simulates_remote_redis
 
     def connect(self, timeout: float, *, single_connection: bool = False) -> "ConnectionProxy":
         return ConnectionProxy(self, timeout, single_connection=single_connection)
