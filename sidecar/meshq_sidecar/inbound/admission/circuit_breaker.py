@@ -69,8 +69,8 @@ class CircuitBreaker:
         """The longest attempt of the current streak. A crash interrupts attempts of any age, so those do not count."""
         self._could_peer_take_last_failure = False
         self._open_seconds = INITIAL_OPEN_SECONDS
-        self._opened_at = 0.0
-        """The event loop time at which the circuit last opened."""
+        self._last_failed_at = 0.0
+        """The event loop time of the latest failure."""
         self._pause_timer: asyncio.TimerHandle | None = None
         self._failing_timer: asyncio.TimerHandle | None = None
 
@@ -89,7 +89,7 @@ class CircuitBreaker:
         is_unavailable = _shows_unavailable_app(outcome)
         if self.is_outlier and not (is_server_error or is_unavailable):
             started_at = asyncio.get_running_loop().time() - seconds
-            if started_at < self._opened_at:  # a long job from before the fault does not show a recovery
+            if started_at < self._last_failed_at:  # a long job from before the fault does not show a recovery
                 return
         if not self._failure_count:
             self._longest_failure_seconds = 0.0
@@ -145,6 +145,7 @@ class CircuitBreaker:
     def _count_failure(self, message: Message) -> None:
         self._success_count = 0
         self._failure_count += 1
+        self._last_failed_at = asyncio.get_running_loop().time()
         if self._failure_count < BREAKER_FAILURE_THRESHOLD:
             return
         self._last_failure = message.source, message.selector
@@ -178,7 +179,6 @@ class CircuitBreaker:
         self._on_change()
 
     def _open(self, seconds: float) -> None:
-        self._opened_at = asyncio.get_running_loop().time()
         logger.warning("circuit breaker opened: the app failed repeatedly; pausing jobs and events for %g s", seconds)
         self._metrics.count("circuit_opened")
         self._pause_timer = asyncio.get_running_loop().call_later(seconds, self._set_state, CircuitState.HALF_OPEN)

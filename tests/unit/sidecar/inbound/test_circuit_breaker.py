@@ -197,3 +197,22 @@ async def test_half_open_circuit_allows_only_one_trial_message_at_a_time_across_
     await asyncio.sleep(5)
     assert [await harness.depth(queue) for queue in queues] == [(0, 0)] * 3
     assert len(orders.app.requests) == 10 + 9
+
+
+async def test_successful_trial_counts_although_a_last_attempt_has_reopened_the_circuit(harness: Harness) -> None:
+    repaired = await harness.start("orders", MESHQ_RETRY="2:30s")
+    shop = await harness.start_client("shop")
+    for _ in range(10):
+        await shop.send("orders")
+        (await repaired.app.next_request()).respond(500)
+    await asyncio.sleep(1)
+    await shop.send("orders")
+    trial = await repaired.app.next_request()
+    await harness.start("orders", MESHQ_RETRY="2:30s", MESHQ_APP_CONCURRENCY="1")  # healthy, and soon busy
+    await asyncio.sleep(40)
+    assert len(repaired.app.requests) == 11, "it must spare the last attempts"
+
+    trial.respond(200)
+    await asyncio.sleep(2)
+
+    assert len(repaired.app.requests) > 11
