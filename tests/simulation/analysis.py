@@ -390,6 +390,17 @@ def list_idle_seconds(history: History, wait: Wait) -> list[float]:
     return [at for previous, at in pairwise(free) if round(at - previous) == 1]
 
 
+def list_failed_trials(history: History, replica: Replica, at: float) -> list[Attempt] | None:
+    """Return a repaired instance's failed jobs and events. None means that it was not broken, or that one has succeeded."""
+    faults = history.find_periods(BROKEN_INSTANCE, until=at, pods=[replica])
+    repaired_at = max((fault.ended_at for fault in faults), default=NEVER)
+    if repaired_at > at:
+        return None
+    own = [each for each in history.attempts if each.replica is replica and each.message.is_durable]
+    trials = [each for each in own if repaired_at <= each.started_at and each.ended_at <= at]
+    return None if any(trial.status == 200 for trial in trials) else trials
+
+
 def _list_unproven(history: History, at: float) -> list[Replica]:
     """Return the instances whose latest job or event has failed because they were broken."""
     latest = {each.replica: each for each in history.attempts if each.message.is_durable and each.started_at <= at}
@@ -427,6 +438,11 @@ def has_free_slot(history: History, message: Message, at: float) -> bool:
     healthy = list_healthy(history, message.service, at)
     # Only the next trial shows that an instance has recovered.
     untried = [period.replica for period in history.find_periods(BROKEN_INSTANCE, at - CIRCUIT_SECONDS, at)]
+    if message.is_durable:  # a trial can also fail because of its message
+        for replica in eligible:
+            trials = list_failed_trials(history, replica, at) or []
+            if any(trial.ended_at > at - CIRCUIT_SECONDS for trial in trials):
+                untried.append(replica)
     if message.is_durable and sum(each.ended_at <= at for each in message.attempts) >= MAX_ATTEMPTS - 1:
         untried += _list_unproven(history, at)  # a last attempt is never risked on a trial
     free = [each for each in eligible if each in healthy and each not in untried and not is_full(history, each, at)]

@@ -528,7 +528,8 @@ def _is_error_justified(history: History, message: Message, submission: Submissi
         case "denied":
             return message.is_forbidden
         case "disconnected":
-            return is_sender_lost
+            has_outlasted_drain = submission.sender.gone_at <= until and analysis.is_disrupted(history, message, until)
+            return is_sender_lost or has_outlasted_drain
         case "no-such-version":
             return bool(message.version)
         case "unknown-service":

@@ -14,13 +14,14 @@ from tests.simulation.analysis import (
     BROKER_FAULTS,
     CIRCUIT_SECONDS,
     DETECTION_SECONDS,
+    LEASE_SECONDS,
     PROPAGATION_SECONDS,
     REDIS_DOWN,
     REDIS_FAULTS,
 )
 from tests.simulation.history import History
 from tests.simulation.invariants import Check, Finding
-from tests.simulation.scenario import Scenario
+from tests.simulation.scenario import MAX_ATTEMPTS, Scenario
 
 Explanation = Callable[[History, Finding], bool]
 
@@ -138,3 +139,35 @@ def captured_call_fails_on_a_stale_table(history: History, finding: Finding) -> 
     call = finding.message
     lacks_redis = history.had(REDIS_DOWN, call.sent_at - PROPAGATION_SECONDS, finding.at, pods=call.pods)
     return finding.submission.error == "no-instance" and lacks_redis
+
+
+@known_defect(
+    invariants.free_capacity_is_used,
+    invariants.error_has_cause,
+    seed=910181,
+    options="affinity,calls,capture,impatient,node-drain",
+)
+def session_waits_for_a_drained_pod(history: History, finding: Finding) -> bool:
+    """A pod that exits while it lacks Redis cannot deregister, and keeps its sessions until its lease expires."""
+    call = finding.message
+    if not call.session or (finding.submission and finding.submission.error not in invariants.TIMEOUTS):
+        return False
+    exited = [pod for pod in history.list_pods(call.service) if call.sent_at - LEASE_SECONDS < pod.gone_at < finding.at]
+    return any(history.had(REDIS_DOWN, pod.stopping_at, pod.gone_at, pods=[pod]) for pod in exited)
+
+
+@known_defect(
+    invariants.free_capacity_is_used,
+    seed=910003,
+    options="failing-dependency,failing-instance,jobs,kill,restart,slow,tenant-concurrency",
+)
+def last_attempts_postpone_the_trial(history: History, finding: Finding) -> bool:
+    """A repaired instance opens its circuit again for each last attempt that it fetches, although other jobs wait."""
+    if not finding.message.is_durable:
+        return False
+    for at in analysis.list_idle_seconds(history, finding.wait):
+        if any(analysis.list_failed_trials(history, pod, at) is not None for pod in history.list_ready("work", at)):
+            waiting = [wait.message for wait in analysis.list_waiting(history, since=at, until=at)]
+            if any(sum(each.ended_at <= at for each in job.attempts) >= MAX_ATTEMPTS - 1 for job in waiting):
+                return True
+    return False
