@@ -71,26 +71,22 @@ def wait_for_a_server_ends_before_the_deadline(history: History, finding: Findin
     if submission.error != "unavailable" or may_pass_through:
         return False
     since = finding.at - PROPAGATION_SECONDS
-    if history.had(
-        BROKER_FAULTS if message.is_durable else BROKER_DOWN, since, finding.at, pods=[submission.sender]
-    ) and not analysis.has_spool(history, message):
-        return True
-    if analysis.is_first_use(history, message, submission) and history.had(
-        REDIS_DOWN, since, finding.at, pods=[submission.sender]
-    ):
-        return True
-    needs_redis = message.has_idempotency_key and not message.is_durable
-    return needs_redis and history.had(REDIS_DOWN, since, finding.at, pods=history.list_pods(message.service))
+    broker_faults = BROKER_FAULTS if message.is_durable else BROKER_DOWN
+    sender_lacks_broker = history.had(broker_faults, since, finding.at, pods=[submission.sender])
+    sender_lacks_redis = history.had(REDIS_DOWN, since, finding.at, pods=[submission.sender])
+    receiver_lacks_redis = history.had(REDIS_DOWN, since, finding.at, pods=history.list_pods(message.service))
+    return (
+        (sender_lacks_broker and not analysis.has_spool(history, message))
+        or (sender_lacks_redis and analysis.is_first_use(history, message, submission))
+        or (receiver_lacks_redis and message.has_idempotency_key and not message.is_durable)
+    )
 
 
 @known_defect(invariants.lost_pod_is_shown_as_down, seed=0, options="node-loss")
 def eviction_is_suspended(history: History, finding: Finding) -> bool:
     """No instance is evicted while more than three leases are expired, or for 30 s after one has been renewed."""
-    lost = [
-        each
-        for each in history.replicas
-        if each.gone_at < finding.at and each.name in history.live_instances[finding.at]
-    ]
+    live = history.live_instances[finding.at]
+    lost = [each for each in history.replicas if each.gone_at < finding.at and each.name in live]
     return len(lost) > 3 or history.had(REDIS_FAULTS, finding.at - 2 * DETECTION_SECONDS, finding.at)
 
 
@@ -122,15 +118,11 @@ def unwritten_outcome_is_never_recorded(history: History, finding: Finding) -> b
 def reply_is_lost_in_a_node_drain(history: History, finding: Finding) -> bool:
     """A draining sidecar exits as soon as it has sent its reply, although the caller is changing its broker node."""
     call = finding.message
-    return not call.is_durable and any(
-        attempt.status
-        and attempt.replica.gone_at <= finding.at
-        and any(
-            cut.is_planned
-            for cut in history.find_periods({"broker-cut"}, attempt.ended_at, attempt.ended_at, pods=call.pods)
-        )
-        for attempt in call.attempts
-    )
+    for attempt in () if call.is_durable else call.attempts:
+        cuts = history.find_periods({"broker-cut"}, attempt.ended_at, attempt.ended_at, pods=call.pods)
+        if attempt.status and attempt.replica.gone_at <= finding.at and any(cut.is_planned for cut in cuts):
+            return True
+    return False
 
 
 @known_defect(invariants.captured_call_works, seed=3, options="capture,node-drain")
