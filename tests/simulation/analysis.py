@@ -1,7 +1,7 @@
 """Facts that follow from a history, such as when a message waited, and whether it could have started."""
 
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import combinations, pairwise
 from typing import Any, NamedTuple
 
 from meshq.core.job_limits import PERMIT_LEASE_MS
@@ -40,6 +40,8 @@ LEASE_SECONDS = 15.0
 """The longest lease of an instance, a job, a permit or an idempotency key, and so the time to detect a failure."""
 DETECTION_SECONDS = 30.0
 """The time within which meshq promises to detect a fault."""
+RECOVERY_SECONDS = 180.0
+"""The time after worse faults within which every invariant must hold again."""
 PROPAGATION_SECONDS = 3.0
 """The time for an operator's command or a cancellation to reach the sidecars."""
 CIRCUIT_SECONDS = 30.0
@@ -225,6 +227,8 @@ def is_avoidable(history: History, attempt: Attempt, failures_to_detect: int) ->
         return False
     if attempt.message.is_durable and history.had(REDIS_FAULTS, at - LEASE_SECONDS, at, pods=history.list_pods("work")):
         return False  # an instance needs the registry to compare itself with its peers
+    if history.had(BROKER_DOWN | {"broker-freeze"}, at - 1, at, pods=attempt.message.pods[:1]):
+        return False  # a second fault has cut the caller off from the healthy instances
     similar = [each for each in history.attempts if each.message.is_durable == attempt.message.is_durable]
     if not attempt.message.is_durable:  # each caller has to detect it for itself
         similar = [each for each in similar if each.message.pods[0] is attempt.message.pods[0]]
@@ -355,6 +359,14 @@ def _is_in_quarantine(history: History, message: Message, at: float) -> bool:
         return candidate.is_durable and (loss_count > 1 or any(history.had({"app-crash"}, end, end) for end in ends))
 
     return is_suspect(message) and any(is_suspect(each.message) for each in history.list_open(at))
+
+
+def is_isolating_after_two_faults(history: History, at: float) -> bool:
+    """Return whether `work` is recovering from two crashes in a row, whose messages take turns ahead of the others."""
+    crashes = history.list_faults({"kill", "app-crash"}, at - RECOVERY_SECONDS, at, pods=history.list_pods("work"))
+    if not any(are_two_faults(one, other) for one, other in combinations(crashes, 2)):
+        return False
+    return any(_is_in_quarantine(history, wait.message, at) for wait in list_waiting(history, since=at, until=at))
 
 
 def is_disrupted(history: History, message: Message, at: float) -> bool:

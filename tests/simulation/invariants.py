@@ -381,6 +381,8 @@ def free_capacity_is_used(history: History) -> Iterator[Finding]:
         if wait.ended_at <= wait.due_at + limit:
             continue
         idle = analysis.list_idle_seconds(history, wait)
+        if len(idle) > limit:  # tested first, because the next step is slow
+            idle = [at for at in idle if not analysis.is_isolating_after_two_faults(history, at)]
         if len(idle) > limit:
             detail = f"waited for {len(idle)} s beside a free slot, between {idle[0]:.0f} and {idle[-1]:.0f} s"
             yield Finding(idle[limit], detail, message, wait)

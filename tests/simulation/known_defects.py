@@ -74,7 +74,9 @@ def wait_for_a_server_ends_before_the_deadline(history: History, finding: Findin
     broker_faults = BROKER_FAULTS if message.is_durable else BROKER_DOWN
     sender_lacks_broker = history.had(broker_faults, since, finding.at, pods=[submission.sender])
     sender_lacks_redis = history.had(REDIS_DOWN, since, finding.at, pods=[submission.sender])
-    receiver_lacks_redis = history.had(REDIS_DOWN, since, finding.at, pods=history.list_pods(message.service))
+    receiver_lacks_redis = history.had(
+        REDIS_DOWN, submission.sent_at, finding.at, pods=history.list_pods(message.service)
+    )
     return (
         (sender_lacks_broker and not analysis.has_spool(history, message))
         or (sender_lacks_redis and analysis.is_first_use(history, message, submission))
@@ -100,12 +102,17 @@ def only_half_of_the_instances_are_ejected(history: History, finding: Finding) -
 @known_defect(
     invariants.redis_keys_return, invariants.listed_state_is_true, seed=1, options="jobs,slow,cancel,node-drain"
 )
-def unwritten_outcome_is_never_recorded(history: History, finding: Finding) -> bool:
-    """If a holder exits while it lacks Redis, its finished job's record stays unfinished until it expires."""
-    if finding.message is None or not finding.message.attempts:
+def finished_job_keeps_an_unfinished_record(history: History, finding: Finding) -> bool:
+    """Nothing repairs a record whose last update is lost, because its holder exits without Redis or Redis fails over."""
+    job = finding.message
+    if job is None or job.final_state not in ("succeeded", "failed", "cancelled") or job.last_seen_at > finding.at:
         return False
-    holder = finding.message.attempts[-1].replica
-    return history.had(REDIS_DOWN, holder.gone_at - PROPAGATION_SECONDS, holder.gone_at, pods=[holder])
+    holders = [job.attempts[-1].replica] if 200 in job.statuses else history.list_pods(job.service)
+    exited = [pod for pod in holders if pod.created_at <= job.last_seen_at <= pod.gone_at]
+    has_lacked_redis = any(
+        history.had(REDIS_DOWN, pod.gone_at - PROPAGATION_SECONDS, pod.gone_at, pods=[pod]) for pod in exited
+    )
+    return has_lacked_redis or history.had({"redis-failover"}, since=job.last_seen_at)
 
 
 @known_defect(
@@ -163,3 +170,10 @@ def last_attempts_postpone_the_trial(history: History, finding: Finding) -> bool
             if any(sum(each.ended_at <= at for each in job.attempts) >= MAX_ATTEMPTS - 1 for job in waiting):
                 return True
     return False
+
+
+@known_defect(invariants.overloaded_service_stays_useful, seed=920088, options="grpc,overload,queued-calls")
+def overload_wastes_work_without_the_fast_path(history: History, finding: Finding) -> bool:
+    """With `fastPath: false`, an overloaded instance keeps starting calls that are too old to finish in time."""
+    wasted_count = sum(not attempt.status for attempt in finding.attempts)
+    return history.scenario.has("queued-calls") and 0 < wasted_count < 0.4 * len(finding.attempts)
