@@ -105,7 +105,7 @@ def only_half_of_the_instances_are_ejected(history: History, finding: Finding) -
 def finished_job_keeps_an_unfinished_record(history: History, finding: Finding) -> bool:
     """Nothing repairs a record whose last update is lost, because its holder exits without Redis or Redis fails over."""
     job = finding.message
-    if job is None or job.final_state not in ("succeeded", "failed", "cancelled") or job.last_seen_at > finding.at:
+    if job is None or job.final_state == "pending" or job.last_seen_at > finding.at:
         return False
     holders = [job.attempts[-1].replica] if 200 in job.statuses else history.list_pods(job.service)
     exited = [pod for pod in holders if pod.created_at <= job.last_seen_at <= pod.gone_at]
