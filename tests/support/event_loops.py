@@ -64,7 +64,8 @@ async def _run_with_timeout(test: AsyncTest) -> None:
 
 @contextmanager
 def in_thread(run: Callable[[], Any]) -> Iterator[None]:
-    loop = asyncio.new_event_loop()
+    runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+    loop = runner.get_loop()
     task = loop.create_task(run())
     thread = threading.Thread(target=lambda: loop.run_until_complete(asyncio.wait({task})))
     thread.start()
@@ -73,5 +74,4 @@ def in_thread(run: Callable[[], Any]) -> Iterator[None]:
     finally:
         loop.call_soon_threadsafe(task.cancel)
         thread.join()
-        loop.run_until_complete(loop.shutdown_asyncgens())
-        loop.close()
+        runner.close()

@@ -149,7 +149,8 @@ async def _dead_letters(client: Broker, clock: Clock) -> DeadLetterManager:
 
 @contextmanager
 def sidecar_pair(adapters_factory: Callable[[Clock], AdapterFactories]) -> Iterator[SidecarPair]:
-    loop = uvloop.new_event_loop()
+    runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
+    loop = runner.get_loop()
     thread = threading.Thread(target=loop.run_forever, name="pair")
     thread.start()
     pair = SidecarPair(loop, adapters_factory)
@@ -164,8 +165,7 @@ def sidecar_pair(adapters_factory: Callable[[Clock], AdapterFactories]) -> Itera
     finally:
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
-        loop.run_until_complete(loop.shutdown_default_executor())
-        loop.close()
+        runner.close()  # also cancels remaining tasks, whose collection would log an error in a later test
 
 
 # --- Running one suite against Mesh and SyncMesh ---
