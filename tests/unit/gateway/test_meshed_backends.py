@@ -76,6 +76,7 @@ async def test_ready_pods_serve_while_injection_is_enabled_and_disabled(tmp_path
         gateway.put_endpoint(backend, app_port, endpoint="")
         await wait_for_bodies(gateway, b"old")
         await sidecar.stop()
+        await gateway.wait_for_state("web_shop")  # snapshots are rate-limited, so the instance can still be listed
         gateway.put(Kind.POD, "new")
         gateway.put_route("web", f"{{backendRefs: [{{name: {backend}, port: 80}}]}}", "{matches: [{method: PUT}]}")
         await gateway.wait_for_status(500, "PUT /")
