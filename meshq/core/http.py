@@ -50,6 +50,11 @@ class HttpRequest(NamedTuple):
     """`GRPC` or `HTTP2` (core/grpc.py) if an app has sent the request to its sidecar over HTTP/2, otherwise ""."""
     extend_timeout: Callable[[], float] | None = None
     """For a request over HTTP/1.1 or a link: called when its timeout expires. Returns further seconds to wait, or 0."""
+    on_overdue: Callable[[], float] | None = None
+    """For such a request: called if it times out at the app. Returns the seconds until it fails with `TIMEOUT`.
+
+    The app is asked to stop, as by a cancellation, but a response within that time is delivered.
+    """
 
 
 RAW_REQUEST_KEY = "meshq.request"
@@ -164,6 +169,7 @@ class FailureKind(Enum):
     CONNECTION_REFUSED = "refused"  # no connection was made, so the app never saw the request
     CONNECTION_BROKEN = "broken"  # the connection broke, or the response is not HTTP: the outcome is unknown
     TIMEOUT = "timeout"  # no complete response in time: the outcome is unknown
+    HUNG = "hung"  # long after its timeout, the app has neither responded nor closed the connection
     TOO_LARGE = "too-large"  # the response exceeds the size limit
     CANCELLED = "cancelled"  # the sidecar stopped waiting
 

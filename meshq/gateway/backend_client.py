@@ -127,7 +127,7 @@ class BackendClient:
 
     def _address_call(self, call: Call, address: Address) -> Call:
         if address.port is None:
-            return call if call.address is address else replace(call, address=address)
+            return replace(call, address=address, is_from_gateway=True)
         # A captured call would otherwise have no default timeout, and reach the app with the client's HTTP version.
         policy = self.sender.snapshots.snapshot.get_policy(address.service)
         default_timeout_ms = DEFAULT_TIMEOUT_MS if call.stream is None else None  # an upload may take longer

@@ -122,6 +122,8 @@ class _PendingRequest(msgspec.Struct, kw_only=True, eq=False):
     timeout_timer: asyncio.TimerHandle | None = None
     cancellation: RequestFailure | None = None
     """Set when the request is cancelled. It replaces whatever outcome follows."""
+    is_overdue: bool = False
+    """Whether the request has timed out and half-closed its connection (see `HttpRequest.on_overdue`)."""
 
     def detach(self) -> None:
         """Stop the timeout timer and unlink the connection, so that a timeout or cancellation cannot close it."""
@@ -175,7 +177,9 @@ class _PendingRequest(msgspec.Struct, kw_only=True, eq=False):
 
     def on_timeout(self) -> None:
         """Set the timer again if a stream or the caller grants more time, or else time out the request's current stage."""
-        if self.on_done is not None and self.request.stream is not None and self.request.stream.is_starved:
+        if self.on_done is not None and self.is_overdue:
+            self._abandon(RequestFailure(FailureKind.TIMEOUT, "the app did not stop in time"))
+        elif self.on_done is not None and self.request.stream is not None and self.request.stream.is_starved:
             # The app is waiting for more of the request body, so the delay is not its fault.
             self.timeout_timer = asyncio.get_running_loop().call_later(self.timeout, self.on_timeout)
         elif self.last_stream_activity_at is not None:
@@ -188,6 +192,10 @@ class _PendingRequest(msgspec.Struct, kw_only=True, eq=False):
             )
         elif self.on_done is None:  # the streamed response is idle
             self.connection.abort(f"no data moved for {self.timeout:g} s")
+        elif self.request.on_overdue is not None and self.cancellation is None:
+            self.is_overdue = True
+            self.timeout_timer = asyncio.get_running_loop().call_later(self.request.on_overdue(), self.on_timeout)
+            self.connection.stop_sending()
         elif self.connection.reader.headers_complete and self.request.accepts_stream:
             self.connection.advance_response_stream()
         elif self.connection.reader.headers_complete:
@@ -328,7 +336,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
         is_large = reader.buffered_bytes > HIGH_WATER_BYTES
         if reader.stream is not None or (is_large and self._client.must_stream_early(pending_request.request)):
             self.advance_response_stream()
-        elif reader.headers_complete and not had_head and pending_request.request.accepts_stream:
+        elif reader.headers_complete and not had_head and _streams_slow_response(pending_request.request):
             if reader.is_event_stream:
                 self.advance_response_stream()
             else:
@@ -411,7 +419,8 @@ class _ClientConnection(asyncio.BufferedProtocol):
             if self.reader.outcome is not None:
                 self._finish_request()
                 return
-        if self.is_reused and not self.reader.has_started and pending_request.request.method in _IDEMPOTENT_METHODS:
+        may_be_unseen = self.is_reused and not (self.reader.has_started or pending_request.is_overdue)
+        if may_be_unseen and pending_request.request.method in _IDEMPOTENT_METHODS:
             # Retry on a new connection. That connection is not `is_reused`, so there is at most one retry.
             self._pending_request = None
             pending_request.connection = None
@@ -434,6 +443,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
         unsent_bytes = self._transport.get_write_buffer_size()
         is_reusable = self.reader.is_reusable and not (
             pending_request.has_large_body
+            or pending_request.is_overdue
             or pending_request.uses_connection_auth
             or _is_connection_auth_challenge(outcome)
         )
@@ -878,6 +888,11 @@ class Client:
         self._idle_connections = unexpired_connections
         next_expiry = min((connection.idle_deadline for connection in unexpired_connections), default=None)
         self._idle_timer = None if next_expiry is None else loop.call_at(next_expiry, self._close_expired_connections)
+
+
+def _streams_slow_response(request: HttpRequest) -> bool:
+    """An app may send a job's headers before doing its work, to which the request's timeout must still apply."""
+    return request.accepts_stream and request.on_overdue is None
 
 
 def _encode_head(request: HttpRequest) -> bytes | None:

@@ -69,7 +69,14 @@ _CANCELLED_FAILURE = RequestFailure(FailureKind.CANCELLED, "the caller cancelled
 class LinkExchange(BaseHttpExchange["Link"]):
     """Implementation of `interfaces.HttpExchange` for a request received over a link."""
 
-    __slots__ = ("_discard_request_stream", "accepts_stream", "handler_task", "max_buffered_body", "request_id")
+    __slots__ = (
+        "_discard_request_stream",
+        "accepts_stream",
+        "handler_task",
+        "max_buffered_body",
+        "on_interrupt",
+        "request_id",
+    )
 
     def __init__(self, link: "Link", request_id: int, request: HttpRequest) -> None:
         self.request = request
@@ -79,6 +86,8 @@ class LinkExchange(BaseHttpExchange["Link"]):
         """The size of the largest response body that the peer accepts without a stream, in bytes."""
         self.handler_task: asyncio.Task[None] | None = None
         """The task that handles the request, if any. A cancellation is confirmed to the peer only when it has ended."""
+        self.on_interrupt: Callable[[], None] = noop
+        """Called if the request has timed out at the peer, which still waits for its response or failure."""
         self._discard_request_stream: Callable[[], None] | None = None
         self._connection = link
         self._disconnect_callback = None
@@ -113,6 +122,7 @@ class LinkExchange(BaseHttpExchange["Link"]):
             else:
                 self._connection = None
                 self._disconnect_callback = None
+                self.on_interrupt = noop
                 if (discard := self._discard_request_stream) is not None:
                     self._discard_request_stream = None
                     stream.add_done_callback(lambda _: discard())
@@ -146,6 +156,7 @@ class LinkExchange(BaseHttpExchange["Link"]):
         link = self._connection
         self._connection = None
         self._disconnect_callback = None
+        self.on_interrupt = noop
         if (discard := self._discard_request_stream) is not None:
             self._discard_request_stream = None
             discard()
@@ -422,6 +433,12 @@ class Link(asyncio.Protocol):
             failure = RequestFailure(FailureKind.CONNECTION_REFUSED, detail)
         else:
             failure = RequestFailure(FailureKind.TIMEOUT, f"no response within {timeout:g} s")
+            on_overdue = pending_request.request.on_overdue
+            if on_overdue is not None and not pending_request.is_cancelled:
+                abandon = partial(self._abandon_request, pending_request, failure)
+                pending_request.timeout_timer = self._loop.call_later(on_overdue(), abandon)
+                self._write(frames.encode_interrupt(pending_request.request_id))
+                return
         self._abandon_request(pending_request, failure)
 
     def _abandon_request(self, pending_request: _PendingRequest, failure: RequestFailure) -> None:
@@ -545,6 +562,11 @@ class Link(asyncio.Protocol):
         else:
             exchange.handler_task.add_done_callback(lambda _: self._write_response(confirmation))
         self._close_if_drained()
+
+    def _handle_interrupt(self, frame: list[object]) -> None:
+        exchange = self._inbound_exchanges.get(frames.decode_id(frame))
+        if exchange is not None:
+            call_logging_errors(exchange.on_interrupt)
 
     def _handle_goodbye(self, frame: list[object]) -> None:
         if self.is_peer_draining:
@@ -677,6 +699,7 @@ _FRAME_HANDLERS: dict[int, Callable[[Link, list[object]], None]] = {
     FrameKind.RESPONSE: Link._handle_response,
     FrameKind.FAILED: Link._handle_failed_frame,
     FrameKind.CANCEL: Link._handle_cancel,
+    FrameKind.INTERRUPT: Link._handle_interrupt,
     FrameKind.GOODBYE: Link._handle_goodbye,
     FrameKind.PING: Link._handle_ping,
     FrameKind.PONG: Link._handle_pong,

@@ -23,6 +23,9 @@ frame kind:
     CANCEL    [4, id]
               The response is no longer needed. Unless it has been sent, the receiver stops the request's handler,
               and sends FAILED once the handler has ended.
+    INTERRUPT [5, id]
+              The request has timed out, but stays in flight. The receiver asks its handler to stop, and sends the
+              handler's response if there still is one, and otherwise FAILED once the handler has ended.
     GOODBYE   [6]
               The sender accepts no new requests. Requests in flight still get responses.
     PING      [7, id]
@@ -129,6 +132,7 @@ class FrameKind(IntEnum):
     RESPONSE = 2
     FAILED = 3
     CANCEL = 4
+    INTERRUPT = 5
     GOODBYE = 6
     PING = 7
     PONG = 8
@@ -204,6 +208,10 @@ def _describe_stream(stream_id: int, stream: BodyStream) -> dict[str, int]:
 
 def encode_failed_frame(request_id: int, failure: RequestFailure) -> bytes:
     return _encode_frame([FrameKind.FAILED, request_id, failure.kind.value, failure.detail, failure.status])
+
+
+def encode_interrupt(request_id: int) -> bytes:
+    return _encode_frame([FrameKind.INTERRUPT, request_id])
 
 
 def encode_cancel(request_id: int) -> bytes:

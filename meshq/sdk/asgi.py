@@ -41,6 +41,7 @@ THREAD_POLL_SECONDS = 0.1
 """How often to check whether a streaming handler whose caller has disconnected has left its thread."""
 MAX_COLLECTION_SHARE = 0.01
 """The share of its time that the event loop may spend in `GeneratorCollector`."""
+_STOPPED_FAILURE = RequestFailure(FailureKind.CONNECTION_BROKEN, "the handler stopped without a response")
 _RESPONSE_NOT_STARTED = 0
 _STATUSES_WITHOUT_BODY = (204, 304)
 _FRAMING_HEADERS = frozenset({b"content-length", b"transfer-encoding"})
@@ -264,7 +265,10 @@ class AsgiRequestCycle:
         self._task: asyncio.Task[Any] | None = None
         self._changed = asyncio.Event()
         """Wakes a waiting `receive`, `send` or `run`."""
+        self._should_stop = False
+        """Whether the application is asked to stop, after a disconnect or a timeout."""
         self._is_disconnected = False
+        """Whether nobody reads the response any more. After a mere timeout, a response still counts."""
         self._unread_request_body: bytes | None = exchange.request.body or b""
         """The buffered request body; None once the application has received the whole request."""
         self._request_stream = None if falls_back_to_port else exchange.request.stream
@@ -285,23 +289,28 @@ class AsgiRequestCycle:
             # Under 2.3, Starlette watches for a disconnect by reading, and so discarding, the request's body.
             scope["asgi"]["spec_version"] = "2.4"
         exchange.on_disconnect(self._on_disconnect)
+        exchange.on_interrupt = self._ask_to_stop
 
     async def run(self, app: ASGIApp, collector: GeneratorCollector) -> None:
         """Call the application. If it fails, log the exception, and respond with 500 or abort the response's stream.
 
         Only cancellation by the server, KeyboardInterrupt and GeneratorExit propagate.
         """
-        if self._is_disconnected and self._cancels_handler:
+        if self._should_stop and self._cancels_handler:
+            self._fail(_STOPPED_FAILURE)
             return
         self._task = asyncio.current_task()
         try:
             await app(self._scope, self._receive, self._send)
-            if not (self._is_response_complete or self._is_disconnected):
-                raise RuntimeError("the application returned without completing its response")
+            if not self._is_response_complete:
+                if not self._should_stop:
+                    raise RuntimeError("the application returned without completing its response")
+                self._fail(_STOPPED_FAILURE)
             while self._response_stream is not None and self._response_stream.outcome is None:
                 await self._wait_for_change()  # so that a graceful stop waits for the end of the stream
         except BaseException as error:
-            if self._is_disconnected and (isinstance(error, asyncio.CancelledError) or is_caused_by_disconnect(error)):
+            if self._should_stop and (isinstance(error, asyncio.CancelledError) or is_caused_by_disconnect(error)):
+                self._fail(_STOPPED_FAILURE)
                 return
             if must_propagate(error):
                 self._fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "the handler was cancelled"))
@@ -314,7 +323,7 @@ class AsgiRequestCycle:
             self._fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "the handler failed after its response had begun"))
         finally:
             self._task = None
-            if self._is_disconnected and self._status != _RESPONSE_NOT_STARTED and not self._is_response_complete:
+            if self._should_stop and self._status != _RESPONSE_NOT_STARTED and not self._is_response_complete:
                 collector.schedule()
             if self._stream_timer is not None:
                 self._stream_timer.cancel()
@@ -328,9 +337,13 @@ class AsgiRequestCycle:
     def _on_disconnect(self) -> None:
         if not self._is_disconnected:
             self._is_disconnected = True
-            self._scope[ABANDONED_SCOPE_KEY] = True
-            self._changed.set()
-            self._cancel_handler()
+            self._ask_to_stop()
+
+    def _ask_to_stop(self) -> None:
+        self._should_stop = True
+        self._scope[ABANDONED_SCOPE_KEY] = True
+        self._changed.set()
+        self._cancel_handler()
 
     def _cancel_handler(self) -> None:
         """Cancel the handler, unless synchronous code of the handler is running in a thread.
@@ -355,7 +368,7 @@ class AsgiRequestCycle:
         await self._changed.wait()
 
     async def _receive(self) -> Message:
-        while not (self._is_response_complete or self._is_disconnected):
+        while not (self._is_response_complete or self._should_stop):
             if self._request_stream is not None:
                 if (message := self._read_request_stream(self._request_stream)) is not None:
                     return message

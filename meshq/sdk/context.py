@@ -185,7 +185,8 @@ class Context:
 
         Do not await this method. It returns immediately, in an async or a synchronous handler, and can be called in a
         tight loop: the SDK sends the latest report up to four times per second. A report that cannot be sent is logged,
-        and does not fail the job. Reports about an event or a request-reply call are ignored.
+        and does not fail the job. Each report restarts the default of MESHQ_APP_TIMEOUT, which is its only effect
+        on an event or a request-reply call.
 
         Args:
             percent: The finished share of the work. It is clamped to the range from 0 to 100. Default: unknown.
@@ -202,7 +203,7 @@ class Context:
             self.raised_problem = Problem(CANCELLED_CODE, detail, status=RETRY_STATUS)
             raise self.raised_problem
         if self.progress_reporter is None:
-            if not self.is_job or self._mesh is None or self._loop is None:
+            if not self.message_id or self._mesh is None or self._loop is None:
                 return
             self.progress_reporter = ProgressReporter(partial(self._mesh.progress, self.message_id), self._loop)
         self.progress_reporter.report((percent, message))

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Self, TypeVar, Unpack, overload
 from weakref import WeakSet
 
+from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS, MAX_APP_TIMEOUT_SECONDS
 from meshq.core.errors import Code
 from meshq.core.http import Headers, HttpRequest, HttpResponse, get_header
 from meshq.core.names import parse_service
@@ -56,9 +57,9 @@ RETRY_LIMIT_GRACE_SECONDS = 0.25
 """Extra time, beyond `Retry.within`, that the SDK waits for the sidecar's own timeout response."""
 MIN_TIMEOUT_SECONDS = 0.001
 """The shortest timeout that the `Meshq-Timeout` header can express."""
-MAX_CALL_SECONDS = 900.0
-"""Time limit for a call that was made without `timeout`. It is high because a route policy may set a long timeout."""
-ENDLESS_BODY_TIMEOUT_SECONDS = 60.0
+MAX_CALL_SECONDS = MAX_APP_TIMEOUT_SECONDS + TIMEOUT_GRACE_SECONDS
+"""Time limit for a call that was made without `timeout`. It leaves the decision to the two sidecars."""
+ENDLESS_BODY_TIMEOUT_SECONDS = DEFAULT_APP_TIMEOUT_SECONDS
 """How long a call without `timeout` reads a streamed response of unknown length, which may never end."""
 SIDECAR_API_TIMEOUT_SECONDS = 45.0
 """Timeout for a request to the sidecar's own API. A job may wait there for 40 s, for the broker and then the spool."""
@@ -213,9 +214,9 @@ class Mesh:
                 msgpack are parsed, text is returned as str, and anything else as bytes.
             params: Values for the path parameters, by name. The remaining values are added to the query string.
             timeout: Time limit for each attempt, including any wait for the sidecar to start. Default: the route
-                policy's timeout, or else 30 s. In a handler, the deadline of the handler's message also applies. The
-                default restarts while an upload makes progress, and a streamed response of unknown length gets 60 s
-                more.
+                policy's timeout. Without one, the call waits 30 s to start, and then has the called service's
+                MESHQ_APP_TIMEOUT, and 10 more minutes for a streamed response of unknown length. In a handler, the
+                deadline of the handler's message also applies.
             idempotency_key: Calls with the same key and operation are handled once, and all receive the first response.
                 In a handler whose message may be redelivered, non-idempotent calls (such as POST) get a key
                 automatically; pass "" to send none. A call with an automatic key is processed again if its stored

@@ -131,7 +131,7 @@ class Settings:
     app_concurrency: int | None = None
     """The maximum number of concurrent calls, jobs and events at the app. Set it to the app's number of threads or
     workers. If it is unset, the limit is 16, and it applies to request-reply calls only if the service has a scaling
-    policy.
+    policy. It then falls if requests queue up inside the app. It never exceeds `MESHQ_APP_MAX_OPEN`.
     """
     app_max_open: int | None = None
     """The maximum number of open requests to the app, including streamed responses and WebSockets, which do not count
@@ -140,9 +140,9 @@ class Settings:
     they fail closed or the service has a scaling policy.
     """
     app_timeout: float | None = None
-    """The time that the app has to start its response. Set it slightly above that of the slowest successful request. A
-    request-reply call also ends at its deadline, and after 20 minutes at most. If it is unset, the time is 60 s, and
-    24 hours for a captured or gRPC call.
+    """The time that the app has to start its response. A request-reply call also ends at its deadline. A job or event
+    that times out is asked to stop, and counts as running until it has. If this is unset, the time is 10 minutes since
+    the last progress report, and 24 hours for a captured or gRPC call.
     """
     path_timeouts: Mapping[str, float] = field(default_factory=dict)
     """Timeouts that replace `MESHQ_APP_TIMEOUT` for path prefixes, such as `/convert=2h,/reports=10m`. The longest prefix
@@ -309,7 +309,7 @@ class Settings:
 
     @property
     def max_concurrency(self) -> int:
-        return self.app_concurrency or DEFAULT_APP_CONCURRENCY
+        return min(self.app_concurrency or DEFAULT_APP_CONCURRENCY, self.max_open)
 
     @property
     def max_open(self) -> int:

@@ -375,7 +375,7 @@ class Sidecar:
                 lease_seconds=settings.app_timeout_seconds + LEASE_MARGIN_SECONDS,
             ),
             settlement=Settlement(sender, name, self._spool_forwarder),
-            telemetry=Telemetry(sender, self._counters, retry_reporter, self._admission),
+            telemetry=Telemetry(sender, self._counters, retry_reporter),
             counters=self._counters,
             journal=sender.journal,
             tracer=sender.tracer,
@@ -402,6 +402,7 @@ class Sidecar:
         self._close_on_stop(app)
         self._exit_stack.callback(holder.streams.reset_all, "the instance stopped before the call had finished")
         self.watcher.on_change(self._admission.on_snapshot)
+        client.calls.on_count_change = self._admission.set_outbound_call_count
         self.watcher.on_change(receiver.on_snapshot)
         self._service_queues = ServiceQueues(
             broker=self._broker,

@@ -66,8 +66,8 @@ class LoadReporter:
         return truncate_report(report)
 
     def _count_slots(self, app_concurrency: int) -> int:
-        """Return how many messages the app can work on at once. `max_open` also includes requests that only stream."""
-        slots = min(app_concurrency, self.status.settings.max_open)
+        """Return how many messages the app can work on at once."""
+        slots = min(app_concurrency, self.status.receiver.admission.adaptive_call_limit)
         slow_job_limit = self.status.receiver.admission.limit_during_slow_jobs
         return slots if slow_job_limit is None else min(slots, slow_job_limit)
 

@@ -27,15 +27,13 @@ from meshq.cli.targets import (
     address_callback,
     describe_unregistered,
 )
+from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS
 from meshq.core.errors import Code
 from meshq.core.http import HttpRequest, HttpResponse, are_valid_header_names, get_error_code, get_header
 from meshq.core.labels import parse_labels
 from meshq.core.names import parse_event
 from meshq.core.selectors import parse_address
 from meshq.core.units import parse_duration_ms
-
-DEFAULT_TIMEOUT_SECONDS = 30.0
-
 
 AddressArgument = Annotated[
     str,
@@ -54,7 +52,7 @@ TimeoutOption = Annotated[
     str | None,
     duration_option(
         help="How long to wait for the response headers, such as 500ms or 2s. "
-        "Default: 30s, restarted while an upload makes progress.",
+        "Default: 30s for the call to start, and then the service's MESHQ_APP_TIMEOUT.",
     ),
 ]
 AsyncOption = Annotated[
@@ -107,7 +105,7 @@ def call(
         )
     if labels:
         request.headers.append((b"Meshq-Label", _format_labels(labels, durable)))
-    timeout_seconds = DEFAULT_TIMEOUT_SECONDS
+    timeout_seconds = MAX_APP_TIMEOUT_SECONDS  # the mesh applies its own defaults
     if timeout is not None:
         timeout_seconds = parse_duration_ms(timeout) / 1000
         request.headers.append((b"Meshq-Timeout", timeout.strip().encode()))

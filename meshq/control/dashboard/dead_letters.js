@@ -17,6 +17,7 @@ export const REASON_LABELS = {
   "too-large": "too large for the app",
   denied: "sender not allowed",
   "body-lost": "stored body missing or corrupt",
+  hung: "handler did not stop after its timeout",
   "body-denied": "stored body belongs to another message",
   unsendable: "rejected by the broker",
   "delivery-limit": "broker's delivery limit reached",

@@ -245,6 +245,9 @@ def decide_after_durable(
         return _decide_after_response(request, outcome, retry_policy, jitter, now_ms)
     if outcome.kind in (FailureKind.CONNECTION_REFUSED, FailureKind.CANCELLED):  # CANCELLED: the sidecar is stopping
         return Requeue()
+    if outcome.kind is FailureKind.HUNG:
+        advice = "it is not retried, because it may still be running: fix the handler, or raise MESHQ_APP_TIMEOUT"
+        return SendToDeadLetters(dead_letters.HUNG, f"{outcome.detail}; {advice}")
     if outcome.status is not None:  # the response is too large to deliver, but its status is known
         decision = _decide_after_response(
             request, HttpResponse(outcome.status, headers=[]), retry_policy, jitter, now_ms

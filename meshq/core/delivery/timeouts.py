@@ -9,8 +9,15 @@ from math import ceil
 
 from meshq.core.units import parse_duration_ms
 
-DEFAULT_APP_TIMEOUT_SECONDS = 60.0
-"""The default of MESHQ_APP_TIMEOUT. A durable message with a longer timeout is a long job."""
+DEFAULT_APP_TIMEOUT_SECONDS = 10 * 60.0
+"""The default of MESHQ_APP_TIMEOUT. It limits silence, because each progress report restarts it."""
+LONG_JOB_SECONDS = 60.0
+"""A durable message is a *long job* if a longer timeout is configured for it, or once it has run for longer.
+
+Without a configured timeout, admission plans for this duration. The default timeout only detects a hang.
+"""
+MAX_OVERDUE_SECONDS = 10 * 60.0
+"""How long a durable message may stay at the app after its timeout, until it is dead-lettered."""
 DEFAULT_IDLE_TIMEOUT_SECONDS = 300.0
 """The default of MESHQ_STREAM_IDLE_TIMEOUT."""
 MAX_APP_TIMEOUT_SECONDS = 24 * 3600.0
@@ -21,7 +28,7 @@ QUEUE_CONSUMER_TIMEOUT_SECONDS = 25 * 3600.0
 CONSUMER_TIMEOUT_MARGIN_SECONDS = 10 * 60.0
 """The part of the consumer timeout that is reserved for a message's wait in the sidecar, and for its settlement."""
 MAX_CALL_TIMEOUT_SECONDS = DEFAULT_CONSUMER_TIMEOUT_SECONDS - CONSUMER_TIMEOUT_MARGIN_SECONDS
-"""The most time that an app has for a request-reply call, whatever the settings allow."""
+"""The most time that an app has for a call from an external AMQP client, which stays unacknowledged meanwhile."""
 MAX_PAUSE_SECONDS = 60.0
 """The time after which the timeout of a waiting job runs again, unless the job has followed a child since."""
 TIMER_TOLERANCE_SECONDS = 0.002
@@ -38,50 +45,49 @@ def parse_app_timeout(value: object) -> float:
 
 
 class AppTimeouts:
-    """The app's timeouts by request path.
+    """The app's configured timeouts by request path.
 
     Args:
         default: The timeout of a path that no prefix matches, in seconds (MESHQ_APP_TIMEOUT); None if it is unset.
         by_prefix: Path prefix to timeout in seconds (MESHQ_PATH_TIMEOUTS).
 
     Attributes:
-        default: The `default` argument, or `DEFAULT_APP_TIMEOUT_SECONDS` if that is None.
-        longest: The largest of `default` and the prefixes' timeouts.
+        longest: The largest of these timeouts; None if there is none.
     """
 
     def __init__(self, default: float | None, by_prefix: Mapping[str, float] | None = None) -> None:
-        self._configured_default = default
-        self.default = default or DEFAULT_APP_TIMEOUT_SECONDS
+        self._default = default
         prefixes = {prefix.rstrip("/").encode() + b"/": seconds for prefix, seconds in (by_prefix or {}).items()}
         self._prefix_timeouts = sorted(prefixes.items(), reverse=True)  # so that /a/b/ is tried before /a/
-        self.longest = max([self.default, *prefixes.values()])
+        self.longest = max(filter(None, [default, *prefixes.values()]), default=None)
 
-    def find(self, target: bytes, if_unset: float = DEFAULT_APP_TIMEOUT_SECONDS) -> float:
-        """Return the timeout of the longest prefix that matches whole segments of a request target, in seconds.
-
-        `if_unset` applies if no prefix matches and MESHQ_APP_TIMEOUT is unset.
-        """
+    def find(self, target: bytes) -> float | None:
+        """Return the seconds for the longest prefix that matches whole segments of a request target, or `default`."""
         if self._prefix_timeouts:
             path = target.partition(b"?")[0] + b"/"
             for prefix, seconds in self._prefix_timeouts:
                 if path.startswith(prefix):
                     return seconds
-        return self._configured_default or if_unset
+        return self._default
 
 
-class PausableTimeout:
-    """The timeout of a job, which does not run while the job waits for its children. Times are monotonic seconds.
+class AttemptTimeout:
+    """The timeout of one attempt, which does not run while a job waits for its children. Times are monotonic seconds.
 
     Args:
         started_at: The start of the attempt.
-        seconds: The time for which the job may work.
-        max_seconds: The longest duration of the attempt, including its pauses.
+        seconds: The time for which the app may work.
+        max_seconds: The longest duration of the attempt, including its pauses and restarts.
     """
 
     def __init__(self, started_at: float, seconds: float, max_seconds: float) -> None:
+        self._seconds = seconds
         self._expires_at = started_at + seconds
         self._latest_expiry = started_at + max_seconds
         self._paused_at: float | None = None
+
+    def restart(self, now: float) -> None:
+        self._expires_at = now + self._seconds - self._get_pause_seconds(now)
 
     def pause(self, now: float) -> None:
         """Stop the timeout for the next `MAX_PAUSE_SECONDS`, or until `resume`."""

@@ -109,6 +109,8 @@ class Call(Struct, frozen=True, kw_only=True):
     """Whether the response may have a `stream`. Only such a call is cancelled when its client disconnects."""
     client: str = ""
     """At the gateway, the client's address, for session affinity."""
+    is_from_gateway: bool = False
+    """Whether the default timeout also limits the app's response, and not only the wait for an instance."""
     protocol: str = ""
     """The request's `HttpRequest.protocol`."""
     capture: CaptureOptions | None = None

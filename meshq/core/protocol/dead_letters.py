@@ -41,6 +41,8 @@ REJECTED = "rejected"
 """Dead-letter reason: the app rejected the message as invalid, typically with a 4xx status."""
 ATTEMPTS_EXHAUSTED = "attempts"
 """Dead-letter reason: every delivery attempt failed."""
+HUNG = "hung"
+"""Dead-letter reason: the app did not end an attempt that had timed out, so a retry could run beside it."""
 DEADLINE_EXCEEDED = "deadline"
 """Dead-letter reason: the deadline passed before processing started."""
 UNDECODABLE = "undecodable"
@@ -69,6 +71,7 @@ REPLAY_LOOP = "loop"
 REASONS = (
     REJECTED,
     ATTEMPTS_EXHAUSTED,
+    HUNG,
     DEADLINE_EXCEEDED,
     UNDECODABLE,
     NO_SUCH_VERSION,

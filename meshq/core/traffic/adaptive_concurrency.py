@@ -1,122 +1,209 @@
-"""An adaptive limit on the durable messages that an app handles concurrently, derived from the app's own speed.
+"""An adaptive limit on the requests that an app handles concurrently, derived from the app's own speed.
 
-If an app receives more messages than it can work on, the rest queue up inside it. They time out there and are
-redelivered, so the app handles them twice. If a message that started as the n-th in flight took some time, the app
-finishes at least n messages in that time (Little's law). The limit is the number of messages that the app finishes, at
-that rate, in half the message timeout.
+If an app receives more requests than it can work on, the rest queue up inside it, where no other instance can take
+them, and where they time out. The limit is the larger of two estimates:
 
-By this rule alone, an app whose messages all take longer than that would never receive more than one at a time. So
-whenever a message takes no longer under concurrency than alone, the limit grows by one, as in TCP slow start (RFC 5681,
-section 3.1), until a message times out.
+- *Throughput.* If a request that started as the n-th in flight took some time, the app finishes at least n requests in
+  that time (Little's law). The limit is the number that it finishes, at that rate, in half the timeout. With a timeout
+  of 60 s, an app that needs 2 s per request gets 30 / 2 = 15.
+- *Parallelism.* By throughput alone, an app that needs 40 s would never get more than one request. So this estimate
+  grows by one whenever a request takes no longer under concurrency than alone, as in TCP slow start (RFC 5681, section
+  3.1). It falls by one whenever a request is late because it has queued.
 
-For example, with a timeout of 60 s, an app that needs 2 s per message gets a limit of 30 / 2 = 15. For an app that
-needs 40 s, that rule gives less than 1, so its limit is the *proven concurrency* that slow start has reached.
+A request can also be slow by itself, as a long poll is. It has not queued if a later request has *overtaken* it, or if
+it has taken far longer than all requests ahead of it together.
+
+Jobs and events can wait, so their parallelism starts low. Calls cannot, so theirs starts at the maximum.
 """
 
-from math import ceil, inf
+from math import inf
+
+from msgspec import Struct
 
 INITIAL_LIMIT = 3
-"""The concurrency limit until the first message completes, assuming that each takes a third of the timeout."""
+"""The limit for jobs and events until the first request completes, assuming that each takes a third of the timeout."""
 UNCONTENDED_LATENCY_FACTOR = 1.5
-"""A message that takes at most this multiple of the baseline latency is assumed not to have queued in the app."""
+"""A request that takes at most this multiple of the baseline latency is assumed not to have queued in the app."""
+MAX_QUEUEING_FACTOR = 2
+"""Queueing explains a latency of up to this multiple of the baseline latency for each request in flight."""
+OVERTAKING_MARGIN = 0.1
+"""Requests whose starts differ by less than this fraction of their latency may have reached the app in either order."""
 ADDITIVE_INCREASE_STEP = 1 / 32
-"""How much each promptly processed message raises the concurrency limit when slow start does not apply."""
+"""How much an uncontended request raises the parallelism when slow start does not apply."""
 SMOOTHING_SAMPLES = 8
 """The approximate number of responses in the moving averages."""
 
 
+class RunningRequest(Struct, eq=False):
+    """A request between `AdaptiveConcurrencyLimit.start` and `finish` or `discard`."""
+
+    started_at: float
+    """In monotonic seconds."""
+    concurrency: int
+    """The number of requests on which the app was working at that time, including this one."""
+    is_call: bool
+
+
 class AdaptiveConcurrencyLimit:
-    """Limits concurrent durable messages to what the app can finish in half its timeout.
+    """Limits concurrent requests to what the app works on in parallel, or can finish in half their timeout.
 
     Args:
         max_concurrency: The upper bound of the limit (MESHQ_APP_CONCURRENCY).
-        timeout: The time allowed for one message, in seconds.
     """
 
-    def __init__(self, max_concurrency: int, timeout: float) -> None:
+    def __init__(self, max_concurrency: int) -> None:
         self._max_concurrency = max_concurrency
-        self._timeout = timeout
-        self._target_seconds = timeout / 2
-        self._proven_concurrency = float(min(INITIAL_LIMIT, max_concurrency))
-        """The number of messages that the app is known to process in parallel."""
-        self._overload_threshold = float(max_concurrency)
-        """The concurrency above which messages have timed out. Slow start stops raising the limit at this value."""
+        self._job_parallelism = float(min(INITIAL_LIMIT, max_concurrency))
+        self._call_parallelism = float(max_concurrency)
+        self._overload_threshold = 1
+        """The parallelism that the latest late request has shown. Only a request above it can resume slow start."""
         self._baseline_seconds: float | None = None
-        """The average latency of a message that runs alone."""
-        self._seconds_per_message: float | None = None
-        """The moving average of the app's time per message: each latency divided by the concurrency at its start."""
-        self._in_flight = 0
-        self.limit = int(self._proven_concurrency)
+        """The latency of a request that does not queue. It rises at once and falls slowly, like Finagle's Peak EWMA."""
+        self._cost: float | None = None
+        """The moving average of the app's time per request, as a fraction of the timeout."""
+        self._latest_answered_start = -inf
+        self._running: dict[RunningRequest, None] = {}
+        self._idle_calls: set[RunningRequest] = set()
+        """The running calls that are too old to be queueing. They wait for something else, and so do not count."""
+        self._job_count = 0
+        self.job_limit = int(self._job_parallelism)
+        """The limit for jobs and events."""
+        self.total_limit = max_concurrency
+        """The limit for all requests together, not counting `idle_call_count`."""
 
     @property
     def has_capacity(self) -> bool:
-        return self._in_flight < self.limit
+        """Whether another job or event may start."""
+        return self._job_count < self.job_limit
+
+    @property
+    def idle_call_count(self) -> int:
+        return len(self._idle_calls)
 
     @property
     def learned_limit(self) -> int | None:
-        """The current limit, or None if it has not been measured or equals `max_concurrency`."""
-        return self.limit if self._seconds_per_message is not None and self.limit < self._max_concurrency else None
+        """The limit for jobs and events, or None if it has not been measured or equals `max_concurrency`."""
+        return self.job_limit if self._cost is not None and self.job_limit < self._max_concurrency else None
 
     def skip_slow_start(self) -> None:
-        """Assume that the app handles `max_concurrency` messages in parallel, unless timeouts show otherwise."""
-        self._proven_concurrency = max(self._proven_concurrency, self._overload_threshold)
-        self.limit = max(self.limit, int(self._proven_concurrency))
+        """Assume that the app handles `max_concurrency` jobs in parallel, unless it has shown otherwise."""
+        self._job_parallelism = self._call_parallelism
+        self._update_limits()
 
-    def on_start(self) -> None:
-        """Count a message as in flight, until `on_finish` or `on_stop_unmeasured` is called for it."""
-        average_seconds = self._seconds_per_message
-        was_fast = average_seconds is not None and average_seconds * self._max_concurrency <= self._target_seconds
-        if was_fast and not self._in_flight:
-            # The app was fast and is now idle. The next messages may be slower, so measure again.
-            self._seconds_per_message = None
-            self.limit = int(self._proven_concurrency)
-        self._in_flight += 1
+    def start(self, now: float, *, is_call: bool) -> RunningRequest:
+        if not is_call:
+            was_fast = self._cost is not None and self._is_fast(self._cost)
+            if was_fast and not self._job_count:  # the next jobs may be slower, so measure again
+                self._cost = None
+                self._update_limits()
+            self._job_count += 1
+        request = RunningRequest(now, len(self._running) - len(self._idle_calls) + 1, is_call)
+        self._running[request] = None
+        return request
 
-    def on_finish(self, concurrency_at_start: int, seconds: float | None) -> None:
-        """Update the limit after a message has finished.
+    def find_idle_calls(self, now: float) -> None:
+        """Update `idle_call_count`. Call this regularly."""
+        self._idle_calls = {
+            request
+            for request in self._running
+            if request.is_call and not self._can_queueing_explain(request, now - request.started_at)
+        }
+
+    def discard(self, request: RunningRequest) -> None:
+        """End a request without using its latency to adjust the limit."""
+        del self._running[request]
+        if request.is_call:
+            self._idle_calls.discard(request)
+        else:
+            self._job_count -= 1
+
+    def finish(
+        self, request: RunningRequest, now: float, timeout: float, *, has_response: bool, has_timed_out: bool
+    ) -> None:
+        """End a request, and adjust the limit to its latency.
 
         Args:
-            concurrency_at_start: The number of messages in flight when this one started, including itself.
-            seconds: The message's processing time, or None if it timed out.
+            request: The result of `start`.
+            now: The monotonic time at which the app has ended the request, in seconds.
+            timeout: The seconds within which it should have done so. If it has not, the request is *late*.
+            has_response: Whether the app has done all of the request's work.
+            has_timed_out: Whether the app was asked to stop, which a late request need not be.
         """
-        self._in_flight -= 1
-        timed_out = seconds is None
-        latency = self._timeout if seconds is None else seconds
-        self._seconds_per_message = _update_average(self._seconds_per_message, latency / concurrency_at_start)
-        if concurrency_at_start == 1:
-            self._baseline_seconds = _update_average(self._baseline_seconds, latency)
-        baseline_seconds = self._seconds_per_message if self._baseline_seconds is None else self._baseline_seconds
+        self.discard(request)
+        seconds = now - request.started_at
+        was_overtaken = self._latest_answered_start > request.started_at + OVERTAKING_MARGIN * seconds
+        # A job's timeout is rare and costly, so it counts even if the baseline is from much shorter jobs.
+        is_plausible = self._can_queueing_explain(request, seconds) or (has_timed_out and not request.is_call)
+        may_have_queued = is_plausible and not was_overtaken
 
-        is_uncontended = latency <= UNCONTENDED_LATENCY_FACTOR * baseline_seconds
-        # A faster app could work through `max_concurrency` messages in time even one by one, so its latency need not
-        # prove any parallelism.
-        is_slow = latency * self._max_concurrency > self._target_seconds
-        if timed_out:
-            self._lower_proven_concurrency(concurrency_at_start, baseline_seconds)
-        elif is_uncontended and is_slow:
-            self._raise_proven_concurrency(concurrency_at_start)
+        if has_response:
+            self._latest_answered_start = max(self._latest_answered_start, request.started_at)
+            if self._baseline_seconds is None or request.concurrency <= max(1, self._overload_threshold):
+                self._baseline_seconds = max(seconds, _update_average(self._baseline_seconds, seconds))
+            if self._job_parallelism < self._max_concurrency:
+                self._raise_parallelism(request, seconds, is_slow=not self._is_fast(seconds / timeout))
+        if may_have_queued and (has_timed_out or seconds > timeout):
+            self._lower_parallelism(request, seconds, has_response=has_response, has_timed_out=has_timed_out)
+        # Fast calls must not raise the limit for slow jobs.
+        if not request.is_call or (may_have_queued and not self._job_count):
+            self._cost = _update_average(self._cost, seconds / timeout / request.concurrency)
+        self._update_limits()
 
-        throughput_limit = self._target_seconds / self._seconds_per_message if self._seconds_per_message > 0 else inf
-        if throughput_limit >= self._max_concurrency:
-            self.limit = self._max_concurrency
-        else:
-            self.limit = int(max(self._proven_concurrency, throughput_limit))
+    def _is_fast(self, timeout_fraction: float) -> bool:
+        """Return whether `max_concurrency` such requests would finish in half the timeout, even one by one."""
+        return 2 * timeout_fraction * self._max_concurrency <= 1
 
-    def _lower_proven_concurrency(self, concurrency_at_start: int, baseline_seconds: float) -> None:
-        if concurrency_at_start > 1:  # a message that times out alone shows no overload
-            # That many messages' worth of work took at least the timeout, which bounds the app's parallelism.
-            max_parallelism = ceil(concurrency_at_start * baseline_seconds / self._timeout)
-            self._proven_concurrency = min(self._proven_concurrency, concurrency_at_start - 1, max_parallelism)
-            self._overload_threshold = self._proven_concurrency
+    def _can_queueing_explain(self, request: RunningRequest, seconds: float) -> bool:
+        baseline_seconds = self._baseline_seconds
+        return baseline_seconds is None or seconds <= MAX_QUEUEING_FACTOR * request.concurrency * baseline_seconds
 
-    def _raise_proven_concurrency(self, concurrency_at_start: int) -> None:
-        is_slow_start = concurrency_at_start > 1 and self._proven_concurrency < self._overload_threshold
-        step = 1.0 if is_slow_start else ADDITIVE_INCREASE_STEP
-        self._proven_concurrency = min(self._proven_concurrency + step, self._max_concurrency)
+    def _is_uncontended(self, seconds: float) -> bool:
+        return seconds <= UNCONTENDED_LATENCY_FACTOR * (self._baseline_seconds or 0.0)
 
-    def on_stop_unmeasured(self) -> None:
-        """Remove a message from the in-flight count without using its latency to adjust the limit."""
-        self._in_flight -= 1
+    def _raise_parallelism(self, request: RunningRequest, seconds: float, *, is_slow: bool) -> None:
+        if not is_slow and self._call_parallelism == self._max_concurrency:
+            return
+        step = 0.0
+        if self._is_uncontended(seconds):
+            step = 1.0 if request.concurrency > self._overload_threshold else ADDITIVE_INCREASE_STEP
+        cutoff = request.started_at - OVERTAKING_MARGIN * seconds
+        overtaken_count = sum([other.started_at < cutoff for other in self._running if other not in self._idle_calls])
+        # Those have certainly run beside this request. One more tests for a higher parallelism.
+        minimum = overtaken_count + 2 if overtaken_count else 1
+        self._call_parallelism = min(max(self._call_parallelism + step, minimum), self._max_concurrency)
+        if is_slow:  # fast requests do not show how the app handles slow ones
+            self._job_parallelism = min(max(self._job_parallelism + step, minimum), self._max_concurrency)
+
+    def _lower_parallelism(
+        self, request: RunningRequest, seconds: float, *, has_response: bool, has_timed_out: bool
+    ) -> None:
+        baseline_seconds = self._baseline_seconds or 0.0
+        if seconds <= baseline_seconds or (has_response and self._is_uncontended(seconds)):
+            return  # it would have been late anyway
+        if request.concurrency == 1:  # concurrency is not the cause, so any response resumes slow start
+            self._overload_threshold = 0
+            return
+        # That many requests' worth of work took this long, which bounds the app's parallelism.
+        estimate = round(request.concurrency * baseline_seconds / seconds)
+        self._overload_threshold = max(1, min(estimate, request.concurrency - 1))
+        # As long as nothing times out, a second request stays, which corrects a wrong estimate by overtaking.
+        minimum = max(self._overload_threshold, 1 if has_timed_out else 2)
+        self._job_parallelism = _step_down(self._job_parallelism, minimum)
+        self._call_parallelism = _step_down(self._call_parallelism, minimum)
+
+    def _update_limits(self) -> None:
+        if self._cost is not None and self._is_fast(self._cost):
+            self.job_limit = self._max_concurrency
+            self.total_limit = self._max_concurrency
+            return
+        throughput_limit = 0.0 if self._cost is None else 1 / (2 * self._cost)
+        self.job_limit = int(max(self._job_parallelism, throughput_limit))
+        self.total_limit = int(max(self._call_parallelism, throughput_limit))
+
+
+def _step_down(parallelism: float, minimum: int) -> float:
+    """Subtract one, so that a late request is not replaced, and a single one has little effect."""
+    return min(parallelism, max(minimum, int(parallelism) - 1))
 
 
 def _update_average(average: float | None, sample: float) -> float:

@@ -24,6 +24,7 @@ class AdmissionReason(StrEnum):
     CIRCUIT_HALF_OPEN = "circuit-half-open"
     OUTLIER = "outlier"
     CONSUMER_TIMEOUT = "consumer-timeout"
+    OVERDUE_JOBS = "overdue-jobs"
     MEMORY = "memory"
     APP_CAPACITY = "app-capacity"
     APP_CONNECTIONS = "app-connections"
@@ -53,6 +54,7 @@ class AdmissionStatus(Struct, frozen=True, kw_only=True, array_like=True):
             AdmissionReason.CIRCUIT_HALF_OPEN,
             AdmissionReason.OUTLIER,
             AdmissionReason.CONSUMER_TIMEOUT,
+            AdmissionReason.OVERDUE_JOBS,
             AdmissionReason.ADAPTIVE_LIMIT,
         )
 
@@ -85,6 +87,10 @@ _CAUSES_AND_FIXES: dict[str, tuple[str, str]] = {
     AdmissionReason.CONSUMER_TIMEOUT: (
         "the broker's consumer timeout is too short",
         "raise consumer_timeout in rabbitmq.conf, and MESHQ_BROKER_CONSUMER_TIMEOUT to match",
+    ),
+    AdmissionReason.OVERDUE_JOBS: (
+        "jobs or events that have timed out occupy every slot",
+        "make their handlers stop when they are cancelled, or raise MESHQ_APP_TIMEOUT",
     ),
     AdmissionReason.MEMORY: ("the sidecar is at its memory limit", "raise MESHQ_MAX_MEMORY"),
     AdmissionReason.APP_CAPACITY: (

@@ -104,12 +104,21 @@ def _meets(condition: PreviewCondition, headers: Headers) -> bool:
     return expected in values
 
 
+def selects_one_side(port: ServicePort, split: Sequence[Subset], instances: Sequence[Instance]) -> bool:
+    """Return whether a Service leaves out a whole side, as a canary's own does. The split then does not apply.
+
+    `instances` must include those that are not ready, or a pause or a restart would change the result.
+    """
+    all_sides = {get_side(split, instance) for instance in instances}
+    selected_sides = {get_side(split, each) for each in instances if port.selects(each.id, each.metadata)}
+    return selected_sides != all_sides
+
+
 class Eligibility:
     """A route policy's `split`, applied to a major version whose `ready` instances are known.
 
     `port` is set for a captured call, which the app has addressed to a Kubernetes Service. Only that Service's Ready
-    pods are then eligible. If it singles out pods of one side, as a canary's own Service does, the split does not
-    apply.
+    pods are then eligible.
 
     A pod may be so new that `port` lists it neither as ready nor as unready. Such a pod is eligible on the strength of
     its sidecar's health probe, unless the call `may_pass_through`: bypass the mesh, and let Kubernetes pick a pod.
@@ -129,10 +138,6 @@ class Eligibility:
         endpoints = ready
         if port is not None:
             selected = [instance for instance in ready if port.selects(instance.id, instance.metadata)]
-            selected_sides = {get_side(split, instance) for instance in selected}
-            singles_out_one_side = len(selected) < len(ready) and selected_sides != {HEAVIER, LIGHTER}
-            if singles_out_one_side:
-                self.split = ()
             endpoints = [instance for instance in selected if self._is_endpoint(port, instance)]
         if self.split:
             heavier, lighter = order_by_weight(self.split)

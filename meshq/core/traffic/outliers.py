@@ -3,8 +3,8 @@
 The two triggers are Envoy's `consecutive_5xx` and `failure_percentage`. Unlike in Envoy, both are relative to the
 peers, so errors that every instance returns eject none.
 
-An instance that returns far more *errors* (4xx or 5xx responses) than its peers is *throttled*, even if it cannot be
-ejected. Errors are usually fast, so it would otherwise look idle and attract the calls of its peers.
+4xx responses count too, because they are usually fast, so that the instance looks idle and attracts calls. They may be
+correct, so they never lengthen an ejection.
 """
 
 from collections.abc import Iterable
@@ -16,7 +16,7 @@ WINDOW_CALLS = 100
 MIN_CONSECUTIVE_FAILURES = 5
 MIN_FAILURES_IN_WINDOW = 25
 FAILURE_RATE_FACTOR = 3
-"""An outlier's failure rate is more than this multiple of its peers' median."""
+"""An outlier's failure rate is more than this multiple of its peers'."""
 LONG_STREAK_FAILURES = 20
 """After this many consecutive failures, an instance is also an outlier if half of its peers have recovered.
 
@@ -27,16 +27,11 @@ MIN_EJECTION_SECONDS = 2.0
 """Short, because one crash or stall fails all calls in flight, and so ejects an instance that is soon healthy again."""
 MAX_EJECTION_SECONDS = 300.0
 PROBATION_SECONDS = 70.0
-"""An ejection lasts twice as long as the previous one, unless that ended longer ago than its duration plus this time.
-
-It exceeds the default app timeout, after which the probe of a hung instance fails.
-"""
+"""An ejection lasts twice as long as the previous one, unless that ended longer ago than its duration plus this time."""
 HUNG_LATENCY_FACTOR = 2
 """A call whose client disconnects has failed if it has taken more than this multiple of the peers' latency."""
 LATENCY_SMOOTHING_CALLS = 16
 """The approximate number of responses in an instance's average latency."""
-MAX_PAUSE_SECONDS = 2.0
-"""How long a throttled instance waits for its peers. They may be full of long jobs, and its errors may be correct."""
 
 _WINDOW_MASK = (1 << WINDOW_CALLS) - 1
 _CONSECUTIVE_MASK = (1 << MIN_CONSECUTIVE_FAILURES) - 1
@@ -65,19 +60,31 @@ class OutcomeWindow:
     def has_recovered(self) -> bool:
         return not self._bits & _CONSECUTIVE_MASK
 
-    def is_outlier(self, peers: Iterable["OutcomeWindow"]) -> bool:
+    @property
+    def pessimistic_rate(self) -> float:
+        """The rate if one more call were bad. It is low only after several good calls."""
+        return (self._bits.bit_count() + 1) / (min(self.call_count, WINDOW_CALLS) + 1)
+
+    @property
+    def is_suspicious(self) -> bool:
+        """Whether there are enough bad outcomes for an ejection, depending on the peers."""
         is_consecutive = (self._bits & _CONSECUTIVE_MASK) == _CONSECUTIVE_MASK
-        if not is_consecutive and self._bits.bit_count() < MIN_FAILURES_IN_WINDOW:
+        return is_consecutive or self._bits.bit_count() >= MIN_FAILURES_IN_WINDOW
+
+    def is_outlier(self, peers: Iterable["OutcomeWindow"]) -> bool:
+        """Compare with the median peer, and with the best one, in case most instances are broken."""
+        if not self.is_suspicious or not (peers := list(peers)):
             return False
         is_long_streak = (self._bits & _LONG_STREAK_MASK) == _LONG_STREAK_MASK
-        peer_rates = [0.0 if is_long_streak and peer.has_recovered else peer.rate for peer in peers]
-        return bool(peer_rates) and self.rate > FAILURE_RATE_FACTOR * median_low(peer_rates)
+        median_rate = median_low([0.0 if is_long_streak and peer.has_recovered else peer.rate for peer in peers])
+        best_rate = min([peer.pessimistic_rate for peer in peers])
+        return self.rate > FAILURE_RATE_FACTOR * min(median_rate, best_rate)
 
 
 class Health:
     """The outcomes of one caller's calls to one instance. Times are monotonic.
 
-    The caller's load balancer records each outcome, and calls `eject` if `failures` is an outlier. It then avoids the
+    The caller's load balancer records each outcome, and calls `eject` if the instance is an outlier. It then avoids the
     instance until `ejected_until`, after which a call serves as a probe. A success leads to `recover`, and a failure to
     a longer ejection. The balancer itself keeps track of which instances are ejected.
     """
@@ -91,6 +98,7 @@ class Health:
         """The moving average of the time until the headers of a successful response; None before the first one."""
         self.ejected_until = -inf
         """The time from which an ejected instance is probed; -inf if it was never ejected."""
+        self.next_probe_at = -inf
         self._ejection_seconds = 0.0
 
     def record_response(self, status: int, seconds: float) -> None:
@@ -100,36 +108,26 @@ class Health:
             average = seconds if self.latency_seconds is None else self.latency_seconds
             self.latency_seconds = average + (seconds - average) / LATENCY_SMOOTHING_CALLS
 
-    def eject(self, now: float) -> float:
-        """Start or repeat an ejection, and return its duration in seconds."""
-        is_repeated = now < self.ejected_until + self._ejection_seconds + PROBATION_SECONDS
-        seconds = min(2 * self._ejection_seconds, MAX_EJECTION_SECONDS) if is_repeated else MIN_EJECTION_SECONDS
-        self.ejected_until = now + seconds
+    def eject(self, now: float, *, is_failure: bool, was_probe: bool) -> float:
+        """Start or repeat an ejection after a failure or a 4xx response, and return its duration in seconds."""
+        is_repeated = was_probe or now < self.ejected_until + self._ejection_seconds + PROBATION_SECONDS
+        seconds = MIN_EJECTION_SECONDS
+        if is_failure and is_repeated:
+            seconds = min(2 * self._ejection_seconds, MAX_EJECTION_SECONDS)
         self._ejection_seconds = seconds
+        self.ejected_until = now + seconds
+        self.next_probe_at = self.ejected_until
         return seconds
 
-    def recover(self) -> None:
-        """Forget the failures, after a successful probe."""
+    def postpone_probe(self, now: float) -> None:
+        """Leave time for a probe's streamed response to fail. It may last for hours, so its end is not awaited."""
+        self.next_probe_at = now + self._ejection_seconds
+
+    def recover(self, status: int) -> None:
+        """Forget the outcomes that a probe's response, with a status below 500, has disproved."""
         self.failures = OutcomeWindow()
-        self.errors = OutcomeWindow()
-
-
-class Throttle:
-    """Allows an instance one error for each response of its average peer. Times are monotonic."""
-
-    def __init__(self) -> None:
-        self._excess_errors = 0.0
-        self._paused_until = -inf
-
-    def is_paused(self, now: float) -> bool:
-        return self._excess_errors > 0 and now < self._paused_until
-
-    def record_error(self, now: float) -> None:
-        self._excess_errors += 1
-        self._paused_until = now + MAX_PAUSE_SECONDS
-
-    def record_peer_response(self, peer_count: int) -> None:
-        self._excess_errors = max(0.0, self._excess_errors - 1 / peer_count)
+        if status < 400:
+            self.errors = OutcomeWindow()
 
 
 def get_median_latency(instances: Iterable[Health]) -> float:

@@ -177,14 +177,15 @@ class Backlog:
             self._find_targets(line, line.calls[0], now)
 
     def _find_targets(self, line: WaitingLine, call: PendingCall, now: float) -> None:
-        """Update `targets` and `may_queue` from any call of the line."""
+        """Update `targets` and `may_queue` from the line's oldest call."""
         topic = line.key.topic
         if not self._inbox.can_send_frames:
             line.targets = []
             line.may_queue = True  # the queue's `Outbox` handles the outage
         else:
             owner = line.key.session_target
-            eligible = self._balancer.list_eligible(topic, call.restriction, now) if owner is None else [owner]
+            waited_seconds = now - call.started_at
+            eligible = [owner] if owner else self._balancer.list_eligible(topic, call.restriction, now, waited_seconds)
             line.targets = [target for target in eligible if target.is_reachable(now)]
             line.may_queue = self._balancer.may_share_queue(topic, call.restriction, eligible)
         if not line.targets:
@@ -279,8 +280,8 @@ class Backlog:
         now = self._clock.monotonic()
         self._refresh_lines(now)
         lines = [line for line in self.lines.values() if target in line.targets]
-        # An outlier gets one call per offer, because each call can end its eligibility.
-        count = min(1, room.count) if self._balancer.is_outlier(target) else room.count
+        # An ejected instance gets one call per offer, because each call can end its eligibility.
+        count = min(1, room.count) if self._balancer.is_ejected(target) else room.count
         direct_lines = [line for line in lines if line.may_send_directly]
         late_lines = [line for line in lines if not line.may_send_directly and line.wants_room(now)]
         count -= self._send_directly(direct_lines, target, count, is_spare=room.is_spare)

@@ -4,8 +4,9 @@ The candidates narrow in four steps:
 
 - *Ready*: the ready instances of the call's topic (a service's major version) in the registry snapshot.
 - *Peers*: the ready instances that the call's `Restriction` and the service's traffic split allow.
-- *Eligible*: the peers without the *ejected* ones, which fail far more often than the rest, and the *throttled* ones
-  that have had their share (outliers.py). With session affinity, only the session's instance is eligible.
+- *Eligible*: the peers without the *ejected* ones, which fail far more often than the rest (outliers.py), and the
+  *stalled* ones, which have long responded to none of their calls. With session affinity, only the session's instance
+  is eligible.
 - *Available*: the eligible instances that respond, and have room for another call from this caller.
 
 A call that finds no available instance waits in its topic's queue, from which an instance *claims* it, or at the
@@ -26,8 +27,8 @@ from meshq.core.registry.capture import ServicePort
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.route_policy import PreviewCondition, Subset
 from meshq.core.selectors import Selector
-from meshq.core.traffic.eligibility import HEAVIER, Eligibility, hash_key, pick_side
-from meshq.core.traffic.outliers import HUNG_LATENCY_FACTOR, Health, Throttle, get_median_latency
+from meshq.core.traffic.eligibility import HEAVIER, Eligibility, hash_key, pick_side, selects_one_side
+from meshq.core.traffic.outliers import HUNG_LATENCY_FACTOR, Health, get_median_latency
 from meshq.interfaces import Metrics
 from meshq.messaging.directory import SnapshotSource
 
@@ -47,6 +48,10 @@ FULL_SECONDS = 30.0
 """How long a sidecar counts as full after it has reported that, unless it reports otherwise."""
 UNREACHABLE_SECONDS = 0.5
 """How long an instance's queue counts as missing after the broker has returned a message. Pings keep renewing this."""
+STALLED_SECONDS = 30.0
+"""An instance is *stalled* once it has responded to none of this caller's calls for this long. Its app may hang."""
+RESPONSIVE_WAIT_SECONDS = 1.0
+"""Once a call has waited this long, the responsive instances have no room, and a stalled one may take it."""
 EXPIRED_LEASE_STATES = frozenset({InstanceState.SUSPECT, InstanceState.DOWN})
 
 
@@ -111,15 +116,16 @@ class Target:
     ends a full window, and shrinks when a call is rejected, as in TCP slow start (RFC 5681, section 3.1).
     """
     held_call_count: int = 0
-    """The number of this caller's calls that the instance has now."""
+    """The number of this caller's calls that await the instance's response."""
+    open_stream_count: int = 0
+    """The number of responses that it is still streaming to this caller. They are load, but occupy no slot."""
+    replied_at: float = -math.inf
     backoff_until: float = 0.0
     owes_response_since: float = math.inf
     """The monotonic time of the oldest message to which the instance has not responded; infinity if there is none."""
     instance: Instance | None = None
     """None if the instance is missing from the snapshot."""
     health: Health = field(default_factory=Health)
-    throttle: Throttle = field(default_factory=Throttle)
-    """Applies only while the balancer lists the instance as throttled."""
     unreachable_until: float = 0.0
     full_until: float = 0.0
     min_round_trip_seconds: float = math.inf
@@ -178,9 +184,10 @@ class Target:
     def on_pong(self, now: float, *, is_full: bool) -> None:
         self.full_until = now + FULL_SECONDS if is_full else 0.0
 
-    def on_reply(self, seconds: float) -> None:
+    def on_reply(self, seconds: float, now: float) -> None:
         """Record a reply. Its call still counts in `held_call_count`, as it does in `on_rejected`."""
         self.owes_response_since = math.inf
+        self.replied_at = now
         self.record_round_trip(seconds)
         if self.held_call_count >= self.window:
             self.window += 1
@@ -212,57 +219,50 @@ class Balancer:
         """The ready instances that may take a call. Cached until `refresh`."""
         self._ejected: dict[Target, list[Target]] = {}
         """The ejected instances, each with the peers among which it is an outlier."""
-        self._throttled: dict[Target, list[Target]] = {}
-        """The throttled instances, in the same form."""
+        self._stalled: set[Target] = set()
         self._own_sessions: dict[str, dict[_SessionKey, str]] = {}
         """By service, the IDs of the instances that have this caller's own session."""
 
-    def select(self, topic: str, restriction: Restriction, now: float, preferred: Target | None) -> Target | None:
-        """Choose the less loaded of two random instances (Mitzenmacher, "The Power of Two Choices", 2001).
+    def select(self, topic: str, restriction: Restriction, now: float) -> Target | None:
+        """Choose the available instance with the lowest load, and among equals a random one.
 
-        Instances below their capacity come first, and among those `preferred`.
+        The loads are this caller's own and always current, so callers do not converge on one instance.
         """
-        is_restricted = restriction is not UNRESTRICTED or self._ejected or self._throttled
+        is_restricted = restriction is not UNRESTRICTED or self._ejected or self._stalled
         targets = self.list_eligible(topic, restriction, now) if is_restricted else self._list_ready(topic)
-        available = [target for target in targets if target.is_available(now)]
-        if len(available) < 2:
-            return available[0] if available else None
-        below_capacity = [target for target in available if target.held_call_count < target.capacity]
-        if preferred in below_capacity:
-            return preferred
-        if len(below_capacity) == 1:
-            return below_capacity[0]
-        first, second = random.sample(below_capacity or available, 2)
-        # Compares held_call_count / capacity, without a division.
-        return first if first.held_call_count * second.capacity <= second.held_call_count * first.capacity else second
+        least_loaded: list[Target] = []
+        lowest_load = math.inf
+        for target in targets:
+            load = (target.held_call_count + target.open_stream_count) / target.capacity
+            if load <= lowest_load and target.is_available(now):
+                if load < lowest_load:
+                    lowest_load = load
+                    least_loaded.clear()
+                least_loaded.append(target)
+        if len(least_loaded) < 2:
+            return least_loaded[0] if least_loaded else None
+        return random.choice(least_loaded)
 
-    def list_eligible(self, topic: str, restriction: Restriction, now: float) -> list[Target]:
+    def list_eligible(
+        self, topic: str, restriction: Restriction, now: float, waited_seconds: float = 0.0
+    ) -> list[Target]:
         """Return the ready instances that may take a call now. A session stays even with an ejected instance."""
         peers = self._list_peers(topic, restriction, now)
         if restriction.session and peers:
             if restriction.is_own_session:
                 return [self._assign_own_session(topic, restriction, peers)]
             return [_hash_session(restriction.session, peers)]
-        return self._exclude_outliers(peers, now)
+        return self._exclude_outliers(peers, now, waited_seconds) if self._ejected or self._stalled else peers
 
-    def _exclude_outliers(self, peers: list[Target], now: float) -> list[Target]:
-        max_ejected = len(peers) // 2
-        ejected = [target for target in peers if target in self._ejected][:max_ejected]
-        excluded = [target for target in ejected if not _is_probe_due(target, now)]
-        eligible = [target for target in peers if target not in excluded]
-        return self._apply_throttling(eligible, now) if self._throttled else eligible
-
-    def _apply_throttling(self, targets: list[Target], now: float) -> list[Target]:
-        """Leave out the throttled instances that are paused, or that hold as many calls as the others on average."""
-        others = [target for target in targets if target not in self._throttled and target.is_reachable(now)]
-        if not others:
-            return targets
-        share = max(1, sum([target.held_call_count for target in others]) / len(others))
-        return [
-            target
-            for target in targets
-            if target not in self._throttled or (not target.throttle.is_paused(now) and target.held_call_count < share)
-        ]
+    def _exclude_outliers(self, peers: list[Target], now: float, waited_seconds: float) -> list[Target]:
+        """Leave out the ejected and the stalled instances, as long as a better one can be reached."""
+        healthy = [target for target in peers if target not in self._ejected and target.is_reachable(now)]
+        if not healthy:
+            return peers
+        eligible = [target for target in peers if target not in self._ejected or _is_probe_due(target, now)]
+        if waited_seconds >= RESPONSIVE_WAIT_SECONDS or self._stalled.issuperset(healthy):
+            return eligible
+        return [target for target in eligible if target not in self._stalled]
 
     def _assign_own_session(self, topic: str, restriction: Restriction, peers: list[Target]) -> Target:
         """Keep this caller on its instance for as long as that is among the `peers`, as kube-proxy does."""
@@ -311,9 +311,11 @@ class Balancer:
             return False  # a subset with weight 0 does not consume the queue
         return len(eligible) == len(self._list_ready(topic))
 
-    def may_claim(self, target: Target, topic: str, restriction: Restriction, now: float) -> bool:
+    def may_claim(
+        self, target: Target, topic: str, restriction: Restriction, now: float, waited_seconds: float
+    ) -> bool:
         """Return whether an instance may take a call from the queue. The snapshot may not show yet that it is ready."""
-        if restriction is UNRESTRICTED and not self._ejected and not self._throttled:
+        if restriction is UNRESTRICTED and not self._ejected and not self._stalled:
             return True
         if restriction.session and (owner := self.find_session_target(topic, restriction, now)):
             return target is owner
@@ -322,12 +324,11 @@ class Balancer:
         if target.instance is None:
             return restriction.port is None or (self._snapshot.stale and not restriction.may_pass_through)
         if target in self._list_ready(topic):
-            return target in self.list_eligible(topic, restriction, now)
+            return target in self.list_eligible(topic, restriction, now, waited_seconds)
         # The snapshot lists the instance, but not as ready.
-        if self.is_outlier(target):
-            peers = [peer for peer in self.list_eligible(topic, restriction, now) if peer.is_reachable(now)]
-            if target not in self._exclude_outliers([target, *peers], now):
-                return False
+        peers = self._list_peers(topic, restriction, now)
+        if target not in self._exclude_outliers([target, *peers], now, waited_seconds):
+            return False
         eligibility = self._build_eligibility(topic, restriction, now)
         side = pick_side(eligibility.split, restriction.draw)
         return eligibility.may_take(target.instance, restriction.selector, side, restriction.preview)
@@ -366,34 +367,46 @@ class Balancer:
         split = self._snapshot.get_policy(_get_service(topic)).split
         instances = [target.instance for target in responsive if target.instance is not None]
         port = None if restriction.port is None else self._snapshot.get_latest(restriction.port)
+        if split and port is not None:
+            service, major = parse_topic(topic)
+            registered = [each for each in self._snapshot.get_instances(service) if major in each.majors]
+            if selects_one_side(port, split, registered):
+                split = ()
         return Eligibility(split, instances, port, may_pass_through=restriction.may_pass_through)
 
-    def refresh(self) -> None:
-        """Take into account which instances have fallen silent, or respond again."""
+    def refresh(self, stalled: set[Target]) -> None:
+        """Take into account which instances are stalled, have fallen silent, or respond again."""
+        self._stalled = stalled
         self._peers.clear()
 
     # --- outlier detection --------------------------------------------------------------------------------------------
 
     def record_response(
-        self, target: Target, topic: str, restriction: Restriction, *, status: int, seconds: float, now: float
+        self,
+        target: Target,
+        topic: str,
+        restriction: Restriction,
+        *,
+        status: int,
+        sent_at: float,
+        seconds: float,
+        now: float,
     ) -> None:
-        """Record a response whose headers arrived `seconds` after the call was sent to the instance."""
+        """Record a response whose body has ended. Its headers arrived `seconds` after `sent_at` (monotonic)."""
         health = target.health
-        if status < 500 and target in self._ejected and now - seconds < health.ejected_until:
-            return  # a slow call that started before the failures is no probe
-        health.record_response(status, seconds)
-        if status >= 500:
-            self._update_ejections(target, topic, restriction, now)
-        elif target in self._ejected:
+        if status < 500 and target in self._ejected:
+            if sent_at < health.ejected_until:
+                return  # a slow call that started before the failures is no probe
             del self._ejected[target]
-            health.recover()
-        if status >= 400 or self._throttled:
-            self._update_throttles(target, topic, restriction, now, is_error=status >= 400)
+            health.recover(status)
+        health.record_response(status, seconds)
+        if status >= 400:
+            self._update_ejections(target, topic, restriction, now, is_failure=status >= 500)
 
     def record_failure(self, target: Target, topic: str, restriction: Restriction, now: float) -> None:
         """Record a call to which the instance has not responded."""
         target.health.failures.record(is_bad=True)
-        self._update_ejections(target, topic, restriction, now)
+        self._update_ejections(target, topic, restriction, now, is_failure=True)
 
     def has_hung(self, target: Target, topic: str, restriction: Restriction, seconds: float, now: float) -> bool:
         """Return whether `seconds` without a response is much longer than the instance's peers take."""
@@ -410,49 +423,31 @@ class Balancer:
         has_expired_lease = target.instance is not None and target.instance.state in EXPIRED_LEASE_STATES
         return [*group, target] if has_expired_lease else []
 
-    def _update_throttles(
-        self, target: Target, topic: str, restriction: Restriction, now: float, *, is_error: bool
+    def _update_ejections(
+        self, target: Target, topic: str, restriction: Restriction, now: float, *, is_failure: bool
     ) -> None:
-        """Start, continue or end the throttling of instances after a response from `target`."""
-        if is_error or target in self._throttled:
-            self._throttled = {
-                each: group for each, group in self._throttled.items() if _should_throttle(each, group, now)
-            }
-        for throttled, group in self._throttled.items():
-            if target is not throttled and target in group:
-                throttled.throttle.record_peer_response(peer_count=len(group) - 1)
-        if not is_error:
-            return
-        group = self._list_comparable(target, topic, restriction, now)
-        if _should_throttle(target, group, now):
-            if target not in self._throttled:
-                target.throttle = Throttle()
-            self._throttled[target] = group
-            target.throttle.record_error(now)
-
-    def _update_ejections(self, target: Target, topic: str, restriction: Restriction, now: float) -> None:
-        """Eject or readmit instances after a failure at `target`."""
+        """Eject or readmit instances after a failure or a 4xx response at `target`."""
         health = target.health
         # An ejected instance is readmitted if its peers now fail too, because it was merely the first.
         self._ejected = {each: group for each, group in self._ejected.items() if _should_eject(each, group, now)}
-        if target in self._ejected and now < health.ejected_until:
+        is_ejected = target in self._ejected
+        if is_ejected and now < health.ejected_until:
             return
         group = self._list_comparable(target, topic, restriction, now)
-        others_ejected = sum([each in self._ejected for each in group if each is not target])
-        if others_ejected < len(group) // 2 and _should_eject(target, group, now):
+        if _should_eject(target, group, now):
             self._ejected[target] = group
             self._metrics.count("instance_ejected")
-            ejection_seconds = health.eject(now)
+            ejection_seconds = health.eject(now, is_failure=is_failure, was_probe=is_ejected)
             logger.warning(
                 "ejecting instance %s of %s for %g s: %.0f%% of its recent calls failed, far more than at its peers",
                 target.id,
                 format_service(target.service),
                 ejection_seconds,
-                100 * health.failures.rate,
+                100 * max(health.failures.rate, health.errors.rate),
             )
 
-    def is_outlier(self, target: Target) -> bool:
-        return target in self._ejected or target in self._throttled
+    def is_ejected(self, target: Target) -> bool:
+        return target in self._ejected
 
     def list_ejected(self) -> tuple[str, ...]:
         """Return the ejected instances as `<service>/<instance ID>`, for load reports."""
@@ -544,16 +539,12 @@ class Balancer:
                 if target.is_down and listed[key].state is not InstanceState.DOWN:
                     target.on_heard()  # it got no pings while it was down
                 target.instance = listed[key]
-            self._ejected = self._drop_obsolete(self._ejected)
-            self._throttled = self._drop_obsolete(self._throttled)
+            self._ejected = {
+                target: group
+                for target, group in self._ejected.items()
+                if self.find(target.service, target.inbox) and snapshot.get_policy(target.service).outlier_detection
+            }
             self._own_sessions = {name: ids for name, ids in self._own_sessions.items() if name in snapshot.services}
-
-    def _drop_obsolete(self, outliers: dict[Target, list[Target]]) -> dict[Target, list[Target]]:
-        return {
-            target: group
-            for target, group in outliers.items()
-            if self.find(target.service, target.inbox) and self._snapshot.get_policy(target.service).outlier_detection
-        }
 
 
 def _get_service(topic: str) -> str:
@@ -568,15 +559,13 @@ def _hash_session(session: bytes, targets: list[Target]) -> Target:
 
 def _is_probe_due(target: Target, now: float) -> bool:
     """Once its time is up, an ejected instance gets one call at a time, as a probe."""
-    return now >= target.health.ejected_until and not target.held_call_count
+    return now >= target.health.next_probe_at and not target.held_call_count
 
 
 def _should_eject(target: Target, group: list[Target], now: float) -> bool:
-    return target.health.failures.is_outlier(peer.failures for peer in _iterate_peer_health(target, group, now))
-
-
-def _should_throttle(target: Target, group: list[Target], now: float) -> bool:
-    return target.health.errors.is_outlier(peer.errors for peer in _iterate_peer_health(target, group, now))
+    peer_failures = (peer.failures for peer in _iterate_peer_health(target, group, now))
+    peer_errors = (peer.errors for peer in _iterate_peer_health(target, group, now))
+    return target.health.failures.is_outlier(peer_failures) or target.health.errors.is_outlier(peer_errors)
 
 
 def _iterate_peer_health(target: Target, group: list[Target], now: float) -> Iterator[Health]:

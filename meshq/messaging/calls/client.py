@@ -383,6 +383,7 @@ class RequestReplyClient:
                     raise ProblemError(problems.explain_unknown_outcome(call))
                 self.stats.record_holder_failure(call)
                 call.count_crash(release.crash_count)
+                self._timers.restart_wait(call)
         call.dismiss_holder()
         if release.reason is ReleaseReason.LOST and self._clock.mesh_ms() >= call.deadline_ms:
             raise ProblemError(DEADLINE_PASSED)  # every instance would return it, until its monotonic timer fires
@@ -395,6 +396,7 @@ class RequestReplyClient:
         self.stats.record_holder_failure(call)
         self._dispatcher.cancel(call)
         call.count_crash()
+        self._timers.restart_wait(call)
         call.dismiss_holder()
 
 

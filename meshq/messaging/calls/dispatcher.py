@@ -64,8 +64,6 @@ class Dispatcher:
             self._send_batch, MAX_BATCH_CALLS, should_linger=lambda unsent: unsent < min(MAX_BATCH_CALLS, len(calls))
         )
         self._last_batch_number = 0
-        self._batching_for: Target | None = None
-        """The instance whose batch is being filled. It is preferred for the next call."""
 
     # --- directly -----------------------------------------------------------------------------------------------------
 
@@ -76,11 +74,10 @@ class Dispatcher:
         # An instance in a stale snapshot may be gone, and could then not confirm that it has not started the call.
         if self._sender.snapshots.snapshot.stale and not call.is_idempotent:
             return None
-        return self._balancer.select(call.route.topic, call.restriction, now, self._batching_for)
+        return self._balancer.select(call.route.topic, call.restriction, now)
 
     def send_directly(self, call: PendingCall, holder: Target, now: float) -> None:
         self._appoint(call, holder, Appointment(holder.inbox, call.copy_number), now)
-        self._batching_for = holder
         key = (call.route.topic, holder)
         # With two batches per instance, the holder works on one while this sidecar reads the next.
         batch_size = min(MAX_BATCH_CALLS, max(1, holder.capacity // 2))
@@ -90,7 +87,6 @@ class Dispatcher:
 
     def _send_batch(self, key: tuple[str, Target], calls: list[PendingCall]) -> None:
         topic, holder = key
-        self._batching_for = None
         calls = [call for call in calls if call.holder is holder]
         if not calls:
             return
@@ -137,7 +133,8 @@ class Dispatcher:
 
     def may_claim(self, call: PendingCall, claim: frames.Claim) -> bool:
         target = self._balancer.get(call.route.topic, claim.address.inbox)
-        return self._balancer.may_claim(target, call.route.topic, call.restriction, self._clock.monotonic())
+        now = self._clock.monotonic()
+        return self._balancer.may_claim(target, call.route.topic, call.restriction, now, now - call.started_at)
 
     def on_claim(self, call: PendingCall, claim: frames.Claim, oldest_valid_copy: int) -> None:
         """Grant or reset a claim."""
@@ -200,7 +197,8 @@ class Dispatcher:
         if restriction.port is None and not (is_stopped and call.app_request.address.selector is None):
             return None
         addresses = [call.app_request.address]
-        if restriction.may_pass_through and snapshot.get_policy(call.service).current is None:
+        policy = snapshot.get_policy(call.service)
+        if restriction.may_pass_through and policy.current is None and not policy.weights:
             majors = {instance.version.major for instance in snapshot.get_instances(call.service)}
             addresses += [Address(call.service, major_selector(major)) for major in majors]
         for address in addresses:

@@ -13,7 +13,7 @@ from meshq.core.delivery.appointments import NUMBER_BITS
 from meshq.core.delivery.decisions import is_safe_to_retry
 from meshq.core.errors import Problem, ProblemError
 from meshq.core.http import get_header
-from meshq.core.protocol.call import without_headers_and_body
+from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, without_headers_and_body
 from meshq.core.protocol.message import Request, StreamedBody
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import call_destination
@@ -57,15 +57,15 @@ class CallEncoder:
         if app_request.stream is not None:
             request = _with_streamed_body(request, app_request.stream)
 
-        # The default timeout would cut off a long upload, and an open-ended call: gRPC, or a call from an app that is
-        # unaware of the mesh. Unless a timeout was set explicitly, theirs is therefore extended while they make
-        # progress (timers.py), and the request carries no deadline.
+        # The default timeout limits the wait for an instance, and not the app's work, so it is extended (timers.py)
+        # and is no deadline for the app. Where it does limit the response, it must still not cut off a long upload.
         is_open_ended = request.is_open_ended
         is_upload = app_request.stream is not None and not app_request.stream.is_tunnel
-        has_own_timeout = app_request.timeout_ms or route.timeout_ms or app_request.deadline_ms
-        is_timeout_extensible = (is_open_ended or is_upload) and not has_own_timeout
+        is_default = not (app_request.timeout_ms or route.timeout_ms) and timeout_ms == DEFAULT_TIMEOUT_MS
+        limits_only_waiting = is_default and (is_open_ended or not app_request.is_from_gateway)
+        is_timeout_extensible = limits_only_waiting or (is_default and is_upload)
         if is_timeout_extensible:
-            request = replace(request, deadline_ms=None)
+            request = replace(request, deadline_ms=app_request.deadline_ms)
 
         is_restricted = route.selector or route.selects_instances or app_request.capture
         return PendingCall(
@@ -82,6 +82,7 @@ class CallEncoder:
             copy_number=number,
             is_idempotent=is_safe_to_retry(request),
             is_timeout_extensible=is_timeout_extensible,
+            limits_only_waiting=limits_only_waiting,
             is_open_ended=is_open_ended,
             restriction=self._get_restriction(message) if is_restricted else UNRESTRICTED,
         )

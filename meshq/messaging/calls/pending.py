@@ -96,9 +96,11 @@ class PendingCall(AwaitedCall, kw_only=True):
     restriction: Restriction
     is_idempotent: bool
     is_open_ended: bool
-    """Whether the call is exempt from the default timeouts once it has started, as gRPC calls are."""
+    """Whether the call's stream is exempt from the default idle timeout, as that of a gRPC call is."""
+    limits_only_waiting: bool
+    """Whether the timeout is the default one, which does not run while the call has a holder."""
     is_timeout_extensible: bool
-    """Whether the timeout restarts whenever the request's upload makes progress, or while an open-ended call runs."""
+    """Whether the timeout restarts: because of `limits_only_waiting`, or whenever an upload makes progress."""
     sequence: int
     """Orders the calls of one caller by age."""
     copy_number: int

@@ -29,6 +29,11 @@ def explain_blocked_broker(state: BrokerState) -> Problem:
 
 def explain_timeout(call: PendingCall, sender: Sender) -> Problem:
     cause = sender.broker.state.error or _describe_missing_instances(call.service, sender.snapshots.snapshot)
+    if call.limits_only_waiting and call.holder is None:
+        cause = cause or "no instance had room to start the call; add instances, or set Meshq-Timeout to wait longer"
+    elif call.limits_only_waiting and not cause:
+        detail = f"no reply from {format_topic(call.route.topic)} before the call's deadline"
+        return Problem(Code.DEADLINE, detail, retryable=call.is_idempotent)
     # Without a holder (an instance that was appointed to run it), the call is not running anywhere.
     return Problem(Code.DEADLINE, describe_timeout(call, cause), retryable=call.is_idempotent or call.holder is None)
 

@@ -7,6 +7,7 @@ that drive autoscaling. A call's *holder* is the instance that was appointed to 
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 from functools import partial
+from http import HTTPStatus
 
 from meshq.core.errors import Code
 from meshq.core.grpc import GRPC, Status
@@ -17,8 +18,9 @@ from meshq.core.registry.request_stats import NoReplyKey, add_sample
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.overload import has_started_late, is_at_deadline
 from meshq.messaging.calls.backlog import Backlogs
-from meshq.messaging.calls.balancer import Balancer, Restriction, Target
+from meshq.messaging.calls.balancer import Balancer, Target
 from meshq.messaging.calls.pending import PendingCall
+from meshq.messaging.calls.streams import CALLER_GONE
 from meshq.messaging.calls.table import CallTable
 from meshq.messaging.calls.waiting_line import WaitingLine
 from meshq.messaging.sender import Sender
@@ -56,28 +58,39 @@ class CallStats:
         if holder is None:
             return
         status = response.effective_status
-        seconds = now - call.started_at - call.waited_seconds
-        holder.on_reply(seconds)
-        if status >= 500 and _is_timeout_response(call, status, now):
+        sent_at = call.started_at + call.waited_seconds
+        seconds = now - sent_at
+        holder.on_reply(seconds, now)
+        if status >= 500 and not call.limits_only_waiting and _is_timeout_response(call, status, now):
             self.record_timeout(call)
             return
         if call.line is not None:
             call.line.detector.record_response()
         topic = call.route.topic
-        if response.stream is not None and call.app_request.protocol == GRPC:  # its status is in its trailers
-            response.stream.add_done_callback(
-                partial(self._record_grpc_stream, holder, topic, call.restriction, seconds)
+        restriction = call.restriction
+        if response.stream is None:
+            self._balancer.record_response(
+                holder, topic, restriction, status=status, sent_at=sent_at, seconds=seconds, now=now
             )
         else:
-            self._balancer.record_response(holder, topic, call.restriction, status=status, seconds=seconds, now=now)
+            self._follow_stream(call, holder, response.stream, status=status, sent_at=sent_at, seconds=seconds)
 
-    def _record_grpc_stream(
-        self, holder: Target, topic: str, restriction: Restriction, seconds: float, body: BodyStream
+    def _follow_stream(
+        self, call: PendingCall, holder: Target, body: BodyStream, *, status: int, sent_at: float, seconds: float
     ) -> None:
-        # Cancellation is how a client normally ends a stream.
-        status = Status.OK if body.grpc_status is Status.CANCELLED else body.grpc_status
-        now = self._clock.monotonic()
-        self._balancer.record_response(holder, topic, restriction, status=status.http_status, seconds=seconds, now=now)
+        """Count a streamed response as load until it ends, and only then record the call's outcome."""
+        # The callback must not keep `call` alive, because that holds the request's body.
+        record = partial(self._balancer.record_response, holder, call.route.topic, call.restriction)
+        is_grpc = call.app_request.protocol == GRPC
+
+        def on_done(ended: BodyStream) -> None:
+            holder.open_stream_count -= 1
+            final_status = _get_final_status(status, ended, is_grpc=is_grpc)
+            record(status=final_status, sent_at=sent_at, seconds=seconds, now=self._clock.monotonic())
+
+        holder.open_stream_count += 1
+        holder.health.postpone_probe(self._clock.monotonic())
+        body.add_done_callback(on_done)
 
     def record_timeout(self, call: PendingCall) -> None:
         """Count a timeout toward an overload if the call has started late, and against a holder that had time."""
@@ -171,6 +184,17 @@ class CallStats:
             )
             for topic, counts in self._counts_by_topic.items()
         }
+
+
+def _get_final_status(status: int, body: BodyStream, *, is_grpc: bool) -> int:
+    """Return the HTTP status that stands for a streamed response's outcome. A client may end a stream at any time."""
+    if body.error == CALLER_GONE:
+        return status
+    if body.error:
+        return HTTPStatus.BAD_GATEWAY
+    if is_grpc and body.grpc_status is not Status.CANCELLED:
+        return body.grpc_status.http_status
+    return status
 
 
 def _is_timeout_response(call: PendingCall, status: int, now: float) -> bool:

@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from meshq.core.protocol import frames
 from meshq.core.registry.capture import ServicePort
-from meshq.messaging.calls.balancer import Balancer, Restriction, Target
+from meshq.messaging.calls.balancer import STALLED_SECONDS, Balancer, Restriction, Target
 from meshq.messaging.calls.inbox import Inbox
 from meshq.messaging.calls.outbox import Outbox
 from meshq.messaging.calls.pending import DEADLINE_PASSED, PendingCall, Signal
@@ -128,19 +128,30 @@ class CallTimers:
         An extensible timeout counts from the call's last progress, instead of from its start.
         """
         now = self._clock.monotonic()
-        if call.is_timeout_extensible:
-            if call.is_open_ended and call.holder is not None:
-                # An open-ended call, such as a gRPC stream, may run for any time once it has a holder. Its timeout
-                # then limits only the length of a broker outage, so it counts from the start of the outage.
-                last_progress_at = now if self._sender.has_broker else self._outbox.record_outage()
-            else:
-                last_progress_at = self._get_last_upload_progress(call, now)
-            deadline = last_progress_at + call.timeout_ms / 1000
-            if deadline > now:
-                with suppress(CallTableFullError):
-                    self._calls.add(call.id, deadline, len(call.encoded_message), call)
-                    call.deadline_ms = self._clock.mesh_ms() + int(1000 * (deadline - now))
-                    return
+        last_progress_at = _NO_PROGRESS
+        if call.limits_only_waiting and call.holder is not None:
+            # The holder limits the app's time. This timeout then limits only the length of a broker outage.
+            last_progress_at = now if self._sender.has_broker else self._outbox.record_outage()
+        elif call.is_timeout_extensible:
+            last_progress_at = self._get_last_upload_progress(call, now)
+        self._continue_timeout(call, last_progress_at, now)
+
+    def restart_wait(self, call: PendingCall) -> None:
+        """Give a call that is retried the whole default timeout to find its next holder."""
+        if call.limits_only_waiting and self._calls.pop(call.id) is not None:
+            now = self._clock.monotonic()
+            self._continue_timeout(call, since=now, now=now)
+
+    def _continue_timeout(self, call: PendingCall, since: float, now: float) -> None:
+        now_ms = self._clock.mesh_ms()
+        remaining_ms = call.timeout_ms - 1000 * (now - since)
+        if call.app_request.deadline_ms is not None:
+            remaining_ms = min(remaining_ms, call.app_request.deadline_ms - now_ms)
+        if remaining_ms >= 1:
+            with suppress(CallTableFullError):
+                self._calls.add(call.id, now + remaining_ms / 1000, len(call.encoded_message), call)
+                call.deadline_ms = now_ms + int(remaining_ms)
+                return
         call.post(DEADLINE_PASSED)
 
     def _get_last_upload_progress(self, call: PendingCall, now: float) -> float:
@@ -167,7 +178,7 @@ class CallTimers:
         """Wake calls and ping instances. The timer keeps running while any call or instance needs it."""
         self._is_tick_scheduled = False
         now = self._clock.monotonic()
-        self._balancer.refresh()
+        self._balancer.refresh(self._find_stalled_instances(now))
         self.on_tick()
         self._wake_due_calls(now)
         self._ping_unresponsive_instances()
@@ -175,6 +186,17 @@ class CallTimers:
             for port in self._ports_to_check:
                 self._ping_port(port, now)
         self._ports_to_check.clear()
+
+    def _find_stalled_instances(self, now: float) -> set[Target]:
+        cutoff = now - STALLED_SECONDS
+        stalled = set()
+        for call in self._calls:
+            holder = call.holder
+            if holder is None or holder.replied_at > cutoff or call.started_at + call.waited_seconds > cutoff:
+                continue
+            if self._get_last_upload_progress(call, now) <= cutoff:
+                stalled.add(holder)
+        return stalled
 
     def _wake_due_calls(self, now: float) -> None:
         if self._calls:

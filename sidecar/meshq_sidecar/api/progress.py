@@ -17,8 +17,7 @@ MAX_BODY_BYTES = 64 * 1024
 class ProgressApi:
     """Handles progress reports.
 
-    A report about an event or a request-reply call is accepted and has no effect, so that a handler works however it
-    is called.
+    A report about an event or a request-reply call is not recorded, and only restarts the default timeout.
     """
 
     receiver: Receiver
@@ -42,10 +41,10 @@ class ProgressApi:
     def _record(self, message_id: str, progress: Progress) -> HttpResponse:
         if not self.receiver.awaits_response(message_id):
             return not_found_response(
-                f"the app is not processing the message {message_id[:64]!r}: the attempt has ended or was "
+                f"the app is not processing the message {message_id[:64]!r}: the attempt has ended, timed out or was "
                 "cancelled, or this is not its Meshq-Message-Id"
             )
-        self.receiver.jobs.on_progress(message_id, progress)
+        self.receiver.on_progress(message_id, progress)
         return HttpResponse(204, headers=[])
 
 

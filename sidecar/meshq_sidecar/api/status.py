@@ -77,7 +77,7 @@ class SidecarStatus:
         return self.app.serving.is_set()
 
     def get_load(self) -> InstanceLoad:
-        capacity = min(self.receiver.admission.capacity.current_capacity, self.settings.max_open)
+        capacity = self.receiver.admission.capacity.current_capacity
         in_flight = self.receiver.in_flight - len(self.receiver.admission.parked)
         return InstanceLoad(in_flight=in_flight, capacity=capacity if self.is_serving() else 0)
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote
 
-from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS
+from meshq.core.delivery.timeouts import LONG_JOB_SECONDS
 from meshq.core.errors import Code, ProblemError, as_problem_error, problem_error
 from meshq.core.http import (
     READ_METHODS,
@@ -128,7 +128,7 @@ class SubscriptionsApi:
         return response
 
     def _warn_if_drain_interrupts(self, name: str, timeout: float) -> None:
-        if timeout > max(self.drain_timeout, DEFAULT_APP_TIMEOUT_SECONDS):
+        if timeout > max(self.drain_timeout, LONG_JOB_SECONDS):
             # The injection webhook cannot allow for a timeout that the app sets at run time.
             logger.warning(
                 "subscription %s has a timeout of %g s, but a shutdown interrupts its messages after %g s: raise "

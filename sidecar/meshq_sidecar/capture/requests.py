@@ -33,7 +33,7 @@ from meshq.core.http import (
     split_headers,
     to_origin_form,
 )
-from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call, CaptureOptions, parse_call
+from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, MAX_TIMEOUT_MS, Call, CaptureOptions, parse_call
 from meshq.core.registry.capture import MESH_ONLY_REASONS, PASSTHROUGH_REASONS, Endpoint, ServicePort
 from meshq.core.selectors import Address
 from meshq.core.streams import BodyStream
@@ -271,7 +271,7 @@ class CapturedRequests:
         policy_timeout_ms = None if policy is None else policy.timeout_ms
         timeout_ms = call.timeout_ms or policy_timeout_ms
         if call.deadline_ms is not None:
-            timeout_ms = min(timeout_ms or DEFAULT_TIMEOUT_MS, call.deadline_ms - self._clock.mesh_ms())
+            timeout_ms = min(timeout_ms or MAX_TIMEOUT_MS, call.deadline_ms - self._clock.mesh_ms())
         return None if timeout_ms is None else timeout_ms / 1000
 
     def _choose_path(self, destination: Destination, *, has_timeout_header: bool, is_first_try: bool) -> Decision:

@@ -2,16 +2,17 @@
 
 import asyncio
 import json
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache, partial
 
+from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS
 from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, get_header, split_headers
 from meshq.core.labels import split_labels
 from meshq.core.names import format_service, get_namespace, split_namespace
 from meshq.core.protocol.message import Request
-from meshq.core.streams import BodyStream
 from meshq.core.subscriptions.records import EVENTS_PATH
 from meshq.core.url_rewriting import PathMount, add_mount_prefix, has_rewritable_headers
 from meshq.interfaces import Clock, HttpClient
@@ -23,7 +24,7 @@ from meshq_sidecar.inbound.message import Attempt, Message
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.recent_keys import RecentKeys
 
-AppOutcomeCallback = Callable[[HttpResponse | RequestFailure], None]
+logger = logging.getLogger(__name__)
 
 CRASH_WINDOW_SECONDS = 0.1
 """Time window within which all connections to a crashed app process are reset, even on a busy machine."""
@@ -51,9 +52,12 @@ class ResetBurst:
 
 @dataclass(slots=True, eq=False)
 class _AppRequest:
-    request: Request
-    on_done: AppOutcomeCallback
-    is_done: bool = False
+    message: Message | None
+    """None once the request has an outcome, so that a streamed response does not keep the message in memory."""
+    done: asyncio.Future[HttpResponse | RequestFailure]
+    timeout: float
+    overdue_seconds: float | None = None
+    """Once a durable message has timed out: how much longer it may stay at the app."""
 
 
 _EVENTS_PATH = EVENTS_PATH.encode()
@@ -84,18 +88,19 @@ class AppClient:
         self._clock = clock
         self._slots = admission.slots
         self._budget = admission.memory.budget
-        self.timeouts = admission.timeouts
+        self._admission = admission
         self._app_token = settings.app_token.encode()
         self._host_override = settings.app_host.encode()
         self._on_connection_refused = on_connection_refused
         self._on_unversioned_call = on_unversioned_call
         self.last_reset_burst = ResetBurst(started_at=-CRASH_WINDOW_SECONDS, in_flight_count=0)
         self._received_idempotency_keys = RecentKeys(clock)
-        self._cancelled_requests: set[_AppRequest] = set()
+        self._cancelled_requests: dict[_AppRequest, str] = {}
+        """The cancelled and the overdue requests, with their message IDs."""
 
     def is_cancelled(self, message_id: str) -> bool:
-        """Return whether the app is still working on a cancelled request with this ID."""
-        return any(cancelled.request.id == message_id for cancelled in self._cancelled_requests)
+        """Return whether the app is still working on a cancelled or overdue request with this ID."""
+        return message_id in self._cancelled_requests.values()
 
     def has_received_key(self, key: bytes) -> bool:
         """Return whether a recent request to the app carried this idempotency key.
@@ -106,18 +111,10 @@ class AppClient:
 
     async def deliver(self, message: Message) -> Attempt:
         """Send the message to the app and await the outcome. Until then, `message.lease.abort` cancels the request."""
-        done: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
+        done = asyncio.get_running_loop().create_future()
         started_at = self._clock.monotonic()
         lease = message.lease
-        lease.abort = self.send(
-            message.request,
-            message.source,
-            message.sender,
-            on_done=partial(resolve_future, done),
-            stream=message.body_stream,
-            accepts_stream=message.accepts_stream,
-            extend_timeout=lease.extend_timeout,
-        )
+        lease.abort = self._send(_AppRequest(message, done, self._admission.get_timeout(message)))
         outcome = await done
         lease.abort = noop
         return Attempt(
@@ -136,20 +133,15 @@ class AppClient:
         await asyncio.sleep(CRASH_WINDOW_SECONDS)
         return burst.is_process_crash
 
-    def send(
-        self,
-        request: Request,
-        source: QueueSource,
-        sender: SenderIdentity,
-        on_done: AppOutcomeCallback,
-        stream: BodyStream | None,
-        accepts_stream: bool,
-        extend_timeout: Callable[[], float],
-    ) -> Callable[[], None]:
-        """Send a request to the app, as `HttpClient.request` does, and return the function that cancels it."""
+    def _send(self, app_request: _AppRequest) -> Callable[[], None]:
+        """Send a request to the app, and return the function that cancels it."""
+        message = app_request.message
+        assert message is not None
+        request = message.request
+        source = message.source
         if request.unversioned:
             self._on_unversioned_call(source.topic)
-        headers = self._build_headers(request, source, sender)
+        headers = self._build_headers(request, source, message.sender)
         if source.holds_callbacks:  # this sidecar built the callback request, so its mesh headers are trusted
             headers += [(name, value) for name, value in request.headers if name.lower().startswith(b"meshq-request-")]
         target = request.target if source.path is None else source.path
@@ -162,26 +154,50 @@ class AppClient:
             target=target,
             headers=headers,
             body=request.body,
-            stream=stream,
-            accepts_stream=accepts_stream,
+            stream=message.body_stream,
+            accepts_stream=message.accepts_stream,
             idle_timeout=idle_timeout,
             protocol=request.protocol,
-            extend_timeout=extend_timeout,
+            extend_timeout=partial(self._get_remaining_seconds, app_request),
+            on_overdue=partial(self._on_overdue, app_request) if request.is_durable else None,
         )
-        timeout = source.get_timeout(request, self.timeouts)
-        app_request = _AppRequest(request, on_done)
-        cancel = self._select_client(request).request(http_request, timeout, partial(self._on_outcome, app_request))
+        client = self._select_client(request)
+        cancel = client.request(http_request, app_request.timeout, partial(self._on_outcome, app_request))
         return partial(self._cancel, app_request, cancel)
 
+    def _get_remaining_seconds(self, app_request: _AppRequest) -> float:
+        timeout = None if app_request.message is None else app_request.message.lease.timeout
+        return 0.0 if timeout is None else timeout.get_remaining_seconds(self._clock.monotonic())
+
+    def _on_overdue(self, app_request: _AppRequest) -> float:
+        message = app_request.message
+        assert message is not None
+        held_seconds = self._clock.monotonic() - message.received_at
+        seconds = self._admission.consumer_timeouts.get_overdue_seconds(message.source, held_seconds)
+        app_request.overdue_seconds = seconds
+        self._cancelled_requests[app_request] = message.request.id
+        logger.warning(
+            "message %s has exceeded its timeout of %g s (MESHQ_APP_TIMEOUT, unless its path or subscription has one); "
+            "asking the app to stop, and waiting up to %.0f s until it has",
+            message.request.id,
+            app_request.timeout,
+            seconds,
+        )
+        self._admission.mark_overdue(message.lease)
+        return seconds
+
     def _cancel(self, app_request: _AppRequest, cancel: Callable[[], None]) -> None:
-        if not app_request.is_done:
-            self._cancelled_requests.add(app_request)
+        if app_request.message is not None:
+            self._cancelled_requests[app_request] = app_request.message.request.id
             cancel()
 
     def _on_outcome(self, app_request: _AppRequest, outcome: HttpResponse | RequestFailure) -> None:
-        request = app_request.request
-        app_request.is_done = True
-        self._cancelled_requests.discard(app_request)
+        assert app_request.message is not None
+        request = app_request.message.request
+        app_request.message = None
+        self._cancelled_requests.pop(app_request, None)
+        if app_request.overdue_seconds is not None:
+            outcome = _convert_late_outcome(outcome, app_request.timeout, app_request.overdue_seconds)
         if isinstance(outcome, HttpResponse):
             if outcome.stream is not None:
                 self._budget.charge(outcome.stream)
@@ -192,9 +208,9 @@ class AppClient:
         elif outcome.kind is FailureKind.CONNECTION_REFUSED:
             delay_seconds = self._on_connection_refused(request)
             if delay_seconds:
-                asyncio.get_running_loop().call_later(delay_seconds, app_request.on_done, outcome)
+                asyncio.get_running_loop().call_later(delay_seconds, resolve_future, app_request.done, outcome)
                 return
-        app_request.on_done(outcome)
+        resolve_future(app_request.done, outcome)
 
     def _add_prefix_to_urls(self, request: Request, response: HttpResponse) -> HttpResponse:
         """Add the path prefix under which the caller reached the app to headers such as `Location`."""
@@ -246,6 +262,23 @@ class AppClient:
         if self._app_token:
             mesh_headers.append((b"Meshq-App-Token", self._app_token))
         return headers + mesh_headers
+
+
+def _convert_late_outcome(
+    outcome: HttpResponse | RequestFailure, timeout: float, overdue_seconds: float
+) -> HttpResponse | RequestFailure:
+    """Keep a late success. Any error may only be the app's way to stop, and so must not reject the message."""
+    if outcome.status is not None and is_completed(outcome.status):
+        return outcome
+    detail = f"the app did not respond within its timeout of {timeout:g} s"
+    if isinstance(outcome, HttpResponse):
+        if outcome.stream is not None:
+            outcome.stream.cancel()
+    elif outcome.kind is FailureKind.CANCELLED:
+        return outcome
+    elif outcome.kind is FailureKind.TIMEOUT:
+        return RequestFailure(FailureKind.HUNG, f"{detail}, and had not stopped {overdue_seconds:.0f} s later")
+    return RequestFailure(FailureKind.TIMEOUT, detail)
 
 
 def _without_header(headers: Headers, lowercase_name: bytes) -> Headers:

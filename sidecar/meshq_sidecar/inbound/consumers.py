@@ -592,6 +592,7 @@ class DurableConsumers:
             self._context.broker.state.can_consume
             and admission.capacity.current_capacity > 0
             and not admission.consumer_timeouts.error
+            and not admission.is_full_of_overdue_jobs
         )
         is_blocked = not can_consume and not admission.stop_reason  # an unready instance needs no further write
         status = ConsumerStatus(admission.circuit_breaker.is_failing, is_blocked, self._queue_ids)

@@ -10,6 +10,7 @@ This lease is local to the process, and does not expire.
 import asyncio
 from collections.abc import Callable
 
+from meshq.core.delivery.timeouts import AttemptTimeout
 from meshq.core.protocol.message import AttemptKey
 from meshq.interfaces import Delivery
 from meshq.messaging.interop.deliveries import hash_content
@@ -87,10 +88,10 @@ class Lease:
         "attempt_key",
         "delivery",
         "fingerprint",
-        "get_remaining_seconds",
         "is_active",
         "is_unique",
         "may_have_checkpoint",
+        "timeout",
         "was_active",
     )
 
@@ -116,12 +117,8 @@ class Lease:
         """Whether the message was redelivered or restarted since it last ran here (see `layers.ordering`)."""
         self.abort: Callable[[], object] = noop
         """Cancels the request to the app. The attempt ends as a failure once the app has stopped working on it."""
-        self.get_remaining_seconds: Callable[[], float] | None = None
-        """Set for a job with children, whose timeout stops while it waits for them."""
-
-    def extend_timeout(self) -> float:
-        """Return the seconds that the app still has, although the timeout of its request has expired."""
-        return 0.0 if self.get_remaining_seconds is None else self.get_remaining_seconds()
+        self.timeout: AttemptTimeout | None = None
+        """Set once progress or a wait for children has extended the running attempt's timeout."""
 
     def activate(self) -> None:
         """Keep the consumer from requeueing the message, because it now goes to the app or is being settled."""

@@ -11,7 +11,6 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 
-from meshq.core.delivery.timeouts import PausableTimeout
 from meshq.core.http import HttpResponse, problem_response
 from meshq.core.jobs import JobRecord
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState, Snapshot
@@ -129,13 +128,11 @@ class Parent:
         self._is_closed = False
         self._resume_lock = asyncio.Lock()
         self._extender: asyncio.Task[None] | None = None
-        max_seconds = context.admission.consumer_timeouts.max_attempt_seconds
-        self._timeout = PausableTimeout(slot.started_at, slot.timeout, max_seconds)
-        self._lease.get_remaining_seconds = lambda: self._timeout.get_remaining_seconds(context.clock.monotonic())
+        self._timeout = context.admission.get_attempt_timeout(slot.message, slot.started_at)
 
     @property
     def is_aborted(self) -> bool:
-        """Whether the job was cancelled or requeued, and the app has yet to stop."""
+        """Whether the job was cancelled or requeued or has timed out, and the app has yet to stop."""
         return self._context.app_client.is_cancelled(self.id)
 
     def close(self) -> None:
@@ -145,7 +142,6 @@ class Parent:
             self._extender.cancel()
         # These reference cycles would keep the message's memory reserved until the next garbage collection.
         self._extender = None
-        self._lease.get_remaining_seconds = None
         self.children.clear()
 
     def wait(self) -> None:

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS, MAX_CALL_TIMEOUT_SECONDS, AppTimeouts
+from meshq.core.delivery.timeouts import AppTimeouts
 from meshq.core.protocol.message import Request
 from meshq.core.subscriptions.routing import EventSplitter
 from meshq.interfaces.format import Format
@@ -54,12 +54,9 @@ class QueueSource(NamedTuple):
     timeout: float | None = None
     """The subscription's own app timeout, in seconds."""
 
-    def get_timeout(self, request: Request, timeouts: AppTimeouts) -> float:
-        """Return the time that the app has for a message, in seconds."""
-        if request.is_open_ended:
-            return timeouts.find(request.target, MAX_APP_TIMEOUT_SECONDS)
-        timeout = self.timeout or timeouts.find(self.path or request.target)
-        return timeout if request.is_durable else min(timeout, MAX_CALL_TIMEOUT_SECONDS)
+    def find_timeout(self, request: Request, timeouts: AppTimeouts) -> float | None:
+        """Return the timeout that a user has configured for a message, in seconds."""
+        return self.timeout or timeouts.find(self.path or request.target)
 
     @property
     def enforces_delivery_limit(self) -> bool:

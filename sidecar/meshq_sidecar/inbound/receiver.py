@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
 
+from meshq.core.jobs import Progress
 from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import Instance, Snapshot
 from meshq.messaging.calls.holder import Holder
@@ -98,6 +99,17 @@ class Receiver:
         """Return whether the app is processing a message with this ID that has not been cancelled."""
         is_running = any(request.id == message_id for request in self.list_running_requests())
         return is_running and not self._context.app_client.is_cancelled(message_id)
+
+    def on_progress(self, message_id: str, progress: Progress) -> None:
+        """Record a running message's progress, and restart its timeout unless a user has configured that."""
+        self.jobs.on_progress(message_id, progress)
+        attempts = [(message, call.started_at) for call, message in self.calls.list_calls()]
+        attempts += [(slot.message, slot.started_at) for slot in self.admission.list_running()]
+        for message, started_at in attempts:
+            if message.request.id != message_id or started_at is None:
+                continue
+            if message.source.find_timeout(message.request, self.admission.timeouts) is None:
+                self.admission.get_attempt_timeout(message, started_at).restart(self._context.clock.monotonic())
 
     def list_messages(self) -> Iterator[LocalMessage]:
         for call, message in self.calls.list_calls():

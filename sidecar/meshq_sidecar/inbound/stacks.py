@@ -50,6 +50,8 @@ def build_call_stack(context: InboundContext, list_running: Callable[[], list[Re
         partial(calls.admit, context),
         # After the waits, because the pod's exposed ports can change during them.
         partial(check_port, context),
+        # Below `admit`, so that a lowered limit applies before the slot is passed on.
+        partial(calls.measure, context),
         # Last, so that the span begins when the app receives the call.
         partial(trace, context.tracer) if context.tracer else None,
         to=context.app_client.deliver,

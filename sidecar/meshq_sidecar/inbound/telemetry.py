@@ -34,7 +34,6 @@ from meshq.core.protocol.topology import PEER_CONNECTION_QUEUE
 from meshq.core.registry.request_stats import InboundKey, RequestStats, add_sample
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.messaging.sender import Sender
-from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.load_counters import InboundCounters
 from meshq_sidecar.inbound.queue_source import QueueSource
@@ -70,7 +69,7 @@ class AttemptRecord(Struct, frozen=True, kw_only=True):
 class Telemetry:
     """Passes each record to the metrics, the load report, the journal, the tracer and the log."""
 
-    def __init__(self, sender: Sender, counters: InboundCounters, retries: RetryReporter, admission: Admission) -> None:
+    def __init__(self, sender: Sender, counters: InboundCounters, retries: RetryReporter) -> None:
         self._clock = sender.clock
         self._metrics = sender.metrics
         self._journal = sender.journal
@@ -78,7 +77,6 @@ class Telemetry:
         self._tracer = sender.tracer
         self._counters = counters
         self._retries = retries
-        self._admission = admission
 
     def emit(self, record: AttemptRecord) -> None:
         request = record.request
@@ -155,23 +153,11 @@ class Telemetry:
                 "%s (%s) %s; attempt %d follows in %d s",
                 request.event or f"{request.method} {request.target.decode('latin-1')}",
                 request.id,
-                self._describe_outcome(record, outcome),
+                _describe_outcome(outcome),
                 decision.request.attempt,
                 decision.delay_seconds,
             )
         self._counters.record_failure(topic, outcome)
-
-    def _describe_outcome(self, record: AttemptRecord, outcome: HttpResponse | RequestFailure) -> str:
-        if isinstance(outcome, HttpResponse) or outcome.status is not None:
-            return f"failed with status {outcome.status}"
-        if outcome.kind is not FailureKind.TIMEOUT:
-            return f"failed: {outcome.detail}"
-        timeout = record.source.get_timeout(record.request, self._admission.timeouts)
-        return (
-            f"exceeded its timeout of {timeout:g} s (MESHQ_APP_TIMEOUT, unless its path or subscription has one) "
-            "and will be retried, although the app may still complete it; "
-            f"the concurrency limit for jobs and events is now {self._admission.adaptive_limit.limit}"
-        )
 
     def _record_golden_metrics(self, record: AttemptRecord, now: float) -> None:
         """Count the attempt for `meshq stat`.
@@ -281,3 +267,9 @@ def _describe_outcome_or_decision(outcome: HttpResponse | RequestFailure | None,
     if isinstance(decision, Problem):
         return decision.code.value
     return decision.reason if isinstance(decision, SendToDeadLetters) else "not started"
+
+
+def _describe_outcome(outcome: HttpResponse | RequestFailure) -> str:
+    if isinstance(outcome, HttpResponse) or outcome.status is not None:
+        return f"failed with status {outcome.status}"
+    return f"failed: {outcome.detail}"

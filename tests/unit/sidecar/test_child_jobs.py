@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from meshq import Context, Service
-from meshq.core.delivery.timeouts import MAX_PAUSE_SECONDS, PausableTimeout
+from meshq.core.delivery.timeouts import MAX_PAUSE_SECONDS, AttemptTimeout
 from meshq.testing import TestMesh
 from tests.support.harness import Harness, Pod
 from tests.support.harness.http import AppRequest, Response
@@ -203,7 +203,7 @@ async def test_timeout_stops_until_no_child_has_been_followed_for_a_minute(harne
 
 
 def test_waiting_does_not_extend_an_attempt_beyond_its_maximum() -> None:
-    timeout = PausableTimeout(started_at=0, seconds=10, max_seconds=30)
+    timeout = AttemptTimeout(started_at=0, seconds=10, max_seconds=30)
     timeout.pause(now=4)
     assert [timeout.get_remaining_seconds(now) for now in (10, 28, 30)] == [6, 2, 0]
 

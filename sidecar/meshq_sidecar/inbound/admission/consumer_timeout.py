@@ -7,12 +7,22 @@ that, the job could run twice at once, so the sidecar does not consume the queue
 import logging
 from dataclasses import dataclass, field
 
-from meshq.core.delivery.timeouts import CONSUMER_TIMEOUT_MARGIN_SECONDS, MAX_APP_TIMEOUT_SECONDS, AppTimeouts
+from meshq.core.delivery.timeouts import (
+    CONSUMER_TIMEOUT_MARGIN_SECONDS,
+    LONG_JOB_SECONDS,
+    MAX_APP_TIMEOUT_SECONDS,
+    MAX_OVERDUE_SECONDS,
+    QUEUE_CONSUMER_TIMEOUT_SECONDS,
+    AppTimeouts,
+)
 from meshq.core.units import format_duration_ms
 from meshq.interfaces import Broker
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 logger = logging.getLogger(__name__)
+
+SETTLEMENT_SECONDS = 60.0
+"""The end of the consumer timeout, in which an overdue message is dead-lettered."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,12 +45,19 @@ class ConsumerTimeoutCheck:
         """Why a queue is not consumed, or "" if no such queue is known."""
         return next(iter(self._errors_by_queue.values()), "")
 
-    @property
-    def max_attempt_seconds(self) -> float:
-        """The longest time for which a job can stay at the app without being redelivered."""
-        if self.broker.has_queue_consumer_timeouts:
-            return MAX_APP_TIMEOUT_SECONDS
-        return min(self.broker_timeout - CONSUMER_TIMEOUT_MARGIN_SECONDS, MAX_APP_TIMEOUT_SECONDS)
+    def get_max_attempt_seconds(self, source: QueueSource) -> float:
+        """Return the time after which an attempt at a durable message must time out, whatever has extended it."""
+        seconds = self._get_consumer_timeout(source) - CONSUMER_TIMEOUT_MARGIN_SECONDS
+        return max(LONG_JOB_SECONDS, min(seconds, MAX_APP_TIMEOUT_SECONDS))
+
+    def get_overdue_seconds(self, source: QueueSource, held_seconds: float) -> float:
+        """Return how much longer a message may stay at the app, if it times out `held_seconds` after its delivery."""
+        remaining_seconds = self._get_consumer_timeout(source) - held_seconds
+        return max(SETTLEMENT_SECONDS, min(MAX_OVERDUE_SECONDS, remaining_seconds - SETTLEMENT_SECONDS))
+
+    def _get_consumer_timeout(self, source: QueueSource) -> float:
+        has_own_timeout = self.broker.has_queue_consumer_timeouts and not source.external_queue
+        return QUEUE_CONSUMER_TIMEOUT_SECONDS if has_own_timeout else self.broker_timeout
 
     def report_if_too_short(self, source: QueueSource) -> bool:
         """Return whether the queue must not be consumed, and report that in `error` and the log."""
@@ -60,7 +77,8 @@ class ConsumerTimeoutCheck:
     def _get_longest_timeout(self, source: QueueSource) -> float:
         if source.timeout:
             return source.timeout
-        return self.app_timeouts.longest if source.path is None else self.app_timeouts.find(source.path)
+        configured = self.app_timeouts.longest if source.path is None else self.app_timeouts.find(source.path)
+        return configured or LONG_JOB_SECONDS  # the default timeout shrinks to fit
 
     def _find_error(self, source: QueueSource) -> str:
         """Return why the queue must not be consumed, and the fix, or "" if its consumer timeout is long enough."""

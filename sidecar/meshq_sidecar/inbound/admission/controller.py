@@ -11,10 +11,13 @@ runs, and releases the slot, whereupon its outcome adjusts the limits. Request-r
     max_open         MESHQ_APP_MAX_OPEN                         all requests and streamed responses together
     connections      how many connections the app accepts       all requests
     memory           half of MESHQ_MAX_MEMORY                   all requests
-    adaptive limit   the app's latency and timeouts             jobs, events
+    adaptive limit   the app's latency and timeouts             jobs, events, some calls (**)
     circuit breaker  the app's consecutive failures             jobs, events
 
 (*) Only if MESHQ_APP_CONCURRENCY is set, the app limits its capacity, or the service has a scaling policy.
+(**) Only in the last of these cases.
+
+A message that has timed out is *overdue*, and keeps its slot until the app ends it.
 """
 
 import asyncio
@@ -23,11 +26,18 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple, Self
 
 from meshq.core.delivery.decisions import is_deferral
-from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS, AppTimeouts
+from meshq.core.delivery.timeouts import (
+    DEFAULT_APP_TIMEOUT_SECONDS,
+    LONG_JOB_SECONDS,
+    MAX_APP_TIMEOUT_SECONDS,
+    MAX_CALL_TIMEOUT_SECONDS,
+    AppTimeouts,
+    AttemptTimeout,
+)
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import Snapshot
-from meshq.core.traffic.adaptive_concurrency import AdaptiveConcurrencyLimit
+from meshq.core.traffic.adaptive_concurrency import AdaptiveConcurrencyLimit, RunningRequest
 from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
 from meshq.interfaces import Broker, BrokerState, Clock, Delivery, Metrics
 from meshq.runtime.tasks import resolve_future
@@ -46,9 +56,12 @@ from meshq_sidecar.inbound.admission.limits import (
 from meshq_sidecar.inbound.admission.memory import IntakeBudget
 from meshq_sidecar.inbound.admission.parking import ParkingBudget
 from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
+from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.load_counters import InboundCounters
 from meshq_sidecar.inbound.message import Message
 from meshq_sidecar.inbound.queue_source import QueueSource
+
+_TIMEOUT = RequestFailure(FailureKind.TIMEOUT, "the attempt is overdue")
 
 
 class Prefetch(NamedTuple):
@@ -69,8 +82,8 @@ class Slot:
 
     __slots__ = (
         "_admission",
-        "concurrency",
         "is_granted",
+        "measurement",
         "message",
         "on_release",
         "outcome",
@@ -84,12 +97,13 @@ class Slot:
         self._admission = admission
         self.message = message
         self.timeout = timeout
+        """The configured timeout, or else `LONG_JOB_SECONDS`."""
         self.waiter: asyncio.Future[None] | None = None
         """If the message has to wait: resolved when the slot is granted or refused."""
         self.is_granted = False
         self.started_at = 0.0
-        self.concurrency = 0
-        """The number of requests in flight when the slot was granted, including this one."""
+        self.measurement: RunningRequest | None = None
+        """Set while the message counts toward the adaptive limit."""
         self.outcome: HttpResponse | RequestFailure | None = None
         """The app's response or failure. The layer `admit` sets it, and `Admission.release` learns from it."""
         self.parked_seconds = 0.0
@@ -134,7 +148,10 @@ class Admission:
         self.result_memory = IntakeBudget(settings.max_memory // 4, self._update)
         """A separate budget, so that results cannot block other messages during a store outage."""
         self.circuit_breaker = CircuitBreaker(has_healthy_peer, metrics, self._on_circuit_change)
-        self.adaptive_limit = AdaptiveConcurrencyLimit(concurrency, settings.app_timeout_seconds)
+        self.adaptive_limit = AdaptiveConcurrencyLimit(concurrency)
+        self._call_timeout = min(LONG_JOB_SECONDS, settings.app_timeout_seconds)
+        """After how many seconds the latest abandoned call gave up. Many clients send no deadline."""
+        self._outbound_call_count = 0
         if self._is_concurrency_configured:
             self.adaptive_limit.skip_slow_start()
         self._service_time = ServiceTime(counters, self.slots, clock, concurrency)
@@ -145,11 +162,12 @@ class Admission:
         self._suspect_line: OrderedDict[Slot, None] = OrderedDict()
         """A *suspect* is a message that was in flight during a crash. Suspects run one at a time, to isolate the cause."""
         self._running: dict[Slot, None] = {}
+        self._overdue: set[Slot] = set()
         self._running_suspect: Slot | None = None
         self._trial: Slot | None = None
         """The one message that the half-open circuit has admitted."""
         self._slow_jobs: dict[Slot, Delivery] = {}
-        """The long jobs (those with a timeout above the default) that have been running for `SLOW_JOB_SECONDS`.
+        """The long jobs (see `LONG_JOB_SECONDS`) that have been running for `SLOW_JOB_SECONDS`.
 
         Each has its latest delivery, because a redelivery occupies the prefetch until the consumers resubscribe.
         """
@@ -186,6 +204,12 @@ class Admission:
         self.slots.open_streams += change
         self._apply_concurrency_limit()
 
+    def set_outbound_call_count(self, count: int) -> None:
+        """Allow for the handlers that await a call of their own, which may have to come back to this instance."""
+        self._outbound_call_count = count
+        if self.adaptive_limit.total_limit < self._max_concurrency:
+            self._apply_concurrency_limit()
+
     def on_snapshot(self, snapshot: Snapshot) -> None:
         """Limit calls if the service has a scaling policy, so that excess calls wait for new replicas."""
         has_scaling_policy = snapshot.get_policy(self._service).scale is not None
@@ -205,6 +229,7 @@ class Admission:
                 await self._service_time.wait_for_sample()
                 self._service_time.sample(has_long_jobs=bool(self._get_long_jobs()))
                 self.memory.tick()
+                self.adaptive_limit.find_idle_calls(self._clock.monotonic())
                 if self._trial is not None:
                     self.circuit_breaker.on_trial_running(self._clock.monotonic() - self._trial.started_at)
                 is_app_slow = (self._service_time.seconds or 0.0) >= SLOW_JOB_SECONDS
@@ -223,6 +248,21 @@ class Admission:
     def is_default_call_limit(self) -> bool:
         """Whether calls are limited only because of a scaling policy, and not because the app needs it."""
         return self._has_scaling_policy and not (self._is_concurrency_configured or self.capacity.is_limited_by_app)
+
+    @property
+    def adaptive_call_limit(self) -> int:
+        """How many calls, jobs and events the adaptive limit allows together."""
+        if not self.is_default_call_limit:
+            return self._max_concurrency
+        waiting_count = max(self.adaptive_limit.idle_call_count, self._outbound_call_count)
+        return min(self._max_concurrency, self.adaptive_limit.total_limit + waiting_count)
+
+    @property
+    def is_full_of_overdue_jobs(self) -> bool:
+        if not self._overdue:
+            return False
+        limit = min(self.adaptive_limit.job_limit, self.capacity.current_capacity, self._connection_limit)
+        return len(self._overdue.difference(self.parked)) >= limit
 
     @property
     def is_at_default_max_open(self) -> bool:
@@ -250,12 +290,14 @@ class Admission:
 
     def _list_limits(self) -> Iterator[AdmissionStatus]:
         """Yield the limits that apply now. Of equal ones, `status` reports the first."""
-        yield AdmissionStatus(reason=AdmissionReason.NONE, limit=min(self._max_concurrency, self.slots.max_open))
+        yield AdmissionStatus(reason=AdmissionReason.NONE, limit=self._max_concurrency)
         if self.stop_reason:
             yield AdmissionStatus(reason=self.stop_reason, limit=0)
         yield AdmissionStatus(reason=AdmissionReason.APP_CAPACITY, limit=self.capacity.current_capacity)
         if self.circuit_breaker.state is CircuitState.OPEN:
             yield AdmissionStatus(reason=self._get_circuit_reason(), limit=0)
+        if self.is_full_of_overdue_jobs:
+            yield AdmissionStatus(reason=AdmissionReason.OVERDUE_JOBS, limit=0)
         if self.consumer_timeouts.error:
             yield AdmissionStatus(reason=AdmissionReason.CONSUMER_TIMEOUT, limit=0)
         yield AdmissionStatus(reason=AdmissionReason.APP_CONNECTIONS, limit=self._connection_limit)
@@ -263,7 +305,8 @@ class Admission:
             reason=AdmissionReason.OPEN_STREAMS, limit=max(0, self.slots.max_open - self.slots.open_streams)
         )
         if not self.adaptive_limit.has_capacity:
-            yield AdmissionStatus(reason=AdmissionReason.ADAPTIVE_LIMIT, limit=self.adaptive_limit.limit)
+            yield AdmissionStatus(reason=AdmissionReason.ADAPTIVE_LIMIT, limit=self.adaptive_limit.job_limit)
+        yield AdmissionStatus(reason=AdmissionReason.ADAPTIVE_LIMIT, limit=self.adaptive_call_limit)
 
     def _get_circuit_reason(self) -> AdmissionReason:
         if self.circuit_breaker.is_outlier:
@@ -318,7 +361,7 @@ class Admission:
 
     def request_slot(self, message: Message) -> Slot:
         """Grant a slot to a durable message, put it in the waiting line, or refuse it if the app takes no messages."""
-        slot = Slot(self, message, message.source.get_timeout(message.request, self.timeouts))
+        slot = Slot(self, message, message.source.find_timeout(message.request, self.timeouts) or LONG_JOB_SECONDS)
         if not self._is_taking_messages():
             return slot
         is_suspect = message.request.crash_count > 0
@@ -339,6 +382,7 @@ class Admission:
             not self.stop_reason
             and self.capacity.current_capacity > 0
             and self.circuit_breaker.state is not CircuitState.OPEN
+            and not self.is_full_of_overdue_jobs
         )
 
     def _may_grant(self) -> bool:
@@ -359,15 +403,49 @@ class Admission:
 
     def _grant(self, slot: Slot) -> None:
         self.slots.acquire()
-        self.adaptive_limit.on_start()
         slot.is_granted = True
         slot.started_at = self._clock.monotonic()
-        slot.concurrency = min(self.slots.in_flight, self._max_concurrency)
+        slot.measurement = self.adaptive_limit.start(slot.started_at, is_call=False)
         self._running[slot] = None
         if slot.message.request.crash_count:
             self._running_suspect = slot
         if self.circuit_breaker.state is CircuitState.HALF_OPEN:
             self._trial = slot
+
+    # --- timeouts -----------------------------------------------------------------------------------------------------
+
+    def get_timeout(self, message: Message) -> float:
+        """Return the seconds that the app has for a message, unless its `AttemptTimeout` extends them."""
+        request = message.request
+        configured = message.source.find_timeout(request, self.timeouts)
+        if configured is not None and request.is_durable:  # `consumer_timeouts` has checked it
+            return configured
+        default = MAX_APP_TIMEOUT_SECONDS if request.is_open_ended else DEFAULT_APP_TIMEOUT_SECONDS
+        return min(configured or default, self._get_max_attempt_seconds(message))
+
+    def get_attempt_timeout(self, message: Message, started_at: float) -> AttemptTimeout:
+        """Return a running attempt's timeout, in order to extend it. Few attempts do, so it is created on demand."""
+        lease = message.lease
+        if lease.timeout is None:
+            lease.timeout = AttemptTimeout(
+                started_at, self.get_timeout(message), self._get_max_attempt_seconds(message)
+            )
+        return lease.timeout
+
+    def _get_max_attempt_seconds(self, message: Message) -> float:
+        if message.call is None:
+            return self.consumer_timeouts.get_max_attempt_seconds(message.source)
+        return MAX_APP_TIMEOUT_SECONDS if message.request.call.needs_grant else MAX_CALL_TIMEOUT_SECONDS
+
+    def mark_overdue(self, lease: Lease) -> None:
+        """Count a running message's timeout now, because the app may never end the attempt."""
+        for slot in self.list_running():
+            if slot.message.lease is lease:
+                self._overdue.add(slot)
+                has_waited = slot.parked_seconds or slot in self.parked  # which says nothing about this app
+                if not has_waited:
+                    self.circuit_breaker.record(slot.message, _TIMEOUT, self._clock.monotonic() - slot.started_at)
+        self._update()
 
     # --- jobs that wait for their children ------------------------------------------------------------------------------
 
@@ -383,7 +461,9 @@ class Admission:
             self.parked[slot] = self._clock.monotonic()
             self._parking_budget.add(slot.message.request)
             self._end_isolation(slot)
-            self.adaptive_limit.on_stop_unmeasured()
+            assert slot.measurement is not None
+            self.adaptive_limit.discard(slot.measurement)
+            slot.measurement = None
             self.slots.release()
         if slot in self._slow_jobs:
             self._update_slow_jobs(may_lift_limit=False)
@@ -413,7 +493,7 @@ class Admission:
         slot.parked_seconds += self._clock.monotonic() - self.parked.pop(slot)
         self._parking_budget.remove(slot.message.request)
         self._parked_in_prefetch.discard(slot)
-        self.adaptive_limit.on_start()
+        slot.measurement = self.adaptive_limit.start(slot.started_at + slot.parked_seconds, is_call=False)
         self.slots.acquire()
         if (waiter := self._resuming_line.pop(slot, None)) is not None:
             resolve_future(waiter, result=None)
@@ -440,28 +520,51 @@ class Admission:
         if slot.on_release is not None:
             slot.on_release()
         self._end_isolation(slot)
+        slot.message.lease.timeout = None
         self._learn_from_outcome(slot)
         if slot in self._slow_jobs:
             self._on_slow_job_end()
         self.slots.release()
+        if self._overdue:
+            self._overdue.discard(slot)
+            self._update()
         self.slots.dispatch()
 
     def _learn_from_outcome(self, slot: Slot) -> None:
+        assert slot.measurement is not None
         outcome = slot.outcome
-        if slot.parked_seconds and isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.TIMEOUT:
-            outcome = None  # it may have waited for too long, which says nothing about this app
-        if isinstance(outcome, HttpResponse):
-            # The limit is based on one timeout, so scale the duration of a job that has another.
-            seconds = self._clock.monotonic() - slot.started_at - slot.parked_seconds
-            seconds *= self.timeouts.default / slot.timeout
-            self.adaptive_limit.on_finish(slot.concurrency, seconds)
-            self.memory.reserve_response(slot.message.lease.delivery, outcome)
-        elif outcome is not None and outcome.kind is FailureKind.TIMEOUT:
-            self.adaptive_limit.on_finish(slot.concurrency, seconds=None)
+        now = self._clock.monotonic()
+        is_overdue = slot in self._overdue
+        has_response = isinstance(outcome, HttpResponse)
+        if has_response or (is_overdue and not slot.parked_seconds):
+            # Only real timeouts override a configured concurrency.
+            timeout = self.get_timeout(slot.message) if self._is_concurrency_configured else slot.timeout
+            self._adapt_limit(slot.measurement, timeout, has_response=has_response, has_timed_out=is_overdue)
         else:
-            self.adaptive_limit.on_stop_unmeasured()
-        if outcome is not None and not is_deferral(slot.message.request, outcome, self._clock.mesh_ms()):
-            self.circuit_breaker.record(slot.message, outcome, self._clock.monotonic() - slot.started_at)
+            self.adaptive_limit.discard(slot.measurement)
+        if isinstance(outcome, HttpResponse):
+            self.memory.reserve_response(slot.message.lease.delivery, outcome)
+        elif outcome is None or is_overdue:
+            return
+        if not is_deferral(slot.message.request, outcome, self._clock.mesh_ms()):
+            self.circuit_breaker.record(slot.message, outcome, now - slot.started_at)
+
+    def finish_call(self, measurement: RunningRequest, gave_up_after: float | None) -> None:
+        """Learn from a call that the app has served, or whose client gave up so many seconds after sending it."""
+        if gave_up_after:
+            self._call_timeout = gave_up_after
+        has_response = gave_up_after is None
+        self._adapt_limit(measurement, self._call_timeout, has_response=has_response, has_timed_out=not has_response)
+
+    def _adapt_limit(
+        self, measurement: RunningRequest, timeout: float, *, has_response: bool, has_timed_out: bool
+    ) -> None:
+        previous_limit = self.adaptive_limit.total_limit
+        self.adaptive_limit.finish(
+            measurement, self._clock.monotonic(), timeout, has_response=has_response, has_timed_out=has_timed_out
+        )
+        if min(previous_limit, self.adaptive_limit.total_limit) < self._max_concurrency:
+            self._apply_concurrency_limit()
 
     def _on_slow_job_end(self) -> None:
         # Resubscribing is expensive, so it waits for the next sample in `run`, unless the prefetch is 0, which has
@@ -484,9 +587,13 @@ class Admission:
         self._update()
 
     def _get_long_jobs(self) -> list[Slot]:
-        """Return the running messages that have a long timeout, and are not parked."""
+        """Return the running messages that have a long timeout or have run for long, and are not parked."""
+        cutoff = self._clock.monotonic() - LONG_JOB_SECONDS
         return [
-            slot for slot in self._running if slot.timeout > DEFAULT_APP_TIMEOUT_SECONDS and slot not in self.parked
+            slot
+            for slot in self._running
+            if slot not in self.parked
+            and (slot.timeout > LONG_JOB_SECONDS or slot.started_at + slot.parked_seconds < cutoff)
         ]
 
     def _update_slow_jobs(self, *, may_lift_limit: bool) -> None:
@@ -505,7 +612,7 @@ class Admission:
         # The limit also holds between two slow jobs, so that the same messages are not fetched and requeued each time.
         if slow_jobs or (self.limit_during_slow_jobs is not None and not may_lift_limit):
             is_trial = self.circuit_breaker.state is CircuitState.HALF_OPEN
-            limit = 1 if is_trial else max(1, min(self.adaptive_limit.limit, self.slots.limit))
+            limit = 1 if is_trial else max(1, min(self.adaptive_limit.job_limit, self.slots.limit))
         if (slow_jobs, limit) != (self._slow_jobs, self.limit_during_slow_jobs):
             self._slow_jobs = slow_jobs
             self.limit_during_slow_jobs = limit
@@ -529,7 +636,9 @@ class Admission:
 
     def _apply_concurrency_limit(self) -> None:
         limits_calls = self._is_concurrency_configured or self._has_scaling_policy or self.capacity.is_limited_by_app
-        capacity = self.capacity.current_capacity if limits_calls else self.slots.max_open
+        capacity = (
+            min(self.capacity.current_capacity, self.adaptive_call_limit) if limits_calls else self.slots.max_open
+        )
         self.slots.set_limit(min(capacity, 1 if self.memory.is_over_budget else self._connection_limit))
         is_open = not (self.stop_reason or self.memory.is_full) and capacity > 0
         self.call_line.configure(is_open, self._service_time.seconds)

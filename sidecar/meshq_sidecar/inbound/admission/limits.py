@@ -46,7 +46,8 @@ class CapacityThrottle:
         """
         if capacity is not None and capacity > self._max_concurrency:
             raise ValueError(
-                f"capacity: {capacity} is more than MESHQ_APP_CONCURRENCY, {self._max_concurrency}: raise that setting"
+                f"capacity: {capacity} is more than MESHQ_APP_CONCURRENCY, {self._max_concurrency}: raise that setting, "
+                "and MESHQ_APP_MAX_OPEN if that is as low"
             )
         self._requested_capacity = self._max_concurrency if capacity is None else capacity
         self.current_capacity = self._requested_capacity

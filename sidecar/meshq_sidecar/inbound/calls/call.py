@@ -23,6 +23,8 @@ class InboundCall:
     """When the app received the call, in monotonic seconds."""
     interruption: CancelRequest | Release | None = None
     """Set if the call must end early: it is dropped (`CancelRequest`) or returned to its caller (`Release`)."""
+    cancelled_at: float | None = None
+    """When the caller stopped waiting, on the event loop's clock."""
     task: "asyncio.Task[object] | None" = None
     """The call's task, while the layer `decide` can handle its cancellation."""
     idle_since: float | None = None
@@ -40,6 +42,7 @@ class InboundCall:
         self.interrupt(CancelRequest())
         # `interrupt` ignores a call that has started or is already interrupted, but a cancellation always applies.
         self.interruption = CancelRequest()
+        self.cancelled_at = self.cancelled_at or asyncio.get_running_loop().time()
         if not self.outlives_caller:
             self.lease.abort()
 

@@ -93,7 +93,7 @@ class DeduplicateCalls:
             return False
         if not completes_key(response.status, durable=False):
             return False
-        grace_seconds = message.source.get_timeout(message.request, self._context.admission.timeouts)
+        grace_seconds = self._context.admission.get_timeout(message)
         recorder = ResponseRecorder(response, max_bytes, self._recording_budget, grace_seconds, store)
         attempt.outcome = response._replace(stream=recorder.forwarded_body)
         return True

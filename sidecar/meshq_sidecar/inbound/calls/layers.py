@@ -36,6 +36,7 @@ from meshq.messaging.calls.streams import BODY_TOO_LARGE_ERROR
 from meshq.runtime.tasks import resolve_future, wait_for_event
 from meshq_sidecar.inbound.admission.call_line import MAX_WAIT_SECONDS
 from meshq_sidecar.inbound.calls.grpc import run_grpc_call
+from meshq_sidecar.inbound.calls.overload import measure_timeout
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
@@ -120,6 +121,28 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
                 call.response_stream = response.stream
                 _count_as_open_stream(context, message.source.topic, response.stream)
         return attempt
+
+
+def measure(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
+    """Report the call to the adaptive concurrency limit, if that applies to calls."""
+    return _run_measured(context, inner, message) if context.admission.is_default_call_limit else inner(message)
+
+
+async def _run_measured(context: InboundContext, inner: Serve, message: Message) -> Attempt:
+    admission = context.admission
+    measurement = admission.adaptive_limit.start(context.clock.monotonic(), is_call=True)
+    try:
+        attempt = await inner(message)
+    except BaseException:
+        admission.adaptive_limit.discard(measurement)
+        raise
+    gave_up_after = measure_timeout(context, message, attempt.outcome)
+    is_success = isinstance(attempt.outcome, HttpResponse) and attempt.outcome.effective_status < 400
+    if is_success or gave_up_after is not None:
+        admission.finish_call(measurement, gave_up_after)
+    else:  # errors are usually fast, whatever the load
+        admission.adaptive_limit.discard(measurement)
+    return attempt
 
 
 def _count_as_open_stream(context: InboundContext, topic: str, body: BodyStream) -> None:

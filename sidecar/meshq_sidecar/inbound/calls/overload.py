@@ -5,10 +5,11 @@
 - Timeouts are so short that calls become late in the instance's own line. The instance then shortens that line.
 """
 
+import asyncio
 import math
 
-from meshq.core.delivery.decisions import CallDecision, CancelRequest
-from meshq.core.http import HttpResponse
+from meshq.core.delivery.decisions import CallDecision
+from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.traffic.overload import OverloadDetector, has_started_late, is_at_deadline
 from meshq_sidecar.inbound.calls.call import InboundCall
 from meshq_sidecar.inbound.context import InboundContext
@@ -41,27 +42,37 @@ class InboundOverload:
         return None if seconds is None else round(1000 * seconds)
 
     def record_outcome(self, call: InboundCall, message: Message, decision: CallDecision, *, was_queued: bool) -> None:
-        timeout = self._measure_timeout(call, message, decision)
+        timeout = measure_timeout(self._context, message, decision)
         if timeout is None:
             if was_queued:
                 self._detector.record_response()
             return
         now = self._clock.monotonic()
-        made_at = now - timeout
+        made_at = now - (self._clock.mesh_ms() - (message.request.call.sent_ms or 0)) / 1000
         started_at = now if call.started_at is None else call.started_at
         if has_started_late(started_at - message.received_at, timeout):
             self._context.admission.call_line.shorten_lookahead()
         if was_queued and made_at >= self._serving_since and has_started_late(started_at - made_at, timeout):
             self._detector.record_timeout(timeout, now)
 
-    def _measure_timeout(self, call: InboundCall, message: Message, decision: CallDecision) -> float | None:
-        """Return the call's age in seconds if it has timed out or lost its caller before its response began."""
-        is_cancelled = isinstance(call.interruption, CancelRequest) and not call.is_streaming
-        is_success = isinstance(decision, HttpResponse) and decision.effective_status < 500
-        sent_ms = message.request.call.sent_ms
-        if sent_ms is None or (is_success and not is_cancelled):
-            return None
-        seconds = (self._clock.mesh_ms() - sent_ms) / 1000
-        remaining_ms = self._context.get_remaining_ms(message.request, message.received_at)
-        has_timed_out = remaining_ms is not None and is_at_deadline(seconds, remaining_ms / 1000)
-        return seconds if is_cancelled or has_timed_out else None
+
+def measure_timeout(
+    context: InboundContext, message: Message, outcome: CallDecision | RequestFailure | None
+) -> float | None:
+    """Return a call's age in seconds when it timed out or lost its caller, if it did before its response began."""
+    call = message.call
+    request = message.request
+    assert call is not None
+    if request.call.sent_ms is None:
+        return None
+    seconds = max(0, context.clock.mesh_ms() - request.call.sent_ms) / 1000
+    if call.cancelled_at is not None and not call.is_streaming:
+        return max(0.0, seconds - (asyncio.get_running_loop().time() - call.cancelled_at))
+    if isinstance(outcome, HttpResponse) and outcome.effective_status < 500:
+        return None
+    if isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.TIMEOUT:
+        return seconds
+    if request.deadline_ms is None and call.started_at is not None:  # its timeout has limited only its wait
+        return None
+    remaining_ms = context.get_remaining_ms(request, message.received_at)
+    return seconds if remaining_ms is not None and is_at_deadline(seconds, remaining_ms / 1000) else None

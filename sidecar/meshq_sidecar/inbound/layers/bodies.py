@@ -55,7 +55,7 @@ class StoredBodies:
     def __init__(self, context: InboundContext, claim_check: ClaimCheck, max_stream_body: int) -> None:
         self.is_enabled = claim_check.is_enabled
         self._clock = context.clock
-        self._timeouts = context.admission.timeouts
+        self._admission = context.admission
         self._service = context.identity.service
         self._verifies_callers = context.verifies_callers
         self._max_body = context.policy.max_body_bytes
@@ -192,7 +192,7 @@ class StoredBodies:
         """Buffer a streamed response up to MESHQ_MAX_BODY, and store a larger one, which keeps its `stream`."""
         if stream.length is not None and stream.length > self._max_stream_body:
             raise _ResponseTooLargeError
-        timeout = message.source.get_timeout(message.request, self._timeouts)
+        timeout = self._admission.get_timeout(message)
         buffered: list[bytes] = []
         async with aclosing(read_paced(stream, timeout, self._max_body)) as chunks:
             while (stream.length or stream.read_bytes) <= self._max_body:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from meshq.core.delivery.decisions import Completion
 from meshq.core.delivery.idempotency import should_deduplicate
-from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS
+from meshq.core.delivery.timeouts import LONG_JOB_SECONDS
 from meshq.core.errors import Problem, ProblemError
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.idempotency import StoredResponse
@@ -30,8 +30,8 @@ async def _run_once(context: InboundContext, inner: Serve, message: Message) -> 
     await _wait_until_app_has_capacity(context, message)
     # A long job's duplicate is retried later, instead of occupying the prefetch until the original has finished. The
     # original may also be a parked parent, whose timeout has stopped, and whose children need that prefetch.
-    timeout = source.get_timeout(request, context.admission.timeouts)
-    is_long_job = timeout > DEFAULT_APP_TIMEOUT_SECONDS or bool(context.admission.parked)
+    timeout = source.find_timeout(request, context.admission.timeouts) or LONG_JOB_SECONDS
+    is_long_job = timeout > LONG_JOB_SECONDS or bool(context.admission.parked)
     result = await guard.claim(request, source.topic, message.sender.idempotency_scope, source.subscriber, is_long_job)
     if isinstance(result, Problem):
         raise ProblemError(result)
