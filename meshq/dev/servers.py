@@ -107,7 +107,8 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         )
 
     def make_sidecar(spec: PlannedReplica) -> Sidecar:
-        return make_sidecar_or_gateway(Sidecar, spec.settings, spec.label)
+        constructor = partial(Sidecar, is_autoscaled=spec.app.scale is not None)
+        return make_sidecar_or_gateway(constructor, spec.settings, spec.label)
 
     def make_gateway(planned_gateway: PlannedGateway) -> "Gateway":
         from meshq.gateway.app import Gateway  # imported lazily: it needs optional packages

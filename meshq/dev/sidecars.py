@@ -29,7 +29,7 @@ from meshq.settings.loader import (
     parse_values,
     variable_name,
 )
-from meshq.settings.model import DEFAULT_APP_CONCURRENCY, find_longest_timeout
+from meshq.settings.model import find_longest_timeout
 
 INHERITED_SETTINGS = (
     "access_log",
@@ -87,8 +87,6 @@ def merge_settings(app: App, inherited_settings: Mapping[str, Any], config_dir: 
         if "spool_dir" in overrides:
             overrides["spool_dir"] /= f"replica-{ordinal + 1}"
     values = {**inherited_settings, **overrides}
-    if app.scale is not None:  # as with a scaling policy in the registry, excess calls wait for new replicas
-        values.setdefault("app_concurrency", DEFAULT_APP_CONCURRENCY)
     if app.scale is not None and "drain_timeout" not in values:
         # Let a replica that is being scaled down finish its messages, up to the longest timeout.
         values["drain_timeout"] = find_longest_timeout(

@@ -23,7 +23,7 @@ frame kind:
     CANCEL    [4, id]
               The response is no longer needed. Unless it has been sent, the receiver stops the request's handler,
               and sends FAILED once the handler has ended.
-    INTERRUPT [5, id]
+    INTERRUPT [15, id]
               The request has timed out, but stays in flight. The receiver asks its handler to stop, and sends the
               handler's response if there still is one, and otherwise FAILED once the handler has ended.
     GOODBYE   [6]
@@ -132,7 +132,6 @@ class FrameKind(IntEnum):
     RESPONSE = 2
     FAILED = 3
     CANCEL = 4
-    INTERRUPT = 5
     GOODBYE = 6
     PING = 7
     PONG = 8
@@ -141,6 +140,7 @@ class FrameKind(IntEnum):
     ABORT = 12
     CREDIT = 13
     STOP = 14
+    INTERRUPT = 15
 
 
 class Hello(NamedTuple):

@@ -124,6 +124,7 @@ class Sidecar:
         was_pod_ready: Whether the pod was already ready while the sidecar waited for its settings.
         reads_whole_mesh: Whether to read all services from the registry, instead of only those in use.
         has_network: False in a `TestMesh`, which opens no sockets, and therefore no peer connections.
+        is_autoscaled: True if `meshq dev` scales the app, whose scaling policy is then not in the registry.
 
     Raises:
         StorageUnavailableError: The spool directory cannot be used.
@@ -143,6 +144,7 @@ class Sidecar:
         was_pod_ready: bool = False,
         reads_whole_mesh: bool = False,
         has_network: bool = True,
+        is_autoscaled: bool = False,
     ) -> None:
         self.settings = settings
         self._registry = registry
@@ -170,6 +172,7 @@ class Sidecar:
             self.metrics,
             self._counters,
             has_healthy_peer=lambda source, selector: self._peers.get(source).has_healthy_peer(selector),
+            is_autoscaled=is_autoscaled,
         )
         self._snapshot_cache = _create_snapshot_cache(settings)
         self._membership = Membership(

@@ -19,9 +19,7 @@ from tests.simulation.history import (
 from tests.simulation.scenario import (
     DEFERRAL_SECONDS,
     MAX_ATTEMPTS,
-    RETRY_DELAYS,
     SHARED_RATE,
-    SLOTS,
     TENANT_CONCURRENCY,
     TENANT_RATE,
 )
@@ -180,13 +178,14 @@ def has_sender_exited_before_recording(history: History, job: Message) -> bool:
     return any(lacked_redis(each.sender, each.ended_at) for each in job.submissions)
 
 
-def get_backoff(attempt: Attempt, *, counts_interruptions: bool) -> float:
+def get_backoff(history: History, attempt: Attempt, *, counts_interruptions: bool) -> float:
     """Return the seconds until the next attempt. An interruption may or may not count as a failure."""
     if attempt.status == 429:
         return DEFERRAL_SECONDS
     earlier = [each for each in attempt.message.attempts if each.started_at <= attempt.started_at]
     failures = sum(each.status >= 500 or (counts_interruptions and not each.status) for each in earlier)
-    return RETRY_DELAYS[min(max(failures, 1), len(RETRY_DELAYS)) - 1]
+    delays = history.scenario.retry_delays
+    return delays[min(max(failures, 1), len(delays)) - 1]
 
 
 def list_unserved_queues(history: History) -> list[dict[str, Any]]:
@@ -214,8 +213,12 @@ def list_working(history: History, at: float) -> list[Attempt]:
     return [each for each in history.list_open(at) if each.replica.service == "work" and each.is_working(at)]
 
 
-def is_full(history: History, replica: Replica, at: float) -> bool:
-    return sum(attempt.replica is replica for attempt in list_working(history, at)) >= SLOTS
+def is_full(history: History, replica: Replica, message: Message, at: float) -> bool:
+    scenario = history.scenario
+    working = [attempt for attempt in list_working(history, at) if attempt.replica is replica]
+    if message.is_durable and sum(attempt.message.is_durable for attempt in working) >= scenario.job_slots:
+        return True
+    return scenario.limits_calls and len(working) >= scenario.slots
 
 
 def is_avoidable(history: History, attempt: Attempt, failures_to_detect: int) -> bool:
@@ -284,7 +287,7 @@ def _list_durable_waits(history: History, message: Message) -> Iterator[Wait]:
         if previous.status not in (200, 400):
             faults = history.find_periods({"broker-alarm"}, previous.ended_at, previous.ended_at)
             republished_at = max([previous.ended_at, *(fault.ended_at for fault in faults)])
-            due_at = republished_at + MAX_JITTER * get_backoff(previous, counts_interruptions=True)
+            due_at = republished_at + MAX_JITTER * get_backoff(history, previous, counts_interruptions=True)
             yield Wait(message, started_at=previous.ended_at, due_at=due_at, ended_at=ended_at)
 
 
@@ -457,7 +460,9 @@ def has_free_slot(history: History, message: Message, at: float) -> bool:
                 untried.append(replica)
     if message.is_durable and sum(each.ended_at <= at for each in message.attempts) >= MAX_ATTEMPTS - 1:
         untried += _list_unproven(history, at)  # a last attempt is never risked on a trial
-    free = [each for each in eligible if each in healthy and each not in untried and not is_full(history, each, at)]
+    free = [
+        each for each in eligible if each in healthy and each not in untried and not is_full(history, each, message, at)
+    ]
     return bool(free) and all(
         any(each in free for each in group) for group in _list_assignments(history, message, eligible, at)
     )

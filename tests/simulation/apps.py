@@ -1,7 +1,8 @@
 """The applications in the pods. They follow each message's script, and record what they receive."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 
 from meshq.core.grpc import Status
 from meshq.core.http import get_header
@@ -12,6 +13,7 @@ from tests.simulation.cluster import Member
 from tests.simulation.history import Attempt
 from tests.simulation.scenario import DEFERRAL_SECONDS
 from tests.support.harness import AppRequest, grpc
+from tests.support.harness.http import STREAM_HEAD
 
 APP_FAULTS = {"failing-instance": 500, "hanging-instance": 500, "failing-dependency": 503}
 """The status with which an app responds during each of its faults."""
@@ -40,28 +42,44 @@ class Server:
         self._member = member
         self._cluster = member.deployment.cluster
         self._history = self._cluster.history
+        is_serial = self._cluster.scenario.has("serial") and member.replica.service == "work"
+        self._processor = asyncio.Lock() if is_serial else nullcontext()
         member.pod.app.handler = self._receive_http
         member.grpc_app.handler = self._receive_grpc
 
     def _receive_http(self, request: AppRequest) -> None:
         name = request.headers["X-Name"]
 
-        def respond(status: int) -> None:
-            headers = {"Retry-After": str(DEFERRAL_SECONDS)} if status == 429 else {}
-            request.respond(status, name.encode(), headers=headers)
+        async def respond(attempt: Attempt, status: int) -> None:
+            if attempt.message.stream_seconds:
+                await self._stream(request, attempt, is_broken=status != 200)
+            else:
+                headers = {"Retry-After": str(DEFERRAL_SECONDS)} if status == 429 else {}
+                request.respond(status, name.encode(), headers=headers)
 
+        if self._history.messages[name].ignores_timeout:
+            request.ignore_disconnect()
         request.on_disconnect(self._start(name, respond, message_id=request.headers.get("Meshq-Message-Id", "")))
+
+    async def _stream(self, request: AppRequest, attempt: Attempt, *, is_broken: bool) -> None:
+        attempt.streaming_at = self._history.now
+        body = attempt.message.name.encode()
+        request.transport.write(STREAM_HEAD + b"%x\r\n%b\r\n" % (len(body), body))
+        await asyncio.sleep(0.2 if is_broken else attempt.message.stream_seconds)
+        request.respond_raw(b"" if is_broken else b"0\r\n\r\n")
 
     def _receive_grpc(self, exchange: HttpExchange) -> None:
         name = get_header(exchange.request.headers, b"x-name") or b""
         message_id = get_header(exchange.request.headers, b"meshq-message-id") or b""
 
-        def respond(status: int) -> None:
+        async def respond(_: Attempt, status: int) -> None:
             grpc.respond(exchange, Status.OK if status == 200 else Status.INTERNAL, name)
 
         exchange.on_disconnect(self._start(name.decode(), respond, message_id=message_id.decode()))
 
-    def _start(self, name: str, respond: Callable[[int], None], message_id: str) -> Callable[[], None]:
+    def _start(
+        self, name: str, respond: Callable[[Attempt, int], Awaitable[None]], message_id: str
+    ) -> Callable[[], None]:
         """Start a handler, and return the function that interrupts it."""
         history = self._history
         attempt = Attempt(
@@ -76,10 +94,11 @@ class Server:
         history.log(f"{name} starts on {attempt.replica.name}")
 
         async def handle() -> None:
-            attempt.status = await self._work(attempt, message_id)
+            status = await self._work(attempt, message_id)
+            await respond(attempt, status)
+            attempt.status = status
             attempt.ended_at = history.now
             history.log(f"{name} ends with {attempt.status} on {attempt.replica.name}")
-            respond(attempt.status)
 
         def interrupt() -> None:
             if task.cancel():
@@ -105,7 +124,9 @@ class Server:
             self._wait_for_children(attempt), MAX_WAIT_SECONDS
         ):
             return 400
-        await asyncio.sleep(message.seconds)
+        async with self._processor:
+            attempt.computing_at = self._history.now
+            await asyncio.sleep(message.seconds)
         step = sum(bool(earlier.status) and not earlier.fault for earlier in message.attempts)
         return message.script[step] if step < len(message.script) else 200
 

@@ -7,12 +7,13 @@ from httpx import Headers
 from meshq.core.grpc import MESSAGE_PREFIX_BYTES
 from tests.simulation.cluster import Cluster, Member
 from tests.simulation.history import NEVER, Message, Submission
+from tests.simulation.scenario import BRIEF_PATH, DEFAULT_APP_TIMEOUT_SECONDS
 from tests.support.harness import Response, grpc
 from tests.support.harness.capture import CLUSTER_IP, ORDERS
 from tests.support.harness.http import fetch
 
 LARGE_BODY = bytes(70_000)
-MAX_RESPONSE_SECONDS = 150.0
+MAX_RESPONSE_SECONDS = 2 * DEFAULT_APP_TIMEOUT_SECONDS + 150.0
 """The time after which even a patient client gives up. It exceeds every timeout in the mesh."""
 
 
@@ -59,7 +60,7 @@ def _build_headers(cluster: Cluster, message: Message, parent_id: str) -> dict[s
         "X-Preview": message.is_preview and "1",
         "X-Session": message.session,
     }
-    if message.timeout < NEVER and message.is_timeout_sent:
+    if message.timeout < NEVER and message.is_timeout_sent and not message.has_default_timeout:
         remaining_ms = round(1000 * (message.sent_at + message.timeout - cluster.history.now))
         if message.kind == "job":
             headers["Meshq-Deadline"] = str(cluster.harness.now_ms + remaining_ms)
@@ -72,7 +73,7 @@ def _build_headers(cluster: Cluster, message: Message, parent_id: str) -> dict[s
 
 async def _send(sender: Member, message: Message, headers: dict[str, str]) -> Response:
     headers = {"X-Name": message.name, **headers}
-    operation = f"{message.method} /"
+    operation = f"{message.method} {BRIEF_PATH if message.ignores_timeout else '/'}"
     body = LARGE_BODY if sender.deployment.cluster.scenario.has("large") and message.method == "POST" else None
     if message.kind == "event":
         return await sender.pod.publish("thing@1", headers=headers, body=body)

@@ -99,16 +99,19 @@ async def fail_dependency(cluster: Cluster, rng: Random) -> None:
 
 
 async def overload(cluster: Cluster, rng: Random) -> None:
-    """Make calls at `OVERLOAD_FACTOR` times the rate that `work` can serve."""
+    """Make calls at `OVERLOAD_FACTOR` times the rate that `work` can serve, or nearly fill its default slots."""
     if cluster.history.had({"overload"}):
         return
-    rate = OVERLOAD_FACTOR * max(1, len(cluster.list_ready("work"))) * SLOTS / OVERLOAD_CALL_SECONDS
+    slots = min(cluster.scenario.slots, SLOTS)
+    rate = OVERLOAD_FACTOR * max(1, len(cluster.list_ready("work"))) * slots / OVERLOAD_CALL_SECONDS
     async with asyncio.TaskGroup() as calls:
         with cluster.record_period("overload"):
             for number in range(round(rate * OVERLOAD_SECONDS)):
                 call = plan_call(cluster, f"overload{number}", "grpc" if cluster.scenario.has("grpc") else "call")
                 call.seconds = OVERLOAD_CALL_SECONDS
                 call.timeout = OVERLOAD_TIMEOUT_SECONDS
+                call.has_default_timeout = False
+                call.stream_seconds = 0
                 calls.create_task(send(cluster, call))
                 await asyncio.sleep(rng.expovariate(rate))
 

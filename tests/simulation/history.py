@@ -99,6 +99,14 @@ class Message:
     timeout: float = NEVER
     """The seconds until a call times out, or until a job's deadline."""
     is_timeout_sent: bool = True
+    has_default_timeout: bool = False
+    """Whether `timeout` is the mesh's own, which limits only a call's wait for an instance."""
+    ignores_timeout: bool = False
+    """Whether the job has a short timeout, and a handler that cannot be cancelled."""
+    stream_seconds: float = 0.0
+    """How long the response's body takes after its headers."""
+    burst: str = ""
+    """Identifies the calls that are sent simultaneously."""
     has_idempotency_key: bool = False
     has_callback: bool = False
     is_preview: bool = False
@@ -199,6 +207,10 @@ class Attempt:
     wait_started_at: float = NEVER
     """When the handler began to wait for its children."""
     wait_ended_at: float = NEVER
+    computing_at: float = NEVER
+    """When the request stopped queueing inside the app."""
+    streaming_at: float = NEVER
+    """When the app sent the headers of a streamed response."""
     message_id: str = ""
     """The ID that the app has seen. The message's client may still be waiting for it."""
 
@@ -206,7 +218,7 @@ class Attempt:
         return self.started_at <= at < self.ended_at
 
     def is_working(self, at: float) -> bool:
-        return self.is_open(at) and not self.wait_started_at <= at < self.wait_ended_at
+        return self.is_open(at) and at < self.streaming_at and not self.wait_started_at <= at < self.wait_ended_at
 
 
 @dataclass(eq=False)

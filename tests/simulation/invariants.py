@@ -6,6 +6,7 @@ belongs in `known_defects.py`.
 """
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import groupby, pairwise
 from typing import NamedTuple
@@ -27,6 +28,7 @@ from tests.simulation.analysis import (
 from tests.simulation.history import (
     DEAD_LETTER_KINDS,
     NEVER,
+    PERIOD_NAMES,
     Attempt,
     DeadLetter,
     History,
@@ -36,12 +38,13 @@ from tests.simulation.history import (
 )
 from tests.simulation.scenario import (
     BROKER_DETECTION_SECONDS,
+    DEFAULT_APP_TIMEOUT_SECONDS,
+    DEFAULT_SLOTS,
     MAX_ATTEMPTS,
     MAX_REPLICAS,
     OVERLOAD_CALL_SECONDS,
     OVERLOAD_TIMEOUT_SECONDS,
     SHARED_RATE,
-    SLOTS,
     TENANT_CONCURRENCY,
     TENANT_RATE,
 )
@@ -172,6 +175,26 @@ def job_runs_once(history: History) -> Iterator[Finding]:
 
 
 @invariant(2)
+def work_is_not_cut_short(history: History) -> Iterator[Finding]:
+    """Only a client, an operator, a fault or the end of a pod interrupts an attempt that is within its timeout."""
+    for attempt in history.attempts:
+        message = attempt.message
+        at = attempt.ended_at
+        if attempt.status or not (message.is_durable or message.has_default_timeout):
+            continue
+        has_timed_out = at >= attempt.started_at + DEFAULT_APP_TIMEOUT_SECONDS - 1
+        may_be_cancelled = analysis.was_cancellation_requested(message) or history.had({"purge"}, until=at)
+        faults = (
+            {"app-crash", "drain"}
+            if message.is_durable
+            else BROKER_FAULTS | {"app-crash", "drain", "kill-client", "peer-stall"}
+        )
+        has_fault = history.had(faults, attempt.started_at - LEASE_SECONDS, at, pods=message.pods)
+        if not (has_timed_out or may_be_cancelled or has_fault or attempt.replica.stopping_at <= at):
+            yield Finding(at, f"was interrupted after {at - attempt.started_at:.0f} s", message)
+
+
+@invariant(2)
 def due_time_runs_once(history: History) -> Iterator[Finding]:
     for first, second in pairwise(sorted(history.scheduled_runs)):
         was_interrupted = history.had(
@@ -203,11 +226,17 @@ def run_follows_its_schedule(history: History) -> Iterator[Finding]:
 # --- 3. Everything ends, and says so ----------------------------------------------------------------------------------
 
 
+def _get_latest_end(call: Message) -> float:
+    """Return when a call must have ended. No timeout limits a stream, and the default one does not limit any work."""
+    unlimited = [each for each in call.attempts if call.has_default_timeout or each.streaming_at < NEVER]
+    return max([call.sent_at, *(each.ended_at + DETECTION_SECONDS for each in unlimited)]) + call.timeout
+
+
 @invariant(3)
 def request_is_answered(history: History) -> Iterator[Finding]:
     for message in history.messages.values():
         for submission in message.submissions:
-            is_late = not message.is_durable and submission.ended_at > submission.sent_at + message.timeout + 1
+            is_late = not message.is_durable and submission.ended_at > _get_latest_end(message) + 1
             if is_late or (submission.error == "abandoned" and message.is_timeout_sent):
                 yield Finding(submission.ended_at, "got no response in time", message)
 
@@ -280,9 +309,11 @@ def _list_work_starts(history: History) -> list[tuple[float, Attempt]]:
 
 @invariant(4)
 def app_concurrency_holds(history: History) -> Iterator[Finding]:
+    scenario = history.scenario
     for at, attempt in _list_work_starts(history):
         peers = tuple(each for each in analysis.list_working(history, at) if each.replica is attempt.replica)
-        if len(peers) > SLOTS:
+        peers = tuple(each for each in peers if each.message.is_durable or scenario.limits_calls)
+        if len(peers) > (DEFAULT_SLOTS if scenario.has("defaults") else scenario.slots):
             yield Finding(at, f"{attempt.replica.name} ran {[each.message.name for each in peers]}", attempts=peers)
 
 
@@ -323,7 +354,8 @@ def start_conditions_hold(history: History) -> Iterator[Finding]:
         # A replay cannot be attributed to a message whose client never received its ID.
         is_unidentified = message.is_durable and not message.id
         may_be_replay = message.replayed_at or (is_unidentified and history.had({"replay"}, message.sent_at))
-        if age > message.timeout + ROUNDING_SECONDS and message.is_timeout_sent and not may_be_replay:
+        has_deadline = message.is_timeout_sent and not message.has_default_timeout
+        if age > message.timeout + ROUNDING_SECONDS and has_deadline and not may_be_replay:
             yield Finding(attempt.started_at, f"started {age - message.timeout:.2f} s after its deadline", message)
         if message.version not in ("", attempt.replica.version):
             yield Finding(attempt.started_at, f"started on version {attempt.replica.version}", message)
@@ -340,7 +372,7 @@ def retry_policy_holds(history: History) -> Iterator[Finding]:
             has_moved = len({each.replica for each in message.attempts if each.started_at <= at}) > 1
             if message.ordering_key and has_moved and analysis.may_run_again(history, first, at):
                 break  # it cannot leave its queue, so only Redis can carry its retries to another instance
-            backoff = analysis.get_backoff(first, counts_interruptions=False)
+            backoff = analysis.get_backoff(history, first, counts_interruptions=False)
             failures = sum(each.status >= 500 for each in message.attempts if each.started_at < at)
             if first.status == 400 or failures >= MAX_ATTEMPTS:
                 yield Finding(at, "was retried after its last attempt", message, attempts=(first, second))
@@ -365,6 +397,22 @@ def key_order_holds(history: History) -> Iterator[Finding]:
                 yield Finding(later.attempts[0].started_at, f"was overtaken by {later.name}", earlier)
 
 
+@invariant(4)
+def weight_zero_gets_no_unselected_traffic(history: History) -> Iterator[Finding]:
+    for attempt in history.attempts:
+        message = attempt.message
+        until = attempt.started_at
+        since = until - PROPAGATION_SECONDS
+        if message.service != "work" or message.is_preview or message.version:
+            continue
+        times = [since, *(at for at in history.weights if since <= at <= until)]
+        if all(history.get_weights(at).get(attempt.replica.version) == 0 for at in times):
+            set_at = max(at for at in history.weights if at <= since)
+            may_be_unknown = history.had(REDIS_FAULTS, set_at - LEASE_SECONDS, set_at + PROPAGATION_SECONDS)
+            if not (may_be_unknown or history.had(REDIS_LOSS, set_at, until)):
+                yield Finding(until, f"went to {attempt.replica.name}, which has weight 0", message)
+
+
 # --- 5. Nothing waits beside free capacity ----------------------------------------------------------------------------
 
 
@@ -386,6 +434,19 @@ def free_capacity_is_used(history: History) -> Iterator[Finding]:
         if len(idle) > limit:
             detail = f"waited for {len(idle)} s beside a free slot, between {idle[0]:.0f} and {idle[-1]:.0f} s"
             yield Finding(idle[limit], detail, message, wait)
+
+
+@invariant(5)
+def burst_is_spread(history: History) -> Iterator[Finding]:
+    """In an undisturbed mesh, no instance gets three simultaneous calls while another gets none and stays idle."""
+    direct = [each for each in history.attempts if each.message.burst and each.started_at == each.message.sent_at]
+    counts = Counter((each.started_at, each.replica) for each in direct if not each.message.session)
+    for (at, replica), count in counts.items():
+        ready = history.list_ready(replica.service, at - PROPAGATION_SECONDS)
+        busy = {each.replica for each in history.list_open(at)}
+        idle = [each.name for each in ready if each.is_ready(at) and each not in busy]
+        if count > 2 and idle and not history.had(PERIOD_NAMES, at - 2 * DETECTION_SECONDS, at):
+            yield Finding(at, f"{replica.name} got {count} calls of a burst, and {idle} none")
 
 
 @invariant(5)
@@ -452,7 +513,7 @@ def broken_instance_is_ejected(history: History) -> Iterator[Finding]:
 
 @invariant(6)
 def preview_selects_the_canary(history: History) -> Iterator[Finding]:
-    """Previews reach a ready canary, and at weight 0 no other call does."""
+    """Previews reach a ready canary."""
     for call in history.select("call", "grpc"):
         since = call.sent_at - PROPAGATION_SECONDS
         for attempt in call.attempts:
@@ -467,9 +528,6 @@ def preview_selects_the_canary(history: History) -> Iterator[Finding]:
             version = attempt.replica.version
             if call.is_preview and all(each.version != version for each in canaries):
                 yield Finding(until, f"is a preview, but went to {attempt.replica.name}", call)
-            times = [since, *(at for at in history.weights if since <= at <= until)]
-            if not call.is_preview and all(history.get_weights(at).get(version) == 0 for at in times):
-                yield Finding(until, f"went to {attempt.replica.name}, which has weight 0", call)
 
 
 def _was_instance_lost(history: History, call: Message) -> bool:
@@ -516,6 +574,18 @@ def _is_timeout_justified(history: History, call: Message, submission: Submissio
     return idle_seconds <= min(MAX_CALL_WAIT_SECONDS, call.timeout / 3)
 
 
+def _may_stream_break(history: History, call: Message) -> bool:
+    """Return whether the app has broken the call's stream, or a pod or broker connection that carried it has stopped."""
+    ended_at = call.submissions[0].ended_at
+    return any(
+        each.fault
+        or each.replica.gone_at <= ended_at + 1
+        or _has_reached_fault(history, call, BROKER_DOWN | {"app-crash"})
+        for each in call.attempts
+        if each.streaming_at < NEVER
+    )
+
+
 def _is_error_justified(history: History, message: Message, submission: Submission) -> bool:
     since = submission.sent_at - 1
     until = submission.ended_at
@@ -531,7 +601,7 @@ def _is_error_justified(history: History, message: Message, submission: Submissi
             return message.is_forbidden
         case "disconnected":
             has_outlasted_drain = submission.sender.gone_at <= until and analysis.is_disrupted(history, message, until)
-            return is_sender_lost or has_outlasted_drain
+            return is_sender_lost or has_outlasted_drain or _may_stream_break(history, message)
         case "no-such-version":
             return bool(message.version)
         case "unknown-service":
@@ -576,14 +646,15 @@ def _list_overloaded(history: History, calls: list[Message], at: float) -> list[
 @invariant(7)
 def overloaded_service_stays_useful(history: History) -> Iterator[Finding]:
     """Measure an overload after its detection, in the seconds in which an instance could have served a waiting call."""
-    for overload in history.find_periods({"overload"}):
+    for overload in history.find_periods({"overload"}) if history.scenario.limits_calls else ():
         calls = [call for call in history.select("call", "grpc") if call.sent_at >= overload.started_at - 1]
         capacity = 0
         working: list[Attempt] = []
         for at in range(round(overload.started_at) + OVERLOAD_DETECTION_SECONDS, round(overload.ended_at)):
             for replica in _list_overloaded(history, calls, at):
-                working += [each for each in analysis.list_working(history, at) if each.replica is replica]
-                capacity += SLOTS
+                own = [each for each in analysis.list_working(history, at) if each.replica is replica]
+                working += [each for each in own if each.computing_at <= at or not history.scenario.has("serial")]
+                capacity += history.scenario.slots
         useful = sum(each.message.is_durable or each.message.submissions[0].status == 200 for each in working)
         if useful + OVERLOAD_CALL_SECONDS < MIN_GOODPUT * capacity:  # one call is a twentieth of a small sample
             detail = f"successful work used {useful / capacity:.0%} of the capacity"
@@ -675,7 +746,7 @@ def cancellation_stops_job(history: History) -> Iterator[Finding]:
         known_at = max([cancelled_at, *(outage.ended_at for outage in outages)])
         if attempt.started_at > job.cancel_confirmed_at + 1:
             yield Finding(attempt.started_at, "started after its cancellation", job, attempts=(attempt,))
-        elif attempt.ended_at > known_at + PROPAGATION_SECONDS:
+        elif attempt.ended_at > known_at + PROPAGATION_SECONDS and not job.ignores_timeout:
             yield Finding(attempt.ended_at, f"ran {attempt.ended_at - cancelled_at:.0f} s after the cancellation", job)
 
 

@@ -9,10 +9,8 @@ from typing import NamedTuple
 
 from tests.simulation import analysis, invariants
 from tests.simulation.analysis import (
-    BROKEN_INSTANCE,
     BROKER_DOWN,
     BROKER_FAULTS,
-    CIRCUIT_SECONDS,
     DETECTION_SECONDS,
     LEASE_SECONDS,
     PROPAGATION_SECONDS,
@@ -90,13 +88,6 @@ def eviction_is_suspended(history: History, finding: Finding) -> bool:
     live = history.live_instances[finding.at]
     lost = [each for each in history.replicas if each.gone_at < finding.at and each.name in live]
     return len(lost) > 3 or history.had(REDIS_FAULTS, finding.at - 2 * DETECTION_SECONDS, finding.at)
-
-
-@known_defect(invariants.broken_instance_is_ejected, seed=2, options="calls,failing-instance")
-def only_half_of_the_instances_are_ejected(history: History, finding: Finding) -> bool:
-    """A second broken instance keeps its calls."""
-    broken = history.find_periods(BROKEN_INSTANCE, finding.attempts[0].started_at - CIRCUIT_SECONDS, finding.at)
-    return len({period.replica for period in broken}) > 1
 
 
 @known_defect(

@@ -95,6 +95,24 @@ PLANTED_BUGS = {
         f"{CALLS}.balancer.Balancer.record_response",
         lambda *_, **__: None,
     ),
+    "broken stream counts as a success": PlantedBug(
+        invariants.broken_instance_is_ejected,
+        Scenario.parse(seed=1, options="calls,streams,failing-instance"),
+        f"{CALLS}.stats._get_final_status",
+        lambda status, *_, **__: status,
+    ),
+    "burst goes to one instance": PlantedBug(
+        invariants.burst_is_spread,
+        Scenario.parse(seed=1, options="calls,grpc,bursts,defaults"),
+        f"{CALLS}.balancer.Balancer.select",
+        lambda balancer, *arguments: next(iter(balancer.list_eligible(*arguments)), None),
+    ),
+    "overdue job is abandoned": PlantedBug(
+        invariants.work_is_not_cut_short,
+        Scenario.parse(seed=0, options="jobs,overdue"),
+        f"{INBOUND}.app_client.AppClient._on_overdue",
+        lambda *_: 0,
+    ),
     "abandoned call keeps running": PlantedBug(
         invariants.abandoned_call_is_dropped,
         Scenario.parse(seed=0, options="calls,impatient,hanging-instance"),

@@ -33,6 +33,12 @@ FEATURES = {
     "deadline": "jobs have a deadline",
     "large": "bodies are large enough to count toward the sidecars' memory budgets",
     "slow": "some jobs and events take longer than a drain",
+    "minutes": "a few jobs, events and calls take minutes",
+    "defaults": "`work` has the default concurrency, timeout and retry policy, and calls have no timeout",
+    "serial": "the app of `work` computes one response at a time",
+    "overdue": "some jobs outlast their path's timeout and ignore it, unless `work` has only defaults",
+    "bursts": "some calls arrive simultaneously",
+    "streams": "some responses are streamed, and a failing app breaks those off",
     "defer": "the app defers some jobs and events",
     "retry": "the app fails some attempts",
     "reject": "the app rejects some jobs and events permanently",
@@ -44,7 +50,14 @@ FEATURES = {
 LOAD_SECONDS = 90.0
 """The time during which clients send messages and faults begin."""
 SLOTS = 4
-"""MESHQ_APP_CONCURRENCY of `work`."""
+"""MESHQ_APP_CONCURRENCY of `work`, unless it is serial or has only defaults."""
+DEFAULT_SLOTS = 16
+INITIAL_JOB_SLOTS = 3
+"""The adaptive limit for jobs and events, until an app has shown that it can handle more."""
+DEFAULT_WAIT_SECONDS = 30
+DEFAULT_APP_TIMEOUT_SECONDS = 600
+BRIEF_PATH = "/brief"
+BRIEF_TIMEOUT_SECONDS = 5
 MAX_REPLICAS = 4
 TENANT_CONCURRENCY = 2
 TENANT_RATE = 1
@@ -52,6 +65,7 @@ TENANT_RATE = 1
 SHARED_RATE = 2
 RETRY_DELAYS = (1, 5, 10, 20)
 """The seconds between the attempts of a job or an event."""
+DEFAULT_RETRY_DELAYS = (1, 5, 30, 120)
 MAX_ATTEMPTS = len(RETRY_DELAYS) + 1
 DEFERRAL_SECONDS = 8
 BROKER_DETECTION_SECONDS = 3.0
@@ -82,6 +96,26 @@ class Scenario:
     def get_random(self, *purpose: object) -> Random:
         """Return the random numbers for one purpose, so that removing an option leaves the others' plans unchanged."""
         return Random(f"{self.seed} {purpose}")
+
+    @property
+    def slots(self) -> int:
+        """The number of requests on which an instance of `work` can work concurrently."""
+        if self.has("serial"):
+            return 1
+        return DEFAULT_SLOTS if self.has("defaults") else SLOTS
+
+    @property
+    def job_slots(self) -> int:
+        """The number of those that jobs and events can certainly use."""
+        return min(self.slots, INITIAL_JOB_SLOTS) if self.has("defaults") else self.slots
+
+    @property
+    def limits_calls(self) -> bool:
+        return self.has("autoscaler") or not self.has("defaults")
+
+    @property
+    def retry_delays(self) -> tuple[int, ...]:
+        return DEFAULT_RETRY_DELAYS if self.has("defaults") else RETRY_DELAYS
 
     @property
     def namespace(self) -> str:

@@ -21,13 +21,14 @@ from tests.simulation.faults import FAULTS
 from tests.simulation.history import History, Message
 from tests.simulation.redis_keys import record_keys
 from tests.simulation.scenario import (
+    BRIEF_PATH,
+    BRIEF_TIMEOUT_SECONDS,
     FEATURES,
     LOAD_SECONDS,
     MAX_ATTEMPTS,
     MAX_REPLICAS,
     RETRY_DELAYS,
     SHARED_RATE,
-    SLOTS,
     TENANT_CONCURRENCY,
     TENANT_RATE,
     Scenario,
@@ -42,6 +43,9 @@ PROBABILITIES = {
     **dict.fromkeys(("node-drain", "node-loss"), 0.1),
     "jobs": 0.85,
     "calls": 0.5,
+    "defaults": 0.5,
+    "serial": 0.2,
+    "minutes": 0.2,
     "watch": 0.5,
     "peer-faults": 0.7,
     "schedules": 0.1,
@@ -162,11 +166,12 @@ def _build_policy(cluster: Cluster) -> dict[str, Any]:
 
 
 def _build_worker_settings(scenario: Scenario) -> dict[str, str]:
-    settings = {
-        "MESHQ_APP_CONCURRENCY": str(SLOTS),
-        "MESHQ_APP_TIMEOUT": "10m",
-        "MESHQ_RETRY": f"{MAX_ATTEMPTS}:" + ",".join(f"{seconds}s" for seconds in RETRY_DELAYS),
-    }
+    settings = {}
+    if not scenario.has("defaults"):
+        settings["MESHQ_APP_CONCURRENCY"] = str(scenario.slots)
+        settings["MESHQ_APP_TIMEOUT"] = "10m"
+        settings["MESHQ_PATH_TIMEOUTS"] = f"{BRIEF_PATH}={BRIEF_TIMEOUT_SECONDS}s"
+        settings["MESHQ_RETRY"] = f"{MAX_ATTEMPTS}:" + ",".join(f"{seconds}s" for seconds in RETRY_DELAYS)
     if scenario.has("ordered"):
         settings["MESHQ_ORDERED"] = "1"
     if scenario.has("events"):

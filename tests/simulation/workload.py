@@ -6,11 +6,13 @@ from contextlib import suppress
 from tests.simulation.clients import submit
 from tests.simulation.cluster import Cluster
 from tests.simulation.history import Kind, Message
-from tests.simulation.scenario import LOAD_SECONDS, SLOTS, TENANT_CONCURRENCY
+from tests.simulation.scenario import DEFAULT_WAIT_SECONDS, LOAD_SECONDS, TENANT_CONCURRENCY
 
 MESSAGES_PER_KIND = 40
 MEAN_BURST_SIZE = 6
 PROBE_SECONDS = 15.0
+LONG_WORK_SECONDS = 130
+BURST_CALLS = 8
 
 
 async def run_workload(cluster: Cluster) -> None:
@@ -37,7 +39,7 @@ async def probe_capacity(cluster: Cluster) -> None:
     for number in range(len(cluster.list_ready("work"))):  # a half-open circuit rightly admits only one job
         await send(cluster, Message(name=f"warm-up{number}", kind="job", seconds=0.5, tenant=f"w{number}"))
     await asyncio.sleep(3)
-    slot_count = SLOTS * max(1, len(cluster.list_ready("work")))
+    slot_count = cluster.scenario.job_slots * max(1, len(cluster.list_ready("work")))
     for number in range(slot_count):
         tenant = chr(ord("a") + number // TENANT_CONCURRENCY)
         await send(
@@ -54,8 +56,16 @@ def _plan_durable(cluster: Cluster, name: str, kind: Kind) -> Message:
     rng = cluster.scenario.get_random(name)
     message = Message(name=name, kind=kind, seconds=rng.choice((0.05, 0.2, 1, 3)))
     message.has_idempotency_key = _uses(cluster, name, "idempotency", share=0.5)
-    if _uses(cluster, name, "slow", share=0.15):
+    if _uses(cluster, name, "slow", share=0.05 if cluster.scenario.has("serial") else 0.15):
         message.seconds = 40
+    if _uses(cluster, name, "minutes", share=0.04):
+        message.seconds = LONG_WORK_SECONDS
+        return message  # its retries would only prolong the run
+    if kind == "job" and _uses(cluster, name, "overdue", share=0.1) and not cluster.scenario.has("defaults"):
+        message.seconds = 12
+        message.ignores_timeout = True
+        message.script = rng.choice(((), (500,)))
+        return message
     if _uses(cluster, name, "defer", share=0.2):
         message.script += (429,)
     if _uses(cluster, name, "retry", share=0.25):
@@ -69,14 +79,15 @@ def _add_job_options(cluster: Cluster, job: Message) -> None:
     rng = cluster.scenario.get_random(job.name, "options")
     job.tenant = rng.choice("aaab")
     job.has_callback = _uses(cluster, job.name, "callback", share=0.5)
-    job.waits_for_children = _uses(cluster, job.name, "fan-out", share=0.15)
+    job.waits_for_children = _uses(cluster, job.name, "fan-out", share=0.15) and not job.ignores_timeout
     if _uses(cluster, job.name, "delay", share=0.2) and not job.ordering_key:
         job.delay = 20
     if _uses(cluster, job.name, "deadline", share=0.3):
         job.timeout = job.delay + 5
     if _uses(cluster, job.name, "selector", share=0.2) and (workers := cluster.list_ready("work")):
         job.version = rng.choice(workers).replica.version
-    for number in range(3 if job.waits_for_children else _uses(cluster, job.name, "follow-up", share=0.3)):
+    has_follow_up = _uses(cluster, job.name, "follow-up", share=0.3) and not job.ignores_timeout
+    for number in range(3 if job.waits_for_children else has_follow_up):
         child = _plan_durable(cluster, f"{job.name}.{number}", "job")
         child.parent = job
         child.tenant = job.tenant
@@ -128,6 +139,11 @@ def plan_call(cluster: Cluster, name: str, kind: Kind) -> Message:
     if kind == "captured" or cluster.scenario.has("impatient"):
         call.timeout = 20 if kind == "captured" else 8
         call.is_timeout_sent = False
+    elif cluster.scenario.has("defaults"):
+        call.timeout = DEFAULT_WAIT_SECONDS
+        call.has_default_timeout = True
+    if kind == "call" and not call.has_idempotency_key and _uses(cluster, name, "streams", share=0.5):
+        call.stream_seconds = rng.choice((0.5, 3, 10))
     return call
 
 
@@ -136,7 +152,15 @@ async def _make_calls(cluster: Cluster, kind: Kind) -> None:
     async with asyncio.TaskGroup() as calls:
         for number in range(MESSAGES_PER_KIND):
             await asyncio.sleep(rng.expovariate(MESSAGES_PER_KIND / LOAD_SECONDS))
-            calls.create_task(send(cluster, plan_call(cluster, f"{kind}{number}", kind)))
+            call = plan_call(cluster, f"{kind}{number}", kind)
+            if call.has_default_timeout and _uses(cluster, call.name, "minutes", share=0.05):
+                call.seconds = LONG_WORK_SECONDS
+            calls.create_task(send(cluster, call))
+            for index in range(BURST_CALLS * _uses(cluster, call.name, "bursts", share=0.06)):
+                sibling = plan_call(cluster, f"{call.name}.{index}", kind)
+                sibling.seconds = 1
+                sibling.burst = call.name
+                calls.create_task(send(cluster, sibling))
 
 
 async def _intrude(cluster: Cluster) -> None:

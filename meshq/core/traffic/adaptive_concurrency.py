@@ -55,12 +55,13 @@ class AdaptiveConcurrencyLimit:
         self._max_concurrency = max_concurrency
         self._job_parallelism = float(min(INITIAL_LIMIT, max_concurrency))
         self._call_parallelism = float(max_concurrency)
-        self._overload_threshold = 1
-        """The parallelism that the latest late request has shown. Only a request above it can resume slow start."""
+        self._overload_threshold = inf
+        """The lowest concurrency at which a request has queued for too long. Slow start stops below it."""
         self._baseline_seconds: float | None = None
-        """The latency of a request that does not queue. It rises at once and falls slowly, like Finagle's Peak EWMA."""
+        """The latency of a request that runs alone. It rises at once and falls slowly, like Finagle's Peak EWMA."""
         self._cost: float | None = None
         """The moving average of the app's time per request, as a fraction of the timeout."""
+        self._last_response_at = -inf
         self._latest_answered_start = -inf
         self._running: dict[RunningRequest, None] = {}
         self._idle_calls: set[RunningRequest] = set()
@@ -131,23 +132,41 @@ class AdaptiveConcurrencyLimit:
         """
         self.discard(request)
         seconds = now - request.started_at
-        was_overtaken = self._latest_answered_start > request.started_at + OVERTAKING_MARGIN * seconds
-        # A job's timeout is rare and costly, so it counts even if the baseline is from much shorter jobs.
-        is_plausible = self._can_queueing_explain(request, seconds) or (has_timed_out and not request.is_call)
-        may_have_queued = is_plausible and not was_overtaken
-
+        may_have_queued = self._may_have_queued(request, seconds, has_timed_out=has_timed_out)
         if has_response:
+            self._last_response_at = now
             self._latest_answered_start = max(self._latest_answered_start, request.started_at)
-            if self._baseline_seconds is None or request.concurrency <= max(1, self._overload_threshold):
+            if self._baseline_seconds is None or request.concurrency == 1:
                 self._baseline_seconds = max(seconds, _update_average(self._baseline_seconds, seconds))
-            if self._job_parallelism < self._max_concurrency:
-                self._raise_parallelism(request, seconds, is_slow=not self._is_fast(seconds / timeout))
-        if may_have_queued and (has_timed_out or seconds > timeout):
-            self._lower_parallelism(request, seconds, has_response=has_response, has_timed_out=has_timed_out)
+            self._raise_parallelism(request, seconds, is_slow=not self._is_fast(seconds / timeout))
+            is_late = seconds > timeout and not self._is_uncontended(seconds)
+        else:
+            # A call that had too little time left shows nothing, as long as others succeed.
+            had_time = seconds > (self._baseline_seconds or 0.0)
+            if not had_time and now - self._last_response_at < timeout:
+                return
+            if had_time and request.is_call and request.concurrency == 1:
+                self._overload_threshold = inf  # concurrency is not the cause
+            seconds = max(seconds, timeout)
+            is_late = True
+
+        cost = seconds / timeout / request.concurrency
+        if is_late and may_have_queued and request.concurrency > 1:
+            # As long as nothing times out, a second request stays, which corrects a wrong estimate by overtaking.
+            minimum = max(int(_get_throughput_limit(cost)), 1 if has_timed_out else 2)
+            self._overload_threshold = min(self._overload_threshold, request.concurrency)
+            self._job_parallelism = _step_down(self._job_parallelism, minimum)
+            self._call_parallelism = _step_down(self._call_parallelism, minimum)
         # Fast calls must not raise the limit for slow jobs.
         if not request.is_call or (may_have_queued and not self._job_count):
-            self._cost = _update_average(self._cost, seconds / timeout / request.concurrency)
+            self._cost = _update_average(self._cost, cost)
         self._update_limits()
+
+    def _may_have_queued(self, request: RunningRequest, seconds: float, *, has_timed_out: bool) -> bool:
+        if self._latest_answered_start > request.started_at + OVERTAKING_MARGIN * seconds:
+            return False
+        # A job's timeout is rare and costly, so it counts even if the baseline is from much shorter jobs.
+        return self._can_queueing_explain(request, seconds) or (has_timed_out and not request.is_call)
 
     def _is_fast(self, timeout_fraction: float) -> bool:
         """Return whether `max_concurrency` such requests would finish in half the timeout, even one by one."""
@@ -161,44 +180,43 @@ class AdaptiveConcurrencyLimit:
         return seconds <= UNCONTENDED_LATENCY_FACTOR * (self._baseline_seconds or 0.0)
 
     def _raise_parallelism(self, request: RunningRequest, seconds: float, *, is_slow: bool) -> None:
-        if not is_slow and self._call_parallelism == self._max_concurrency:
+        lowest = self._job_parallelism if is_slow else self._call_parallelism
+        if lowest == self._max_concurrency:
             return
-        step = 0.0
-        if self._is_uncontended(seconds):
-            step = 1.0 if request.concurrency > self._overload_threshold else ADDITIVE_INCREASE_STEP
+        is_uncontended = self._is_uncontended(seconds)
+        # One request too many adds only 1/n to the latency, so disproving an overload takes a stricter test.
+        has_not_slowed = seconds <= (self._baseline_seconds or 0.0) * (1 + 0.5 / request.concurrency)
+        if has_not_slowed and request.concurrency >= self._overload_threshold:
+            self._overload_threshold = inf
         cutoff = request.started_at - OVERTAKING_MARGIN * seconds
         overtaken_count = sum([other.started_at < cutoff for other in self._running if other not in self._idle_calls])
         # Those have certainly run beside this request. One more tests for a higher parallelism.
         minimum = overtaken_count + 2 if overtaken_count else 1
-        self._call_parallelism = min(max(self._call_parallelism + step, minimum), self._max_concurrency)
-        if is_slow:  # fast requests do not show how the app handles slow ones
-            self._job_parallelism = min(max(self._job_parallelism + step, minimum), self._max_concurrency)
 
-    def _lower_parallelism(
-        self, request: RunningRequest, seconds: float, *, has_response: bool, has_timed_out: bool
-    ) -> None:
-        baseline_seconds = self._baseline_seconds or 0.0
-        if seconds <= baseline_seconds or (has_response and self._is_uncontended(seconds)):
-            return  # it would have been late anyway
-        if request.concurrency == 1:  # concurrency is not the cause, so any response resumes slow start
-            self._overload_threshold = 0
-            return
-        # That many requests' worth of work took this long, which bounds the app's parallelism.
-        estimate = round(request.concurrency * baseline_seconds / seconds)
-        self._overload_threshold = max(1, min(estimate, request.concurrency - 1))
-        # As long as nothing times out, a second request stays, which corrects a wrong estimate by overtaking.
-        minimum = max(self._overload_threshold, 1 if has_timed_out else 2)
-        self._job_parallelism = _step_down(self._job_parallelism, minimum)
-        self._call_parallelism = _step_down(self._call_parallelism, minimum)
+        def step_up(parallelism: float) -> float:
+            if is_uncontended:
+                is_in_use = 2 * request.concurrency > parallelism
+                is_slow_start = is_in_use and int(parallelism) + 1 < self._overload_threshold
+                parallelism += 1 if is_slow_start else ADDITIVE_INCREASE_STEP
+            return min(max(parallelism, minimum), self._max_concurrency)
+
+        self._call_parallelism = step_up(self._call_parallelism)
+        if is_slow:  # fast requests do not show how the app handles slow ones
+            self._job_parallelism = min(step_up(self._job_parallelism), self._call_parallelism)
 
     def _update_limits(self) -> None:
         if self._cost is not None and self._is_fast(self._cost):
             self.job_limit = self._max_concurrency
             self.total_limit = self._max_concurrency
             return
-        throughput_limit = 0.0 if self._cost is None else 1 / (2 * self._cost)
+        throughput_limit = 0.0 if self._cost is None else _get_throughput_limit(self._cost)
         self.job_limit = int(max(self._job_parallelism, throughput_limit))
         self.total_limit = int(max(self._call_parallelism, throughput_limit))
+
+
+def _get_throughput_limit(cost: float) -> float:
+    """Return how many requests fit into half the timeout, if each takes the fraction `cost` of it."""
+    return 1 / (2 * cost)
 
 
 def _step_down(parallelism: float, minimum: int) -> float:

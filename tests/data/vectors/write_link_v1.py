@@ -27,6 +27,7 @@ ENCODERS = {
     "FAILED": lambda id, failed: frames.encode_failed_frame(
         id, RequestFailure(FailureKind(failed["failure"]), failed["detail"], failed["status"])
     ),
+    "INTERRUPT": lambda id: frames.encode_interrupt(id),
     "CANCEL": lambda id: frames.encode_cancel(id),
     "GOODBYE": lambda: frames.encode_goodbye(),
     "PING": lambda number: frames.encode_ping(number),
@@ -63,7 +64,7 @@ def as_json(frame: list[Any]) -> dict[str, Any]:
             data = {"id": frames.decode_id(frame), "error": frames.decode_abort(frame)}
         case "CREDIT":
             data = {"id": frames.decode_id(frame), "credit": frames.decode_credit(frame)}
-        case "CANCEL" | "STOP":
+        case "CANCEL" | "INTERRUPT" | "STOP":
             data = {"id": frames.decode_id(frame)}
         case "PING":
             data = {"number": frames.decode_id(frame)}
@@ -90,7 +91,14 @@ def _message_as_json(message: HttpRequest | HttpResponse, frame: list[Any]) -> d
         options = {"length": stream.length, "tunnel": stream.is_tunnel, "continue": stream.expects_continue}
         data["stream"] = {"id": frames.get_stream_id(frame), **options}
     return _without_defaults(
-        data, stream=None, accepts_stream=False, idle_timeout=None, extend_timeout=None, protocol="", trailers=()
+        data,
+        stream=None,
+        accepts_stream=False,
+        idle_timeout=None,
+        extend_timeout=None,
+        on_overdue=None,
+        protocol="",
+        trailers=(),
     )
 
 
@@ -175,6 +183,7 @@ VALID: list[tuple[str, bytes]] = [
         "failed: with the status that was known",
         frames.encode_failed_frame(3, RequestFailure(FailureKind.TOO_LARGE, "over 4 MiB", 201)),
     ),
+    ("interrupt", frames.encode_interrupt(4)),
     ("cancel", frames.encode_cancel(4)),
     ("goodbye", frames.encode_goodbye()),
     ("ping", frames.encode_ping(6)),

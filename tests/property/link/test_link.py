@@ -40,6 +40,7 @@ REQUEST = st.builds(
     st.none(),
     st.just(""),
     extend_timeout=st.none(),
+    on_overdue=st.none(),
 )
 RESPONSE = st.builds(HttpResponse, st.integers(200, 999), HEADERS, st.binary(max_size=50), st.none(), st.just(()))
 FAILED = st.builds(

@@ -14,6 +14,9 @@ from tests.support.harness.network import Network
 
 HeaderItems = Mapping[str, str] | Sequence[tuple[str, str]]
 MAX_HEAD_BYTES = 2**24
+STREAM_HEAD = (
+    b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\nConnection: close\r\n\r\n"
+)
 
 
 @dataclass

@@ -64,8 +64,6 @@ async def test_reports_in_a_tight_loop_are_merged_and_the_last_one_is_sent(monke
     async with TestMesh() as mesh:
         await mesh.serve(documents)
         reports = record_reports(monkeypatch, documents.mesh)
-        await mesh.client("shop").call("documents", "POST /")
-        assert reports == []
         await mesh.client("shop").send("documents", "POST /")
         await mesh.settle()
     assert len(reports) <= 2

@@ -198,14 +198,15 @@ async def test_dependency_is_not_closed_until_a_timed_out_sync_handler_finishes(
         await mesh.serve(bank)
         await mesh.serve(orders, settings={"MESHQ_RETRY": "1", "MESHQ_APP_TIMEOUT": "1s"})
         mesh.slow("bank", seconds=5)
-        await mesh.client("shop").send("orders", "POST /transfer")
+        job = await mesh.client("shop").send("orders", "POST /transfer")
         await mesh.advance(6)
-        mesh.assert_dead_lettered("orders")
+        assert (await job.status()).state == "succeeded"
     assert steps == ["handler finished", "session closed"]
 
 
 async def test_request_matching_no_service_route_is_forwarded_to_app_port(harness: Harness) -> None:
     pod = await harness.start("orders")
+    pod.app.respond_with()
     orders = Service("orders", mesh=pod.sdk())
 
     @orders.get("/orders/{id}")

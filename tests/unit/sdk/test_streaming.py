@@ -113,6 +113,7 @@ async def test_streamed_error_status_raises_with_its_body(mesh: TestMesh) -> Non
 async def test_call_buffers_a_stream_within_its_time_and_size_limits(
     mesh: TestMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("meshq.sdk.mesh.ENDLESS_BODY_TIMEOUT_SECONDS", 60)
     shop, log = await start(mesh)
     finite, endless = (
         asyncio.ensure_future(shop.call("llm", path)) for path in ("/ticks?count=2", "/ticks?interval=25")

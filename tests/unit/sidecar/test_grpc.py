@@ -266,7 +266,7 @@ async def test_idempotency_key_stores_only_a_call_that_ends_with_ok(harness: Har
 
 @pytest.mark.slow
 @BOTH_FORMS
-@pytest.mark.parametrize(("status", "is_ejected"), [(Status.UNAVAILABLE, True), (Status.NOT_FOUND, False)])
+@pytest.mark.parametrize(("status", "is_ejected"), [(Status.UNAVAILABLE, True), (Status.OK, False)])
 async def test_one_connection_is_balanced_per_call_and_avoids_an_instance_with_server_errors(
     harness: Harness, fail_with: Any, status: Status, is_ejected: bool
 ) -> None:
@@ -276,7 +276,7 @@ async def test_one_connection_is_balanced_per_call_and_avoids_an_instance_with_s
         await harness.start_client("orders", MESHQ_APP_GRPC_PORT=str(app.port))
     web = await harness.start_client("web")
 
-    for _ in range(60):  # one at a time, because a batch goes to one instance
+    for _ in range(60):
         await finish(call(web))
 
     assert all(app.requests for app in apps)

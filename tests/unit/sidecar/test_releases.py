@@ -10,6 +10,7 @@ import pytest
 
 from meshq.core.protocol import topology
 from tests.support.harness import Harness, Pod
+from tests.support.harness.http import STREAM_HEAD
 
 pytestmark = pytest.mark.slow
 
@@ -470,7 +471,7 @@ async def test_broken_instance_is_ejected_although_its_registration_has_expired(
     assert 5 <= len(broken.app.requests) <= 8
 
 
-async def test_instance_with_4xx_errors_is_throttled_although_its_registration_has_expired(harness: Harness) -> None:
+async def test_instance_with_4xx_errors_is_ejected_although_its_registration_has_expired(harness: Harness) -> None:
     await start(harness, seconds=0.1, MESHQ_APP_CONCURRENCY="1")
     broken = await start(harness)
     web = await harness.start_client("web")
@@ -527,14 +528,16 @@ async def test_ejected_instance_is_probed_ever_less_often_and_returns_when_it_re
     ("statuses", "policy", "ejected_count"),
     [
         ((500, 500, 200, 200), {}, 2),
-        ((500, 500, 200), {}, 1),
+        ((500, 500, 200), {}, 2),
+        ((500, 500, 500, 200), {}, 3),
         ((500, 500, 500), {}, 0),
         ((500,), {}, 0),
-        ((404, 200), {}, 0),
+        ((404, 200), {}, 1),
+        ((404, 404), {}, 0),
         ((500, 200), {"outlierDetection": False}, 0),
     ],
 )
-async def test_ejection_needs_healthier_peers_and_spares_half_of_the_instances(
+async def test_ejection_needs_one_healthy_peer(
     harness: Harness, statuses: tuple[int, ...], policy: dict[str, Any], ejected_count: int
 ) -> None:
     for status in statuses:
@@ -544,6 +547,62 @@ async def test_ejection_needs_healthier_peers_and_spares_half_of_the_instances(
     await get_instances(web, 80)
 
     assert len(set(await get_instances(web, 50))) == len(statuses) - ejected_count
+
+
+async def test_burst_is_spread_evenly_and_open_streams_count_as_load(harness: Harness) -> None:
+    pods = [await harness.start("ocr") for _ in range(4)]
+    web = await harness.start_client("web")
+    for pod in pods:
+        pod.app.handler = lambda request: request.transport.write(STREAM_HEAD)
+
+    for _ in range(8):
+        web.call("ocr")
+    await asyncio.sleep(1)
+    assert [len(pod.app.requests) for pod in pods] == [2] * 4
+    for _ in range(12):
+        web.call("ocr")
+        await asyncio.sleep(0.1)
+    assert [len(pod.app.requests) for pod in pods] == [5] * 4
+
+
+@pytest.mark.parametrize(("ended_by", "is_ejected"), [("app", True), ("client", False)])
+async def test_stream_that_ends_early_is_a_failure_unless_its_client_has_left(
+    harness: Harness, ended_by: str, is_ejected: bool
+) -> None:
+    await start(harness)
+    streaming = await harness.start("ocr")
+    streaming.app.handler = lambda request: request.transport.write(STREAM_HEAD)
+    web = await harness.start_client("web")
+
+    while len(streaming.app.requests) < 6:
+        call = web.call("ocr", "POST /")
+        await asyncio.sleep(0.2)
+        for request in streaming.app.in_flight:
+            request.reset() if ended_by == "app" else call.cancel()
+        await asyncio.gather(call, return_exceptions=True)
+
+    assert bool(await web.metric("meshq_outlier_ejections_total")) is is_ejected
+
+
+@pytest.mark.parametrize("fast_path", [True, False])
+@pytest.mark.parametrize("absence", ["pause", "drain", "crash"])
+async def test_calls_wait_instead_of_reaching_a_subset_with_weight_0(
+    harness: Harness, absence: str, fast_path: bool
+) -> None:
+    stable, canary = await start(harness, "1.0.0"), await start(harness, "1.1.0")
+    web = await harness.start_client("web")
+    subsets = [{"match": {"version": "1.0.0"}, "weight": 100}, {"match": {"version": "1.1.0"}, "weight": 0}]
+    await harness.set_route("ocr", split=subsets, fastPath=fast_path)
+    if absence == "crash":
+        await stable.kill()
+    else:
+        assert (await stable.api(f"POST /v1/self/{absence}")).status < 300
+
+    calls = [web.call("ocr") for _ in range(3)]
+    await asyncio.sleep(20)
+    await start(harness, "1.0.0")
+
+    assert ([(await call).status for call in calls], canary.app.requests) == ([200] * 3, [])
 
 
 async def test_failing_canary_keeps_its_share(harness: Harness) -> None:

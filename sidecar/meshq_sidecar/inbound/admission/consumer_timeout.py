@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from meshq.core.delivery.timeouts import (
     CONSUMER_TIMEOUT_MARGIN_SECONDS,
-    LONG_JOB_SECONDS,
+    DEFAULT_APP_TIMEOUT_SECONDS,
     MAX_APP_TIMEOUT_SECONDS,
     MAX_OVERDUE_SECONDS,
     QUEUE_CONSUMER_TIMEOUT_SECONDS,
@@ -48,7 +48,7 @@ class ConsumerTimeoutCheck:
     def get_max_attempt_seconds(self, source: QueueSource) -> float:
         """Return the time after which an attempt at a durable message must time out, whatever has extended it."""
         seconds = self._get_consumer_timeout(source) - CONSUMER_TIMEOUT_MARGIN_SECONDS
-        return max(LONG_JOB_SECONDS, min(seconds, MAX_APP_TIMEOUT_SECONDS))
+        return min(seconds, MAX_APP_TIMEOUT_SECONDS)
 
     def get_overdue_seconds(self, source: QueueSource, held_seconds: float) -> float:
         """Return how much longer a message may stay at the app, if it times out `held_seconds` after its delivery."""
@@ -78,7 +78,7 @@ class ConsumerTimeoutCheck:
         if source.timeout:
             return source.timeout
         configured = self.app_timeouts.longest if source.path is None else self.app_timeouts.find(source.path)
-        return configured or LONG_JOB_SECONDS  # the default timeout shrinks to fit
+        return configured or DEFAULT_APP_TIMEOUT_SECONDS
 
     def _find_error(self, source: QueueSource) -> str:
         """Return why the queue must not be consumed, and the fix, or "" if its consumer timeout is long enough."""

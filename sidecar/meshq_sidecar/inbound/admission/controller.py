@@ -131,6 +131,8 @@ class Admission:
         metrics: Metrics,
         counters: InboundCounters,
         has_healthy_peer: HealthyPeerCheck,
+        *,
+        is_autoscaled: bool,
     ) -> None:
         self._clock = clock
         self._service = settings.service
@@ -139,7 +141,8 @@ class Admission:
         self._connection_limit = settings.max_open
         self._is_concurrency_configured = settings.app_concurrency is not None
         self._is_max_open_configured = settings.app_max_open is not None
-        self._has_scaling_policy = False
+        self._has_local_scaling_policy = is_autoscaled
+        self._has_scaling_policy = is_autoscaled
         self.timeouts = AppTimeouts(settings.app_timeout, settings.path_timeouts)
         self.consumer_timeouts = ConsumerTimeoutCheck(broker, self.timeouts, settings.broker_consumer_timeout)
         self.slots = ConcurrencyLimiter(concurrency, settings.max_open)
@@ -212,7 +215,7 @@ class Admission:
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
         """Limit calls if the service has a scaling policy, so that excess calls wait for new replicas."""
-        has_scaling_policy = snapshot.get_policy(self._service).scale is not None
+        has_scaling_policy = self._has_local_scaling_policy or snapshot.get_policy(self._service).scale is not None
         if has_scaling_policy != self._has_scaling_policy:
             self._has_scaling_policy = has_scaling_policy
             self._update()
@@ -418,8 +421,8 @@ class Admission:
         """Return the seconds that the app has for a message, unless its `AttemptTimeout` extends them."""
         request = message.request
         configured = message.source.find_timeout(request, self.timeouts)
-        if configured is not None and request.is_durable:  # `consumer_timeouts` has checked it
-            return configured
+        if message.call is None:  # `consumer_timeouts` has checked it
+            return configured or DEFAULT_APP_TIMEOUT_SECONDS
         default = MAX_APP_TIMEOUT_SECONDS if request.is_open_ended else DEFAULT_APP_TIMEOUT_SECONDS
         return min(configured or default, self._get_max_attempt_seconds(message))
 

@@ -425,7 +425,9 @@ def test_retry_decision_respects_attempt_and_delay_limits_for_any_delivery_outco
         assert attempt < retry.attempts
         assert decision.request == replace(DURABLE_REQUEST, attempt=attempt + 1)
         assert 0 <= decision.delay_seconds <= MAX_DELAY_SECONDS
-    if isinstance(decision, SendToDeadLetters):
+    if isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.HUNG:
+        assert isinstance(decision, SendToDeadLetters)
+    elif isinstance(decision, SendToDeadLetters):
         assert decision.reason in (dead_letters.REJECTED, dead_letters.ATTEMPTS_EXHAUSTED)
         assert decision.reason == dead_letters.REJECTED or attempt >= retry.attempts
 

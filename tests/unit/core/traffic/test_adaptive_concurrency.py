@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
+from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit, RunningRequest
 
 MAX_CONCURRENCY, TIMEOUT = 16, 60.0
 DurationSampler = Callable[[Random], float]
@@ -28,11 +28,11 @@ class BacklogSimulation:
         self.timed_out = 0
         """Messages that timed out inside the app."""
         self.seconds = self.work = 0.0
-        random, free, in_flight = Random(1), [0.0] * workers, list[tuple[float, int, float, int, bool]]()
+        random, free, in_flight = Random(1), [0.0] * workers, list[tuple[float, int, RunningRequest, bool]]()
         while messages or in_flight:
             while messages and limiter.has_capacity:
                 messages -= 1
-                limiter.on_start()
+                request = limiter.start(self.seconds, is_call=False)
                 duration = draw(random)
                 ends = max(self.seconds, heapq.heappop(free)) + duration
                 heapq.heappush(free, ends)
@@ -40,9 +40,9 @@ class BacklogSimulation:
                 late = ends - self.seconds >= timeout
                 self.timed_out += late
                 until = self.seconds + timeout if late else ends
-                heapq.heappush(in_flight, (until, messages, self.seconds, len(in_flight) + 1, late))
-            self.seconds, _, since, concurrency, late = heapq.heappop(in_flight)
-            limiter.on_finish(concurrency, None if late else self.seconds - since)
+                heapq.heappush(in_flight, (until, messages, request, late))
+            self.seconds, _, request, late = heapq.heappop(in_flight)
+            limiter.finish(request, self.seconds, timeout, has_response=not late, has_timed_out=late)
 
 
 @pytest.mark.parametrize(("duration", "timeout"), [(1.0, 4.0), (8.0, 60.0), (1.0, 60.0), (19.0, 60.0)])
@@ -50,12 +50,12 @@ class BacklogSimulation:
 def test_concurrency_limit_prevents_timeouts_in_an_app_with_few_workers(
     duration: float, timeout: float, workers: int
 ) -> None:
-    limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY, timeout)
+    limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY)
     assert BacklogSimulation(limiter, workers, lambda _: duration, timeout=timeout).timed_out == 0
 
 
 def test_limit_drops_to_one_for_slow_single_worker_app() -> None:
-    limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY, TIMEOUT)
+    limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY)
     simulation = BacklogSimulation(limiter, 1, lambda _: 40.0)
     assert limiter.learned_limit == 1
     assert simulation.timed_out <= 30, "the limiter occasionally probes for more capacity"
@@ -76,31 +76,30 @@ def test_limit_drops_to_one_for_slow_single_worker_app() -> None:
     ids=["quick", "seconds", "long", "varied", "spread", "long-and-spread", "of-two-kinds", "some-hang"],
 )
 def test_concurrency_limit_costs_at_most_15_percent_for_an_app_with_unlimited_workers(draw: DurationSampler) -> None:
-    simulation = BacklogSimulation(AdaptiveConcurrencyLimit(MAX_CONCURRENCY, TIMEOUT), 1000, draw, 1000)
+    simulation = BacklogSimulation(AdaptiveConcurrencyLimit(MAX_CONCURRENCY), 1000, draw, 1000)
     assert simulation.seconds <= 1.15 * simulation.work / MAX_CONCURRENCY
 
 
 def test_limit_rises_to_maximum_after_first_fast_response() -> None:
-    limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY, TIMEOUT)
-    assert (limiter.limit, limiter.learned_limit) == (INITIAL_LIMIT, None)
-    limiter.on_start()
-    limiter.on_finish(1, 0.002)
-    assert (limiter.limit, limiter.learned_limit) == (MAX_CONCURRENCY, None)
-    limiter.on_start()
-    assert limiter.limit == INITIAL_LIMIT, "the workload may differ after a pause"
+    limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY)
+    assert (limiter.job_limit, limiter.learned_limit) == (INITIAL_LIMIT, None)
+    limiter.finish(limiter.start(0, is_call=False), 0.002, TIMEOUT, has_response=True, has_timed_out=False)
+    assert (limiter.job_limit, limiter.learned_limit) == (MAX_CONCURRENCY, None)
+    limiter.start(1, is_call=False)
+    assert limiter.job_limit == INITIAL_LIMIT, "the workload may differ after a pause"
 
 
 @given(
     st.integers(1, 100),
     st.floats(0.1, 3600),
-    st.lists(st.tuples(st.integers(1, 100), st.none() | st.floats(0, 3600)), max_size=100),
+    st.lists(st.tuples(st.floats(0, 3600), st.booleans(), st.booleans(), st.booleans()), max_size=100),
 )
 def test_limit_stays_between_one_and_maximum(
-    max_concurrency: int, timeout: float, seen: list[tuple[int, float | None]]
+    max_concurrency: int, timeout: float, outcomes: list[tuple[float, bool, bool, bool]]
 ) -> None:
-    limiter = AdaptiveConcurrencyLimit(max_concurrency, timeout)
-    for in_flight, seconds in seen:
-        assert limiter.has_capacity
-        limiter.on_start()
-        limiter.on_finish(in_flight, seconds)
-        assert 1 <= limiter.limit <= max_concurrency
+    limiter = AdaptiveConcurrencyLimit(max_concurrency)
+    requests = [limiter.start(0, is_call=is_call) for _, is_call, _, _ in outcomes]
+    for request, (seconds, _, has_response, has_timed_out) in zip(requests, outcomes, strict=True):
+        limiter.finish(request, seconds, timeout, has_response=has_response, has_timed_out=has_timed_out)
+        assert 1 <= limiter.job_limit <= limiter.total_limit <= max_concurrency
+    assert limiter.has_capacity

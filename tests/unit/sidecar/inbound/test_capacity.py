@@ -347,7 +347,7 @@ async def capacities_after_probes(harness: Harness, pod: Pod, status: int, count
     ("concurrency", "capacity", "reduced", "recovered"),
     [
         (8, None, [4, 2, 1, 1], [2, 3, 4, 5, 6, 7, 8, 8]),
-        (1600, None, [800], [900, 1000]),
+        (160, None, [80], [90, 100]),
         (1600, 4, [2], [3, 4, 4]),
         (8, 0, [0], [0]),
     ],

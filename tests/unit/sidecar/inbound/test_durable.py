@@ -374,7 +374,8 @@ async def test_call_without_response_is_retried_then_dead_lettered(
     assert (result.error, result.json()["retryable"]) == ("bad-gateway", False)
     assert result.headers["Meshq-Request-Reason"] == "attempts"
     warnings = [record for record in harness.logs if record.levelname == "WARNING" and call_id in record.getMessage()]
-    assert ["MESHQ_APP_TIMEOUT" in record.getMessage() for record in warnings] == [failure == "timeout"] * 2
+    expected = [True, False, True, False, True] if failure == "timeout" else [False, False]
+    assert ["MESHQ_APP_TIMEOUT" in record.getMessage() for record in warnings] == expected
 
 
 async def test_failures_and_pending_retries_are_included_in_the_autoscaling_report(harness: Harness) -> None:

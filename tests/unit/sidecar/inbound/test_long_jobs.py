@@ -127,8 +127,8 @@ async def test_duplicate_of_a_running_long_job_neither_starts_nor_blocks_an_idle
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("deadline", "seconds"), [("3s", 3), ("1h", 20 * 60)])
-async def test_request_reply_call_ends_at_its_deadline_or_after_20_minutes(
+@pytest.mark.parametrize(("deadline", "seconds"), [("3s", 3), ("21m", 21 * 60)])
+async def test_request_reply_call_with_a_long_app_timeout_ends_at_its_deadline(
     harness: Harness, deadline: str, seconds: int
 ) -> None:
     orders, checkout = await start_worker(harness), await harness.start_client("checkout")

@@ -334,7 +334,7 @@ async def test_order_is_kept_if_the_instance_resumes_while_a_call_is_still_runni
 async def test_call_in_progress_is_retried_first_when_another_instance_takes_over_its_partition(
     harness: Harness, failures: int, attempt: int
 ) -> None:
-    orders, checkout = await start(harness)
+    orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="20s")
     await send(checkout, "a1", "a2", "a3")
     running = await expect(orders, "a1")
     if failures:

@@ -99,17 +99,19 @@ async def test_denied_caller_gets_403_and_a_policy_change_applies_to_the_next_ca
 
 
 @pytest.mark.parametrize(("user", "allow"), [("shop", "gateway"), ("intruder", "shop")])
-async def test_denied_call_is_rejected_without_waiting_for_a_concurrency_slot(
-    harness: Harness, user: str, allow: str
-) -> None:
+async def test_denied_call_is_rejected_when_it_leaves_the_queue(harness: Harness, user: str, allow: str) -> None:
     orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")
     shop = await start_caller(harness, "shop", user)
     shop.call("orders")
-    await orders.app.next_request()
+    running = await orders.app.next_request()
 
     await harness.set_route("orders", allow=[allow])
 
-    assert (await shop.call("orders")).error == "denied"
+    denied = shop.call("orders")
+    await harness.settle()
+    running.respond()
+
+    assert (await denied).error == "denied"
 
 
 @pytest.mark.parametrize(("user", "sender"), [("shop", "shop"), ("intruder", None)])

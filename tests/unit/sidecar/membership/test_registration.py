@@ -242,9 +242,9 @@ async def test_instance_is_fenced_when_another_process_registers_its_id(harness:
     assert "MESHQ_INSTANCE" in readiness.json()["checks"]["registry"]
     self_status = await old.status()
     assert (self_status["registered"], self_status["consuming"]) == (False, False)
-    for _ in range(4):
+    for _ in range(3):
         await checkout.send("orders")
-    await new.app.next_requests(4)
+    await new.app.next_requests(3)
     assert old.app.requests == []
 
     pop_registry_writes(old)

@@ -73,7 +73,7 @@ async def test_stored_response_is_separate_for_each_principal(harness: Harness) 
 async def test_durable_calls_and_events_do_not_inherit_the_deadline_of_the_current_request(
     harness: Harness,
 ) -> None:
-    orders, received = await start(harness, KEY)
+    orders, received = await start(harness, KEY | {"Meshq-Timeout": "30s"})
     assert "meshq-deadline" in received
 
     await orders.send("orders", "POST /durable", headers=received)
