@@ -86,9 +86,11 @@ class AdaptiveConcurrencyLimit:
         """The limit for jobs and events, or None if it has not been measured or equals `max_concurrency`."""
         return self.job_limit if self._cost is not None and self.job_limit < self._max_concurrency else None
 
-    def skip_slow_start(self) -> None:
-        """Assume that the app handles `max_concurrency` jobs in parallel, unless it has shown otherwise."""
-        self._job_parallelism = self._call_parallelism
+    def assume_full_parallelism(self) -> None:
+        """Skip slow start, and forget any overload."""
+        self._job_parallelism = float(self._max_concurrency)
+        self._call_parallelism = float(self._max_concurrency)
+        self._overload_threshold = inf
         self._update_limits()
 
     def start(self, now: float, *, is_call: bool) -> RunningRequest:

@@ -156,7 +156,7 @@ class Admission:
         """After how many seconds the latest abandoned call gave up. Many clients send no deadline."""
         self._outbound_call_count = 0
         if self._is_concurrency_configured:
-            self.adaptive_limit.skip_slow_start()
+            self.adaptive_limit.assume_full_parallelism()
         self._service_time = ServiceTime(counters, self.slots, clock, concurrency)
         self.stop_reason = AdmissionReason.NOT_READY
         self.call_line = CallLine(self.slots, clock)
@@ -233,6 +233,8 @@ class Admission:
                 self._service_time.sample(has_long_jobs=bool(self._get_long_jobs()))
                 self.memory.tick()
                 self.adaptive_limit.find_idle_calls(self._clock.monotonic())
+                if self._is_concurrency_configured and not self.slots.in_flight:  # any overload is over
+                    self.adaptive_limit.assume_full_parallelism()
                 if self._trial is not None:
                     self.circuit_breaker.on_trial_running(self._clock.monotonic() - self._trial.started_at)
                 is_app_slow = (self._service_time.seconds or 0.0) >= SLOW_JOB_SECONDS
@@ -540,8 +542,9 @@ class Admission:
         is_overdue = slot in self._overdue
         has_response = isinstance(outcome, HttpResponse)
         if has_response or (is_overdue and not slot.parked_seconds):
-            # Only real timeouts override a configured concurrency.
-            timeout = self.get_timeout(slot.message) if self._is_concurrency_configured else slot.timeout
+            timeout = slot.timeout
+            if self._is_concurrency_configured and has_response:  # only failed attempts override that setting
+                timeout = max(timeout, now - slot.measurement.started_at)
             self._adapt_limit(slot.measurement, timeout, has_response=has_response, has_timed_out=is_overdue)
         else:
             self.adaptive_limit.discard(slot.measurement)
