@@ -235,6 +235,8 @@ class _ClientConnection(asyncio.BufferedProtocol):
         self.connected_at = self._get_loop_time()
         self.progress_count_at_connect = client.progress_count
         self._is_accepted: bool | None = None
+        self._has_interrupted_response = False
+        """Whether the app was asked to stop after its headers, so that an EOF does not prove a complete body."""
         self._stream_writer: RequestStreamWriter | None = None
         self._stream_delay_timer: asyncio.TimerHandle | None = None
         self._read_buffer = _get_read_buffer(threading.get_ident())
@@ -296,6 +298,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
     def stop_sending(self) -> None:
         """Half-close the connection. An app that watches for disconnects can stop its work; others still respond."""
         self._stop_stream_writer()
+        self._has_interrupted_response = self.reader.headers_complete
         half_close(self._transport)
 
     def pause_writing(self) -> None:
@@ -392,6 +395,8 @@ class _ClientConnection(asyncio.BufferedProtocol):
             return
         if is_reset(self._transport):
             self._on_broken(was_reset=True)
+        elif self._has_interrupted_response:
+            self._on_broken(was_reset=False)
         else:
             self.reader.on_eof()
             self._finish_request()

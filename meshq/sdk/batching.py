@@ -10,6 +10,7 @@ from itertools import islice
 from typing import Any, NamedTuple, Protocol, TypeVar, overload
 
 from meshq.runtime.tasks import resolve_future, wait_for_event
+from meshq.sdk.propagation import get_current_context
 from meshq.sdk.times import Seconds, advancing_test_clock, to_seconds
 
 logger = logging.getLogger(__name__)
@@ -40,6 +41,7 @@ def batch(*, max_size: int, max_wait: Seconds = 0.01) -> BatchDecorator:
 
     If a batch fails, each of its items is retried alone, so that only the callers of invalid items get an exception.
     The function must therefore be idempotent. A cancelled call is left out, unless its batch has already started.
+    A handler whose message is cancelled or times out then waits for that batch.
 
     Args:
         max_size: The maximum number of items in a batch. A full batch does not wait.
@@ -94,6 +96,7 @@ class _Batcher:
         self._loop = asyncio.get_running_loop()
         self._calls: dict[asyncio.Future[Any], _Call] = {}
         """The waiting and running calls by the future of their result, oldest first."""
+        self._running: list[asyncio.Future[Any]] = []
         self._call_added = asyncio.Event()
         # With the first caller's context, its deadline and cancellation would apply to the other callers' items.
         self._task = self._loop.create_task(self._run(), name="process batches", context=contextvars.Context())
@@ -103,8 +106,20 @@ class _Batcher:
         self._calls[future] = _Call(item, due_at=self._loop.time() + self._max_wait)
         self._call_added.set()
         try:
-            return await future
+            await asyncio.wait([future])
+            return future.result()
+        except asyncio.CancelledError:
+            context = get_current_context()
+            task = asyncio.current_task()
+            if future not in self._running or context is None or not context.is_abandoned() or task is None:
+                raise
+            # The batch cannot be stopped, so the attempt must last until its end, and may then still succeed.
+            result = await future
+            task.uncancel()
+            task.cancel()  # takes effect if the handler waits for anything else
+            return result
         finally:
+            future.cancel()
             del self._calls[future]
 
     async def _run(self) -> None:
@@ -113,6 +128,7 @@ class _Batcher:
             while futures := self._get_next_batch():
                 remaining_seconds = self._calls[futures[0]].due_at - self._loop.time()
                 if len(futures) == self._max_size or remaining_seconds <= 0:
+                    self._running = futures
                     await self._process(futures)
                 else:
                     self._call_added.clear()

@@ -50,7 +50,7 @@ class Context:
     Args:
         request: The request as delivered by the sidecar.
         mesh: The client for the handler's own calls, or None if it makes none.
-        is_abandoned: Returns whether the sidecar has stopped waiting for the handler's response.
+        is_abandoned: Returns whether the sidecar has asked the handler to stop.
 
     Examples:
         >>> from meshq.core.http import HttpRequest
@@ -199,7 +199,7 @@ class Context:
         if self.finished:
             return
         if self.is_abandoned():
-            detail = "the handler's response is no longer awaited"
+            detail = "the message was cancelled, has timed out or has lost its sidecar"
             self.raised_problem = Problem(CANCELLED_CODE, detail, status=RETRY_STATUS)
             raise self.raised_problem
         if self.progress_reporter is None:

@@ -90,6 +90,8 @@ async def break_instance(name: str, cluster: Cluster, rng: Random) -> None:
                     job = Message(name=f"{name}-job{number}", kind="job", seconds=12, tenant=f"t{number}")
                     requests.create_task(send(cluster, job))
                 await asyncio.sleep(1)
+            if cluster.scenario.has("defaults"):  # a hung call would prolong the fault by ten minutes
+                periods.close()
 
 
 async def fail_dependency(cluster: Cluster, rng: Random) -> None:

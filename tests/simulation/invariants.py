@@ -45,6 +45,7 @@ from tests.simulation.scenario import (
     OVERLOAD_CALL_SECONDS,
     OVERLOAD_TIMEOUT_SECONDS,
     SHARED_RATE,
+    SLOTS,
     TENANT_CONCURRENCY,
     TENANT_RATE,
 )
@@ -57,6 +58,7 @@ MAX_CALL_WAIT_SECONDS = 5
 MAX_ACTIVATION_SECONDS = 30
 MAX_SCALE_UP_SECONDS = 60
 SELECTOR_WAIT_SECONDS = 600
+DRAIN_SECONDS = 25
 PEER_FALLBACK_SECONDS = 7.0
 """The time in which first one end and then the other gives up a silent peer connection, and a probe gets through."""
 MAX_EJECTION_PROBES = 6
@@ -574,6 +576,12 @@ def _is_timeout_justified(history: History, call: Message, submission: Submissio
     return idle_seconds <= min(MAX_CALL_WAIT_SECONDS, call.timeout / 3)
 
 
+def _get_drain_end(history: History, replica: Replica) -> float:
+    """Return when MESHQ_DRAIN_TIMEOUT ends a stopping pod's remaining requests."""
+    drains = [drain.started_at for drain in history.find_periods({"drain"}, pods=[replica])]
+    return min([replica.stopping_at, *drains]) + DRAIN_SECONDS - ROUNDING_SECONDS
+
+
 def _may_stream_break(history: History, call: Message) -> bool:
     """Return whether the app has broken the call's stream, or a pod or broker connection that carried it has stopped."""
     ended_at = call.submissions[0].ended_at
@@ -614,6 +622,7 @@ def _is_error_justified(history: History, message: Message, submission: Submissi
         case "bad-gateway":
             return (
                 _was_instance_lost(history, message)
+                or any(each.ended_at >= _get_drain_end(history, each.replica) for each in message.attempts)
                 or _has_reached_fault(history, message, BROKER_DOWN)
                 or (has_expired and history.had({"broker-freeze"}, until, until))  # this looks like a lost holder
                 or any(each.fault for each in message.attempts)
@@ -646,7 +655,8 @@ def _list_overloaded(history: History, calls: list[Message], at: float) -> list[
 @invariant(7)
 def overloaded_service_stays_useful(history: History) -> Iterator[Finding]:
     """Measure an overload after its detection, in the seconds in which an instance could have served a waiting call."""
-    for overload in history.find_periods({"overload"}) if history.scenario.limits_calls else ():
+    scenario = history.scenario
+    for overload in history.find_periods({"overload"}) if scenario.limits_calls and scenario.slots <= SLOTS else ():
         calls = [call for call in history.select("call", "grpc") if call.sent_at >= overload.started_at - 1]
         capacity = 0
         working: list[Attempt] = []
@@ -715,6 +725,8 @@ def listed_state_is_true(history: History) -> Iterator[Finding]:
             is_unrecorded = state == "missing" and "queued" in states and not has_started
             if is_unrecorded and analysis.has_sender_exited_before_recording(history, job):
                 continue
+            if state == "cancelled" and job.ignores_timeout and analysis.may_be_cancelled(history, job):
+                continue  # its handler cannot be stopped
             if state == "running" and any(each.fault and at <= each.ended_at < at + 0.1 for each in history.attempts):
                 continue  # a circuit that opens during a job's claim requeues it
             if (

@@ -101,7 +101,7 @@ def finished_job_keeps_an_unfinished_record(history: History, finding: Finding) 
     holders = [job.attempts[-1].replica] if 200 in job.statuses else history.list_pods(job.service)
     exited = [pod for pod in holders if pod.created_at <= job.last_seen_at <= pod.gone_at]
     has_lacked_redis = any(
-        history.had(REDIS_DOWN, pod.gone_at - PROPAGATION_SECONDS, pod.gone_at, pods=[pod]) for pod in exited
+        history.had(REDIS_FAULTS, pod.gone_at - PROPAGATION_SECONDS, pod.gone_at, pods=[pod]) for pod in exited
     )
     return has_lacked_redis or history.had({"redis-failover"}, since=job.last_seen_at)
 

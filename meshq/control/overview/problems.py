@@ -536,7 +536,7 @@ def _find_call_problems(overview: Overview) -> Iterator[MeshProblem]:
                 remedy=f"`meshq stat {format_topic(call['to'])}` shows the queue wait and the processing time.",
                 topic=call["to"],
             )
-        elif (call["callSeconds"] or 0) >= SLOW_CALL_TIMEOUT_RATIO * call["timeoutSeconds"]:
+        elif call["timeoutSeconds"] and (call["callSeconds"] or 0) >= SLOW_CALL_TIMEOUT_RATIO * call["timeoutSeconds"]:
             yield MeshProblem(
                 f"slow-calls:{name}",
                 WARNING,

@@ -14,7 +14,6 @@ from typing import Any
 from meshq.control.overview.capture import build_capture_records, build_capture_rows
 from meshq.control.overview.stats import GoldenMetrics, Traffic, VersionKey, percentiles_as_json
 from meshq.core import names
-from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS
 from meshq.core.protocol.topology import NAME_PREFIX
 from meshq.core.registry import views
 from meshq.core.registry.instances import ServiceRecord, Snapshot
@@ -202,6 +201,7 @@ def build_call_records(snapshot: Snapshot, stats: GoldenMetrics, callers: Iterab
 def _call_record(name: str, snapshot: Snapshot, stats: GoldenMetrics) -> dict[str, Any]:
     caller, _, topic = name.partition(">")
     traffic = stats.calls.get((caller, topic), Traffic())
+    timeout_ms = snapshot.get_policy(names.get_topic_service(topic)).timeout_ms
     return {
         "from": names.format_sender(caller, names.get_namespace(topic)),
         "to": topic,
@@ -211,6 +211,6 @@ def _call_record(name: str, snapshot: Snapshot, stats: GoldenMetrics) -> dict[st
         "successRate": traffic.success_rate,
         "latencySeconds": percentiles_as_json(traffic.stats.latency),
         "callSeconds": round_finite(traffic.estimate_call_seconds(), digits=4),
-        "timeoutSeconds": (snapshot.get_policy(names.get_topic_service(topic)).timeout_ms or DEFAULT_TIMEOUT_MS) / 1000,
+        "timeoutSeconds": None if timeout_ms is None else timeout_ms / 1000,
         "inFlight": stats.pending_calls.get((caller, topic), 0),
     }

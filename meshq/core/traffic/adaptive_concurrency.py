@@ -35,7 +35,7 @@ SMOOTHING_SAMPLES = 8
 
 
 class RunningRequest(Struct, eq=False):
-    """A request between `AdaptiveConcurrencyLimit.start` and `finish` or `discard`."""
+    """A request between `AdaptiveConcurrencyLimit.start` and its outcome or `discard`."""
 
     started_at: float
     """In monotonic seconds."""
@@ -61,7 +61,10 @@ class AdaptiveConcurrencyLimit:
         """The latency of a request that runs alone. It rises at once and falls slowly, like Finagle's Peak EWMA."""
         self._cost: float | None = None
         """The moving average of the app's time per request, as a fraction of the timeout."""
+        self._call_timeout = inf
+        """After how many seconds the latest call that had queued gave up. Many clients send no deadline."""
         self._last_response_at = -inf
+        self._last_contended_at = -inf
         self._latest_answered_start = -inf
         self._running: dict[RunningRequest, None] = {}
         self._idle_calls: set[RunningRequest] = set()
@@ -120,55 +123,63 @@ class AdaptiveConcurrencyLimit:
         else:
             self._job_count -= 1
 
-    def finish(
-        self, request: RunningRequest, now: float, timeout: float, *, has_response: bool, has_timed_out: bool
-    ) -> None:
-        """End a request, and adjust the limit to its latency.
+    def record_response(self, request: RunningRequest, now: float, timeout: float) -> None:
+        """End a request that the app has served at `now`. It is late if that has taken more than `timeout` seconds."""
+        self.discard(request)
+        seconds = now - request.started_at
+        seconds_per_request = seconds / request.concurrency
+        is_in_order = not self._is_overtaken(request, now)
+        self._last_response_at = now
+        self._latest_answered_start = max(self._latest_answered_start, request.started_at)
+
+        if self._baseline_seconds is None or request.concurrency == 1:
+            if not self._is_uncontended(seconds):  # the work itself has become slower
+                self._overload_threshold = inf
+            self._baseline_seconds = max(seconds, _update_average(self._baseline_seconds, seconds))
+        elif is_in_order:  # not even a serial app would need this long for shorter requests
+            self._baseline_seconds = max(self._baseline_seconds, seconds_per_request)
+
+        if is_in_order and not self._is_uncontended(seconds):
+            self._last_contended_at = now
+            # Nothing has failed, so rule out a slow dependency: the latency must be about that of a serial app.
+            is_serial = UNCONTENDED_LATENCY_FACTOR * seconds_per_request >= self._baseline_seconds
+            if is_serial and seconds > timeout:
+                self._lower_parallelism(request, seconds / timeout)
+        timeout_fraction = seconds / (min(timeout, self._call_timeout) if request.is_call else timeout)
+        self._raise_parallelism(request, seconds, timeout_fraction)
+        if is_in_order or not request.is_call:
+            self._update_cost(request, timeout_fraction)
+        self._update_limits()
+
+    def record_timeout(self, request: RunningRequest, now: float, timeout: float, *, may_be_poll: bool = False) -> None:
+        """End a request that has timed out or lost its client.
 
         Args:
             request: The result of `start`.
             now: The monotonic time at which the app has ended the request, in seconds.
-            timeout: The seconds within which it should have done so. If it has not, the request is *late*.
-            has_response: Whether the app has done all of the request's work.
-            has_timed_out: Whether the app was asked to stop, which a late request need not be.
+            timeout: The seconds for which its client has waited.
+            may_be_poll: Whether it counts only if recent responses have shown contention too.
         """
         self.discard(request)
         seconds = now - request.started_at
-        may_have_queued = self._may_have_queued(request, seconds, has_timed_out=has_timed_out)
-        if has_response:
-            self._last_response_at = now
-            self._latest_answered_start = max(self._latest_answered_start, request.started_at)
-            if self._baseline_seconds is None or request.concurrency == 1:
-                self._baseline_seconds = max(seconds, _update_average(self._baseline_seconds, seconds))
-            self._raise_parallelism(request, seconds, is_slow=not self._is_fast(seconds / timeout))
-            is_late = seconds > timeout and not self._is_uncontended(seconds)
-        else:
-            # A call that had too little time left shows nothing, as long as others succeed.
-            had_time = seconds > (self._baseline_seconds or 0.0)
-            if not had_time and now - self._last_response_at < timeout:
+        had_time = seconds > (self._baseline_seconds or 0.0)
+        if self._is_overtaken(request, now) or (not had_time and now - self._last_response_at < timeout):
+            return
+        if request.is_call:  # a job's timeout is rare and costly, so it needs less evidence
+            if had_time and request.concurrency == 1:  # concurrency is not the cause
+                self._overload_threshold = inf
+            is_poll = may_be_poll and request.started_at > self._last_contended_at + timeout
+            if is_poll or not self._can_queueing_explain(request, seconds):
                 return
-            if had_time and request.is_call and request.concurrency == 1:
-                self._overload_threshold = inf  # concurrency is not the cause
-            seconds = max(seconds, timeout)
-            is_late = True
-
-        cost = seconds / timeout / request.concurrency
-        if is_late and may_have_queued and request.concurrency > 1:
-            # As long as nothing times out, a second request stays, which corrects a wrong estimate by overtaking.
-            minimum = max(int(_get_throughput_limit(cost)), 1 if has_timed_out else 2)
-            self._overload_threshold = min(self._overload_threshold, request.concurrency)
-            self._job_parallelism = _step_down(self._job_parallelism, minimum)
-            self._call_parallelism = _step_down(self._call_parallelism, minimum)
-        # Fast calls must not raise the limit for slow jobs.
-        if not request.is_call or (may_have_queued and not self._job_count):
-            self._cost = _update_average(self._cost, cost)
+            self._call_timeout = timeout
+        timeout_fraction = max(1.0, seconds / timeout)
+        if request.concurrency > 1:
+            self._lower_parallelism(request, timeout_fraction)
+        self._update_cost(request, timeout_fraction)
         self._update_limits()
 
-    def _may_have_queued(self, request: RunningRequest, seconds: float, *, has_timed_out: bool) -> bool:
-        if self._latest_answered_start > request.started_at + OVERTAKING_MARGIN * seconds:
-            return False
-        # A job's timeout is rare and costly, so it counts even if the baseline is from much shorter jobs.
-        return self._can_queueing_explain(request, seconds) or (has_timed_out and not request.is_call)
+    def _is_overtaken(self, request: RunningRequest, now: float) -> bool:
+        return self._latest_answered_start > request.started_at + OVERTAKING_MARGIN * (now - request.started_at)
 
     def _is_fast(self, timeout_fraction: float) -> bool:
         """Return whether `max_concurrency` such requests would finish in half the timeout, even one by one."""
@@ -181,14 +192,16 @@ class AdaptiveConcurrencyLimit:
     def _is_uncontended(self, seconds: float) -> bool:
         return seconds <= UNCONTENDED_LATENCY_FACTOR * (self._baseline_seconds or 0.0)
 
-    def _raise_parallelism(self, request: RunningRequest, seconds: float, *, is_slow: bool) -> None:
+    def _raise_parallelism(self, request: RunningRequest, seconds: float, timeout_fraction: float) -> None:
+        is_slow = not self._is_fast(timeout_fraction)
         lowest = self._job_parallelism if is_slow else self._call_parallelism
         if lowest == self._max_concurrency:
             return
         is_uncontended = self._is_uncontended(seconds)
         # One request too many adds only 1/n to the latency, so disproving an overload takes a stricter test.
         has_not_slowed = seconds <= (self._baseline_seconds or 0.0) * (1 + 0.5 / request.concurrency)
-        if has_not_slowed and request.concurrency >= self._overload_threshold:
+        would_threshold_fit = 2 * timeout_fraction * self._overload_threshold <= request.concurrency
+        if would_threshold_fit or (has_not_slowed and request.concurrency >= self._overload_threshold):
             self._overload_threshold = inf
         cutoff = request.started_at - OVERTAKING_MARGIN * seconds
         overtaken_count = sum([other.started_at < cutoff for other in self._running if other not in self._idle_calls])
@@ -205,6 +218,16 @@ class AdaptiveConcurrencyLimit:
         self._call_parallelism = step_up(self._call_parallelism)
         if is_slow:  # fast requests do not show how the app handles slow ones
             self._job_parallelism = min(step_up(self._job_parallelism), self._call_parallelism)
+
+    def _lower_parallelism(self, request: RunningRequest, timeout_fraction: float) -> None:
+        minimum = max(1, int(_get_throughput_limit(timeout_fraction / request.concurrency)))
+        self._overload_threshold = min(self._overload_threshold, request.concurrency)
+        self._job_parallelism = _step_down(self._job_parallelism, minimum)
+        self._call_parallelism = _step_down(self._call_parallelism, minimum)
+
+    def _update_cost(self, request: RunningRequest, timeout_fraction: float) -> None:
+        if not (request.is_call and self._job_count):  # fast calls must not raise the limit for slow jobs
+            self._cost = _update_average(self._cost, min(1.0, timeout_fraction / request.concurrency))
 
     def _update_limits(self) -> None:
         if self._cost is not None and self._is_fast(self._cost):

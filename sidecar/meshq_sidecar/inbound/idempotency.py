@@ -90,7 +90,7 @@ class ClaimToken(NamedTuple):
     attempt: int
     is_durable: bool
     is_long_job: bool = False
-    """Whether the message's timeout exceeds the default app timeout."""
+    """Whether the message's configured timeout exceeds `LONG_JOB_SECONDS`."""
 
 
 class _WatchedClaim(NamedTuple):

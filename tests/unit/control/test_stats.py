@@ -182,6 +182,10 @@ async def test_slow_dependency_is_shown_for_its_caller(harness: Harness) -> None
 
     (row,) = (await harness.cli("stat", "web", "-o", "json")).json()
     assert (row["callee"], row["successRate"], row["latencySeconds"]["p95"]) == ("embed.v1", 1, about(20))
+    assert "takes about" not in (await harness.cli("check")).out
+
+    await harness.set_route("embed", timeout="30s")
+    await asyncio.sleep(HEARTBEAT_SECONDS)
     assert "‼ embed@1 takes about 20 s to respond to calls from web" in (await harness.cli("check")).out
 
     await harness.set_route("embed", timeout="2m")

@@ -61,7 +61,9 @@ async def test_overloaded_app_works_near_its_capacity(
     harness: Harness, workers: int, seconds: int, is_cancellable: bool
 ) -> None:
     ocr, web = await start_autoscaled(harness)
-    Model(ocr, workers, seconds, is_cancellable=is_cancellable)
+    model = Model(ocr, workers, seconds, is_cancellable=is_cancellable)
+    unrepresentative = iter([0.4 * seconds])
+    model.get_seconds = lambda: next(unrepresentative, seconds)
 
     assert await count_successes(web, rate=3, seconds=70, skip=30) >= 0.85 * 40
 
@@ -69,7 +71,8 @@ async def test_overloaded_app_works_near_its_capacity(
 async def test_long_polls_leave_the_other_slots_usable(harness: Harness) -> None:
     ocr, web = await start_autoscaled(harness)
     Model(ocr, workers=100, seconds=3)
-    assert await count_successes(web, rate=1, seconds=3) == 3
+    for _ in range(3):  # the app has not responded to anything yet
+        await asyncio.wait([web.call("ocr", "GET /poll", headers={"Meshq-Timeout": "20s"}) for _ in range(9)])
 
     for timeout in ("20s", "2m"):  # the first polls are abandoned, and the second ones take over a minute
         polls = [web.call("ocr", "GET /poll", headers={"Meshq-Timeout": timeout}) for _ in range(9)]
@@ -82,6 +85,7 @@ async def test_slow_dependency_does_not_lower_the_throughput_of_a_concurrent_app
     ocr, web = await start_autoscaled(harness)
     model = Model(ocr, workers=100, seconds=0.5)
     assert await count_successes(web, rate=3, seconds=5) == 15
+    await web.call("ocr", "POST /", headers={"Meshq-Timeout": "100ms"})  # one impatient client changes nothing
     model.get_seconds = lambda: 4
     assert await count_successes(web, rate=3, seconds=15) == 45
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 
-from meshq import Context, Service
+from meshq import Context, Service, batch
 from tests.support.harness import AppRequest, Harness, Pod
 
 BRIEF = {"MESHQ_APP_TIMEOUT": "2s", "MESHQ_RETRY": "3:1s", "MESHQ_SUBSCRIBE": "scans:scanned=/event"}
@@ -198,3 +198,32 @@ async def test_overdue_sdk_handler_is_cancelled_and_awaited(
     await asyncio.sleep(20)
 
     assert (starts, (await ocr.result(job_id)).json()) == (expected, "done")
+
+
+async def test_overdue_handler_gets_the_result_of_its_running_batch(harness: Harness) -> None:
+    ocr = await harness.start_client("ocr", MESHQ_APP_TIMEOUT="2s")
+    service = Service("ocr", mesh=ocr.sdk())
+
+    @batch(max_size=4)
+    async def predict(attempts: list[int]) -> list[int]:
+        await asyncio.sleep(4)
+        return attempts
+
+    @service.post("/")
+    async def convert(ctx: Context) -> int:
+        return await predict(ctx.attempt)
+
+    await ocr.serve(service)
+    job_id = await ocr.send("ocr")
+    await asyncio.sleep(5)
+
+    assert (await ocr.result(job_id)).json() == 1
+
+
+async def test_body_that_ends_because_of_the_timeout_is_no_success(harness: Harness) -> None:
+    ocr = await harness.start("ocr", **BRIEF)
+    await ocr.send("ocr")
+
+    (await ocr.app.next_request()).transport.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\npage 1 of 9")
+
+    assert (await ocr.app.next_request()).attempt == 2

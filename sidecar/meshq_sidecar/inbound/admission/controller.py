@@ -152,8 +152,6 @@ class Admission:
         """A separate budget, so that results cannot block other messages during a store outage."""
         self.circuit_breaker = CircuitBreaker(has_healthy_peer, metrics, self._on_circuit_change)
         self.adaptive_limit = AdaptiveConcurrencyLimit(concurrency)
-        self._call_timeout = min(LONG_JOB_SECONDS, settings.app_timeout_seconds)
-        """After how many seconds the latest abandoned call gave up. Many clients send no deadline."""
         self._outbound_call_count = 0
         if self._is_concurrency_configured:
             self.adaptive_limit.assume_full_parallelism()
@@ -210,8 +208,7 @@ class Admission:
     def set_outbound_call_count(self, count: int) -> None:
         """Allow for the handlers that await a call of their own, which may have to come back to this instance."""
         self._outbound_call_count = count
-        if self.adaptive_limit.total_limit < self._max_concurrency:
-            self._apply_concurrency_limit()
+        self.apply_adaptive_limit()
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
         """Limit calls if the service has a scaling policy, so that excess calls wait for new replicas."""
@@ -540,14 +537,16 @@ class Admission:
         outcome = slot.outcome
         now = self._clock.monotonic()
         is_overdue = slot in self._overdue
-        has_response = isinstance(outcome, HttpResponse)
-        if has_response or (is_overdue and not slot.parked_seconds):
+        if isinstance(outcome, HttpResponse):
             timeout = slot.timeout
-            if self._is_concurrency_configured and has_response:  # only failed attempts override that setting
+            if self._is_concurrency_configured:  # only failed attempts override that setting
                 timeout = max(timeout, now - slot.measurement.started_at)
-            self._adapt_limit(slot.measurement, timeout, has_response=has_response, has_timed_out=is_overdue)
+            self.adaptive_limit.record_response(slot.measurement, now, timeout)
+        elif is_overdue and not slot.parked_seconds:
+            self.adaptive_limit.record_timeout(slot.measurement, now, slot.timeout)
         else:
             self.adaptive_limit.discard(slot.measurement)
+        self.apply_adaptive_limit()
         if isinstance(outcome, HttpResponse):
             self.memory.reserve_response(slot.message.lease.delivery, outcome)
         elif outcome is None or is_overdue:
@@ -555,21 +554,9 @@ class Admission:
         if not is_deferral(slot.message.request, outcome, self._clock.mesh_ms()):
             self.circuit_breaker.record(slot.message, outcome, now - slot.started_at)
 
-    def finish_call(self, measurement: RunningRequest, gave_up_after: float | None) -> None:
-        """Learn from a call that the app has served, or whose client gave up so many seconds after sending it."""
-        if gave_up_after:
-            self._call_timeout = gave_up_after
-        has_response = gave_up_after is None
-        self._adapt_limit(measurement, self._call_timeout, has_response=has_response, has_timed_out=not has_response)
-
-    def _adapt_limit(
-        self, measurement: RunningRequest, timeout: float, *, has_response: bool, has_timed_out: bool
-    ) -> None:
-        previous_limit = self.adaptive_limit.total_limit
-        self.adaptive_limit.finish(
-            measurement, self._clock.monotonic(), timeout, has_response=has_response, has_timed_out=has_timed_out
-        )
-        if min(previous_limit, self.adaptive_limit.total_limit) < self._max_concurrency:
+    def apply_adaptive_limit(self) -> None:
+        """Follow a change of `adaptive_limit`."""
+        if self._has_scaling_policy and self.adaptive_call_limit != self.slots.limit:
             self._apply_concurrency_limit()
 
     def _on_slow_job_end(self) -> None:

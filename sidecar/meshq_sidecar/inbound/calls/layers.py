@@ -27,6 +27,7 @@ from meshq.core.delivery.decisions import (
     decide_before_call,
 )
 from meshq.core.delivery.poison_requests import BLOCK_SCORE_THRESHOLD, PoisonRequestDetector
+from meshq.core.delivery.timeouts import LONG_JOB_SECONDS
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.grpc import GRPC
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
@@ -129,19 +130,23 @@ def measure(context: InboundContext, inner: Serve, message: Message) -> Awaitabl
 
 
 async def _run_measured(context: InboundContext, inner: Serve, message: Message) -> Attempt:
-    admission = context.admission
-    measurement = admission.adaptive_limit.start(context.clock.monotonic(), is_call=True)
+    assert message.call is not None
+    limit = context.admission.adaptive_limit
+    measurement = limit.start(context.clock.monotonic(), is_call=True)
     try:
         attempt = await inner(message)
     except BaseException:
-        admission.adaptive_limit.discard(measurement)
+        limit.discard(measurement)
         raise
-    gave_up_after = measure_timeout(context, message, attempt.outcome)
-    is_success = isinstance(attempt.outcome, HttpResponse) and attempt.outcome.effective_status < 400
-    if is_success or gave_up_after is not None:
-        admission.finish_call(measurement, gave_up_after)
+    now = context.clock.monotonic()
+    if timeout := measure_timeout(context, message, attempt.outcome):
+        may_be_poll = message.request.method == "GET" or message.call.idle_since is not None
+        limit.record_timeout(measurement, now, timeout, may_be_poll=may_be_poll)
+    elif isinstance(attempt.outcome, HttpResponse) and attempt.outcome.effective_status < 400:
+        limit.record_response(measurement, now, timeout=LONG_JOB_SECONDS)
     else:  # errors are usually fast, whatever the load
-        admission.adaptive_limit.discard(measurement)
+        limit.discard(measurement)
+    context.admission.apply_adaptive_limit()
     return attempt
 
 

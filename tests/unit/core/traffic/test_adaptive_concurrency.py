@@ -42,7 +42,8 @@ class BacklogSimulation:
                 until = self.seconds + timeout if late else ends
                 heapq.heappush(in_flight, (until, messages, request, late))
             self.seconds, _, request, late = heapq.heappop(in_flight)
-            limiter.finish(request, self.seconds, timeout, has_response=not late, has_timed_out=late)
+            record = limiter.record_timeout if late else limiter.record_response
+            record(request, self.seconds, timeout)
 
 
 @pytest.mark.parametrize(("duration", "timeout"), [(1.0, 4.0), (8.0, 60.0), (1.0, 60.0), (19.0, 60.0)])
@@ -83,7 +84,7 @@ def test_concurrency_limit_costs_at_most_15_percent_for_an_app_with_unlimited_wo
 def test_limit_rises_to_maximum_after_first_fast_response() -> None:
     limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY)
     assert (limiter.job_limit, limiter.learned_limit) == (INITIAL_LIMIT, None)
-    limiter.finish(limiter.start(0, is_call=False), 0.002, TIMEOUT, has_response=True, has_timed_out=False)
+    limiter.record_response(limiter.start(0, is_call=False), 0.002, TIMEOUT)
     assert (limiter.job_limit, limiter.learned_limit) == (MAX_CONCURRENCY, None)
     limiter.start(1, is_call=False)
     assert limiter.job_limit == INITIAL_LIMIT, "the workload may differ after a pause"
@@ -92,14 +93,15 @@ def test_limit_rises_to_maximum_after_first_fast_response() -> None:
 @given(
     st.integers(1, 100),
     st.floats(0.1, 3600),
-    st.lists(st.tuples(st.floats(0, 3600), st.booleans(), st.booleans(), st.booleans()), max_size=100),
+    st.lists(st.tuples(st.floats(0, 3600), st.booleans(), st.booleans()), max_size=100),
 )
 def test_limit_stays_between_one_and_maximum(
-    max_concurrency: int, timeout: float, outcomes: list[tuple[float, bool, bool, bool]]
+    max_concurrency: int, timeout: float, outcomes: list[tuple[float, bool, bool]]
 ) -> None:
     limiter = AdaptiveConcurrencyLimit(max_concurrency)
-    requests = [limiter.start(0, is_call=is_call) for _, is_call, _, _ in outcomes]
-    for request, (seconds, _, has_response, has_timed_out) in zip(requests, outcomes, strict=True):
-        limiter.finish(request, seconds, timeout, has_response=has_response, has_timed_out=has_timed_out)
+    requests = [limiter.start(0, is_call=is_call) for _, is_call, _ in outcomes]
+    for request, (seconds, _, has_response) in zip(requests, outcomes, strict=True):
+        record = limiter.record_response if has_response else limiter.record_timeout
+        record(request, seconds, timeout)
         assert 1 <= limiter.job_limit <= limiter.total_limit <= max_concurrency
     assert limiter.has_capacity
