@@ -179,6 +179,7 @@ class KubernetesController:
         self._reconcile_needed.set()  # `initial_sync` ran without the registry
         for kind, cache in self._caches.items():
             self._tasks.start(cache.run(), f"watch Kubernetes objects: {kind.name}")
+        self._watch_secrets()
         self._tasks.start(self._reconcile_loop(get_replica_state), "reconcile Kubernetes objects")
         self._tasks.start(self._write_loop(), "write statuses to Kubernetes")
         self._tasks.start(self._refresh_events(), "recreate expired Kubernetes Events")

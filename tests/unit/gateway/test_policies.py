@@ -1,5 +1,6 @@
 """GatewayPolicy resources, external authorization, and the response policy of generated responses."""
 
+import asyncio
 import json
 from base64 import b64encode
 from pathlib import Path
@@ -10,7 +11,7 @@ from meshq.core.http import HttpResponse
 from meshq.gateway.kube.objects import Kind
 from tests.support.gateway import RunningGateway
 from tests.support.gateway_cluster import ClusterGateway, RecordingApp
-from tests.support.http_tools import connected
+from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, connected
 
 WEB = "backendRefs: [{name: web, port: 80}]"
 ORDERS = "backendRefs: [{group: meshq.io, name: orders}]"
@@ -53,6 +54,20 @@ async def test_rule_policy_overrides_only_its_own_keys_and_status_url_survives_k
             401,
             404,
         ]
+
+
+async def test_route_created_with_its_secret_during_startup_never_returns_500(tmp_path: Path) -> None:
+    async with ClusterGateway(tmp_path) as gateway:
+        gateway.put(Kind.POLICY_SECRET, "keys", secret(acme="k1"))
+        gateway.put(Kind.POLICY, "all", policy("access: {clients: keys}"))
+        gateway.put_route("admin", f"{{{ORDERS}}}")
+
+        async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
+            response = await gateway.request("GET /")
+            while response.status == 404:
+                response = await gateway.request("GET /")
+
+        assert response.status == 401
 
 
 @pytest.mark.parametrize("failure", ["error", "missing CRD"])
