@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from meshq.broker.embedded.broker import EmbeddedHub
 from meshq.core.protocol.declarations import QueueSpec, Topology
+from meshq.core.registry.instances import InstanceState
 from meshq.gateway.app import Gateway
 from meshq.gateway.config.loader import load_config
 from meshq.interfaces import HttpHandler
@@ -120,8 +121,13 @@ class RunningGateway:
         sidecar = Sidecar(settings, *self._connections(settings.service), self._clock)
         await sidecar.start()
         self._stack.push_async_callback(sidecar.stop)
-        await self.wait_for_state(settings.service, "ready")
+        await until(lambda: self._is_ready(settings))
         return sidecar
+
+    def _is_ready(self, settings: Settings) -> bool:
+        """Return whether the gateway sees this very instance as ready. Its service may have others."""
+        instances = self.gateway.sidecar.watcher.snapshot.get_instances(settings.service)
+        return any(instance.id == settings.instance and instance.state is InstanceState.READY for instance in instances)
 
     async def wait_for_state(self, name: str, state: str = "") -> None:
         """Wait until the gateway sees an instance in this state, or none at all."""

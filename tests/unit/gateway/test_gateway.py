@@ -15,7 +15,6 @@ import pytest
 import trustme
 
 from meshq.core.http import HttpResponse, get_header
-from meshq.core.registry.instances import InstanceState
 from meshq.gateway.config.loader import parse_config
 from meshq.gateway.config.model import LoadedConfig
 from meshq.gateway.forwarded_headers import Peer
@@ -302,11 +301,6 @@ async def test_mirrored_request_with_an_idempotency_key_reaches_both_versions(tm
         await gateway.start_service("orders")
         await gateway.start_service("orders", shadow, service_version="2.0.0")
 
-        def ready() -> int:
-            instances = gateway.gateway.sidecar.watcher.snapshot.services["orders"].instances
-            return [each.state for each in instances].count(InstanceState.READY)
-
-        await until(lambda: ready() == 2)
         response = await gateway.request("POST /\nIdempotency-Key: k", b"5 EUR")
         assert (response.status, response.body) == (200, b"5 EUR")
         await until(lambda: mirrored)
