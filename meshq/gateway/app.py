@@ -18,7 +18,7 @@ from meshq.core.names import InvalidNameError, format_service, qualify
 from meshq.core.selectors import Address
 from meshq.gateway.access import AccessGuardFactory
 from meshq.gateway.async_results import AsyncResults
-from meshq.gateway.backend_client import BackendClient, EndpointTable
+from meshq.gateway.backend_client import BackendClient
 from meshq.gateway.config.loader import load_config
 from meshq.gateway.config.model import LoadedConfig
 from meshq.gateway.kube.controller import KubernetesController, ReplicaState
@@ -233,7 +233,7 @@ class Gateway:
                 base_config=self._loaded_config,
                 apply_config=self._apply_config,
                 is_valid_key_pair=is_valid_key_pair,
-                set_endpoints=self._set_endpoints,
+                set_endpoints=self._backend_client.set_endpoints,
                 max_body_bytes=self._max_body_ceiling,
                 has_namespaces=bool(self._settings.namespace),
             )
@@ -273,9 +273,6 @@ class Gateway:
         self._certificate_validities = await asyncio.to_thread(read_certificate_validities, loaded_config)
         self._apply_limits(loaded_config)
         await self._listeners.reconfigure(loaded_config, tls_contexts)
-
-    def _set_endpoints(self, endpoints: EndpointTable) -> None:
-        self._backend_client.endpoints = endpoints
 
     def _start_jwks_downloads(self, key_sets: "frozenset[JwksKeySet]") -> "list[asyncio.Task[None]]":
         """Start the downloads that are due. They run concurrently, so that a slow issuer delays nothing else."""

@@ -7,7 +7,7 @@ with the gateway's own sidecar, and a `ServicePort` over plain HTTP.
 
 import random
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -18,6 +18,7 @@ from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailu
 from meshq.core.names import get_namespace
 from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call, CaptureOptions
 from meshq.core.registry.capture import CaptureCaller
+from meshq.core.registry.instances import Instance
 from meshq.core.selectors import Address
 from meshq.core.traffic.capture import find_mesh_only_reason, find_policy_reason
 from meshq.core.traffic.routing import TERMINATING_STATES
@@ -42,8 +43,8 @@ class ReadyEndpoints(NamedTuple):
     """The endpoints that have no sidecar, as far as Kubernetes objects show."""
     meshed: Sequence[Address | None]
     """The mesh address of each endpoint that has one; None if its service name is invalid."""
-    has_known_sidecars: Mapping[str, bool]
-    """For each mesh service to which the endpoints may belong, whether any pod shows a sidecar of that service."""
+    known_sidecars: Mapping[str, Collection[str]]
+    """For each mesh service to which the endpoints may belong, the instance IDs of the pods that show its sidecar."""
     cluster_address: Endpoint
     """The Service's cluster IP and port, under which the capture table lists it."""
 
@@ -59,10 +60,31 @@ class BackendClient:
         self.sender = caller.sender
         self.endpoints: EndpointTable = {}
         """The only addresses to which the gateway forwards requests. It may be replaced at any time."""
+        self._recognized_registrations: set[tuple[str, str, int]] = set()
+        """(service, instance ID, generation) of the registered sidecars whose pods an earlier endpoint table showed."""
         self._caller = caller
         self._namespace = get_namespace(caller.sender.service)
         self._pool = pool
         self._direct_mirrors_in_flight = 0
+
+    def set_endpoints(self, endpoints: EndpointTable) -> None:
+        """Replace the endpoint table, and remember which registrations belong to the pods of the old one.
+
+        A registration can outlast its pod, because snapshots lag and a killed sidecar does not deregister. It must not
+        count as an unrecognized sidecar then, which would stop the requests to the remaining pods.
+        """
+        snapshot = self.sender.snapshots.snapshot
+        self._recognized_registrations = {
+            (service, instance.id, instance.generation)
+            for old_endpoints in self.endpoints.values()
+            for service, instance_ids in old_endpoints.known_sidecars.items()
+            for instance in snapshot.get_instances(service)
+            if instance.id in instance_ids or self._is_recognized(instance)
+        }
+        self.endpoints = endpoints
+
+    def _is_recognized(self, instance: Instance) -> bool:
+        return (instance.service, instance.id, instance.generation) in self._recognized_registrations
 
     def resolve(self, backend: Address | ServicePort) -> Address | ServicePort | None:
         """Return the current destination, or None if it is invalid. A bare name is in the gateway's namespace.
@@ -79,7 +101,7 @@ class BackendClient:
             # A Service without a selector becomes valid when its service registers.
             return address if self._is_mesh_only(address.service, has_known_sidecars=False) else None
         address = random.choice(endpoints.meshed) if endpoints.meshed else backend.mesh_address
-        if any(self._is_mesh_only(service, is_known) for service, is_known in endpoints.has_known_sidecars.items()):
+        if any(self._is_mesh_only(service, bool(ids)) for service, ids in endpoints.known_sidecars.items()):
             return address
         if not endpoints.direct or self._fails_closed(endpoints.cluster_address):
             return address if backend.is_meshed else backend
@@ -101,8 +123,10 @@ class BackendClient:
             return True
         if find_policy_reason(snapshot, service) or snapshot.requires_mesh(service):
             return True
-        is_running = any(instance.state not in TERMINATING_STATES for instance in snapshot.get_instances(service))
-        return is_running and not has_known_sidecars
+        return not has_known_sidecars and any(
+            instance.state not in TERMINATING_STATES and not self._is_recognized(instance)
+            for instance in snapshot.get_instances(service)
+        )
 
     def should_stream(self, destination: Address | ServicePort, call: Call) -> bool:
         """Return whether a destination from `resolve` accepts a small request body while it is still arriving."""

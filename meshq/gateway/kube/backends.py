@@ -15,7 +15,14 @@ from functools import cached_property
 from itertools import product
 
 from meshq.core.ip import is_forbidden_backend_address, parse_ip_address
-from meshq.core.names import SERVICE_PATTERN, format_service, get_namespace, qualify, split_namespace
+from meshq.core.names import (
+    SERVICE_PATTERN,
+    format_service,
+    get_namespace,
+    qualify,
+    sanitize_instance_id,
+    split_namespace,
+)
 from meshq.core.registry import capture
 from meshq.core.selectors import Address, parse_address
 from meshq.gateway.backend_client import ReadyEndpoints
@@ -77,7 +84,7 @@ class BackendResolver:
         self.endpoints: dict[ServicePort, ReadyEndpoints] = {}
         """The ready endpoints of each valid Service port that has been resolved."""
         self._resolved_ports: dict[tuple[str, str, int | str | None], ResolvedBackend] = {}
-        self._sidecar_names: dict[str, set[str]] = {}
+        self._known_sidecars: dict[str, dict[str, set[str]]] = {}
         self._meshed_endpoints: dict[str, dict[Endpoint, set[str]]] = {}
 
     def review_service(self, ref: KubeObject, namespace: str) -> tuple[list[str], list[str]]:
@@ -271,7 +278,7 @@ class BackendResolver:
         self.endpoints[backend] = ReadyEndpoints(
             direct=sorted(endpoints),
             meshed=list(sidecar_endpoints.values()),
-            has_known_sidecars={each: self._has_known_sidecars(backend.namespace, each) for each in services},
+            known_sidecars={each: self._find_known_sidecars(backend.namespace, each) for each in services},
             cluster_address=(service["spec"].get("clusterIP", ""), port["port"]),
         )
         return unresolved_condition("RefNotPermitted", "; ".join(sorted(errors))) if errors else None
@@ -290,12 +297,16 @@ class BackendResolver:
         objects = [self._objects.get(Kind.MESH_SERVICE, namespace, split_namespace(each)[0]) for each in services]
         return any(obj is not None and obj.get("has_allow") for obj in objects)
 
-    def _has_known_sidecars(self, namespace: str, service: str) -> bool:
+    def _find_known_sidecars(self, namespace: str, service: str) -> set[str]:
+        """Return the instance IDs of the pods that show a sidecar of `service`. Injection uses the pod's name."""
         name, _ = split_namespace(service)
-        if namespace not in self._sidecar_names:
-            pods = self._objects.find(Kind.POD, namespace)
-            self._sidecar_names[namespace] = {pod["service"] for pod in pods if pod["has_sidecar"]}
-        return name in self._sidecar_names[namespace]
+        if namespace not in self._known_sidecars:
+            ids_by_name: dict[str, set[str]] = {}
+            for pod in self._objects.find(Kind.POD, namespace):
+                if pod["has_sidecar"]:
+                    ids_by_name.setdefault(pod["service"], set()).add(sanitize_instance_id(pod["metadata"]["name"]))
+            self._known_sidecars[namespace] = ids_by_name
+        return self._known_sidecars[namespace].get(name, set())
 
     def _iter_ready_endpoints(self, service: KubeObject, port_name: str) -> Iterator[tuple[Endpoint, KubeObject]]:
         """Yield each ready endpoint of one of the Service's ports, with its `targetRef`."""

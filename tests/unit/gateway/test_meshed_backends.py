@@ -66,7 +66,7 @@ async def test_ready_pods_serve_while_injection_is_enabled_and_disabled(tmp_path
         await start_old_pod(gateway, backend, app_port)
 
         put_new_pod(gateway, app_port)  # it registers, but is not ready
-        sidecar = await gateway.start_sidecar("web", app_port, namespace="shop", labels="app=web")
+        sidecar = await gateway.start_sidecar("web", app_port, namespace="shop", labels="app=web", instance="new")
         await wait_for_bodies(gateway, b"old")
 
         gateway.put_endpoint(backend, app_port, NEW_ENDPOINT)
@@ -76,11 +76,26 @@ async def test_ready_pods_serve_while_injection_is_enabled_and_disabled(tmp_path
         gateway.put_endpoint(backend, app_port, endpoint="")
         await wait_for_bodies(gateway, b"old")
         await sidecar.stop()
-        await gateway.wait_for_state("web_shop")  # snapshots are rate-limited, so the instance can still be listed
         gateway.put(Kind.POD, "new")
         gateway.put_route("web", f"{{backendRefs: [{{name: {backend}, port: 80}}]}}", "{matches: [{method: PUT}]}")
         await gateway.wait_for_status(500, "PUT /")
         assert (await gateway.request("GET /")).body == b"old"
+
+
+@pytest.mark.parametrize(("instance", "body"), [("new", b"old"), ("unrecognized", b"new")])
+async def test_registration_that_outlasts_its_pod_does_not_stop_direct_requests(
+    tmp_path: Path, instance: str, body: bytes
+) -> None:
+    async with gateway_and_app(tmp_path) as (gateway, app_port):
+        put_new_pod(gateway, app_port)
+        await start_old_pod(gateway, "web", app_port)
+        await gateway.start_sidecar("web", app_port, namespace="shop", instance=instance)
+
+        gateway.put(Kind.POD, "new")
+        gateway.put_route("web", "{backendRefs: [{name: web, port: 80}]}", "{matches: [{method: PUT}]}")
+        await gateway.wait_for_status(500, "PUT /")
+
+        assert (await gateway.request("GET /")).body == body
 
 
 @pytest.mark.parametrize("backend", ["web", "web-public"])
