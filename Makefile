@@ -93,7 +93,7 @@ test-slow: need-test-tools  ## Run the rest of the main suite, as CI does
 check-suite = $(if $(filter-out $(1),$(SUITE)),$(error unknown SUITE "$(SUITE)"; choose from: $(1)))
 
 # tests/conftest.py assigns each extended test to one part. A part that fails does not stop the others.
-test-suites := contract e2e capture faults broker-faults peers browser docker kubernetes
+test-suites := contract e2e apps capture faults broker-faults peers browser docker kubernetes
 test-all:  ## Run the extended suite, or a part: SUITE=faults
 	@$(call check-suite,$(test-suites)) status=0; summary=; \
 	for suite in $(or $(SUITE),$(test-suites)); do \
@@ -112,6 +112,9 @@ test-all-contract: try-seaweedfs
 
 test-all-e2e: try-seaweedfs try-postgresql need-h2spec need-grpc-suites .venv/mcp build/tools/oasdiff
 	@$(call run-suite,$(call workers,3) --one-rabbitmq)
+
+test-all-apps: try-llama
+	@$(call run-suite,$(call workers,3) --one-rabbitmq tests/e2e/apps)
 
 test-all-capture: try-seaweedfs
 	@$(prepare) etcd etcdctl rclone
@@ -238,6 +241,7 @@ lock: .venv/.locked  ## Update the dependency lock files
 	@$(compile) --upgrade --constraint requirements.lock examples/search/requirements.in -o examples/search/requirements.lock
 	@$(compile) --upgrade --group browser -o tests/support/browser.lock
 	@$(compile) --upgrade --group mcp -o tests/support/mcp.lock
+	@$(compile) --upgrade --group llm -o tests/support/llm.lock
 	@$(compile) --upgrade --group celery -o $(shop)/celery.lock
 	@$(compile) --upgrade --group job-peers -o benchmarks/job-peers.lock
 	@printf 'hatchling\n' | $(compile) --constraint requirements.lock - -o sidecar/build.lock

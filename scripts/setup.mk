@@ -1,7 +1,7 @@
 # Installs the prerequisites of the Makefile's targets: Python packages, servers and tools.
 
 .PHONY: need-python need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-helm
-.PHONY: need-kubernetes need-seaweedfs need-postgresql need-h2spec need-grpc-suites need-keda need-compose
+.PHONY: need-kubernetes need-seaweedfs need-postgresql need-h2spec need-grpc-suites need-keda need-compose need-llama
 
 bin := .venv/bin
 # Each target installs only the Python packages that it needs into .venv. Each of these sets includes the one before.
@@ -98,6 +98,16 @@ need-postgresql: .venv/.locked
 	@command -v postgres >/dev/null || test -x .venv/postgresql/bin/postgres || \
 		micromamba create --quiet --yes --prefix $(CURDIR)/.venv/postgresql --override-channels --channel conda-forge postgresql=18
 
+# Install llama.cpp from conda-forge into .venv (needs micromamba), and a small model from Hugging Face.
+need-llama: .venv/llama/bin/llama-server build/model.gguf
+
+.venv/llama/bin/llama-server: | .venv/.locked
+	@micromamba create --quiet --yes --prefix $(CURDIR)/.venv/llama --override-channels --channel conda-forge 'llama.cpp=9222=cpu*'
+
+build/model.gguf: tests/e2e/apps/build_model.py .venv/llm
+	@echo "make: building $@ (the first run downloads 270 MB)"
+	@mkdir -p $(@D) && PYTHONPATH=.venv/llm $(bin)/python $< $@
+
 # $(call debian-package,PACKAGE,REASON): install the package as root on Debian; otherwise fail with instructions.
 define debian-package
 if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
@@ -165,7 +175,7 @@ need-browser: .venv/browser
 	@command -v chromium >/dev/null || command -v chromium-browser >/dev/null || command -v google-chrome >/dev/null || \
 		{ $(call debian-package,chromium fonts-dejavu-core,the dashboard tests need Chromium); }
 
-.venv/browser .venv/mcp: .venv/%: tests/support/%.lock .venv/.locked
+.venv/browser .venv/llm .venv/mcp: .venv/%: tests/support/%.lock .venv/.locked
 	@$(install-apart)
 
 .venv/search: examples/search/requirements.lock .venv/.locked

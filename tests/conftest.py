@@ -65,7 +65,7 @@ collect_ignore = [
     "upgrade",  # needs the second release that `make test-upgrade` installs
 ]
 
-SUITES = ("contract", "e2e", "capture", "faults", "broker-faults", "peers", "browser", "docker", "kubernetes")
+SUITES = ("contract", "e2e", "apps", "capture", "faults", "broker-faults", "peers", "browser", "docker", "kubernetes")
 
 NO_DOCKER_MESSAGE = "no Docker engine is available"
 
@@ -100,6 +100,8 @@ def _get_suite(item: pytest.Function) -> str | None:
         return None
     if folder == "fault":
         return "broker-faults" if "fault_cluster" in item.fixturenames else "faults"
+    if item.nodeid.startswith("tests/e2e/apps/"):
+        return "apps"
     return "capture" if folder == "capture" else "e2e"
 
 

@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        suite: [contract, e2e, capture, faults, broker-faults, peers, browser, docker, kubernetes]
+        suite: [contract, e2e, apps, capture, faults, broker-faults, peers, browser, docker, kubernetes]
     steps:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with:
