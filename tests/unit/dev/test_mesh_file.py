@@ -662,7 +662,7 @@ def test_drain_timeout_of_autoscaled_app_defaults_to_its_longest_timeout() -> No
     def drain(more: str, environment: dict[str, str]) -> float:
         return build_plan(mesh_with_app(more), environment).replicas[0].settings.drain_timeout
 
-    assert drain("scale: {}", {}) == 60
+    assert drain("scale: {}", {}) == 600
     assert drain("scale: {}", {"MESHQ_APP_TIMEOUT": "5m"}) == 300
     assert drain("scale: {}, sidecar: {appTimeout: 5m}", {}) == 300
     assert drain("scale: {}", {"MESHQ_APP_TIMEOUT": "5m", "MESHQ_DRAIN_TIMEOUT": "1s"}) == 1

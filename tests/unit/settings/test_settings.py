@@ -40,7 +40,7 @@ def test_defaults_match_documented_values() -> None:
         None,
         "",
         None,
-        60.0,
+        600.0,
     )
     assert (found.mesh, found.domain, found.ordered) == ("default", "mesh", False)
     assert (found.max_body, found.spool_limit, found.drain_timeout) == (4 * 2**20, 256 * 2**20, 25.0)

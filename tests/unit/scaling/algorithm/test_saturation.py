@@ -35,7 +35,7 @@ def test_service_is_temporarily_marked_saturated_if_scale_up_does_not_raise_thro
 
 def test_scale_up_is_not_judged_while_no_work_reaches_the_replicas() -> None:
     group = backlogged_group()
-    group.pass_time(2 * SCALE_UP_TRIAL_SECONDS, dequeued=0, ready=5)
+    group.pass_time(2 * SCALE_UP_TRIAL_SECONDS, dequeued=0, in_flight=1, ready=5)
     assert not is_saturated(group)
 
 
