@@ -63,7 +63,8 @@ class AdaptiveConcurrencyLimit:
         """The moving average of the app's time per request, as a fraction of the timeout."""
         self._call_timeout = inf
         """After how many seconds the latest call that had queued gave up. Many clients send no deadline."""
-        self._last_response_at = -inf
+        self._silent_since = -inf
+        """Since when the app has had requests without responding to any."""
         self._last_contended_at = -inf
         self._latest_answered_start = -inf
         self._running: dict[RunningRequest, None] = {}
@@ -103,6 +104,8 @@ class AdaptiveConcurrencyLimit:
                 self._cost = None
                 self._update_limits()
             self._job_count += 1
+        if not self._running:
+            self._silent_since = now
         request = RunningRequest(now, len(self._running) - len(self._idle_calls) + 1, is_call)
         self._running[request] = None
         return request
@@ -129,7 +132,7 @@ class AdaptiveConcurrencyLimit:
         seconds = now - request.started_at
         seconds_per_request = seconds / request.concurrency
         is_in_order = not self._is_overtaken(request, now)
-        self._last_response_at = now
+        self._silent_since = now
         self._latest_answered_start = max(self._latest_answered_start, request.started_at)
 
         if self._baseline_seconds is None or request.concurrency == 1:
@@ -162,8 +165,9 @@ class AdaptiveConcurrencyLimit:
         """
         self.discard(request)
         seconds = now - request.started_at
-        had_time = seconds > (self._baseline_seconds or 0.0)
-        if self._is_overtaken(request, now) or (not had_time and now - self._last_response_at < timeout):
+        # A request that has spent most of its timeout in the queue says little about the app.
+        had_time = seconds > (self._baseline_seconds or timeout / 2)
+        if self._is_overtaken(request, now) or (not had_time and now - self._silent_since < timeout):
             return
         if request.is_call:  # a job's timeout is rare and costly, so it needs less evidence
             if had_time and request.concurrency == 1:  # concurrency is not the cause

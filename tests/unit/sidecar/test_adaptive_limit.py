@@ -95,6 +95,16 @@ async def test_slow_dependency_does_not_lower_the_throughput_of_a_concurrent_app
     assert await count_successes(web, rate=3, seconds=30, skip=20) == 30
 
 
+async def test_backlog_of_nearly_expired_calls_does_not_lower_the_limit_of_a_new_instance(harness: Harness) -> None:
+    ocr, web = await start_autoscaled(harness)
+    await ocr.stop()
+    successes = harness.spawn(count_successes(web, rate=5, seconds=12, skip=6))
+    await asyncio.sleep(5)
+    Model(await harness.start("ocr"), workers=100, seconds=2.4)
+
+    assert await successes == 30
+
+
 async def test_lowered_limit_admits_nested_calls_and_long_polls(harness: Harness) -> None:
     ocr, web = await start_autoscaled(harness)
     Model(ocr, workers=1, seconds=2)
