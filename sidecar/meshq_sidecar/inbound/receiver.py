@@ -66,6 +66,7 @@ class Receiver:
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
         """Update the consumers when this service's route policy or instances have changed."""
+        self.admission.on_snapshot(snapshot)
         self.parents.on_snapshot(snapshot)
         updated_ms = snapshot.policy_updated_ms.get(self._context.identity.service)
         has_changed = updated_ms != self._policy_updated_ms
