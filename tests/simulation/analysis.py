@@ -361,6 +361,10 @@ def _is_in_quarantine(history: History, message: Message, at: float) -> bool:
         loss_count = len({*ends, *(end for end in kills if candidate.sent_at <= end <= at)})
         return candidate.is_durable and (loss_count > 1 or any(history.had({"app-crash"}, end, end) for end in ends))
 
+    if not message.is_durable:  # calls to the route of a crash wait while one of its calls is tried again
+        resent = [each.message for each in history.list_open(at) if not each.message.is_durable]
+        ends = [each.ended_at for call in resent for each in call.attempts if each.ended_at <= at]
+        return any(history.had({"app-crash"}, end, end, pods=history.list_pods(message.service)) for end in ends)
     return is_suspect(message) and any(is_suspect(each.message) for each in history.list_open(at))
 
 

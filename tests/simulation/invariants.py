@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
+from meshq_sidecar.inbound.calls.grpc import WATCH_AFTER_SECONDS
 from tests.simulation import analysis
 from tests.simulation.analysis import (
     BROKEN_INSTANCE,
@@ -309,12 +310,23 @@ def _list_work_starts(history: History) -> list[tuple[float, Attempt]]:
     return [(at, each) for each in history.attempts for at in (each.started_at, each.wait_ended_at) if at < NEVER]
 
 
+def _may_be_watch(attempt: Attempt, at: float) -> bool:
+    """Return whether a gRPC call cannot be told from an idle server stream, which needs no slot."""
+    call = attempt.message
+    has_deadline = call.is_timeout_sent and not call.has_default_timeout
+    return (
+        call.kind == "grpc" and not has_deadline and at >= attempt.started_at + WATCH_AFTER_SECONDS - ROUNDING_SECONDS
+    )
+
+
 @invariant(4)
 def app_concurrency_holds(history: History) -> Iterator[Finding]:
     scenario = history.scenario
     for at, attempt in _list_work_starts(history):
         peers = tuple(each for each in analysis.list_working(history, at) if each.replica is attempt.replica)
         peers = tuple(each for each in peers if each.message.is_durable or scenario.limits_calls)
+        if scenario.has("defaults"):
+            peers = tuple(each for each in peers if not _may_be_watch(each, at))
         if len(peers) > (DEFAULT_SLOTS if scenario.has("defaults") else scenario.slots):
             yield Finding(at, f"{attempt.replica.name} ran {[each.message.name for each in peers]}", attempts=peers)
 
@@ -506,7 +518,8 @@ def broken_instance_is_ejected(history: History) -> Iterator[Finding]:
         calls = [each for each in history.attempts if each.fault == fault.name and not each.message.is_durable]
         calls = [each for each in calls if each.replica is fault.replica]
         avoidable = tuple(each for each in calls if analysis.is_avoidable(history, each, failures_to_detect=5))
-        if len(avoidable) > MAX_EJECTION_PROBES:
+        counts_by_caller = Counter(each.message.pods[0] for each in avoidable)
+        if max(counts_by_caller.values(), default=0) > MAX_EJECTION_PROBES:
             last = avoidable[-1]
             yield Finding(
                 last.started_at, f"{len(avoidable)} more calls went to {last.replica.name}", attempts=avoidable

@@ -16,8 +16,9 @@ from tests.simulation.analysis import (
     PROPAGATION_SECONDS,
     REDIS_DOWN,
     REDIS_FAULTS,
+    REDIS_LOSS,
 )
-from tests.simulation.history import History
+from tests.simulation.history import History, Replica
 from tests.simulation.invariants import Check, Finding
 from tests.simulation.scenario import MAX_ATTEMPTS, Scenario
 
@@ -91,19 +92,28 @@ def eviction_is_suspended(history: History, finding: Finding) -> bool:
 
 
 @known_defect(
-    invariants.redis_keys_return, invariants.listed_state_is_true, seed=1, options="jobs,slow,cancel,node-drain"
+    invariants.redis_keys_return,
+    invariants.listed_state_is_true,
+    invariants.job_runs_once,
+    seed=1,
+    options="jobs,slow,cancel,node-drain",
 )
 def finished_job_keeps_an_unfinished_record(history: History, finding: Finding) -> bool:
-    """Nothing repairs a record whose last update is lost, because its holder exits without Redis or Redis fails over."""
+    """Nothing repairs a record whose last update is lost, because its holder exits without Redis or Redis loses it."""
     job = finding.message
+
+    def has_exited_without_redis(pod: Replica) -> bool:
+        return history.had(REDIS_FAULTS, pod.gone_at - PROPAGATION_SECONDS, pod.gone_at, pods=[pod])
+
+    if "ran again" in finding.detail:  # a second submission of its key has found the unfinished record
+        first = finding.attempts[0]
+        lacked_redis = history.had(REDIS_DOWN, first.ended_at, first.ended_at, pods=[first.replica])
+        return len(job.submissions) > 1 and lacked_redis and has_exited_without_redis(first.replica)
     if job is None or job.final_state == "pending" or job.last_seen_at > finding.at:
         return False
     holders = [job.attempts[-1].replica] if 200 in job.statuses else history.list_pods(job.service)
     exited = [pod for pod in holders if pod.created_at <= job.last_seen_at <= pod.gone_at]
-    has_lacked_redis = any(
-        history.had(REDIS_FAULTS, pod.gone_at - PROPAGATION_SECONDS, pod.gone_at, pods=[pod]) for pod in exited
-    )
-    return has_lacked_redis or history.had({"redis-failover"}, since=job.last_seen_at)
+    return any(map(has_exited_without_redis, exited)) or history.had(REDIS_LOSS, since=job.last_seen_at)
 
 
 @known_defect(
