@@ -44,7 +44,8 @@ def update_scale_up_trial(history: ScalingHistory, sample: Sample) -> ScalingHis
     history = replace(history, throughput=throughput)
     if not sample.waiting or _is_limited_by_streams(sample):
         return replace(history, scale_up_trial=None, saturated_until=_NOT_SATURATED)
-    if not rate and sample.in_flight < (sample.ready or 1):  # work does not reach all replicas, as in a broker outage
+    has_idle_replica = sample.in_flight is not None and sample.in_flight < (sample.ready or 1)
+    if has_idle_replica and not rate:  # work does not reach all replicas, as in a broker outage
         return replace(history, scale_up_trial=None)
     return _advance_trial(history, previous_sample, sample, throughput)
 
