@@ -44,6 +44,8 @@ class HttpRequest(NamedTuple):
     """A body that is large or arrives slowly, or the client's side of a WebSocket connection. `body` is then None."""
     accepts_stream: bool = False
     """For a request to an `HttpClient`: whether the response may have a `stream`. Otherwise it is buffered."""
+    reply_credit: int = 0
+    """For a request over a link that accepts a stream: the body size above which the response must be one, or 0."""
     idle_timeout: float | None = None
     """For a request to an `HttpClient`: seconds that replace the client's limit on a silent response stream."""
     protocol: str = ""

@@ -50,6 +50,10 @@ def _ignore(*_: object) -> None:
     pass
 
 
+def _keep_high_water(_: int) -> int:
+    return HIGH_WATER_BYTES
+
+
 class BodyStream:
     """A pipe with backpressure from one writer to one reader, on one event loop.
 
@@ -65,7 +69,11 @@ class BodyStream:
     Attributes:
         on_writable: Called when `is_writable` may have become true. It is never called from within `write`.
         on_cancel: Called once if the reader cancels before `end` or `abort`.
-        on_memory_change: Called with `memory_bytes` when that changes. `MemoryBudget.charge` sets it.
+        on_memory_change: Called with `memory_bytes` when that changes, and returns `high_water_bytes`.
+            `MemoryShare.charge` sets it.
+        high_water_bytes: How many unread bytes pause the writer. Flow-control windows follow it.
+        is_whole: Whether the sender has the complete body, and streams it only for flow control. A receiver that has
+            the memory collects such a body, and treats it as if it had arrived in one piece.
         error: Why the stream was aborted, as a sentence without a full stop; "" if it was not.
         max_bytes: A size limit, which anyone may set. A write that would exceed it sets `is_too_large` and aborts.
         trailers: The trailers that were passed to `end`.
@@ -81,9 +89,11 @@ class BodyStream:
         "_on_readable",
         "error",
         "expects_continue",
+        "high_water_bytes",
         "is_closed",
         "is_too_large",
         "is_tunnel",
+        "is_whole",
         "length",
         "max_bytes",
         "on_cancel",
@@ -101,7 +111,9 @@ class BodyStream:
         self.expects_continue = expects_continue
         self.on_writable: Callable[[], object] = _ignore
         self.on_cancel: Callable[[], object] = _ignore
-        self.on_memory_change: Callable[[int], object] = _ignore
+        self.on_memory_change: Callable[[int], int] = _keep_high_water
+        self.high_water_bytes = HIGH_WATER_BYTES
+        self.is_whole = False
         self.error = ""
         self.max_bytes: int | None = None
         self.is_too_large = False
@@ -119,9 +131,12 @@ class BodyStream:
         self._done_callbacks: list[Callable[[BodyStream], object]] = []
 
     @classmethod
-    def from_bytes(cls, body: bytes, trailers: Sequence[tuple[bytes, bytes]] = ()) -> "BodyStream":
+    def from_bytes(
+        cls, body: bytes, trailers: Sequence[tuple[bytes, bytes]] = (), *, is_whole: bool = False
+    ) -> "BodyStream":
         """Return a stream that already holds the complete `body`."""
         stream = cls(None if trailers else len(body))  # in HTTP/1.1, trailers cannot follow a Content-Length
+        stream.is_whole = is_whole
         stream.write(body)
         stream.end(trailers)
         return stream
@@ -173,7 +188,7 @@ class BodyStream:
     @property
     def is_writable(self) -> bool:
         """Whether the reader has started and wants more data. `write` does not check this."""
-        return self.is_started and not self.is_closed and self.buffered_bytes < HIGH_WATER_BYTES
+        return self.is_started and not self.is_closed and self.buffered_bytes < self.high_water_bytes
 
     def write(self, data: bytes) -> None:
         """Append `data` to the body, unless the stream is closed. Exceeding `length` closes it, without `on_cancel`."""
@@ -191,7 +206,7 @@ class BodyStream:
         else:
             self._chunks.append(data)
         self.written_bytes += len(data)
-        self.on_memory_change(self.memory_bytes)
+        self.high_water_bytes = self.on_memory_change(self.memory_bytes)
         self._notify_reader()
 
     def end(self, trailers: Sequence[tuple[bytes, bytes]] = ()) -> None:
@@ -237,7 +252,7 @@ class BodyStream:
             remaining -= len(part)
         data = b"".join(parts)
         self.read_bytes += len(data)
-        self.on_memory_change(self.memory_bytes)
+        self.high_water_bytes = self.on_memory_change(self.memory_bytes)
         if self.is_closed and not chunks:
             self._finish(StreamOutcome.ABORTED if self.error else StreamOutcome.COMPLETED)
         elif data and not self._is_notifying and self.is_writable:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from meshq.core.diagnostics.findings import abbreviate_list, is_renewal_overdue
 from meshq.core.names import InvalidNameError, format_service, qualify
 from meshq.core.selectors import Address
+from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.gateway.access import AccessGuardFactory
 from meshq.gateway.async_results import AsyncResults
 from meshq.gateway.backend_client import BackendClient
@@ -164,25 +165,32 @@ class Gateway:
             app_concurrency=ASYNC_RESULT_CONCURRENCY,
         )
         self._settings = settings
-        self._max_pending_bytes = settings.max_memory // 2
+        memory = MemoryBudget(settings.max_memory)
         limits = HttpLimits(
             max_body=settings.max_body,
             max_stream_body=settings.max_stream_body,
             max_header_bytes=settings.max_header,
             max_connections=2 * loaded_config.config.limits.waiting,
             max_slow_request_bytes=settings.max_memory // 4,
-            max_unread_stream_bytes=settings.max_memory // 2,
             stream_write_timeout=settings.stream_idle_seconds,
         )
         self._listeners = GatewayListeners(
             addresses,
             loaded_config,
             limits,
-            settings.max_memory,
+            memory,
             handler_factory=lambda port, peer: self._proxy.get_handlers(port, peer),  # the proxy is created below
         )
         self.sidecar = Sidecar(
-            settings, broker, registry, store, clock, listeners=self._listeners, tracer=tracer, reads_whole_mesh=True
+            settings,
+            broker,
+            registry,
+            store,
+            clock,
+            listeners=self._listeners,
+            tracer=tracer,
+            reads_whole_mesh=True,
+            memory=memory,
         )
         self.sidecar.caller.sender.claim_check.min_upload_rate = MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
         self._async_results = AsyncResults(self.sidecar.requests_api.get_status, self.sidecar.signing_keys)
@@ -193,15 +201,13 @@ class Gateway:
             max_connections=limits.max_connections,
             stream_idle_timeout=settings.stream_idle_seconds,
             is_local=False,
+            memory=memory.outbound,
         )
         self._client_pool = ClientPool(create_client, MAX_BACKEND_CLIENTS)
         self._backend_client = BackendClient(self.sidecar.caller, self._client_pool)
         self._max_body_ceiling = limits.max_request_body
         self._proxy = GatewayProxy(
-            compile_config(loaded_config, self._guard_factory),
-            self._backend_client,
-            self._async_results,
-            self._max_pending_bytes,
+            compile_config(loaded_config, self._guard_factory), self._backend_client, self._async_results
         )
         self._apply_limits(loaded_config)
         self._tasks = BackgroundTasks()
@@ -210,7 +216,7 @@ class Gateway:
         max_pending_requests = loaded_config.config.limits.waiting
         client = self.sidecar.caller.request_reply_client
         for calls in (client.calls, client.inbox.external_calls):
-            calls.set_limits(max_pending_requests, self._max_pending_bytes)
+            calls.max_calls = max_pending_requests
         self._proxy.set_max_pending(max_pending_requests)
         self._proxy.live_uploads.configured_limit = loaded_config.config.limits.live_uploads
         max_body_bytes = loaded_config.config.limits.max_body

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from meshq.core.errors import Code, Problem
 from meshq.core.ip import get_client_id
-from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
+from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.gateway.config.model import GatewayLimits, LoadedConfig
 from meshq.gateway.forwarded_headers import Peer, build_network_matcher
 from meshq.gateway.tls import TlsContexts, format_client_certificate, load_tls_contexts
@@ -60,7 +60,7 @@ class GatewayListeners:
         addresses: IP addresses to bind each port to.
         loaded_config: The initial configuration.
         limits: Limits of the HTTP servers, which the configuration's `limits` override.
-        max_memory_bytes: Memory budget for request and response bodies.
+        memory: The gateway's memory budget.
         handler_factory: Returns the request handler and the filters of a connection, given the local port and the peer.
 
     Raises:
@@ -74,7 +74,7 @@ class GatewayListeners:
         addresses: Sequence[str],
         loaded_config: LoadedConfig,
         limits: HttpLimits,
-        max_memory_bytes: int,
+        memory: MemoryBudget,
         handler_factory: HandlerFactory,
     ) -> None:
         self._addresses = addresses
@@ -85,10 +85,7 @@ class GatewayListeners:
         self._base_limits = limits
         self._configured_limits = _configure_limits(limits, loaded_config.config.limits)
         self._idle_timeout_ms = loaded_config.config.limits.idle_timeout
-        # Request bodies get three quarters of the memory: half for pending requests (see proxy.py), and a quarter for
-        # requests that are still being read. The last quarter is for responses.
-        self._body_budget = MemoryBudget(max_memory_bytes * 3 // 4)
-        self._response_budget = ResponseBufferBudget(max_memory_bytes // 4)
+        self._memory = memory
         self._connection_tracker = ConnectionTracker()
         self._handler_factory = handler_factory
         self._is_kubernetes_managed = loaded_config.config.kubernetes is not None
@@ -157,10 +154,7 @@ class GatewayListeners:
     async def _open_port(self, port_spec: PortSpec) -> None:
         """Listen on one port at every address, or raise PortUnavailableError."""
         http2_connection_class = Http2Connection if port_spec.http2 else None
-        server = Server(
-            self._configured_limits, self._response_budget, self._connection_tracker, http2_connection_class
-        )
-        server.body_budget = self._body_budget
+        server = Server(self._configured_limits, self._memory, self._connection_tracker, http2_connection_class)
         self._servers[port_spec] = server
 
         def get_tls_context() -> ssl.SSLContext:  # called for each connection, so that reloaded certificates apply

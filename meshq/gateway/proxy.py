@@ -47,7 +47,7 @@ from meshq.core.names import bare_host
 from meshq.core.protocol.call import Call, JobOptions, parse_call
 from meshq.core.selectors import Address
 from meshq.core.streams import HIGH_WATER_BYTES, BodyStream
-from meshq.core.traffic.memory_budget import MemoryBudget
+from meshq.core.traffic.memory_budget import MemoryShare, count_large_body_bytes
 from meshq.gateway.access import AccessGuard
 from meshq.gateway.async_results import ANONYMOUS, AsyncResults, Principal
 from meshq.gateway.backend_client import BackendClient
@@ -113,12 +113,9 @@ class GatewayProxy:
         config: The initial configuration.
         backend_client: Sends the calls.
         async_results: Issues and serves the status URLs of `mode: async`.
-        max_pending_bytes: Memory budget for requests that are waiting for a response or streaming one.
     """
 
-    def __init__(
-        self, config: CompiledConfig, backend_client: BackendClient, async_results: AsyncResults, max_pending_bytes: int
-    ) -> None:
+    def __init__(self, config: CompiledConfig, backend_client: BackendClient, async_results: AsyncResults) -> None:
         self.config = config
         """The current configuration. It may be replaced at any time."""
         self.default_max_body_bytes = 0
@@ -126,7 +123,8 @@ class GatewayProxy:
         self._backend_client = backend_client
         self.async_results = async_results
         self.live_uploads = LiveUploads(backend_client.sender)
-        self._memory_budget = MemoryBudget(max_pending_bytes)
+        self._memory = MemoryShare(backend_client.sender.memory)
+        """The share of the requests that are waiting for a response or streaming one, without their large bodies."""
         self._gateway_slots = Slots(limit=0)  # see `set_max_pending`
         self._slots_by_service: dict[str, Slots] = {}
         """Limits pending requests per service, so that one service or client cannot use the gateway's whole limit."""
@@ -521,11 +519,11 @@ class GatewayProxy:
             service_slots = Slots(ceil(gateway_slots.limit * MAX_SHARE_PER_SERVICE))
             self._slots_by_service[service] = service_slots
         has_slot = gateway_slots.has_free_slot(client_id) and service_slots.has_free_slot(client_id)
-        if has_slot and self._memory_budget.has_capacity(size, client_id):
-            return _RequestReservation(gateway_slots, service_slots, self._memory_budget, size, client_id)
+        if has_slot and self._memory.has_capacity(size, client_id):
+            return _RequestReservation(gateway_slots, service_slots, self._memory, size, client_id)
         # The request is rejected. Check again without the client's share, to find out which limit was reached.
         has_slot_for_others = gateway_slots.has_free_slot() and service_slots.has_free_slot()
-        if not has_slot_for_others or not self._memory_budget.has_capacity(size):
+        if not has_slot_for_others or not self._memory.has_capacity(size):
             raise problem_error(Code.UNAVAILABLE, "too many pending requests: retry later")
         code = Code.UNAVAILABLE if has_slot else Code.OVERLOADED
         raise problem_error(code, "too many pending requests from this client: retry later")
@@ -534,14 +532,12 @@ class GatewayProxy:
 class _RequestReservation:
     """Holds a pending request's share of the request and memory limits, and releases it when garbage-collected."""
 
-    __slots__ = ("_client_id", "_gateway_slots", "_memory_budget", "_service_slots", "_size_bytes")
+    __slots__ = ("_client_id", "_gateway_slots", "_memory", "_service_slots", "_size_bytes")
 
-    def __init__(
-        self, gateway_slots: Slots, service_slots: Slots, memory: MemoryBudget, size: int, client: str
-    ) -> None:
+    def __init__(self, gateway_slots: Slots, service_slots: Slots, memory: MemoryShare, size: int, client: str) -> None:
         self._gateway_slots = gateway_slots
         self._service_slots = service_slots
-        self._memory_budget = memory
+        self._memory = memory
         self._size_bytes = size
         self._client_id = client
         gateway_slots.take(client)
@@ -550,7 +546,7 @@ class _RequestReservation:
 
     def release_request_memory(self) -> None:
         """Release the memory of the request's headers and body."""
-        self._memory_budget.release(self._size_bytes - REQUEST_OVERHEAD_BYTES, self._client_id)
+        self._memory.release(self._size_bytes - REQUEST_OVERHEAD_BYTES, self._client_id)
         self._size_bytes = REQUEST_OVERHEAD_BYTES
 
     def hold_for(self, stream: BodyStream) -> None:
@@ -564,7 +560,7 @@ class _RequestReservation:
     def __del__(self) -> None:
         self._gateway_slots.release(self._client_id)
         self._service_slots.release(self._client_id)
-        self._memory_budget.release(self._size_bytes, self._client_id)
+        self._memory.release(self._size_bytes, self._client_id)
 
 
 @dataclass(slots=True, eq=False)
@@ -645,7 +641,7 @@ def _admit_body(request: HttpRequest, rule: CompiledRule, max_body_bytes: int) -
         size = len(request.body or b"")
         if size > max_body_bytes:
             raise ProblemError(_too_large_problem(max_body_bytes))
-        return size
+        return size - count_large_body_bytes(request.body)
     if upload.is_tunnel:
         if rule.is_async:
             raise problem_error(Code.BAD_REQUEST, "this route has `mode: async`, so it cannot serve WebSockets")

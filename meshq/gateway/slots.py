@@ -2,7 +2,7 @@
 
 
 class Slots:
-    """A pool of `limit` slots. It counts operations by the same rule as `MemoryBudget` counts bytes.
+    """A pool of `limit` slots. It counts operations by the same rule as `MemoryShare` counts bytes.
 
     A client may hold only as many slots as remain free. Of 100 slots, one client can take 50, and a second one then 25.
     """

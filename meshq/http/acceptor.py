@@ -31,7 +31,7 @@ ABANDONED_AFTER_SECONDS = 0.5
 ACCEPT_RETRY_SECONDS = 0.1
 """Delay before the next `accept` call after one has failed, usually because no file descriptors are left."""
 
-ProtocolFactory = Callable[[str | None], asyncio.Protocol]
+ProtocolFactory = Callable[[str | None], asyncio.BaseProtocol]
 """Creates a connection's asyncio protocol. Its argument is the client address from the PROXY header, or None."""
 
 

@@ -22,9 +22,8 @@ from uvicorn.server import ServerState
 from meshq.core.errors import Code, Problem
 from meshq.core.http import RAW_REQUEST_KEY, HttpRequest, HttpResponse
 from meshq.core.streams import BodyStream
-from meshq.core.traffic.memory_budget import MemoryReservation
+from meshq.core.traffic.memory_budget import LARGE_BODY_BYTES, MemoryBudget, MemoryReservation
 from meshq.http.connection import (
-    LARGE_BODY_BYTES,
     LINGERING_CLOSE_IDLE_SECONDS,
     MAX_LINGERING_CLOSE_SECONDS,
     HttpConnection,
@@ -58,8 +57,8 @@ class AsgiServer:
     `receive` returns no body. An application that raises `StreamAbortedError` truncates its response.
     """
 
-    def __init__(self, limits: Limits | None = None) -> None:
-        self._server = Server(limits)
+    def __init__(self, limits: Limits | None = None, memory: MemoryBudget | None = None) -> None:
+        self._server = Server(limits, memory)
         self._uvicorn_state = ServerState()
 
     async def listen(self, host: str, port: int, app: ASGIApp, tls: ssl.SSLContext | None = None) -> int:
@@ -318,14 +317,14 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         await send({"type": "http.response.body"})
 
     async def _reserve_body_memory(self, size: int) -> MemoryReservation:
-        body_budget = self._server.body_budget
-        while not body_budget.has_capacity(size):
+        share = self._server.memory.requests
+        while not share.has_capacity(size):
             if self.transport.is_closing():  # otherwise closed connections could leave any number of bodies behind
                 raise ClientDisconnect
             self._memory_available_event.clear()
-            body_budget.call_when_available(size, self._memory_available_event.set)
+            share.call_when_available(size, self._memory_available_event.set)
             await self._memory_available_event.wait()
-        return MemoryReservation(body_budget, size, client="")
+        return MemoryReservation(share, size, client="")
 
     def check_timeouts(self, now: float) -> None:
         """Close the connection if the client is idle, or too slow to send a request head or to read a response."""
@@ -338,14 +337,12 @@ class _AsgiConnection(H11Protocol, HttpConnection):
             self._last_progress_marker = progress_marker
             self._last_progress_at = now
         stalled_seconds = now - self._last_progress_at
-        response_budget = self._server.response_budget
-        self._write_buffer_reservation = (
-            MemoryReservation(response_budget, unsent_bytes, client="") if unsent_bytes else None
-        )
+        share = self._server.memory.outbound
+        self._write_buffer_reservation = MemoryReservation(share, unsent_bytes, client="") if unsent_bytes else None
         if self.flow.read_paused and is_peer_closed(self.transport.get_extra_info("socket"), has_received_eof=False):
             self.abort()  # a paused transport does not notice a disconnect
         elif unsent_bytes:
-            is_over_budget = response_budget.reserved_bytes > response_budget.max_bytes
+            is_over_budget = share.free_bytes < 0
             if stalled_seconds >= self._limits.idle_timeout or (stalled_seconds > 0 and is_over_budget):
                 self._write_buffer_reservation = None
                 self.abort()

@@ -26,7 +26,6 @@ import asyncio
 import math
 import threading
 from collections.abc import Callable
-from functools import lru_cache
 from itertools import takewhile
 from typing import cast
 
@@ -43,12 +42,18 @@ from meshq.core.http import (
     is_valid_method,
     is_valid_target,
 )
-from meshq.core.streams import HIGH_WATER_BYTES, STREAM_DELAY_SECONDS
-from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
+from meshq.core.streams import STREAM_DELAY_SECONDS
+from meshq.core.traffic.memory_budget import (
+    LARGE_BODY_BYTES,
+    LOW_MEMORY_BUFFER_BYTES,
+    MemoryBudget,
+    MemoryReservation,
+    MemoryShare,
+)
 from meshq.http.address import Connect, HttpAddress
 from meshq.http.request_writer import RequestStreamWriter, encode_stream_headers, restore_signed_framing
 from meshq.http.response_reader import ResponseReader
-from meshq.http.sockets import half_close, is_accepted, is_reset, read_data_after_reset, send_quick_ack
+from meshq.http.sockets import get_read_buffer, half_close, is_accepted, is_reset, read_data_after_reset, send_quick_ack
 from meshq.runtime.tasks import BackgroundTasks, noop
 
 _IDEMPOTENT_METHODS = frozenset({b"GET", b"HEAD", b"PUT", b"DELETE", b"OPTIONS", b"TRACE"})
@@ -66,11 +71,6 @@ SHORT_KEEPALIVE_MODE_SECONDS = 60.0
 MIN_LIMIT_INCREASE_DELAY_SECONDS = 0.2
 """Start of the backoff between attempts to raise `Client.app_connection_limit`."""
 MAX_LIMIT_INCREASE_DELAY_SECONDS = 5.0
-DEFAULT_BUDGET_BYTES = 32 * 2**20
-READ_BYTES = 256 * 1024
-"""The size of one read from a socket."""
-LOW_MEMORY_READ_BYTES = 16 * 1024
-"""Replaces `READ_BYTES` while `Client.is_low_on_memory`."""
 _MAX_COALESCED_BODY_BYTES = 64 * 1024
 """Bodies up to this size are concatenated with the head, which is cheaper than writing two buffers."""
 _LARGE_BODY_BYTES = 64 * 1024
@@ -85,12 +85,6 @@ _CONNECTION_AUTH_SCHEMES = (b"ntlm", b"negotiate")
 _AUTH_CHALLENGE_HEADER_BY_STATUS = {401: b"www-authenticate", 407: b"proxy-authenticate"}
 
 ResponseCallback = Callable[[HttpResponse | RequestFailure], None]
-
-
-@lru_cache(maxsize=8)
-def _get_read_buffer(thread_id: int) -> memoryview:
-    """Return the buffer that all connections of a thread share. Its data is copied immediately after each read."""
-    return memoryview(bytearray(READ_BYTES))
 
 
 class _PendingRequest(msgspec.Struct, kw_only=True, eq=False):
@@ -239,8 +233,8 @@ class _ClientConnection(asyncio.BufferedProtocol):
         """Whether the app was asked to stop after its headers, so that an EOF does not prove a complete body."""
         self._stream_writer: RequestStreamWriter | None = None
         self._stream_delay_timer: asyncio.TimerHandle | None = None
-        self._read_buffer = _get_read_buffer(threading.get_ident())
-        self._reservation = MemoryReservation(client.budget, size=0)
+        self._read_buffer = get_read_buffer(threading.get_ident())
+        self._reservation = MemoryReservation(client.memory, size=0)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -317,7 +311,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
         self._reservation.resize(0 if self._pending_request is None else self.reader.buffered_bytes + unsent_bytes)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self._read_buffer[:LOW_MEMORY_READ_BYTES] if self._client.is_low_on_memory else self._read_buffer
+        return self._read_buffer[:LOW_MEMORY_BUFFER_BYTES] if self._client.memory.is_low else self._read_buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         pending_request = self._pending_request
@@ -336,7 +330,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
             return
         send_quick_ack(self._transport)
         self._update_reservation()
-        is_large = reader.buffered_bytes > HIGH_WATER_BYTES
+        is_large = reader.min_body_bytes >= LARGE_BODY_BYTES
         if reader.stream is not None or (is_large and self._client.must_stream_early(pending_request.request)):
             self.advance_response_stream()
         elif reader.headers_complete and not had_head and _streams_slow_response(pending_request.request):
@@ -372,14 +366,11 @@ class _ClientConnection(asyncio.BufferedProtocol):
                 pending_request.timeout = idle_timeout
                 pending_request.restart_timeout_from_activity()
             self._update_reservation()
-            self._client.budget.charge(response.stream)
+            self._client.memory.charge(response.stream)
             response.stream.on_writable = self._resume_reading
             response.stream.on_cancel = lambda: self.abort("the response was cancelled")
             on_done(response)
-        is_full = not response.stream.is_writable or (
-            response.stream.buffered_bytes > 0 and self._client.is_low_on_memory
-        )
-        if is_full and self.reader.outcome is None and self.is_usable:
+        if not response.stream.is_writable and self.reader.outcome is None and self.is_usable:
             self._transport.pause_reading()
 
     def _resume_reading(self) -> None:
@@ -531,8 +522,8 @@ class Client:
         is_local: Whether the server is on this host, which is the only case in which its listen backlog is visible.
         awaits_cancelled: Whether cancelling a request only half-closes its connection. The request then ends when the
             app responds or closes its side, or when it times out. Otherwise the connection is aborted.
-        budget: The memory budget to which incomplete responses and the buffers of streams are charged. By default the
-            client has its own.
+        memory: The share to which incomplete responses and the buffers of streams are charged. By default, the client
+            has a budget of its own.
         connect: Opens the connections, if they are not ordinary ones to `host`.
     """
 
@@ -550,10 +541,10 @@ class Client:
         sibling: "Client | None" = None,
         is_local: bool = True,
         awaits_cancelled: bool = False,
-        budget: MemoryBudget | None = None,
+        memory: MemoryShare | None = None,
         connect: Connect | None = None,
     ) -> None:
-        self.budget = budget or MemoryBudget(DEFAULT_BUDGET_BYTES)
+        self.memory = memory or MemoryBudget().outbound
         self.awaits_cancelled = awaits_cancelled
         self._is_local = is_local
         self._port = port
@@ -593,15 +584,10 @@ class Client:
         self._closed = False
         self._all_closed_event = asyncio.Event()
 
-    @property
-    def is_low_on_memory(self) -> bool:
-        """Whether half of the budget is in use. Responses are then streamed early, and buffer only one small read."""
-        return 2 * self.budget.reserved_bytes > self.budget.max_bytes
-
     def must_stream_early(self, request: HttpRequest) -> bool:
         """Return whether to stream an incomplete response now, because buffering it could pin too much memory."""
         # The response to an upload waits for its reader even if it is buffered.
-        return request.accepts_stream and (request.stream is not None or self.is_low_on_memory)
+        return request.accepts_stream and (request.stream is not None or self.memory.is_low)
 
     def request(self, request: HttpRequest, timeout: float, on_done: ResponseCallback) -> Callable[[], None]:
         """Send a request; see `interfaces.HttpClient`. `on_done` is never called before this method returns."""

@@ -2,11 +2,11 @@
 
 `Server` (server.py) and its connections know each other through these types:
 
-- `ConnectionOwner` is the server as a connection sees it: limits, memory budgets and timers.
+- `ConnectionOwner` is the server as a connection sees it: limits, memory budget and timers.
 - `ManagedConnection` is any accepted connection as the server sees it, even one that does not carry HTTP.
 - `HttpConnection` adds what the server needs to shed load when it runs out of connections or memory.
 
-A memory budget is a byte limit that all connections share, and a reservation is the part that one body holds.
+The memory budget is a byte limit for the whole process, and a reservation is the part that one body holds.
 """
 
 import asyncio
@@ -15,15 +15,13 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from meshq.core.errors import Code, Problem, ProblemError
-from meshq.core.http import HttpRequest, HttpResponse
+from meshq.core.http import IDEMPOTENT_METHODS, HttpRequest, HttpResponse
 from meshq.core.streams import BodyStream
-from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
+from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
 from meshq.http.request import CHUNKED, Limits, RequestHead
 from meshq.interfaces import HttpHandler, RejectionFilter, StreamFilter, StreamUndecidedError, UpgradedConnection
 from meshq.runtime.tasks import noop
 
-LARGE_BODY_BYTES = 256 * 1024
-"""A body of this size or more needs a reservation in the server's memory budget before it is read."""
 MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE = 64 * 1024
 """Minimum upload rate for a large body while other requests are waiting for the memory that it has reserved.
 
@@ -64,12 +62,12 @@ class HttpConnection(asyncio.Protocol, ABC):
     def reject_slow_requests(self) -> None:
         """Reject this connection's slowly arriving requests. Requests already at the handler still get responses."""
 
-    def count_unread_stream_bytes(self) -> int:
-        """Return the bytes buffered for streamed responses (see `Limits.max_unread_stream_bytes`)."""
+    def count_unread_response_bytes(self) -> int:
+        """Return the memory held by the responses that the client has not read yet."""
         return 0
 
-    def abort_unread_streams(self, excess_bytes: int) -> None:
-        """Free `excess_bytes` of `count_unread_stream_bytes`, or all of them."""
+    def abort_unread_responses(self, excess_bytes: int) -> None:
+        """Free `excess_bytes` of `count_unread_response_bytes`, or all of them."""
         self.abort()
 
     @abstractmethod
@@ -96,12 +94,12 @@ class ConnectionOwner(Protocol):
     closing: bool
     """Whether the server is shutting down, so that connections close after their next response."""
 
-    body_budget: MemoryBudget
-    """The memory budget for the large bodies of requests in flight."""
-    response_budget: ResponseBufferBudget
-    """The memory budget for responses that clients have not read yet."""
+    memory: MemoryBudget
     http2_factory: "Http2Factory | None"
     """Creates HTTP/2 connections. None if HTTP/2 is disabled."""
+
+    def reserve_response(self, size: int) -> MemoryReservation:
+        """Count response bytes that a client has not read yet."""
 
     def now(self) -> float: ...
     def call_soon(self, callback: Callable[[], None]) -> None: ...
@@ -136,14 +134,16 @@ class ClientContext(NamedTuple):
     """Can change the error response with which the server itself rejects a request's body."""
     stream_filter: StreamFilter | None = None
     """Decides whether the handler takes a slowly arriving body as a stream. Without it, such a body is buffered."""
-    streams_when_full: bool = False
-    """Whether a body that waits for the memory budget counts as slowly arriving, and so can be streamed."""
+    waits_for_memory: bool = True
+    """Whether the body of an idempotent request waits until it fits into memory, so that the call can be retried."""
     diversion: Diversion | None = None
     is_lenient: bool = False
     """Whether to accept harmless deviations from the HTTP grammar; see `RequestReader`."""
-    on_http1_incomplete_body: Callable[[RequestHead], None] = noop
-    """Called when the server starts to buffer a body that has not fully arrived with its head."""
     on_http1_close: Callable[[], None] = noop
+
+    def must_wait_for_memory(self, head: RequestHead) -> bool:
+        """Return whether a body that does not fit into memory waits, instead of being streamed like a slow one."""
+        return self.waits_for_memory and head.method.decode("latin-1") in IDEMPOTENT_METHODS
 
     def offer_stream(self, head: RequestHead, retry_later: Callable[[], None]) -> BodyStream | None:
         """Return a stream for a body that arrives slowly, or None if the server must keep buffering it."""
@@ -173,10 +173,10 @@ def get_min_body_rate(server: ConnectionOwner, reserved_bytes: int) -> float:
 
     Args:
         server: The server that owns the connection.
-        reserved_bytes: The size of the body's reservation in `server.body_budget`.
+        reserved_bytes: The size of the body for which memory is reserved.
     """
     limits = server.limits
-    if limits.trusts_clients or not server.body_budget.has_waiters:
+    if limits.trusts_clients or not server.memory.requests.has_waiters:
         return limits.min_body_bytes_per_second
     rate_to_finish_in_time = reserved_bytes / limits.idle_timeout
     return max(limits.min_body_bytes_per_second, min(MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE, rate_to_finish_in_time))

@@ -10,7 +10,7 @@ from meshq.core.errors import Code
 from meshq.core.grpc import CONTENT_TYPE, MESSAGE_PREFIX_BYTES, Status, has_grpc_content_type
 from meshq.core.http import HttpResponse, get_error_code
 from meshq.core.streams import BodyStream, StreamOutcome
-from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
+from meshq.core.traffic.memory_budget import MemoryReservation, MemoryShare
 
 STATUS_BY_CODE: dict[str, Status] = {
     Code.BAD_ADDRESS: Status.INVALID_ARGUMENT,
@@ -31,8 +31,8 @@ STATUS_BY_CODE: dict[str, Status] = {
 }
 
 
-def to_grpc_response(response: HttpResponse, budget: MemoryBudget) -> HttpResponse:
-    """Return the response to a gRPC call. `budget` limits the memory for the incomplete messages of streams."""
+def to_grpc_response(response: HttpResponse, memory: MemoryShare) -> HttpResponse:
+    """Return the response to a gRPC call. `memory` limits the memory for the incomplete messages of streams."""
     code = get_error_code(response)
     # Only an error that this sidecar created is converted, because its body is known to be problem+json. The header's
     # case identifies it: HTTP/2 header names are lowercase, so a relayed response cannot have `Meshq-Error`.
@@ -42,7 +42,7 @@ def to_grpc_response(response: HttpResponse, budget: MemoryBudget) -> HttpRespon
         mesh_headers = [header for header in response.headers if header[0].startswith(b"Meshq-")]
         return HttpResponse(200, [CONTENT_TYPE, *status_trailers, *mesh_headers])
     if response.stream is not None and has_grpc_content_type(response.headers):
-        return response._replace(stream=_WholeMessageForwarder(response.stream, budget).output)
+        return response._replace(stream=_WholeMessageForwarder(response.stream, memory).output)
     return response
 
 
@@ -52,10 +52,10 @@ class _WholeMessageForwarder:
     A client that receives half a message reports INTERNAL, whatever the trailers say, and does not retry.
     """
 
-    def __init__(self, source: BodyStream, budget: MemoryBudget) -> None:
+    def __init__(self, source: BodyStream, memory: MemoryShare) -> None:
         self._source = source
-        self._budget = budget
-        self._reservation = MemoryReservation(budget, size=0)
+        self._memory = memory
+        self._reservation = MemoryReservation(memory, size=0)
         self._buffer = bytearray()
         # Offsets from the start of `source`. The latest message is the last one whose prefix has arrived.
         self._buffer_start = 0
@@ -64,7 +64,7 @@ class _WholeMessageForwarder:
         self.output = BodyStream()
         self.output.on_writable = self._forward
         self.output.on_cancel = source.cancel
-        budget.charge(self.output)
+        memory.charge(self.output)
         source.start(self._forward)
 
     def _forward(self) -> None:
@@ -97,8 +97,7 @@ class _WholeMessageForwarder:
             self._latest_message_end += MESSAGE_PREFIX_BYTES + message_bytes
 
         is_partly_forwarded = self._latest_message_start < buffer_start
-        # Half of the budget stays free for the bodies of requests.
-        may_hold_back = not is_partly_forwarded and self._budget.has_capacity(self._budget.max_bytes // 2)
+        may_hold_back = not is_partly_forwarded and not self._memory.is_low
         if self._latest_message_end <= buffer_end:  # the latest message is complete
             forward_until = self._latest_message_end
         elif may_hold_back:

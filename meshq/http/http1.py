@@ -7,7 +7,8 @@ server's memory budget while it is referenced, so assigning None releases it.
 
 - A request is parsed only when it can be dispatched. Until then it stays in the read buffer, and reading pauses when
   that is full.
-- A body is streamed if it exceeds `Limits.max_body`, or if it arrives slowly and the `StreamFilter` accepts it.
+- A body is streamed if it exceeds `Limits.max_body`, or if the `StreamFilter` accepts it because it arrives slowly or
+  does not fit into memory.
 - Pipelined requests run concurrently only if all of them have safe methods (RFC 9112 section 9.3.2). Any other request
   waits for the preceding responses, as does every request on a connection with a `Diversion`.
 - One event-loop iteration handles at most about `max_pipelined_requests` requests per connection, however many
@@ -40,10 +41,14 @@ from meshq.core.http import (
     method_only_request,
 )
 from meshq.core.streams import CLIENT_DISCONNECTED, STREAM_DELAY_SECONDS, BodyStream, StreamOutcome
-from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation
+from meshq.core.traffic.memory_budget import (
+    LARGE_BODY_BYTES,
+    LOW_MEMORY_BUFFER_BYTES,
+    SMALL_BODY_BYTES,
+    MemoryReservation,
+)
 from meshq.http.connection import (
     HTTP2_PREFACE,
-    LARGE_BODY_BYTES,
     LINGERING_CLOSE_IDLE_SECONDS,
     MAX_LINGERING_CLOSE_SECONDS,
     MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE,
@@ -69,6 +74,7 @@ from meshq.http.response import (
     rejection_response,
 )
 from meshq.http.sockets import (
+    MAX_READ_BYTES,
     count_unacknowledged_bytes,
     count_unread_bytes,
     half_close,
@@ -83,10 +89,10 @@ from meshq.runtime.tasks import call_logging_errors, call_soon_if_open
 
 log = logging.getLogger(__name__)
 
-READ_AHEAD_BYTES = 48 * 1024
+READ_AHEAD_BYTES = LOW_MEMORY_BUFFER_BYTES * 3 // 4
 """Reading pauses when more than this many bytes are buffered and cannot be parsed yet.
 
-A captured connection reads 64 KiB at a time. A body that must wait should get no read after the one with its head.
+It is less than the smallest read, so that a body that must wait gets no read after the one with its head.
 """
 STREAM_WRITE_BYTES = 1024 * 1024
 """Maximum size of one write of a streamed response without TLS."""
@@ -154,9 +160,7 @@ class _Http1Exchange(BaseHttpExchange["Http1Connection"]):
             is_blocked = connection.is_response_blocked(self)
             # Count even small responses while blocked, because one client can accumulate many of them.
             if len(response.body) >= SMALL_BODY_BYTES or (is_blocked and response.body):
-                response, self.response_reservation = connection.response_budget.admit(
-                    self.request, response, connection
-                )
+                self.response_reservation = connection.reserve_response(len(response.body))
             if is_blocked:
                 self.release_request()
                 self.body_reservation = None
@@ -210,6 +214,7 @@ class Http1Connection(HttpConnection):
         "_http2_factory",
         "_identify_client",
         "_input_discarded_at",
+        "_input_reservation",
         "_is_advancing",
         "_is_tls",
         "_kernel_unread_bytes",
@@ -219,6 +224,7 @@ class Http1Connection(HttpConnection):
         "_min_write_buffer_bytes",
         "_needs_lingering_close",
         "_output_buffers",
+        "_output_reservation",
         "_phase_received_bytes",
         "_phase_started_at",
         "_read_paused",
@@ -233,7 +239,6 @@ class Http1Connection(HttpConnection):
         "_write_paused",
         "client",
         "port",
-        "response_budget",
     )
 
     def __init__(
@@ -244,7 +249,6 @@ class Http1Connection(HttpConnection):
     ) -> None:
         self.port = 0
         self.client = ""
-        self.response_budget = server.response_budget
         self._server = server
         self._limits = server.limits
         self._context = ClientContext(handler)
@@ -280,6 +284,8 @@ class Http1Connection(HttpConnection):
         self._reader = RequestReader(server.limits)
         self._has_sent_continue = False  # 100 Continue was sent for this request
         self._body_reservation: MemoryReservation | None = None  # for the large body that is being read
+        self._input_reservation: MemoryReservation | None = None  # for what was read ahead, while reading is paused
+        self._output_reservation: MemoryReservation | None = None  # for a stream's unsent data, while writing is paused
         self._awaits_memory = False
         self._exchanges: list[_Http1Exchange] = []  # short; an empty deque takes ten times the memory of a list
         self._deferred_exchange: _Http1Exchange | None = None  # parsed, but waiting for the preceding responses
@@ -309,6 +315,17 @@ class Http1Connection(HttpConnection):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.port = transport.get_extra_info("sockname")[1]
         self._server.on_connection_made(self, self.client)
+
+    def get_read_size(self) -> int:
+        """Return how many bytes the next read from the socket may add."""
+        if self._body_reservation is not None:
+            return MAX_READ_BYTES
+        if self._server.memory.outbound.is_low:
+            return LOW_MEMORY_BUFFER_BYTES
+        return LARGE_BODY_BYTES if self._reader.stream is None else MAX_READ_BYTES
+
+    def reserve_response(self, size: int) -> MemoryReservation:
+        return self._server.reserve_response(size)
 
     def data_received(self, data: bytes) -> None:
         self._phase_received_bytes += len(data)
@@ -390,11 +407,14 @@ class Http1Connection(HttpConnection):
 
     def pause_writing(self) -> None:
         self._write_paused = True
+        if not self._response_reservations:
+            self._output_reservation = self.reserve_response(self._transport.get_write_buffer_size())
         self._reset_write_timeout()
         self._pause_or_resume_reading()
 
     def resume_writing(self) -> None:
         self._write_paused = False
+        self._output_reservation = None
         self._write_tls_chunks()
         self._release_sent_responses()
         self.advance_state_machine()
@@ -406,7 +426,8 @@ class Http1Connection(HttpConnection):
         self._context.on_http1_close()
         self._unsent_tls_chunks.clear()
         self._response_reservations.clear()
-        self.response_budget.recipients.pop(self, None)
+        self._input_reservation = None
+        self._output_reservation = None
 
     def advance_state_machine(self) -> None:
         """Dispatch requests and collect responses until no more progress is possible, then write the output."""
@@ -508,7 +529,8 @@ class Http1Connection(HttpConnection):
         exchange = _Http1Exchange(self, request, head.minor_version, head.keep_alive)
         size = len(body or b"")
         if size >= LARGE_BODY_BYTES:
-            exchange.body_reservation = MemoryReservation(self._server.body_budget, size, self.client)
+            reserved_bytes = self._limits.body_copy_count * size
+            exchange.body_reservation = MemoryReservation(self._server.memory.requests, reserved_bytes, self.client)
         self._body_reservation = None
         if self._exchanges and not (exchange.has_safe_method and self._exchanges[-1].has_safe_method):
             self._deferred_exchange = exchange
@@ -520,10 +542,13 @@ class Http1Connection(HttpConnection):
         request = HttpRequest(head.method, head.target, head.headers, body=None, stream=stream)
         exchange = _Http1Exchange(self, request, head.minor_version, head.keep_alive)
         self._has_websocket_request = stream.is_tunnel
-        if stream.is_closed:  # a chunked body that ended just above the size limit for buffering
-            exchange.body_reservation = self._body_reservation
-            self._body_reservation = None
-        else:
+        # From now on only the bytes that have arrived count, here until the stream's reader charges them.
+        memory = self._server.memory
+        share = memory.outbound if self._body_reservation is None else memory.requests
+        share.charge(stream, self.client)
+        self._body_reservation = None
+        self._input_reservation = None
+        if not stream.is_closed:  # a chunked body can end just above the size limit for buffering
             stream.on_writable = self._on_stream_event
             stream.on_cancel = self._on_stream_event
         self._deferred_exchange = exchange
@@ -537,7 +562,7 @@ class Http1Connection(HttpConnection):
         if (
             reader.head_awaiting_body is not head
             or not reader.is_buffering_body
-            or (self._read_paused and not self._context.streams_when_full)
+            or (self._read_paused and self._context.must_wait_for_memory(head))
             or self._is_closed
         ):
             return
@@ -561,7 +586,6 @@ class Http1Connection(HttpConnection):
         if stream.expects_continue and stream.is_started and not self._has_sent_continue and exchange.response is None:
             self._has_sent_continue = True
             self._output_buffers.append(CONTINUE_RESPONSE)
-        self._body_reservation = None  # the start of the body, which was buffered, has been read
         try:
             self._reader.fill_stream()
         except MalformedRequestError as error:
@@ -696,6 +720,8 @@ class Http1Connection(HttpConnection):
         if is_close_delimited:
             set_reset_on_close(self._transport, is_enabled=True)  # a FIN would make a truncated body look complete
         limit_unsent_bytes(self._transport)
+        if not self._is_tls:
+            self._transport.set_write_buffer_limits(high=0)  # the kernel's buffer is enough to keep a client busy
         self._response_stream = stream
         stream.add_done_callback(lambda _: self._on_stream_event())  # in case someone else cancels it
         stream.start(self._on_stream_event)
@@ -748,7 +774,8 @@ class Http1Connection(HttpConnection):
         if transport.is_closing():
             return
         # A reset discards the kernel's send buffer as well.
-        if self.unread_bytes or (must_reset and count_unacknowledged_bytes(transport.get_extra_info("socket"))):
+        has_unsent_output = transport.get_write_buffer_size() or self._unsent_tls_chunks
+        if has_unsent_output or (must_reset and count_unacknowledged_bytes(transport.get_extra_info("socket"))):
             delay = min(2 * delay, MAX_POLL_SECONDS)
             self._server.call_later(delay, partial(self._close_when_sent, must_reset, delay))
         elif must_reset:
@@ -793,8 +820,6 @@ class Http1Connection(HttpConnection):
     def _release_sent_responses(self) -> None:
         if self._response_reservations and not self._unsent_tls_chunks and not self._transport.get_write_buffer_size():
             self._response_reservations.clear()
-            if not self._exchanges:
-                self.response_budget.recipients.pop(self, None)
 
     def can_upgrade(self, exchange: _Http1Exchange) -> bool:
         """Return whether `exchange` is the only pending request and the connection is staying open."""
@@ -816,12 +841,13 @@ class Http1Connection(HttpConnection):
         remaining_data = self._reader.take_remaining_data()
         if self._read_paused:
             transport.resume_reading()
-        has_limited_reads = isinstance(transport.get_protocol(), asyncio.BufferedProtocol)  # see `Pipe.hand_over`
+        has_limited_reads = isinstance(transport.get_protocol(), asyncio.BufferedProtocol)  # see `LimitedReads`
         transport.set_protocol(cast(asyncio.Protocol, upgraded))
         if has_limited_reads and not (self._has_received_eof or transport.is_closing()):
             restart_reading(transport)
         self._server.on_connection_upgraded(self, upgraded)
-        self.response_budget.recipients.pop(self, None)
+        self._input_reservation = None
+        self._output_reservation = None
         upgraded.connection_made(transport)
         if self._write_paused:
             upgraded.pause_writing()
@@ -836,7 +862,10 @@ class Http1Connection(HttpConnection):
         """
         if not (must_yield or self._read_paused or self._write_paused or self._reader.has_pending_input):
             return
-        is_buffer_full = self._reader.buffered_bytes > READ_AHEAD_BYTES and not (
+        read_ahead_bytes = self._reader.buffered_bytes
+        if (stream := self._reader.stream) is not None and not stream.is_writable:
+            read_ahead_bytes += stream.buffered_bytes
+        is_buffer_full = read_ahead_bytes > READ_AHEAD_BYTES and not (
             self._can_parse_next_request() or self._wants_request_body
         )
         # The two directions of a stream are independent. Discarding continues too, because the client may not read
@@ -847,8 +876,11 @@ class Http1Connection(HttpConnection):
             if not self._read_paused and not self._transport.is_closing():
                 self._read_paused = True
                 self._transport.pause_reading()
+                input_bytes = self._reader.buffered_bytes + self._reader.received_body_bytes
+                self._input_reservation = MemoryReservation(self._server.memory.outbound, input_bytes)
         elif self._read_paused and not self._transport.is_closing():
             self._read_paused = False
+            self._input_reservation = None
             self._phase_received_bytes = 0
             self._phase_started_at = self._server.now()
             self._last_read_progress_at = self._phase_started_at
@@ -858,22 +890,23 @@ class Http1Connection(HttpConnection):
         """Reserve memory for the incoming body if it is large. Return False if reading must wait for the reservation.
 
         The first `READ_AHEAD_BYTES` need no reservation, so a client cannot block others merely by declaring a large
-        body.
+        body. The rest is reserved in one step, because half-read bodies that filled the memory could never finish.
         """
         size = self._reader.max_body_bytes
-        body_budget = self._server.body_budget
         if (
             size < LARGE_BODY_BYTES
             or self._body_reservation is not None
             or self._reader.received_body_bytes < READ_AHEAD_BYTES
         ):
             return True
-        if body_budget.has_capacity(size, self.client):
-            self._body_reservation = MemoryReservation(body_budget, size, self.client)
+        share = self._server.memory.requests
+        size *= self._limits.body_copy_count
+        if share.has_capacity(size, self.client):
+            self._body_reservation = MemoryReservation(share, size, self.client)
             return True
         if not self._awaits_memory:
             self._awaits_memory = True
-            body_budget.call_when_available(
+            share.call_when_available(
                 size, partial(call_soon_if_open, asyncio.get_running_loop(), self._on_memory_available), self.client
             )
         return False
@@ -940,7 +973,6 @@ class Http1Connection(HttpConnection):
             self._phase_received_bytes = 0
             head = self._reader.head_awaiting_body
             if phase is _BODY and head is not None and self._reader.is_buffering_body:
-                self._context.on_http1_incomplete_body(head)
                 self._start_slow_body_timer(head)
 
     def check_timeouts(self, now: float) -> None:
@@ -1018,12 +1050,13 @@ class Http1Connection(HttpConnection):
             return self._timeout_phase in (_IDLE, _HEAD)
         return self._state is not _FINISHING
 
-    def count_unread_stream_bytes(self) -> int:
-        # The write buffer may also hold the end of a stream that has finished.
-        size = 0 if self._response_reservations else self._transport.get_write_buffer_size()
+    def count_unread_response_bytes(self) -> int:
+        # A buffered response is freed only when all of it has been sent.
+        reserved_bytes = sum(reservation.size for reservation in self._response_reservations)
+        size = max(reserved_bytes, self._transport.get_write_buffer_size())
         for exchange in self._exchanges:
-            if exchange.response is not None and exchange.response.stream is not None:
-                size += exchange.response.stream.buffered_bytes
+            if (response := exchange.response) is not None:
+                size += len(response.body) if response.stream is None else response.stream.memory_bytes
         return size
 
     def count_slow_request_bytes(self, now: float) -> int:
@@ -1052,18 +1085,3 @@ class Http1Connection(HttpConnection):
 
     def abort(self) -> None:
         self._transport.abort()
-
-    @property
-    def unread_bytes(self) -> int:
-        """Response bytes buffered for the client, including responses that are queued behind earlier ones."""
-        queued_bytes = sum(len(exchange.response.body) for exchange in self._exchanges if exchange.response is not None)
-        return self._transport.get_write_buffer_size() + sum(map(len, self._unsent_tls_chunks)) + queued_bytes
-
-    def evict(self) -> None:
-        """Abort the connection, because the response budget needs the memory of its unread responses."""
-        for exchange in self._exchanges:
-            exchange.response_reservation = None
-        self._unsent_tls_chunks.clear()
-        self._response_reservations.clear()
-        self._state = _CLOSED
-        self.abort()

@@ -4,8 +4,8 @@ http2_session.py turns bytes into events with the h2 library. This module implem
 
 - A body of up to 64 KiB fits the stream's initial window. For a larger body, the window opens once memory is reserved
   for all of it.
-- A body is streamed (an "upload") if it exceeds `Limits.max_body`, or if it arrives slowly and the `StreamFilter`
-  accepts it. Its window opens only as the handler reads it.
+- A body is streamed (an "upload") if it exceeds `Limits.max_body`, or if the `StreamFilter` accepts it because it
+  arrives slowly or does not fit into memory. Its window opens only as the handler reads it.
 - Requests are dispatched after the frames of an event-loop iteration are read, so a request that the client has reset
   by then never reaches the handler.
 - Responses are interleaved frame by frame, as far as the client's windows and the transport allow.
@@ -178,6 +178,12 @@ class _Stream(BaseHttpExchange["Http2Connection"]):
         self.stalled_since: float | None = None  # the first timeout check since the last DATA frame was sent
         self.response_reservation: MemoryReservation | None = None
         self._disconnect_callback = None
+
+    @property
+    def response_memory_bytes(self) -> int:
+        if self.download is not None:
+            return self.download.memory_bytes
+        return 0 if self.response_reservation is None else self.response_reservation.size
 
     def respond(self, response: HttpResponse) -> None:
         connection = self._connection
@@ -400,16 +406,17 @@ class Http2Connection(HttpConnection):
         """Reserve memory for the whole request body, waiting if necessary, and then open the flow-control window."""
         if stream.body_reservation is not None or stream.awaits_memory:
             return
-        body_budget = self._server.body_budget
-        if body_budget.has_capacity(stream.max_body_bytes, self.client):
-            stream.body_reservation = MemoryReservation(body_budget, stream.max_body_bytes, self.client)
+        share = self._server.memory.requests
+        size = self._limits.body_copy_count * stream.max_body_bytes
+        if share.has_capacity(size, self.client):
+            stream.body_reservation = MemoryReservation(share, size, self.client)
             self._session.increment_flow_control_window(stream.max_body_bytes - STREAM_WINDOW_BYTES, stream.id)
         else:
             stream.awaits_memory = True
             on_memory_available = partial(
                 call_soon_if_open, asyncio.get_running_loop(), partial(self._on_memory_available, stream.id)
             )
-            body_budget.call_when_available(stream.max_body_bytes, on_memory_available, self.client)
+            share.call_when_available(size, on_memory_available, self.client)
 
     def _on_memory_available(self, stream_id: int) -> None:
         stream = self._streams.get(stream_id)
@@ -435,7 +442,9 @@ class Http2Connection(HttpConnection):
         stream = self._streams.get(stream_id)
         if stream is None or stream.head_awaiting_body is None or stream.upload is not None:
             return
-        if not stream.is_receiving or (stream.awaits_memory and not self._context.streams_when_full):
+        if not stream.is_receiving or (
+            stream.awaits_memory and self._context.must_wait_for_memory(stream.head_awaiting_body)
+        ):
             return
         retry_later = partial(self._start_slow_body_timer, stream_id)
         upload = BodyStream() if stream.is_grpc else self._context.offer_stream(stream.head_awaiting_body, retry_later)
@@ -495,8 +504,8 @@ class Http2Connection(HttpConnection):
             else:
                 stream.upload_window_bytes = min(UPLOAD_WINDOW_BYTES, stream.max_body_bytes)
         may_grow = stream.body_reservation is None and not stream.is_grpc
-        if may_grow and self._server.body_budget.has_capacity(UPLOAD_WINDOW_BYTES, self.client):
-            stream.body_reservation = MemoryReservation(self._server.body_budget, UPLOAD_WINDOW_BYTES, self.client)
+        if may_grow and self._server.memory.requests.has_capacity(UPLOAD_WINDOW_BYTES, self.client):
+            stream.body_reservation = MemoryReservation(self._server.memory.requests, UPLOAD_WINDOW_BYTES, self.client)
             stream.upload_window_bytes = UPLOAD_WINDOW_BYTES
         used_bytes = len(stream.request_buffer) + upload.buffered_bytes + self._session.get_receive_window(stream.id)
         increment = stream.upload_window_bytes - used_bytes
@@ -523,9 +532,7 @@ class Http2Connection(HttpConnection):
         body = None if stream.declared_length is None else bytes(stream.request_buffer)
         stream.request = self._build_request(stream, body, upload=None)
         if stream.body_reservation is not None:  # a body of unknown size had reserved the maximum
-            stream.body_reservation = MemoryReservation(
-                self._server.body_budget, len(stream.request_buffer), self.client
-            )
+            stream.body_reservation.resize(self._limits.body_copy_count * size)
         stream.request_buffer = bytearray()
         stream.is_receiving = False
         self._streams_to_dispatch.append(stream)
@@ -562,13 +569,13 @@ class Http2Connection(HttpConnection):
         is_blocked = self._sending_streams or self._write_paused
         sendable_bytes = 0 if is_blocked else min(SMALL_BODY_BYTES, self._get_max_frame_payload(stream))
         if len(response.body) > sendable_bytes:
-            response, stream.response_reservation = self._server.response_budget.admit(stream.request, response, self)
+            stream.response_reservation = self._server.reserve_response(len(response.body))
         if not (200 <= response.status <= 999 and are_valid_headers([*response.headers, *response.trailers])):
             if response.stream is not None:
                 response.stream.cancel()
             response = bad_gateway_response()
         if stream.is_grpc:
-            response = to_grpc_response(response, self._server.body_budget)
+            response = to_grpc_response(response, self._server.memory.outbound)
         headers = _build_response_headers(response, stream.request.method, stream.is_grpc)
         has_body = stream.request.method != b"HEAD" and response.status not in (204, 304)
         body = response.body if has_body else b""
@@ -713,21 +720,7 @@ class Http2Connection(HttpConnection):
         self._sending_streams.pop(stream, None)
         stream.unsent_response_body = b""
         stream.response_reservation = None
-        if not self._sending_streams:
-            self._server.response_budget.recipients.pop(self, None)
         self._idle_since = self._server.now()
-
-    @property
-    def unread_bytes(self) -> int:
-        unsent_bytes = sum(len(stream.unsent_response_body) for stream in self._sending_streams)
-        return self._transport.get_write_buffer_size() + unsent_bytes
-
-    def evict(self) -> None:
-        """Reset the streams with unsent buffered responses. The client's other requests continue."""
-        for stream in list(self._sending_streams):
-            if stream.unsent_response_body:
-                self._cancel_response(stream, ErrorCodes.ENHANCE_YOUR_CALM)
-        self._send_pending_data()
 
     def _cancel_response(self, stream: _Stream, code: ErrorCodes) -> None:
         self._session.reset_stream(stream.id, code)
@@ -767,7 +760,6 @@ class Http2Connection(HttpConnection):
         self._uploads_to_forward.clear()
         self._sending_streams.clear()
         self._session.discard_input()
-        self._server.response_budget.recipients.pop(self, None)
         for stream in streams.values():
             stream.unsent_response_body = b""
             stream.response_reservation = None
@@ -862,15 +854,15 @@ class Http2Connection(HttpConnection):
     def is_evictable(self) -> bool:
         return not self._streams
 
-    def count_unread_stream_bytes(self) -> int:
-        size = sum(stream.download.buffered_bytes for stream in self._sending_streams if stream.download is not None)
+    def count_unread_response_bytes(self) -> int:
+        size = sum(stream.response_memory_bytes for stream in self._sending_streams)
         if not size:
             return 0
         return size + self._transport.get_write_buffer_size()
 
-    def abort_unread_streams(self, excess_bytes: int) -> None:
+    def abort_unread_responses(self, excess_bytes: int) -> None:
         """Reset the streams that buffer the most. A gRPC channel's other calls continue."""
-        sizes = {stream: stream.download.buffered_bytes for stream in self._sending_streams if stream.download}
+        sizes = {stream: stream.response_memory_bytes for stream in self._sending_streams}
         for stream in sorted(sizes, key=lambda stream: sizes[stream], reverse=True):
             if excess_bytes > 0 and sizes[stream]:
                 excess_bytes -= sizes[stream]

@@ -7,18 +7,18 @@ for a request that the mesh cannot carry.
 """
 
 import asyncio
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, cast
 
-from meshq.http.sockets import half_close, is_reset, restart_reading, set_reset_on_close
+from meshq.core.traffic.memory_budget import LOW_MEMORY_BUFFER_BYTES
+from meshq.http.http1 import Http1Connection
+from meshq.http.sockets import get_read_buffer, half_close, is_reset, restart_reading, set_reset_on_close
 from meshq.runtime.tasks import noop
 
 READ_BYTES = 64 * 1024
 """The size of one read. Reading pauses when this much is unread, which bounds the memory of a stalled connection."""
-
-_read_buffer = memoryview(bytearray(READ_BYTES))
-"""Shared by all pipes, which run on one event loop. Its data is copied immediately after each read."""
 
 
 class Pipe(asyncio.BufferedProtocol):
@@ -36,6 +36,8 @@ class Pipe(asyncio.BufferedProtocol):
         self.has_input_ended = False
         self._on_open = on_open
         self._on_close: Callable[[Any], None] = noop
+        self._read_buffer = get_read_buffer(threading.get_ident())
+        self._read_bytes = LOW_MEMORY_BUFFER_BYTES  # until the first `read`: a burst of connections may have to wait
         self._is_reset = False
         self._is_handed_over = False
         self._input_event = asyncio.Event()
@@ -56,6 +58,7 @@ class Pipe(asyncio.BufferedProtocol):
 
     async def read(self, max_bytes: int = READ_BYTES) -> bytes:
         """Return the next bytes, or b"" at the end of the input. Raise ConnectionResetError if that was a reset."""
+        self._read_bytes = READ_BYTES
         await self.wait_readable()
         if self._is_reset and not self.buffer:
             raise ConnectionResetError
@@ -88,11 +91,11 @@ class Pipe(asyncio.BufferedProtocol):
         except OSError:
             self.abort()
 
-    def hand_over(self, protocol: asyncio.Protocol) -> None:
-        """Transfer the open connection, with its unread bytes, to a protocol that then reads `READ_BYTES` at a time."""
+    def hand_over(self, protocol: Http1Connection) -> None:
+        """Transfer the open connection, with its unread bytes, to the HTTP server."""
         self._is_handed_over = True
         self._on_close(self)
-        self.transport.set_protocol(_LimitedReads(protocol))
+        self.transport.set_protocol(LimitedReads(protocol))
         if not self.has_input_ended:
             restart_reading(self.transport)
         protocol.connection_made(self.transport)
@@ -114,15 +117,15 @@ class Pipe(asyncio.BufferedProtocol):
         self._on_open(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return _read_buffer[: READ_BYTES - len(self.buffer) % READ_BYTES]  # fills `buffer` only up to its limit
+        return self._read_buffer[: self._read_bytes - len(self.buffer) % self._read_bytes]  # up to `buffer`'s limit
 
     def buffer_updated(self, nbytes: int) -> None:
-        self.data_received(_read_buffer[:nbytes].tobytes())
+        self.data_received(self._read_buffer[:nbytes].tobytes())
 
     def data_received(self, data: bytes) -> None:
         self.buffer += data
         self._input_event.set()
-        if len(self.buffer) >= READ_BYTES and self.is_open:
+        if len(self.buffer) >= self._read_bytes and self.is_open:
             self.transport.pause_reading()
 
     def eof_received(self) -> bool:
@@ -161,22 +164,26 @@ class Pipe(asyncio.BufferedProtocol):
         self.abort()
 
 
-class _LimitedReads(asyncio.BufferedProtocol):
-    """Passes a connection's events to `protocol`, in reads of at most `READ_BYTES`.
+class LimitedReads(asyncio.BufferedProtocol):
+    """Passes a connection's events to `protocol`, in reads of the size that it chooses.
 
     The event loop would read 256 KB from every connection of a burst before the protocol could pause it.
     """
 
-    __slots__ = ("_protocol",)
+    __slots__ = ("_protocol", "_read_buffer")
 
-    def __init__(self, protocol: asyncio.Protocol) -> None:
+    def __init__(self, protocol: Http1Connection) -> None:
         self._protocol = protocol
+        self._read_buffer = get_read_buffer(threading.get_ident())
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._protocol.connection_made(transport)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return _read_buffer
+        return self._read_buffer[: self._protocol.get_read_size()]
 
     def buffer_updated(self, nbytes: int) -> None:
-        self._protocol.data_received(_read_buffer[:nbytes].tobytes())
+        self._protocol.data_received(self._read_buffer[:nbytes].tobytes())
 
     def eof_received(self) -> bool | None:
         return self._protocol.eof_received()

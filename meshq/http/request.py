@@ -63,11 +63,8 @@ class Limits:
     """Maximum size of a request body after chunked decoding. A larger one is streamed, or gets a 413."""
     max_stream_body: int = 0
     """Maximum size of a streamed request body. With 0, handlers receive neither large bodies nor WebSockets."""
-    max_buffered_bytes: int = 64 * 1024 * 1024
-    """Memory budget for the large bodies of all requests in flight. When it is exhausted, further uploads wait.
-
-    Responses that clients have not read yet have a separate budget of the same size.
-    """
+    body_copy_count: int = 1
+    """How many copies of a large request body the handler keeps. The server reserves the memory for all of them."""
     max_header_bytes: int = 64 * 1024
     """Size limit for the request line (status 414) and, separately, for all headers and all trailers (431)."""
     max_header_count: int = 128
@@ -98,12 +95,7 @@ class Limits:
     max_slow_request_bytes: int | None = None
     """Memory limit for slowly arriving requests, or None if clients are trusted. Above it, the largest get a 503.
 
-    A request is slow if it has been incomplete for two sweep intervals and has no reservation in `max_buffered_bytes`.
-    """
-    max_unread_stream_bytes: int | None = None
-    """Memory limit for the unread parts of streamed responses, or None for no limit.
-
-    Above it, connections of the client with the most unread bytes are aborted.
+    A request is slow if it has been incomplete for two sweep intervals and has no memory reservation.
     """
     max_pipelined_requests: int = 32
     """Maximum number of requests in flight on one HTTP/1 connection. Further requests wait in the read buffer."""

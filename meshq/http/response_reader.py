@@ -99,6 +99,11 @@ class ResponseReader:
         return len(self._body)
 
     @property
+    def min_body_bytes(self) -> int:
+        """The size that the body is known to reach."""
+        return self._content_length or self._received_body_bytes
+
+    @property
     def is_event_stream(self) -> bool:
         content_type = get_header(self._headers, b"content-type") or b""
         return content_type.partition(b";")[0].strip().lower() == b"text/event-stream"

@@ -21,12 +21,12 @@ from collections.abc import Callable, Iterable
 from functools import cached_property, partial
 from itertools import islice
 
-from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
+from meshq.core.traffic.memory_budget import GUARANTEED_FRACTION, OVERDRAWN_FRACTION, MemoryBudget, MemoryReservation
 from meshq.http.acceptor import Acceptor, PendingHandshakes, PlainListener, ProtocolFactory
 from meshq.http.client_index import ClientIndex
 from meshq.http.connection import ClientContext, Http2Factory, HttpConnection, ManagedConnection
 from meshq.http.http1 import Http1Connection
-from meshq.http.pipe import Pipe
+from meshq.http.pipe import LimitedReads, Pipe
 from meshq.http.request import Limits
 from meshq.interfaces import HttpHandler, StreamFilter, UpgradedConnection
 from meshq.runtime.tasks import noop, wait_for_event
@@ -43,6 +43,10 @@ MAX_PENDING_HANDSHAKES = 512
 """Maximum number of concurrent TLS and PROXY handshakes. Legitimate clients complete theirs quickly."""
 GUARANTEED_CONNECTIONS_PER_CLIENT = 100
 """The server never evicts a busy connection of a client that has at most this many connections."""
+UNTRUSTED_READERS_FRACTION = 0.75
+"""The use of the memory budget at which untrusted slow readers are aborted, before they can make it reject others."""
+MEMORY_CHECK_DELAY_SECONDS = 0.05
+"""The shortest interval between two searches for slow readers, each of which visits all connections."""
 
 ClientIdentifier = Callable[[asyncio.Transport, str | None], ClientContext]
 """Identifies a new connection's client from its transport and its PROXY header address (None if absent)."""
@@ -64,7 +68,7 @@ class Server:
 
     Args:
         limits: Size limits and timeouts. None selects the defaults.
-        response_budget: Memory budget for unread responses, if it is shared with other protocols.
+        memory: The process's memory budget. By default, the server has its own.
         tracker: Servers with the same tracker share one connection limit.
         http2_factory: Enables HTTP/2.
     """
@@ -72,13 +76,13 @@ class Server:
     def __init__(
         self,
         limits: Limits | None = None,
-        response_budget: ResponseBufferBudget | None = None,
+        memory: MemoryBudget | None = None,
         tracker: ConnectionTracker | None = None,
         http2_factory: Http2Factory | None = None,
     ) -> None:
         self.limits = limits or Limits()
-        self.body_budget = MemoryBudget(self.limits.max_buffered_bytes)
-        self.response_budget = response_budget or ResponseBufferBudget(self.limits.max_buffered_bytes)
+        self.memory = memory or MemoryBudget()
+        self._is_memory_check_scheduled = False
         self.http2_factory = http2_factory
         self.closing = False
         self._listeners: list[PlainListener | Acceptor] = []
@@ -119,8 +123,9 @@ class Server:
         If `proxy_protocol` is set, each connection must start with a PROXY header.
         """
 
-        def protocol_factory(client_address: str | None) -> Http1Connection:
-            return Http1Connection(self, noop, lambda transport: identify_client(transport, client_address))
+        def protocol_factory(client_address: str | None) -> asyncio.BaseProtocol:
+            connection = Http1Connection(self, noop, lambda transport: identify_client(transport, client_address))
+            return LimitedReads(connection) if tls is None else connection  # TLS reads into a buffer of its own
 
         return await self.listen_with_protocol(host, port, protocol_factory, tls, proxy_protocol=proxy_protocol)
 
@@ -288,8 +293,7 @@ class Server:
             connection.check_timeouts(now)
         if self.limits.max_slow_request_bytes is not None:
             self._reject_slow_requests(now, self.limits.max_slow_request_bytes)
-        if self.limits.max_unread_stream_bytes is not None:
-            self._abort_slow_stream_readers(self.limits.max_unread_stream_bytes)
+        self._abort_slow_readers()
         # Without connections there is nothing to check.
         loop = asyncio.get_running_loop()
         self._sweep_timer = loop.call_later(self.limits.sweep_interval, self._sweep) if self._own_connections else None
@@ -307,28 +311,46 @@ class Server:
             excess_bytes -= size
             connection.reject_slow_requests()
 
-    def _abort_slow_stream_readers(self, max_bytes: int) -> None:
-        """Abort streams until streamed responses buffer at most `max_bytes`, the largest client's first."""
+    def reserve_response(self, size: int) -> MemoryReservation:
+        reservation = MemoryReservation(self.memory.outbound, size)
+        if not self._is_memory_check_scheduled and self._count_excess_bytes() > 0:
+            self._is_memory_check_scheduled = True
+            self.call_later(MEMORY_CHECK_DELAY_SECONDS, self._abort_slow_readers)
+        return reservation
+
+    def _count_excess_bytes(self) -> int:
+        fraction = OVERDRAWN_FRACTION if self.limits.trusts_clients else UNTRUSTED_READERS_FRACTION
+        return self.memory.reserved_bytes - int(fraction * self.memory.max_bytes)
+
+    def _abort_slow_readers(self) -> None:
+        """Abort unread responses, the largest client's first, if even their minimal buffers take too much memory.
+
+        Idle time is not a criterion, because a client could always read a little, or reconnect.
+        """
+        self._is_memory_check_scheduled = False
+        excess_bytes = self._count_excess_bytes()
+        if excess_bytes <= 0:
+            return
         bytes_by_connection = dict[HttpConnection, int]()
         client_by_connection = dict[HttpConnection, str]()
         bytes_by_client = Counter[str]()
         for candidate in self._shared_connections:
             client = self._shared_connections.get_client(candidate)
-            if isinstance(candidate, HttpConnection) and (size := candidate.count_unread_stream_bytes()):
+            if isinstance(candidate, HttpConnection) and (size := candidate.count_unread_response_bytes()):
                 bytes_by_connection[candidate] = size
                 client_by_connection[candidate] = client
                 bytes_by_client[client] += size
-        excess_bytes = bytes_by_client.total() - max_bytes
+        excess_bytes = min(excess_bytes, bytes_by_client.total() - int(GUARANTEED_FRACTION * self.memory.max_bytes))
         if excess_bytes <= 0:
             return
-        log.warning("unread streams exceed %d bytes (MESHQ_MAX_MEMORY); aborting those of slow clients", max_bytes)
+        log.warning("unread responses have exhausted MESHQ_MAX_MEMORY; aborting those of the slowest clients")
         ranks = {
             connection: (bytes_by_client[client_by_connection[connection]], size)
             for connection, size in bytes_by_connection.items()
         }
         for connection in sorted(ranks, key=lambda connection: ranks[connection], reverse=True):
             if excess_bytes > 0:
-                connection.abort_unread_streams(excess_bytes)
+                connection.abort_unread_responses(excess_bytes)
                 excess_bytes -= bytes_by_connection[connection]
 
 

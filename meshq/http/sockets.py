@@ -19,9 +19,12 @@ import struct
 import termios
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import lru_cache
 from ipaddress import ip_address
 from typing import Any
 
+MAX_READ_BYTES = 256 * 1024
+"""The size of the largest read from a socket."""
 MAX_UNSENT_BYTES = 256 * 1024
 """TCP_NOTSENT_LOWAT for streams. It does not limit the data in flight, so it does not reduce throughput."""
 
@@ -183,6 +186,12 @@ def read_data_after_reset(transport: asyncio.Transport) -> Iterator[bytes]:
         with suppress(OSError):
             while data := os.read(sock.fileno(), 2**16):
                 yield data
+
+
+@lru_cache(maxsize=8)
+def get_read_buffer(thread_id: int) -> memoryview:
+    """Return the buffer that all connections of a thread share. Its data is copied immediately after each read."""
+    return memoryview(bytearray(MAX_READ_BYTES))
 
 
 def restart_reading(transport: asyncio.Transport) -> None:

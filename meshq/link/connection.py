@@ -18,6 +18,8 @@ Flow control bounds every buffer:
   response, so the number of unread responses cannot exceed the announced limit plus `MAX_EXTRA_UNREAD_RESPONSES`.
   If it does, reading pauses until the peer has read its responses.
 - Each stream has its own credit (streams.py), and sends nothing while the write buffer is full.
+- The app sends responses above their `reply_credit`, and large requests beyond a total of MESHQ_MAX_BODY, as *whole*
+  streams. Their bodies thus stay in the app until the sidecar has memory for them.
 
 Reading never pauses for a peer that observes these limits. If each peer stopped reading whenever it could not write,
 two peers sending each other large frames would deadlock.
@@ -33,14 +35,28 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from meshq.core.errors import Code, Problem, ProblemError
-from meshq.core.http import BaseHttpExchange, FailureKind, HttpRequest, HttpResponse, RequestFailure
+from meshq.core.http import (
+    IDEMPOTENT_METHODS,
+    BaseHttpExchange,
+    FailureKind,
+    HttpRequest,
+    HttpResponse,
+    RequestFailure,
+    get_header,
+)
 from meshq.core.protocol.wire import DecodeError
-from meshq.core.streams import BodyStream
-from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation, ResponseBufferBudget
+from meshq.core.streams import BodyStream, StreamOutcome
+from meshq.core.traffic.memory_budget import (
+    BODY_COPIES_IN_MEMORY,
+    SMALL_BODY_BYTES,
+    MemoryBudget,
+    MemoryReservation,
+    count_large_body_bytes,
+)
 from meshq.link import frames
 from meshq.link.frames import FrameKind, Hello, Pong
 from meshq.link.streams import OutgoingStream, StreamMultiplexer
-from meshq.runtime.tasks import call_logging_errors, noop, resolve_future, run_with_timeout
+from meshq.runtime.tasks import call_logging_errors, call_soon_if_open, noop, resolve_future, run_with_timeout
 
 if TYPE_CHECKING:  # meshq.interfaces needs msgspec, on which the SDK does not depend
     from meshq.interfaces import UpgradedConnection
@@ -72,6 +88,7 @@ class LinkExchange(BaseHttpExchange["Link"]):
     __slots__ = (
         "_discard_request_stream",
         "accepts_stream",
+        "body_reservation",
         "handler_task",
         "max_buffered_body",
         "on_interrupt",
@@ -88,6 +105,7 @@ class LinkExchange(BaseHttpExchange["Link"]):
         """The task that handles the request, if any. A cancellation is confirmed to the peer only when it has ended."""
         self.on_interrupt: Callable[[], None] = noop
         """Called if the request has timed out at the peer, which still waits for its response or failure."""
+        self.body_reservation: MemoryReservation | None = None
         self._discard_request_stream: Callable[[], None] | None = None
         self._connection = link
         self._disconnect_callback = None
@@ -97,6 +115,8 @@ class LinkExchange(BaseHttpExchange["Link"]):
             self._respond_with_stream(response, response.stream)
         elif len(response.body) > self.max_buffered_body and self.accepts_stream:
             self.respond(HttpResponse(response.status, response.headers, stream=BodyStream.from_bytes(response.body)))
+        elif 0 < self.request.reply_credit < len(response.body):
+            self.respond(response._replace(body=b"", stream=BodyStream.from_bytes(response.body, is_whole=True)))
         elif (link := self._detach()) is not None:
             response, reservation = link.reserve_response(self.request, response)
             try:
@@ -192,7 +212,7 @@ class Link(asyncio.Protocol):
         max_body: Maximum size of a received request or response body that is not streamed, in bytes.
         max_stream_body: Maximum size of a received request stream, in bytes. With 0, requests with a stream get a 413.
         get_health: Returns the health status to send in a PONG.
-        response_budget: Memory budget for large responses that the peer has not read yet, or None for no limit.
+        memory: The sidecar's memory budget, or None at the app's endpoint.
         on_hello: Called when the peer's HELLO arrives.
         on_goodbye: Called when the peer stops accepting new requests.
         on_disconnect: Called when the connection has closed.
@@ -208,7 +228,7 @@ class Link(asyncio.Protocol):
         max_body: int = frames.MAX_FRAME_BYTES,
         max_stream_body: float = float("inf"),
         get_health: Callable[[], Pong] = Pong,
-        response_budget: ResponseBufferBudget | None = None,
+        memory: MemoryBudget | None = None,
         on_hello: Callable[["Link"], None] = noop,
         on_goodbye: Callable[["Link"], None] = noop,
         on_disconnect: Callable[["Link"], None] = noop,
@@ -228,7 +248,7 @@ class Link(asyncio.Protocol):
         self._max_stream_body = max_stream_body
         self._streams = StreamMultiplexer(self._write, self._close_if_drained)
         self._get_health = get_health
-        self._response_budget = response_budget
+        self._memory = memory
         self._on_hello = on_hello
         self._on_goodbye = on_goodbye
         self._on_disconnect = on_disconnect
@@ -400,6 +420,9 @@ class Link(asyncio.Protocol):
             stream = request.stream or BodyStream.from_bytes(request.body or b"")
             request = request._replace(body=None, stream=stream)
             pending_request.request = request
+        elif count_large_body_bytes(request.body) and self._must_hold_back(request):
+            request = request._replace(body=None, stream=BodyStream.from_bytes(request.body or b"", is_whole=True))
+            pending_request.request = request
         try:
             frame = frames.encode_request(request_id, request, stream_id=request_id)
         except frames.FrameTooLargeError as error:
@@ -409,6 +432,14 @@ class Link(asyncio.Protocol):
         self._write(frame)
         if request.stream is not None:
             pending_request.outgoing_stream = self._streams.send(request_id, request.stream, is_request=True)
+
+    def _must_hold_back(self, request: HttpRequest) -> bool:
+        """Return whether a large body stays in the app until the sidecar asks for it."""
+        is_ordered = get_header(request.headers, b"meshq-key") is not None  # later requests must not overtake it
+        if self._memory is not None or is_ordered:
+            return False
+        sent_bytes = sum(count_large_body_bytes(other.request.body) for other in self._in_flight_requests.values())
+        return sent_bytes + count_large_body_bytes(request.body) > self.peer_max_body
 
     def _send_queued_requests(self) -> None:
         while self._queued_requests and self._can_send:
@@ -495,25 +526,60 @@ class Link(asyncio.Protocol):
         stream = request.stream
         if stream is None:
             is_too_large = len(request.body or b"") > self._max_body
+        elif stream.is_whole:
+            is_too_large = stream.length is None or stream.length > self._max_body
+            exchange.receive_stream(self._streams, frames.get_stream_id(frame), stream, self._max_body)
         else:
             is_too_large = not self._max_stream_body  # streams are disabled
             max_bytes = float("inf") if stream.is_tunnel else self._max_stream_body
             exchange.receive_stream(self._streams, frames.get_stream_id(frame), stream, max_bytes)
         if self.is_draining:
             exchange.fail(RequestFailure(FailureKind.CONNECTION_REFUSED, "the link's peer is shutting down"))
-        elif stream is not None and 0 < self._max_stream_body < (stream.length or 0):
+        elif stream is not None and not stream.is_whole and 0 < self._max_stream_body < (stream.length or 0):
             exchange.respond(_stream_too_large_response(self._max_stream_body))
         elif is_too_large:
             detail = f"the body is over {self._max_body} bytes, the limit of MESHQ_MAX_BODY"
             exchange.respond(_too_large_response(detail))
+        elif stream is not None and stream.is_whole:
+            self._collect_request(exchange, stream)
+        elif self._memory is None or not (size := count_large_body_bytes(request.body)):
+            self._dispatch(exchange)
+        elif self._memory.requests.is_overdrawn:
+            exchange.respond(Problem(Code.OVERLOADED, "the app's requests exceed MESHQ_MAX_MEMORY").as_response())
         else:
-            try:
-                self._on_request(exchange)
-            except ProblemError as problem_error:
-                exchange.respond(problem_error.problem.as_response())
-            except Exception:
-                logger.exception("unhandled error in the handler for a link request")
-                exchange.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "internal error"))
+            exchange.body_reservation = MemoryReservation(self._memory.requests, BODY_COPIES_IN_MEMORY * size)
+            self._dispatch(exchange)
+
+    def _collect_request(self, exchange: LinkExchange, stream: BodyStream) -> None:
+        """Read a whole body once there is memory for it, and then pass its request to the handler."""
+        if self._memory is not None and not stream.is_closed:
+            share = self._memory.requests
+            size = BODY_COPIES_IN_MEMORY * (stream.length or 0)
+            if not share.has_capacity(size):
+                retry = partial(self._collect_request, exchange, stream)
+                share.call_when_available(size, partial(call_soon_if_open, self._loop, retry))
+                return
+            exchange.body_reservation = MemoryReservation(share, size)
+        parts: list[bytes] = []
+
+        def read() -> None:
+            parts.append(stream.read())
+            if stream.outcome is StreamOutcome.COMPLETED:
+                exchange.request = exchange.request._replace(body=b"".join(parts), stream=None)
+                self._dispatch(exchange)
+            elif stream.has_outcome:
+                exchange.fail(RequestFailure(FailureKind.CONNECTION_REFUSED, "the request's body is incomplete"))
+
+        stream.start(read)
+
+    def _dispatch(self, exchange: LinkExchange) -> None:
+        try:
+            self._on_request(exchange)
+        except ProblemError as problem_error:
+            exchange.respond(problem_error.problem.as_response())
+        except Exception:
+            logger.exception("unhandled error in the handler for a link request")
+            exchange.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "internal error"))
 
     def _handle_response(self, frame: list[object]) -> None:
         pending_request = self._in_flight_requests.pop(frames.decode_id(frame), None)
@@ -595,11 +661,17 @@ class Link(asyncio.Protocol):
     def reserve_response(
         self, request: HttpRequest, response: HttpResponse
     ) -> tuple[HttpResponse, MemoryReservation | None]:
-        """Reserve memory for a large response; see `ResponseBufferBudget.admit`."""
-        if self._response_budget is None or len(response.body) < SMALL_BODY_BYTES:
+        """Count a response until the app has read it. Replace it with an error if the sidecar is out of memory."""
+        if self._memory is None or len(response.body) < SMALL_BODY_BYTES:
             return response, None
         self._release_sent_responses()
-        return self._response_budget.admit(request, response)
+        if not self._memory.outbound.is_overdrawn:
+            return response, MemoryReservation(self._memory.outbound, len(response.body))
+        detail = "the response was dropped, because the app's unread responses exceed MESHQ_MAX_MEMORY"
+        retryable = request.method.decode("latin-1") in IDEMPOTENT_METHODS
+        error = Problem(Code.BAD_GATEWAY, detail, retryable=retryable).as_response()
+        error.headers.extend(header for header in response.headers if header[0] == b"Meshq-Message-Id")
+        return error, None
 
     def send_response(self, request_id: int, frame: bytes, reservation: MemoryReservation | None = None) -> None:
         """Send an encoded response. `reservation` is held until the response has left the write buffer."""

@@ -12,9 +12,10 @@ frame kind:
               accepts. `serves`: whether the app has handlers. `port` (optional): the app also runs an HTTP server
               on its port, for requests that match no handler. `stream_above` (optional): a body of more bytes than
               this must be a stream. The default is `MAX_BODY_BYTES`.
-    REQUEST   [1, id, method, target, headers, body, accepts_stream]
+    REQUEST   [1, id, method, target, headers, body, accepts_stream, reply_credit]
               Strings are bin. `headers` is a flat array of names and values. `body` is bin, a stream (see below),
               or nil if there is none. `accepts_stream` (optional) is true if the response's body may be a stream.
+              It must be one if it has more bytes than `reply_credit` (optional).
     RESPONSE  [2, id, status, headers, body]
               `body` is bin or a stream.
     FAILED    [3, id, failure, detail, status]
@@ -50,7 +51,8 @@ unknown frame kinds, extra elements and unknown keys. Test vectors: tests/data/v
 Streams: in place of a body, the map `{"id": uint, "length": uint, "tunnel": true, "continue": true}` opens a stream.
 Only `id` is required. The writer chooses it, and never reuses it on the link. `length` is the size in bytes. `tunnel`
 marks one direction of a WebSocket connection, whose response has status 101. `continue` means that the client has sent
-`Expect: 100-continue`. A RESPONSE may have a stream only if its request has `accepts_stream`.
+`Expect: 100-continue`. A RESPONSE may have a stream only if its request has `accepts_stream`. `"whole": true` marks a
+complete body within the receiver's `stream_above`, which is streamed only for flow control.
 
 A stream starts without credit, so the first CREDIT tells the writer that the reader has started. Until then, a request
 can still be sent elsewhere. A stream is open until END, ABORT or STOP; frames for any other stream ID are ignored. Open
@@ -184,6 +186,8 @@ def encode_request(request_id: int, request: HttpRequest, stream_id: int = 0) ->
     elements = [FrameKind.REQUEST, request_id, request.method, request.target, flat_headers, body]
     if request.accepts_stream:
         elements.append(True)
+        if request.reply_credit:
+            elements.append(request.reply_credit)
     return _check_frame_size(_encode_frame(elements), flat_headers, request.body or b"")
 
 
@@ -203,6 +207,8 @@ def _describe_stream(stream_id: int, stream: BodyStream) -> dict[str, int]:
         description["tunnel"] = True
     if stream.expects_continue:
         description["continue"] = True
+    if stream.is_whole:
+        description["whole"] = True
     return description
 
 
@@ -380,7 +386,8 @@ def decode_request(frame: list[Any]) -> HttpRequest:
     if sum(map(_is_host_header, header_names)) > 1:
         raise DecodeError("the REQUEST frame has more than one Host header")
     accepts_stream = len(frame) > 6 and frame[6] is True
-    return HttpRequest(method, target, headers, body, stream, accepts_stream)
+    reply_credit = frame[7] if accepts_stream and len(frame) > 7 and _is_uint(frame[7]) else 0
+    return HttpRequest(method, target, headers, body, stream, accepts_stream, reply_credit)
 
 
 def decode_response(frame: list[Any]) -> HttpResponse:
@@ -415,7 +422,9 @@ def _decode_stream(description: Any) -> BodyStream:
         raise DecodeError("the frame's stream has no valid length")
     is_tunnel = description.get("tunnel") is True
     expects_continue = description.get("continue") is True
-    return BodyStream(description.get("length"), is_tunnel=is_tunnel, expects_continue=expects_continue)
+    stream = BodyStream(description.get("length"), is_tunnel=is_tunnel, expects_continue=expects_continue)
+    stream.is_whole = description.get("whole") is True
+    return stream
 
 
 def decode_data(frame: list[Any]) -> bytes:

@@ -3,7 +3,7 @@
 A link is the single connection between an app's SDK and its sidecar, so one slow reader must not block it. Each stream
 therefore has credit: the number of bytes that its sender may still send, like an HTTP/2 window.
 
-- The receiver grants `WINDOW_BYTES` when its reader starts, and more as the reader consumes the data.
+- The receiver grants up to `WINDOW_BYTES` when its reader starts, and more as the reader consumes the data.
 - The sender starts its `BodyStream` (asks it for data) only on the first credit. Until then nothing is consumed, so a
   request's body can still be sent elsewhere. Streams that have both data and credit send round-robin.
 - The sender ends a stream with END or ABORT, and the receiver with STOP.
@@ -225,9 +225,10 @@ class StreamMultiplexer:
         call_logging_errors(body.cancel)
 
     def _grant_credit(self, stream_id: int, stream: _IncomingStream) -> None:
-        """Let the peer send up to `WINDOW_BYTES` beyond what has been read, once half of that window is free."""
-        credit_bytes = stream.body.read_bytes + WINDOW_BYTES - stream.total_credit_bytes
-        if credit_bytes >= WINDOW_BYTES - HIGH_WATER_BYTES:
+        """Let the peer send one window beyond what has been read, once half of that window is free."""
+        half_window_bytes = stream.body.high_water_bytes
+        credit_bytes = stream.body.read_bytes + 2 * half_window_bytes - stream.total_credit_bytes
+        if credit_bytes >= half_window_bytes:
             stream.total_credit_bytes += credit_bytes
             self._write(frames.encode_credit(stream_id, credit_bytes))
 

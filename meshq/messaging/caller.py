@@ -24,7 +24,7 @@ from meshq.core.protocol.job_ids import make_nonce
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.registry.request_stats import NoReplyKey
 from meshq.core.selectors import Address
-from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
+from meshq.core.traffic.memory_budget import MemoryReservation, count_large_body_bytes
 from meshq.core.traffic.routing import NoInstanceProblem, Route, RouteTable, add_deprecation_headers, resolve_route
 from meshq.core.traffic.sinks import ExternalWorker
 from meshq.interfaces import StreamUndecidedError
@@ -103,7 +103,6 @@ class Caller:
         self.load_service = ServiceLoader(sender, request_reply_client, tasks).load
         self._unrouted: dict[str, dict[_HttpClient, _UnroutedCall]] = {}
         """The calls that wait for their service's registry data, by service, in order of arrival."""
-        self._unrouted_budget = MemoryBudget(request_reply_client.calls.max_bytes)
         self._shed_counts: Counter[Address] = Counter()
         """The calls that were shed in this event-loop iteration. Each address is routed once, for the statistics."""
 
@@ -135,13 +134,14 @@ class Caller:
             self._unrouted[service] = {}
             self._tasks.start(self._load_and_start(service), "send the first calls to a service")
         waiting = self._unrouted[service]
-        size = len(call.body or b"")
-        if len(waiting) < MAX_PENDING_CALLS and self._unrouted_budget.has_capacity(size):
+        memory = self.sender.memory.outbound
+        size = len(call.body or b"") - count_large_body_bytes(call.body)
+        if len(waiting) < MAX_PENDING_CALLS and not memory.is_exhausted:
             waiting[client] = _UnroutedCall(
                 call,
                 self.sender.clock.monotonic(),
                 self._start_deadline_timer(call, client),
-                MemoryReservation(self._unrouted_budget, size),
+                MemoryReservation(memory, size),
             )
         else:
             detail = f"{len(waiting)} calls are already waiting for the routes of {call.address}"
@@ -178,6 +178,7 @@ class Caller:
                 unrouted.cancel_timer()
         for client in list(waiting):
             unrouted = waiting.pop(client)
+            unrouted.body_reservation.resize(size=0)  # the pending call counts it from now on
             selector = unrouted.call.address.selector
             names_queue = selector is not None and selector.major is not None  # and the receiver enforces `allow`
             self._start_task(unrouted.call, client, None if names_queue else problem, unrouted.arrived_at)

@@ -46,7 +46,9 @@ def get_timeout_ms(message: OutboundCall, now_ms: int) -> int:
     return min(timeout_ms, call.deadline_ms - now_ms)
 
 
-def build_call_request(message: OutboundCall, caller: str, now_ms: int, timeout_ms: int, number: int) -> Request:
+def build_call_request(
+    message: OutboundCall, caller: str, now_ms: int, timeout_ms: int, number: int, reply_credit: int = 0
+) -> Request:
     """Return the request of a request-reply call. `number` tells this transmission from later resends."""
     call = message.call
     options = CallOptions(
@@ -54,6 +56,7 @@ def build_call_request(message: OutboundCall, caller: str, now_ms: int, timeout_
         number=number,
         sent_ms=now_ms,
         accepts_stream=call.accepts_stream,
+        reply_credit=reply_credit,
         target_port="" if call.address.port is None else call.address.port.target_port,
         protocol=call.protocol,
     )

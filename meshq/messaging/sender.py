@@ -17,6 +17,7 @@ from meshq.core.protocol.call import Call
 from meshq.core.protocol.topology import Destination
 from meshq.core.registry.request_stats import StatsRecorder
 from meshq.core.streams import BodyStream
+from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.core.traffic.routing import is_starting
 from meshq.interfaces import Broker, Clock, Metrics, Tracer
 from meshq.messaging.denial_cache import DenialCache
@@ -51,6 +52,7 @@ class Sender:
     clock: Clock
     metrics: Metrics
     check_backlog: BacklogCheck = lambda service, queue: None
+    memory: MemoryBudget = field(default_factory=MemoryBudget)
     usage: TopicUsage = field(default_factory=TopicUsage)
     journal: Journal = field(default_factory=Journal)
     tracer: Tracer | None = None

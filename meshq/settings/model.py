@@ -236,8 +236,7 @@ class Settings:
     """The maximum total size of a message's headers, and the maximum length of the request line."""
     max_memory: int = 128 * 2**20
     """The memory budget for in-flight messages; the sidecar itself needs another 50 MiB. Set it to half of the
-    container's memory. When it is exhausted, messages stay in their queues, and the sidecar delays reading large
-    requests from the app.
+    container's memory. As it fills, large bodies are streamed or wait, and messages stay in their queues.
     """
     retry: RetryPolicy = RetryPolicy()  # noqa: RUF009 - a NamedTuple: immutable
     """The number of attempts for a job or event, and the delay before each retry. `retry` in the service's route

@@ -20,7 +20,7 @@ from meshq.core import names
 from meshq.core.protocol.declarations import log_topology
 from meshq.core.registry.instances import InstanceState, Snapshot
 from meshq.core.registry.scope import WHOLE_MESH
-from meshq.core.traffic.memory_budget import ResponseBufferBudget
+from meshq.core.traffic.memory_budget import BODY_COPIES_IN_MEMORY, MemoryBudget
 from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
 from meshq.dns.server import DnsServer, read_nameservers
 from meshq.http.client import Client
@@ -123,6 +123,7 @@ class Sidecar:
         tracer: Records spans; None disables tracing.
         was_pod_ready: Whether the pod was already ready while the sidecar waited for its settings.
         reads_whole_mesh: Whether to read all services from the registry, instead of only those in use.
+        memory: The process's memory budget, if `listeners` use it too.
         has_network: False in a `TestMesh`, which opens no sockets, and therefore no peer connections.
         is_autoscaled: True if `meshq dev` scales the app, whose scaling policy is then not in the registry.
 
@@ -143,6 +144,7 @@ class Sidecar:
         tracer: Tracer | None = None,
         was_pod_ready: bool = False,
         reads_whole_mesh: bool = False,
+        memory: MemoryBudget | None = None,
         has_network: bool = True,
         is_autoscaled: bool = False,
     ) -> None:
@@ -165,12 +167,14 @@ class Sidecar:
             if resource is not None:
                 self._close_on_stop(resource)
         self._counters = InboundCounters()
+        self._memory = memory or MemoryBudget(settings.max_memory)
         self._admission = Admission(
             settings,
             broker,
             clock,
             self.metrics,
             self._counters,
+            memory=self._memory,
             has_healthy_peer=lambda source, selector: self._peers.get(source).has_healthy_peer(selector),
             is_autoscaled=is_autoscaled,
         )
@@ -192,8 +196,7 @@ class Sidecar:
             self.watcher.on_change(self._broker.on_snapshot)
         self.registration = self._membership.registration
         self._peers: Peers = Peers(self._membership, lambda: self.registration.instance)
-        self._response_budget = ResponseBufferBudget(settings.max_memory // 4)
-        self.app = LocalApp(settings, self._membership, self._admission, self._response_budget)
+        self.app = LocalApp(settings, self._membership, self._admission, self._memory)
         self._init_sender(tracer)
         self._init_outbound()
         self._init_dns()
@@ -238,6 +241,7 @@ class Sidecar:
             follow=self.watcher.follow,
             clock=clock,
             metrics=self.metrics,
+            memory=self._memory,
             usage=self._membership.topic_usage,
             tracer=tracer,
             inbox=self._membership.inbox,
@@ -300,8 +304,6 @@ class Sidecar:
             get_receiver=lambda: self._receiver,
             get_outcome=self.requests_api.get_outcome,
         )
-        for calls in (client.calls, client.inbox.external_calls):
-            calls.max_bytes = max(settings.max_memory // 2, 2 * settings.max_body)  # the largest call must fit
         send_call = build_call_stack(
             sender=sender,
             client=client,
@@ -396,7 +398,7 @@ class Sidecar:
         self._app_client = context.app_client
         # `stop` closes the tasks first. This closes them once more, for those that start during the shutdown.
         self._close_on_stop(self._tasks)
-        holder = Holder(sender, self._admission.memory.budget, self._tasks)
+        holder = Holder(sender, self._admission.call_memory.share, self._tasks)
         client = self.caller.request_reply_client
         client.inbox.endpoint.idle_timeout = settings.stream_idle_timeout
         holder.streams.idle_timeout = settings.stream_idle_timeout
@@ -482,7 +484,7 @@ class Sidecar:
 
     def _init_api(self, listeners: SidecarPorts | None) -> None:
         settings = self.settings
-        server = Server(_build_app_port_limits(settings), self._response_budget, http2_factory=accept_http2)
+        server = Server(_build_app_port_limits(settings), self._memory, http2_factory=accept_http2)
         self._listeners = listeners or SidecarListeners(server, Server(ADMIN_LIMITS), self._dns_server)
         self._subscriptions_api = SubscriptionsApi(
             self._subscription_manager,
@@ -522,7 +524,7 @@ class Sidecar:
             settings,
             self.caller,
             api_router.handle,
-            self._close_on_stop(_create_passthrough_proxy(settings)),
+            self._close_on_stop(_create_passthrough_proxy(settings, self._memory)),
             has_received_key=has_received_key,
             get_in_flight_requests=self._receiver.list_running_requests,
         )
@@ -747,8 +749,7 @@ def create_tracer(settings: Settings, clock: Clock) -> Tracer | None:
 
 def _build_app_port_limits(settings: Settings) -> HttpLimits:
     return HttpLimits(
-        max_buffered_bytes=settings.max_memory // 4,
-        max_unread_stream_bytes=settings.max_memory // 2,
+        body_copy_count=BODY_COPIES_IN_MEMORY,
         max_body=settings.max_body,
         max_stream_body=settings.max_stream_body,
         body_timeout=settings.stream_idle_seconds,
@@ -758,13 +759,14 @@ def _build_app_port_limits(settings: Settings) -> HttpLimits:
     )
 
 
-def _create_passthrough_proxy(settings: Settings) -> PassthroughProxy:
+def _create_passthrough_proxy(settings: Settings, memory: MemoryBudget) -> PassthroughProxy:
     create_http1 = partial(
         Client,
         max_response=settings.max_body,
         max_header=settings.max_header,
         stream_idle_timeout=settings.stream_idle_seconds,
         is_local=False,
+        memory=memory.outbound,
     )
     create_http2 = partial(create_http2_client, max_response=settings.max_body, max_header=settings.max_header)
     return PassthroughProxy(create_http1, create_http2)

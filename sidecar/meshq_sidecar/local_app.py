@@ -19,7 +19,7 @@ from meshq.core.names import format_host_port
 from meshq.core.protocol.message import Request
 from meshq.core.registry.capture import CAPTURE_PORT
 from meshq.core.registry.instances import Snapshot
-from meshq.core.traffic.memory_budget import ResponseBufferBudget
+from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.http.address import LOCALHOST, Connect, HttpAddress, connect_to_first
 from meshq.http.client import Client
 from meshq.http.lazy_http2 import create_http2_client
@@ -53,9 +53,7 @@ class _Listener(NamedTuple):
 class LocalApp:
     """Reaches the app over HTTP, gRPC or its links, and reports its health and capacity to membership and admission."""
 
-    def __init__(
-        self, settings: Settings, membership: Membership, admission: Admission, response_budget: ResponseBufferBudget
-    ) -> None:
+    def __init__(self, settings: Settings, membership: Membership, admission: Admission, memory: MemoryBudget) -> None:
         self._settings = settings
         self._membership = membership
         self._admission = admission
@@ -78,7 +76,7 @@ class LocalApp:
         self._grpc_port = settings.app_grpc_port or settings.app_port
         self._probes_grpc = settings.app_health.partition("?")[0] == HEALTH_PATH
         self.links = LinkPool(
-            self._app_port_client, settings.max_body, self._on_links_changed, response_budget, settings.max_stream_body
+            self._app_port_client, settings.max_body, self._on_links_changed, memory, settings.max_stream_body
         )
         self.health = AppHealthMonitor(settings, self._probe, self._on_health_change, admission.capacity.adjust)
         membership.watcher.on_change(self._update_exposed_ports)
@@ -186,7 +184,7 @@ class LocalApp:
                 max_concurrency=self._settings.app_concurrency,
                 sibling=self._app_port_client,
                 awaits_cancelled=True,
-                budget=self._admission.memory.budget,
+                memory=self._admission.call_memory.share,
                 connect=listener.create_connector(),
             )
             client.on_limit_change = self._report_connection_limit

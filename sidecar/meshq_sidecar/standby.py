@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpRequest
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
+from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
 from meshq.dns.server import DnsServer, read_nameservers
 from meshq.http.lazy_http2 import accept_http2
@@ -57,12 +58,11 @@ class Standby:
         )
         resolvers = [(server, DNS_PORT) for server in filter_upstream_servers(read_nameservers(), settings.dns_port)]
         limits = Limits(
-            max_buffered_bytes=settings.max_memory // 4,
             max_body=settings.max_body,
             max_header_bytes=settings.max_header,
         )
         self._listeners = SidecarListeners(
-            Server(limits, http2_factory=accept_http2),
+            Server(limits, MemoryBudget(settings.max_memory), http2_factory=accept_http2),
             Server(ADMIN_LIMITS),
             DnsServer(build_zone(settings), lambda: EMPTY_SNAPSHOT, resolvers, clock),
         )

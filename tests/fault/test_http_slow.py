@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from meshq.core.http import HttpResponse
-from meshq.http.connection import LARGE_BODY_BYTES
+from meshq.core.traffic.memory_budget import LARGE_BODY_BYTES, MemoryBudget
 from meshq.http.http1 import READ_AHEAD_BYTES, Http1Connection
 from meshq.http.server import Limits
 from meshq.interfaces import HttpExchange
@@ -164,7 +164,7 @@ async def test_slow_upload_gets_408_when_another_upload_is_waiting_for_its_buffe
     head = HEAD + b"Content-Length: %d\r\n\r\n" % size
 
     owner, seen = (
-        FakeConnectionOwner(Limits(max_buffered_bytes=size, max_slow_request_bytes=100 * size)),
+        FakeConnectionOwner(Limits(max_slow_request_bytes=100 * size), MemoryBudget(2 * size)),
         list[HttpExchange](),
     )
 
@@ -189,7 +189,7 @@ async def test_slow_upload_gets_408_when_another_upload_is_waiting_for_its_buffe
     assert to_late.reading
     late.data_received(bytes(size - READ_AHEAD_BYTES))
     assert [len(exchange.request.body or b"") for exchange in seen] == [size]
-    assert owner.body_budget.reserved_bytes == size
+    assert owner.memory.requests.reserved_bytes == size
     assert not any(transport.written for _, transport in announced)
 
 
@@ -197,8 +197,8 @@ def test_pipelined_request_body_counts_toward_slow_request_memory_limit() -> Non
     owner, transport, exchanges = FakeConnectionOwner(), MemoryTransport(), list[HttpExchange]()
     connection = Http1Connection(owner, exchanges.append)
     connection.connection_made(transport)
-    connection.data_received(HEAD + b"\r\n" + HEAD + b"Content-Length: 200000\r\n\r\n" + bytes(200_000))
-    assert connection.count_slow_request_bytes(10.0) == 200_000
+    connection.data_received(HEAD + b"\r\n" + HEAD + b"Content-Length: 50000\r\n\r\n" + bytes(50_000))
+    assert connection.count_slow_request_bytes(10.0) == 50_000
     connection.reject_slow_requests()
     exchanges[0].respond(HttpResponse(200, []))
     assert [transport.written.count(b"HTTP/1.1 %d " % status) for status in (200, 503)] == [1, 1]
@@ -207,13 +207,13 @@ def test_pipelined_request_body_counts_toward_slow_request_memory_limit() -> Non
 
 async def test_largest_partially_received_request_is_rejected_when_memory_limit_is_exceeded() -> None:
     """The largest request is rejected, so the smaller ones continue."""
-    limits = Limits(max_slow_request_bytes=350_000, body_grace_period=600.0, sweep_interval=0.02)
+    limits = Limits(max_slow_request_bytes=70_000, body_grace_period=600.0, sweep_interval=0.02)
     async with running_server(echo, limits) as (_, port), contextlib.AsyncExitStack() as stack:
         largest, *others = [await stack.enter_async_context(connected(port)) for _ in range(3)]
-        for peer, sent_bytes in ((largest, 240_000), (others[0], 100_000), (others[1], 100_000)):
-            peer.send(HEAD + b"Content-Length: 250000\r\n\r\n" + bytes(sent_bytes))
+        for peer, sent_bytes in ((largest, 48_000), (others[0], 20_000), (others[1], 20_000)):
+            peer.send(HEAD + b"Content-Length: 50000\r\n\r\n" + bytes(sent_bytes))
         rejection = await largest.read_response()
         assert (rejection.status, rejection.get(b"connection")) == (503, b"close")
         for peer in others:
-            peer.send(bytes(150_000))
-            assert len((await peer.read_response()).body) == 250_000
+            peer.send(bytes(30_000))
+            assert len((await peer.read_response()).body) == 50_000

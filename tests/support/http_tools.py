@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple, TypeVar
 
 from meshq.core.http import HttpResponse, get_header
-from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
+from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
 from meshq.http.connection import Http2Factory
 from meshq.http.http1 import Http1Connection
 from meshq.http.server import Limits, Server
@@ -95,10 +95,13 @@ async def connected(port: int, host: str = "127.0.0.1") -> AsyncIterator[RawPeer
 
 @contextlib.asynccontextmanager
 async def running_server(
-    handler: HttpHandler, limits: Limits | None = None, http2: Http2Factory | None = None
+    handler: HttpHandler,
+    limits: Limits | None = None,
+    http2: Http2Factory | None = None,
+    memory: MemoryBudget | None = None,
 ) -> AsyncIterator[tuple[Server, int]]:
     """A server under test and its port."""
-    server = Server(limits, http2_factory=http2)
+    server = Server(limits, memory, http2_factory=http2)
     port = await server.listen("127.0.0.1", 0, handler)
     try:
         yield server, port
@@ -171,6 +174,9 @@ class MemoryTransport(asyncio.Transport):
     def write_eof(self) -> None:
         pass
 
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        pass
+
     def get_write_buffer_size(self) -> int:
         return self.buffered_bytes
 
@@ -193,14 +199,16 @@ class MemoryTransport(asyncio.Transport):
 class FakeConnectionOwner:
     """The part of a server that `Http1Connection` needs, without a socket."""
 
-    def __init__(self, limits: Limits | None = None) -> None:
+    def __init__(self, limits: Limits | None = None, memory: MemoryBudget | None = None) -> None:
         self.limits = limits or Limits()
-        self.body_budget = MemoryBudget(self.limits.max_buffered_bytes)
-        self.response_budget = ResponseBufferBudget(self.limits.max_buffered_bytes)
+        self.memory = memory or MemoryBudget()
         self.closing = False
         self.http2_factory: Http2Factory | None = None
         self.time = 0.0
         self._callbacks: list[Callable[[], None]] = []
+
+    def reserve_response(self, size: int) -> MemoryReservation:
+        return MemoryReservation(self.memory.outbound, size)
 
     def now(self) -> float:
         return self.time

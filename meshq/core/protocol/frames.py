@@ -113,6 +113,8 @@ class Head(NumberedFrame, frozen=True, kw_only=True, tag="head"):
     """The length of the response's body in bytes, if it is known."""
     is_upgrade: bool = False
     """Whether the status is 101, which a `Response` cannot have."""
+    is_whole: bool = False
+    """Whether the app has finished the response, so that the caller can collect it without delaying its client."""
 
 
 class Data(NumberedFrame, frozen=True, kw_only=True, tag="data"):

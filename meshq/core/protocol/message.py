@@ -73,6 +73,8 @@ class CallOptions(WireStruct, frozen=True, kw_only=True, tag="c"):
     """When the first copy was sent."""
     accepts_stream: bool = field(name="as", default=False)
     """Whether the caller accepts stream frames."""
+    reply_credit: Count = field(name="rc", default=0)
+    """The size of the largest response body that such a caller accepts in one message, in bytes. 0 means no limit."""
     streamed_body: StreamedBody | None = field(name="sb", default=None)
     target_port: Annotated[str, VISIBLE_ASCII, Meta(max_length=16)] = field(name="cp", default="")
     """For a captured call, the number or the name of the pod's port."""

@@ -68,7 +68,7 @@ FAILURE_REASONS = {
     "no-instance": "it has no Ready pod, and none is known to be starting",
     "unavailable": "the mesh cannot carry them, and they fail closed",
     "deadline": "no pod took them in time",
-    "overloaded": "the caller's unanswered calls exceed half of its MESHQ_MAX_MEMORY",
+    "overloaded": "the caller's unanswered calls exceed its MESHQ_MAX_MEMORY",
 }
 """Why captured requests fail without using the mesh or passing through, by error code."""
 

@@ -82,7 +82,7 @@ class RequestReplyClient:
         self._sender = sender
         self._clock = sender.clock
         self._encoder = CallEncoder(sender)
-        self.calls: CallTable[PendingCall] = CallTable(sender.clock)
+        self.calls: CallTable[PendingCall] = CallTable(sender.clock, sender.memory.outbound)
         self.balancer = Balancer(sender.snapshots, sender.metrics)
         self.inbox = Inbox(sender, self.calls, self.balancer)
         self.outbox = Outbox(sender)
@@ -117,7 +117,7 @@ class RequestReplyClient:
         Raises:
             ProblemError: The call is not permitted, its deadline has passed, or too many calls are pending or waiting.
         """
-        call = self._encoder.encode(message)
+        call = self._encoder.encode(message, self.calls.get_reply_credit())
         target = self._dispatcher.select_target(call, call.started_at)
         if target is None:
             self._check_backlog(call)
@@ -315,14 +315,14 @@ class RequestReplyClient:
             if isinstance(event, HttpResponse):
                 return event
             now = self._clock.monotonic()
-            is_streaming = call.id in self.inbox.streams
+            is_streaming = call.app_request.stream is not None and call.id in self.inbox.streams
             match event:
                 case Problem():
                     may_be_lost = event is DEADLINE_PASSED and not is_streaming and watch.is_suspect(now)
                     if may_be_lost and not call.is_idempotent:
                         raise ProblemError(problems.explain_unknown_outcome(call))
                     raise ProblemError(event)
-                case _ if is_streaming:  # a stream detects losses itself, and cannot move to another holder
+                case _ if is_streaming:  # an upload detects losses itself, and cannot move to another holder
                     watch.on_heard(now)
                     call.timer_due_at = math.inf  # no more probes
                 case frames.Claim():

@@ -5,6 +5,7 @@ by which the caller recognizes obsolete ones. An *appointment*, which allows one
 from the same sequence.
 """
 
+import sys
 from itertools import count
 
 from msgspec.structs import replace
@@ -21,6 +22,7 @@ from meshq.core.registry.route_policy import CLIENT_AFFINITY
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.eligibility import find_preview, generate_draws, get_session, hash_key
 from meshq.core.traffic.limits import request_too_large
+from meshq.core.traffic.memory_budget import LARGE_BODY_BYTES, count_large_body_bytes
 from meshq.messaging.calls import problems
 from meshq.messaging.calls.balancer import UNRESTRICTED, Restriction
 from meshq.messaging.calls.pending import PendingCall
@@ -38,7 +40,7 @@ class CallEncoder:
         self._draws = generate_draws(sender.instance.encode())
         """Each *draw* is a number that assigns a call to one side of a traffic split."""
 
-    def encode(self, message: OutboundCall) -> PendingCall:
+    def encode(self, message: OutboundCall, reply_credit: int) -> PendingCall:
         """Encode the first copy. Raise `ProblemError` if the call cannot be sent, or if its deadline has passed."""
         sender = self._sender
         app_request = message.call
@@ -53,7 +55,7 @@ class CallEncoder:
         arrival_ms = sender.clock.mesh_ms() - waited_ms
         timeout_ms = get_timeout_ms(message, arrival_ms)
         number = next(self.numbers)
-        request = build_call_request(message, sender.service, arrival_ms, timeout_ms, number)
+        request = build_call_request(message, sender.service, arrival_ms, timeout_ms, number, reply_credit)
         if app_request.stream is not None:
             request = _with_streamed_body(request, app_request.stream)
 
@@ -68,13 +70,15 @@ class CallEncoder:
             request = replace(request, deadline_ms=app_request.deadline_ms)
 
         is_restricted = route.selector or route.selects_instances or app_request.capture
+        encoded_message = encode(request)
         return PendingCall(
             id=message.id,
             service=app_request.address.service,
             app_request=without_headers_and_body(app_request),
             route=route,
             destination=destination,
-            encoded_message=encode(request),
+            encoded_message=encoded_message,
+            memory_bytes=len(encoded_message) - count_large_body_bytes(request.body),
             deadline_ms=arrival_ms + timeout_ms,
             timeout_ms=timeout_ms,
             started_at=message.started_at,
@@ -117,13 +121,18 @@ class CallEncoder:
         call.encoded_message = encode(replace(request, remaining_ms=remaining_ms))
 
     def fit_to_broker(self, call: PendingCall) -> Problem | None:
-        """Stream a body that the broker would reject. Return an error if the call is still too large."""
-        max_bytes = self._sender.broker.max_message_bytes
-        if max_bytes is None or len(call.encoded_message) <= max_bytes:
+        """Choose how the body of a waiting call travels. Return an error if the call is too large for the broker.
+
+        A large body stays here as a stream until the app reads it, so it fills neither the queue nor the memory of a
+        busy instance. A stream cannot be sent twice, so an idempotent call keeps its body if the broker accepts that.
+        """
+        max_bytes = self._sender.broker.max_message_bytes or sys.maxsize
+        max_whole_bytes = max_bytes if call.is_idempotent else min(max_bytes, LARGE_BODY_BYTES)
+        if len(call.encoded_message) <= max_whole_bytes:
             return None
         request = call.decode_request()
         if call.app_request.accepts_stream and request.body:
-            stream = BodyStream.from_bytes(request.body)
+            stream = BodyStream.from_bytes(request.body, is_whole=True)
             call.app_request = replace(call.app_request, stream=stream)
             call.encoded_message = encode(_with_streamed_body(request, stream))
         size = len(call.encoded_message)

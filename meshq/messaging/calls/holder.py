@@ -29,7 +29,7 @@ from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import REPLIES_EXCHANGE, parse_reply_service
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.limits import MAX_BATCH_REPLIES
-from meshq.core.traffic.memory_budget import MemoryBudget
+from meshq.core.traffic.memory_budget import MemoryShare
 from meshq.interfaces import Publication, PublishOutcome
 from meshq.messaging.calls.peers import PeerSender
 from meshq.messaging.calls.streams import Stream, StreamEndpoint
@@ -114,16 +114,16 @@ class Holder:
     """Tracks the claims and appointments of one instance.
 
     Only the broker user that has sent a call can grant it, cancel it, or redirect its reply. The buffers of its
-    streams are charged to `budget`.
+    streams are charged to `memory`.
     """
 
-    def __init__(self, sender: Sender, budget: MemoryBudget, tasks: BackgroundTasks) -> None:
+    def __init__(self, sender: Sender, memory: MemoryShare, tasks: BackgroundTasks) -> None:
         self._sender = sender
         self._tasks = tasks
         self._clock = sender.clock
         self.peers = PeerSender(sender, is_caller=False)
         self.streams = StreamEndpoint(
-            sender.broker, sender.clock, sender.metrics, sender.denials.find, is_caller=False, budget=budget
+            sender.broker, sender.clock, sender.metrics, sender.denials.find, is_caller=False, memory=memory
         )
         self._ledger = Ledger()
         self._holds: dict[AppointmentKey, Hold] = {}

@@ -88,7 +88,7 @@ class Inbox:
         """Receives an instance's offer of *room*: free capacity for a number of calls."""
         self.on_lookup: Callable[[Delivery], None] | None = None
         """Replies to route lookups: for this service, or for all in the control plane. It must be set before `open`."""
-        self.external_calls: CallTable[AwaitedCall] = CallTable(sender.clock)
+        self.external_calls: CallTable[AwaitedCall] = CallTable(sender.clock, sender.memory.outbound)
         """The calls to external AMQP workers."""
         self._sender = sender
         self._metrics = sender.metrics
@@ -96,7 +96,12 @@ class Inbox:
         self._balancer = balancer
         self.peers = PeerSender(sender, is_caller=True)
         self.endpoint = StreamEndpoint(
-            sender.broker, sender.clock, sender.metrics, sender.denials.find, is_caller=True, budget=None
+            sender.broker,
+            sender.clock,
+            sender.metrics,
+            sender.denials.find,
+            is_caller=True,
+            memory=sender.memory.outbound,
         )
         self.streams: dict[str, Stream] = {}
         """By call ID. A response's stream outlives its pending call."""
@@ -273,6 +278,8 @@ class Inbox:
             target.on_heard()
         if stream is not None and stream.address == frame.address:
             stream.on_frame(frame)
+            if call is not None and isinstance(frame, frames.Running):
+                call.post(frame)
             return
         if stream is None and call is not None and call.service == service:
             is_holder = call.is_held_at(frame.address)
@@ -296,13 +303,15 @@ class Inbox:
         stream = self.endpoint.open(call.id, frame.address, peer)
         self.streams[call.id] = stream
         stream.is_open_ended = call.is_open_ended
-        stream.on_head = partial(self._on_response_head, stream, body)
+        stream.on_head = partial(self._on_response_head, stream, call.route.topic, body)
         stream.on_close = partial(self._on_stream_closed, call.id, call.route.topic)
         if body is not None and not body.is_tunnel:
             stream.send_body(body)
         stream.on_frame(frame)
 
-    def _on_response_head(self, stream: Stream, request_body: BodyStream | None, frame: frames.Head) -> None:
+    def _on_response_head(
+        self, stream: Stream, topic: str, request_body: BodyStream | None, frame: frames.Head
+    ) -> None:
         """Give the call its response, whose body follows. A *tunnel* is the client's side of a WebSocket."""
         tunnel = request_body if request_body is not None and request_body.is_tunnel else None
         is_upgrade = frame.is_upgrade
@@ -312,6 +321,11 @@ class Inbox:
             reply = None
         if not isinstance(reply, Response | ErrorReply) or reply.id != stream.id or (is_upgrade and tunnel is None):
             stream.reset("the other sidecar sent an invalid response head")
+            return
+        memory = self.endpoint.memory
+        if frame.is_whole and frame.length and not memory.is_low and frame.length <= memory.free_bytes:
+            collected_body = stream.collect_body(frame.length)
+            stream.on_close = partial(self._on_response_collected, stream, reply, collected_body, topic)
             return
         if (call := self._calls.pop(stream.id)) is None:
             stream.reset(CALLER_GONE)
@@ -326,6 +340,20 @@ class Inbox:
         call.post(as_response(reply, call.app_request.method)._replace(stream=body))
         if is_upgrade and tunnel is not None:
             stream.send_body(tunnel)
+
+    def _on_response_collected(
+        self, stream: Stream, reply: Response | ErrorReply, body: BodyStream, topic: str, reason: str
+    ) -> None:
+        """End a call whose client has received nothing yet. If the body is incomplete, the call can still be retried."""
+        call = self._calls.get(stream.id)
+        if call is not None and not (reason or body.error):
+            self._calls.pop(call.id)
+            call.post(as_response(reply, call.app_request.method)._replace(body=body.read()))
+        elif call is not None and call.app_request.stream is None:
+            del self.streams[call.id]
+            call.post(frames.Reset(id=call.id, address=stream.address, from_caller=False))
+            return
+        self._on_stream_closed(stream.id, topic, reason)
 
     def _on_stream_closed(self, call_id: str, topic: str, reason: str) -> None:
         summary = self.streams.pop(call_id).summary

@@ -69,6 +69,8 @@ class AwaitedCall(Struct, kw_only=True, eq=False):
     route: Route
     destination: Destination
     encoded_message: bytes
+    memory_bytes: int
+    """The size of `encoded_message` without a large body, for which the client's connection has reserved memory."""
     deadline_ms: int
     """In mesh time: Unix milliseconds on the clock that all sidecars share."""
     timeout_ms: int

@@ -24,7 +24,7 @@ from meshq.core.protocol import frames
 from meshq.core.protocol.frames import CallAddress
 from meshq.core.protocol.message_codec import encode
 from meshq.core.streams import CLIENT_DISCONNECTED, BodyStream, StreamOutcome, StreamSummary
-from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
+from meshq.core.traffic.memory_budget import LOW_MEMORY_BUFFER_BYTES, MemoryReservation, MemoryShare
 from meshq.interfaces import Broker, BrokerState, Clock, Metrics, Publication
 from meshq.messaging.batcher import Batcher
 from meshq.runtime.tasks import call_logging_errors, noop
@@ -42,10 +42,10 @@ MAX_BULK_IN_TRANSIT_BYTES = 2**20
 MIN_WINDOW_BYTES = 64 * 1024
 """The initial size of a stream's window: how much may be sent beyond what the reader has read."""
 MAX_WINDOW_BYTES = 2**20
-WINDOW_GROWTH_BUDGET_BYTES = 16 * 2**20
-"""How much the windows of all streams together may exceed their minimum."""
-RETRANSMIT_BUDGET_BYTES = 16 * 2**20
-"""While all streams together keep this much for retransmission, each may keep only `MIN_WINDOW_BYTES`."""
+WINDOW_GROWTH_FRACTION = 0.125
+"""By what part of the memory budget all windows together may exceed their minimum. Credit cannot be taken back."""
+LOW_MEMORY_WINDOW_DIVISOR = MIN_WINDOW_BYTES // LOW_MEMORY_BUFFER_BYTES
+"""The factor by which all windows shrink while memory is low."""
 FAST_READER_SECONDS = 0.25
 """A window doubles if its reader consumes half of it within this time, and is halved otherwise."""
 
@@ -111,7 +111,7 @@ class Stream:
         """A response may start at once, and a request body only when it is asked for."""
         self._next_sequence = 0
         self._acked_count = 0
-        self._retained_bytes = 0
+        self._retained = MemoryReservation(endpoint.memory, size=0)
         """The size of `_unacked_frames` and `_unsent_frames` together."""
         self._bulk_in_transit = 0
         self._unacked_frames: deque[bytes] = deque()
@@ -121,6 +121,7 @@ class Stream:
 
         self._incoming_body: BodyStream | None = None
         self._max_incoming_bytes: int | None = None
+        self._collected_body_reservation: MemoryReservation | None = None
         self._received_count = 0
         self._credit_to_peer = MIN_WINDOW_BYTES if endpoint.is_caller else 0
         self._credit_granted_at = self.last_progress_at
@@ -141,6 +142,7 @@ class Stream:
             body=encoded_reply,
             length=body.length,
             is_upgrade=is_upgrade,
+            is_whole=body.is_whole,
         )
         self._add_frame(head)
         self.send_body(body)
@@ -148,7 +150,8 @@ class Stream:
     def send_body(self, body: BodyStream) -> None:
         """Send `body`. It is started once the peer has granted credit, and cancelled if the stream closes first."""
         self._outgoing_body = body
-        self._endpoint.charge(body)
+        if not (self._endpoint.is_caller and body.is_whole):  # the client's connection has reserved that memory
+            self._endpoint.memory.charge(body)
         if self.is_closed:
             body.cancel()
         else:
@@ -157,13 +160,21 @@ class Stream:
     def receive_body(self, body: BodyStream, max_bytes: int | None = None) -> None:
         """Write the peer's data to `body`. It is aborted if the stream closes first, or if it exceeds `max_bytes`."""
         self._max_incoming_bytes = max_bytes
-        self._endpoint.charge(body)
+        self._endpoint.memory.charge(body)
         self._incoming_body = body
         body.on_writable = self._grant_credit
         if self.is_closed:
             body.abort("the call has ended")
         elif body.is_started:
             self._grant_credit()
+
+    def collect_body(self, length: int) -> BodyStream:
+        """Let the peer send its whole body at once, and return the buffer, which is complete when the stream closes."""
+        self._collected_body_reservation = MemoryReservation(self._endpoint.memory, length)
+        self._incoming_body = BodyStream(length)
+        self._credit_to_peer = length
+        self._request_immediate_ack()
+        return self._incoming_body
 
     def set_peer(self, peer: Peer) -> None:
         """Continue at the new address of a caller that has reconnected."""
@@ -239,14 +250,19 @@ class Stream:
         """Once the reader has used half of the window, adapt the window to its speed and send new credit."""
         body = self._incoming_body
         endpoint = self._endpoint
-        if body is None or body.is_closed or self._credit_to_peer - body.read_bytes > self._window_bytes // 2:
+        divisor = LOW_MEMORY_WINDOW_DIVISOR if endpoint.memory.is_low else 1
+        if (
+            body is None
+            or body.is_closed
+            or self._credit_to_peer - body.read_bytes > self._window_bytes // divisor // 2
+        ):
             return
         now = endpoint.clock.monotonic()
         if now - self._credit_granted_at >= FAST_READER_SECONDS:
             self._set_window(max(MIN_WINDOW_BYTES, self._window_bytes // 2))
-        elif body.read_bytes and endpoint.window_growth_bytes + self._window_bytes <= WINDOW_GROWTH_BUDGET_BYTES:
+        elif body.read_bytes and endpoint.window_growth_bytes + self._window_bytes <= endpoint.max_window_growth_bytes:
             self._set_window(min(MAX_WINDOW_BYTES, 2 * self._window_bytes))
-        self._credit_to_peer = max(self._credit_to_peer, body.read_bytes + self._window_bytes)
+        self._credit_to_peer = max(self._credit_to_peer, body.read_bytes + self._window_bytes // divisor)
         self._credit_granted_at = now
         self.last_progress_at = now
         self._request_immediate_ack()
@@ -336,8 +352,7 @@ class Stream:
             self._wake()
 
     def _adjust_retained_bytes(self, delta_bytes: int) -> None:
-        self._retained_bytes += delta_bytes
-        self._endpoint.adjust_retained_bytes(delta_bytes)
+        self._retained.resize(self._retained.size + delta_bytes)
 
     def send_small_frames(self) -> bool:
         """Send frames until a bulk frame is next, and return whether that is the case."""
@@ -363,8 +378,8 @@ class Stream:
     def _get_sendable_bytes(self, body: BodyStream) -> int:
         # The credit alone is no limit on memory, because a peer can grant any amount and acknowledge nothing.
         endpoint = self._endpoint
-        limit = 2 * MAX_WINDOW_BYTES if endpoint.retained_bytes < RETRANSMIT_BUDGET_BYTES else MIN_WINDOW_BYTES
-        room = max(0, limit - self._retained_bytes)
+        limit = MIN_WINDOW_BYTES if endpoint.memory.is_low else 2 * MAX_WINDOW_BYTES
+        room = max(0, limit - self._retained.size)
         return min(body.buffered_bytes, self._credit_from_peer - body.read_bytes, room, endpoint.max_frame_bytes)
 
     def send_next_frame(self) -> None:
@@ -470,7 +485,7 @@ class Stream:
         self.summary = self._summarize(reason)
         self._unsent_frames.clear()
         self._release_unacked_frames()
-        self._adjust_retained_bytes(-self._retained_bytes)
+        self._retained.resize(size=0)
         self._set_window(MIN_WINDOW_BYTES)
         self._endpoint.remove(self)
         on_close = self.on_close
@@ -479,6 +494,7 @@ class Stream:
         incoming_body = self._incoming_body
         outgoing_body = self._outgoing_body
         self._incoming_body = None
+        self._collected_body_reservation = None
         self._outgoing_body = None
         # Before the bodies, so that the owner knows the cause of whatever their ends trigger.
         call_logging_errors(on_close, reason)
@@ -497,7 +513,7 @@ class StreamEndpoint:
         metrics: Exports the number, size and outcome of the streams.
         find_denial: Returns the cached denial of an exchange and routing key. Publishing there would close the channel.
         is_caller: Whether these are the streams of outbound calls.
-        budget: The memory budget to which the streams' bodies and unacknowledged frames are charged, if any.
+        memory: The share to which the streams' bodies and unacknowledged frames are charged.
 
     Attributes:
         idle_timeout: The time after which a stream is aborted if no data has moved, in seconds, if it is configured.
@@ -511,7 +527,7 @@ class StreamEndpoint:
         find_denial: Callable[[str, str], Problem | None],
         *,
         is_caller: bool,
-        budget: MemoryBudget | None,
+        memory: MemoryShare,
     ) -> None:
         self.broker = broker
         self.clock = clock
@@ -519,9 +535,8 @@ class StreamEndpoint:
         self.is_caller = is_caller
         self.idle_timeout: float | None = None
         self.window_growth_bytes = 0
-        self.retained_bytes = 0
-        self._budget = budget
-        self._retained_reservation = None if budget is None else MemoryReservation(budget, size=0)
+        self.max_window_growth_bytes = WINDOW_GROWTH_FRACTION * memory.budget.max_bytes
+        self.memory = memory
         self._find_denial = find_denial
         self._streams: dict[Stream, None] = {}
         self._woken_streams: dict[Stream, None] = {}
@@ -591,15 +606,6 @@ class StreamEndpoint:
     def send_encoded(self, peer: Peer, encoded_frame: bytes) -> None:
         self._schedule_flush()  # before the batcher's own flush, so that the streams' frames join this batch
         self._batcher.add(peer, encoded_frame, len(encoded_frame))
-
-    def charge(self, body: BodyStream) -> None:
-        if self._budget is not None:
-            self._budget.charge(body)
-
-    def adjust_retained_bytes(self, delta_bytes: int) -> None:
-        self.retained_bytes += delta_bytes
-        if self._retained_reservation is not None:
-            self._retained_reservation.resize(self.retained_bytes)
 
     def wake(self, stream: Stream) -> None:
         self._woken_streams[stream] = None

@@ -10,6 +10,7 @@ from typing import Generic, TypeVar
 from msgspec import Struct
 
 from meshq.core.errors import Code, Problem
+from meshq.core.traffic.memory_budget import LARGE_BODY_BYTES, MemoryShare
 from meshq.interfaces import Clock
 from meshq.messaging.calls.pending import DEADLINE_PASSED, AwaitedCall
 from meshq.runtime.tasks import noop
@@ -18,40 +19,29 @@ T = TypeVar("T")
 CallT = TypeVar("CallT", bound=AwaitedCall)
 
 MAX_PENDING_CALLS = 10_000
-MAX_PENDING_BYTES = 128 * 2**20
-"""Default limit on the total size of the calls that await a reply. Further calls are rejected as `overloaded`."""
 MAX_SHARE_PER_SERVICE = 0.5
 """The fraction of the pending calls that can be for one service, so that a slow one cannot block calls to all others."""
+REPLY_CREDIT_DIVISOR = 6
+"""1 + 1/2 + … + 1/n stays below this for the up to 170 calls that get more than the minimum credit by default."""
 _MAX_EXTRA_STALE_HEAP_ENTRIES = 256
-
-
-class CallTableFullError(Exception):
-    """The table of pending calls has reached its count or byte limit."""
 
 
 class _Row(Struct, Generic[T]):
     deadline: float
-    size: int
     entry: T
 
 
 class DeadlineTable(Generic[T]):
-    """The data structure of `CallTable`: entries by call ID and by deadline, bounded in count and bytes.
+    """The data structure of `CallTable`: entries by call ID and by deadline.
 
     Deadlines are stored in a heap. A completed call leaves a stale heap entry until its deadline, so the heap is
     rebuilt when most entries are stale. Completing a call costs amortized O(1), and the heap has at most twice as many
     entries as there are pending calls, plus a constant.
     """
 
-    def __init__(self, max_calls: int, max_bytes: int) -> None:
-        self.set_limits(max_calls, max_bytes)
+    def __init__(self) -> None:
         self._calls: dict[str, _Row[T]] = {}
         self._deadline_heap: list[tuple[float, str]] = []
-        self.total_bytes = 0
-
-    def set_limits(self, max_calls: int, max_bytes: int) -> None:
-        self._max_calls = max_calls
-        self.max_bytes = max_bytes
 
     def __len__(self) -> int:
         return len(self._calls)
@@ -60,25 +50,11 @@ class DeadlineTable(Generic[T]):
         """Iterate over the entries, oldest first."""
         return (row.entry for row in self._calls.values())
 
-    def add(self, call_id: str, deadline: float, size: int, entry: T) -> None:
-        """Add a call to the table.
-
-        Args:
-            call_id: The unique ID of the call.
-            deadline: Monotonic time at which the call expires, in seconds.
-            size: Bytes that count against the table's limit.
-            entry: The value to store.
-
-        Raises:
-            CallTableFullError: The call would exceed the count or byte limit.
-            KeyError: `call_id` is already in the table.
-        """
+    def add(self, call_id: str, deadline: float, entry: T) -> None:
+        """Add a call that expires at the monotonic time `deadline`. Raise `KeyError` if its ID is already present."""
         if call_id in self._calls:
             raise KeyError(call_id)
-        if len(self._calls) >= self._max_calls or self.total_bytes + size > self.max_bytes:
-            raise CallTableFullError
-        self._calls[call_id] = _Row(deadline, size, entry)
-        self.total_bytes += size
+        self._calls[call_id] = _Row(deadline, entry)
         heapq.heappush(self._deadline_heap, (deadline, call_id))
 
     def get(self, call_id: str) -> T | None:
@@ -90,7 +66,6 @@ class DeadlineTable(Generic[T]):
         row = self._calls.pop(call_id, None)
         if row is None:
             return None
-        self.total_bytes -= row.size
         if len(self._deadline_heap) > 2 * len(self._calls) + _MAX_EXTRA_STALE_HEAP_ENTRIES:
             self._deadline_heap = [(other.deadline, other_id) for other_id, other in self._calls.items()]
             heapq.heapify(self._deadline_heap)
@@ -120,8 +95,10 @@ class CallTable(DeadlineTable[CallT]):
         on_count_change: Called with the number of calls whenever one is admitted or released.
     """
 
-    def __init__(self, clock: Clock) -> None:
-        super().__init__(MAX_PENDING_CALLS, MAX_PENDING_BYTES)
+    def __init__(self, clock: Clock, memory: MemoryShare) -> None:
+        super().__init__()
+        self.max_calls = MAX_PENDING_CALLS
+        self._memory = memory
         self.on_deadline: Callable[[CallT], None] = lambda call: call.post(DEADLINE_PASSED)
         self.on_count_change: Callable[[int], None] = noop
         self._clock = clock
@@ -129,25 +106,35 @@ class CallTable(DeadlineTable[CallT]):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline = math.inf
 
-    def has_room(self, service: str, size: int) -> bool:
-        """Return whether `admit` would accept a call of `size` bytes."""
+    def has_room(self, service: str) -> bool:
+        """Return whether `admit` would accept a call."""
         return (
-            self._count_by_service[service] < self._max_calls * MAX_SHARE_PER_SERVICE
-            and len(self._calls) < self._max_calls
-            and self.total_bytes + size <= self.max_bytes
+            self._count_by_service[service] < self.max_calls * MAX_SHARE_PER_SERVICE
+            and len(self._calls) < self.max_calls
+            and not self._memory.is_exhausted
         )
+
+    def get_reply_credit(self) -> int:
+        """Return the size up to which the next call's response may arrive without flow control, in bytes.
+
+        The nth pending call gets 1/n of the first one's credit, so all credits fit into memory without a reservation.
+        """
+        spare_bytes = self._memory.free_bytes - self._memory.reserved_bytes  # none once memory is low
+        return max(LARGE_BODY_BYTES, spare_bytes // (REPLY_CREDIT_DIVISOR * (len(self._calls) + 1)))
 
     def admit(self, call: CallT) -> Problem | None:
         """Add a call, which must be passed to `release` at its end, or return why it is rejected."""
         service = call.service
         timeout = call.timeout_ms / 1000
         pending_count = self._count_by_service[service]
-        if pending_count >= self._max_calls * MAX_SHARE_PER_SERVICE:
+        if pending_count >= self.max_calls * MAX_SHARE_PER_SERVICE:
             return Problem(Code.OVERLOADED, f"{pending_count} calls to {service} are already waiting for a reply")
-        try:
-            self.add(call.id, call.started_at + timeout, len(call.encoded_message), call)
-        except CallTableFullError:
+        if len(self._calls) >= self.max_calls:
             return Problem(Code.OVERLOADED, f"{len(self)} calls are already waiting for a reply")
+        if self._memory.is_exhausted:
+            return Problem(Code.OVERLOADED, "the open calls have exhausted the caller's memory: raise MESHQ_MAX_MEMORY")
+        self.add(call.id, call.started_at + timeout, call)
+        self._memory.reserve(call.memory_bytes)
         self._count_by_service[service] = pending_count + 1
         self._schedule(call.started_at + timeout)
         self.on_count_change(len(self._calls))
@@ -157,6 +144,7 @@ class CallTable(DeadlineTable[CallT]):
         """End an admitted call. Until then it counts against its service's share, even if it has left the table."""
         self.pop(call.id)
         self.on_count_change(len(self._calls))
+        self._memory.release(call.memory_bytes)
         self._count_by_service[call.service] -= 1
         if not self._count_by_service[call.service]:
             del self._count_by_service[call.service]

@@ -13,7 +13,6 @@ import asyncio
 import math
 import random
 from collections.abc import Callable
-from contextlib import suppress
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -24,7 +23,7 @@ from meshq.messaging.calls.balancer import STALLED_SECONDS, Balancer, Restrictio
 from meshq.messaging.calls.inbox import Inbox
 from meshq.messaging.calls.outbox import Outbox
 from meshq.messaging.calls.pending import DEADLINE_PASSED, PendingCall, Signal
-from meshq.messaging.calls.table import CallTable, CallTableFullError
+from meshq.messaging.calls.table import CallTable
 from meshq.messaging.sender import Sender
 from meshq.runtime.tasks import noop
 
@@ -148,10 +147,9 @@ class CallTimers:
         if call.app_request.deadline_ms is not None:
             remaining_ms = min(remaining_ms, call.app_request.deadline_ms - now_ms)
         if remaining_ms >= 1:
-            with suppress(CallTableFullError):
-                self._calls.add(call.id, now + remaining_ms / 1000, len(call.encoded_message), call)
-                call.deadline_ms = now_ms + int(remaining_ms)
-                return
+            self._calls.add(call.id, now + remaining_ms / 1000, call)
+            call.deadline_ms = now_ms + int(remaining_ms)
+            return
         call.post(DEADLINE_PASSED)
 
     def _get_last_upload_progress(self, call: PendingCall, now: float) -> float:

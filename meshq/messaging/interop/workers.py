@@ -15,6 +15,7 @@ from meshq.core.http import HttpResponse
 from meshq.core.protocol.call import JobOptions, without_headers_and_body
 from meshq.core.protocol.cloudevents import EncodedEvent
 from meshq.core.protocol.topology import Destination
+from meshq.core.traffic.memory_budget import count_large_body_bytes
 from meshq.core.traffic.sinks import EventSink, ExternalWorker
 from meshq.interfaces import Publication
 from meshq.messaging.calls import problems
@@ -98,6 +99,7 @@ class DivertToWorkers:
             route=message.route,
             destination=destination,
             encoded_message=body,
+            memory_bytes=max(0, len(body) - count_large_body_bytes(message.call.body)),
             deadline_ms=now_ms + timeout_ms,
             timeout_ms=timeout_ms,
             started_at=message.started_at,

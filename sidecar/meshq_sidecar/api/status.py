@@ -163,8 +163,8 @@ class SidecarStatus:
         )
         register_gauge(
             "buffered_bytes",
-            "Bytes of fetched messages, their responses and their streams buffered in memory",
-            lambda: self.receiver.admission.memory.buffered_bytes,
+            "Bytes of messages, bodies and stream buffers that count against MESHQ_MAX_MEMORY",
+            lambda: self.receiver.admission.memory.share.budget.reserved_bytes,
         )
         register_gauge("links", "Open links (multiplexed SDK connections) from the app", lambda: len(self.app.links))
         register_gauge(

@@ -160,10 +160,9 @@ class Capture:
             partial(self._requests.handle, upstream),
             idle_timeout=IDLE_TIMEOUT_SECONDS,
             stream_filter=partial(self._requests.should_stream, endpoint),
-            streams_when_full=True,
+            waits_for_memory=False,  # one slow Service must not delay the app's uploads to all others
             diversion=Diversion(should_forward, partial(Pipe, forward)),
             is_lenient=True,
-            on_http1_incomplete_body=partial(self._requests.reserve_incoming_body, upstream),
             on_http1_close=upstream.on_client_closed,
         )
         self._server.adopt(client, context)

@@ -8,8 +8,8 @@ through.
 The choice is repeated until the deadline if the request had to wait, the Service refused the connection, or the call
 was *withdrawn*, that is, taken back from the mesh.
 
-One memory budget counts each request until its response starts. The sidecar is *full* at a quarter of
-`MESHQ_MAX_MEMORY`, because the mesh keeps an encoded copy of each. Further requests pass through without being kept.
+The sidecar is *full* when its memory budget has no room even for a small call. Further requests then pass through
+without being kept.
 """
 
 import asyncio
@@ -46,11 +46,9 @@ from meshq.core.traffic.capture import (
     may_bypass_full_sidecar,
     should_wait_for_pod,
 )
-from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryBudget, MemoryReservation
+from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation, count_large_body_bytes
 from meshq.core.traffic.routing import NoInstanceProblem, Route, resolve_route
 from meshq.http.client import CONNECT_TIMEOUT_SECONDS
-from meshq.http.connection import LARGE_BODY_BYTES
-from meshq.http.request import CHUNKED, RequestHead
 from meshq.interfaces import HttpExchange
 from meshq.interfaces.http import Http2Exchange
 from meshq.messaging.caller import Caller
@@ -90,8 +88,7 @@ class CapturedRequests:
         self._redirects = redirects
         self._stats = stats
         self._tasks = tasks
-        self._response_budget = MemoryBudget(settings.max_memory // 4)
-        self._request_budget = MemoryBudget(settings.max_memory // 4)
+        self._memory = caller.sender.memory.outbound
         self._denied_services: set[str] = set()
         """The services whose last call was denied. The table does not know of permissions that were set by hand."""
 
@@ -123,22 +120,12 @@ class CapturedRequests:
 
     def should_bypass(self, endpoint: Endpoint) -> bool:
         """Return whether the next request should pass through, because there is no memory to keep it."""
-        return self._request_budget.reserved_bytes >= self._request_budget.max_bytes and self._may_bypass(endpoint)
-
-    def reserve_incoming_body(self, upstream: Upstream, head: RequestHead) -> None:
-        """Count an incomplete HTTP/1 body until `handle` receives it. In a burst, all heads arrive before any body ends.
-
-        A request that cannot pass through is exempt, so that such a burst waits in the HTTP server instead of failing.
-        """
-        if self._may_bypass(upstream.endpoint):
-            size = _cap_body_size(None if head.body_length == CHUNKED else head.body_length)
-            upstream.incoming_body = MemoryReservation(self._request_budget, size)
+        return self._memory.is_exhausted and self._may_bypass(endpoint)
 
     def _may_bypass(self, endpoint: Endpoint) -> bool:
         return may_bypass_full_sidecar(self._sender.snapshots.snapshot, self.get_destination(endpoint))
 
     def handle(self, upstream: Upstream, exchange: HttpExchange) -> None:
-        upstream.incoming_body = None
         endpoint = upstream.endpoint
         request = exchange.request
         if request.method == b"CONNECT":
@@ -148,37 +135,18 @@ class CapturedRequests:
         if is_over_budget and is_http2 and request.body and len(request.body) >= SMALL_BODY_BYTES:
             # HTTP/2 cannot be forwarded verbatim. As a stream, the body is freed once it is sent.
             stream = BodyStream.from_bytes(request.body)
-            self._request_budget.charge(stream)
+            self._memory.charge(stream)
             request = request._replace(body=None, stream=stream)
             exchange.release_request()
-        size = self._estimate_size(endpoint, request)
-        # Requests that pass through reach their higher limit only if the destination does not read them.
-        max_bytes = self._settings.max_memory if is_over_budget else self._settings.max_memory // 2
-        if self._request_budget.reserved_bytes + size > max_bytes:
+        if self._memory.is_overdrawn:  # even the requests that pass through are not being read
             self._stats.record_failure(endpoint, Code.OVERLOADED, self._clock.monotonic())
-            detail = f"the captured calls that await a response exceed {max_bytes} bytes: raise MESHQ_MAX_MEMORY"
-            raise problem_error(Code.OVERLOADED, detail)
-        reservation = MemoryReservation(self._request_budget, size)
+            raise problem_error(Code.OVERLOADED, "the captured calls that await a response exceed MESHQ_MAX_MEMORY")
+        # The request is kept beside the mesh's encoded copy, because it may still have to pass through.
+        header_bytes = sum([len(value) for _, value in request.headers])
+        size = header_bytes + len(request.body or b"") - count_large_body_bytes(request.body)
+        reservation = MemoryReservation(self._memory, size)
         responding = self._respond(upstream, exchange, request, reservation, is_over_budget=is_over_budget)
         exchange.on_disconnect(self._tasks.start(responding, "send a captured request").cancel)
-
-    def _estimate_size(self, endpoint: Endpoint, request: HttpRequest) -> int:
-        """Return the bytes to reserve for a request.
-
-        An HTTP/2 stream takes its flow-control window on either path, so that is not counted. Neither is a large upload
-        that cannot pass through, which should wait instead of failing.
-        """
-        header_bytes = sum([len(value) for _, value in request.headers])
-        stream = request.stream
-        if stream is None:
-            return header_bytes + _cap_body_size(len(request.body or b""))
-        is_http2 = bool(request.protocol)
-        if is_http2 or stream.is_tunnel:
-            return header_bytes
-        body_bytes = _cap_body_size(stream.length)
-        if body_bytes < LARGE_BODY_BYTES or self._may_bypass(endpoint):
-            return header_bytes + body_bytes
-        return header_bytes
 
     async def _respond(
         self,
@@ -229,7 +197,8 @@ class CapturedRequests:
             path, reason = self._choose_path(
                 destination, has_timeout_header=has_timeout_header, is_first_try=is_first_try
             )
-            if path is Path.MESH and (is_over_budget or not self._has_room(call)) and self._may_bypass(endpoint):
+            is_full = is_over_budget or not self._client.calls.has_room(call.address.service)
+            if path is Path.MESH and is_full and self._may_bypass(endpoint):
                 path = Path.PASSTHROUGH
                 reason = "caller-full"
             if path is Path.MESH:
@@ -259,11 +228,6 @@ class CapturedRequests:
                     await asyncio.sleep(min(RETRY_SECONDS, remaining_seconds))
             is_first_try = False
         raise problem_error(Code.DEADLINE, f"no pod of {_format_port(destination.port)} took the call in time")
-
-    def _has_room(self, call: Call) -> bool:
-        # The request line and the headers can each have `max_header` bytes.
-        max_size = len(call.body or b"") + 2 * self._settings.max_header
-        return self._client.calls.has_room(call.address.service, max_size)
 
     def _get_timeout(self, call: Call) -> float | None:
         """Return the seconds that the caller or the route policy allows for the call, or None if neither sets a limit."""
@@ -327,7 +291,7 @@ class CapturedRequests:
     # --- passthrough --------------------------------------------------------------------------------------------------
 
     def create_upstream(self, endpoint: Endpoint) -> Upstream:
-        return Upstream(endpoint, self._settings, self._response_budget, partial(self.connect, endpoint))
+        return Upstream(endpoint, self._settings, self._memory, partial(self.connect, endpoint))
 
     async def connect(
         self, endpoint: Endpoint, protocol_factory: Callable[[], asyncio.BaseProtocol]
@@ -345,14 +309,6 @@ class CapturedRequests:
             route = resolve_route(Address(port.service, port=port), snapshot)
             if isinstance(route, Route | NoInstanceProblem) and route.topic_to_activate:
                 self._sender.activate(route.topic_to_activate)
-
-
-def _cap_body_size(length: int | None) -> int:
-    """Return the most that a body can hold outside the HTTP server's own budget. `length` is None if it is unknown.
-
-    The server reserves memory before it buffers a large body, and a stream holds only about four socket reads.
-    """
-    return LARGE_BODY_BYTES if length is None else min(length, LARGE_BODY_BYTES)
 
 
 def _parse_call(request: HttpRequest, port: ServicePort) -> Call:

@@ -10,7 +10,7 @@ from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS
 from meshq.core.http import HttpRequest, HttpResponse, RequestFailure, filter_response_headers
 from meshq.core.protocol.call import Call
 from meshq.core.registry.capture import Endpoint
-from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
+from meshq.core.traffic.memory_budget import MemoryShare
 from meshq.http.address import Connect
 from meshq.http.client import Client
 from meshq.http.lazy_http2 import create_http2_client
@@ -28,12 +28,10 @@ class Upstream:
     serves nobody else until its client disconnects.
     """
 
-    def __init__(self, endpoint: Endpoint, settings: Settings, budget: MemoryBudget, connect: Connect) -> None:
+    def __init__(self, endpoint: Endpoint, settings: Settings, memory: MemoryShare, connect: Connect) -> None:
         self.endpoint = endpoint
-        self.incoming_body: MemoryReservation | None = None
-        """Counts the request body that is being read from the captured connection."""
         self._settings = settings
-        self._budget = budget
+        self._memory = memory
         self._connect = connect
         self._http1_client: Client | None = None
 
@@ -66,7 +64,6 @@ class Upstream:
         return outcome._replace(headers=filter_response_headers(outcome.headers, keep_content_length=has_no_body))
 
     def on_client_closed(self) -> None:
-        self.incoming_body = None
         if self._http1_client is not None:
             self._http1_client.close_idle_connections()
 
@@ -79,7 +76,7 @@ class Upstream:
                 stream_idle_timeout=self._settings.stream_idle_timeout,
                 idle_timeout=IDLE_TIMEOUT_SECONDS,
                 is_local=False,
-                budget=self._budget,
+                memory=self._memory,
                 connect=self._connect,
             )
         return self._http1_client

@@ -87,7 +87,7 @@ class AppClient:
         self._select_client = select_client
         self._clock = clock
         self._slots = admission.slots
-        self._budget = admission.memory.budget
+        self._memory = admission.call_memory.share
         self._admission = admission
         self._app_token = settings.app_token.encode()
         self._host_override = settings.app_host.encode()
@@ -156,6 +156,7 @@ class AppClient:
             body=request.body,
             stream=message.body_stream,
             accepts_stream=message.accepts_stream,
+            reply_credit=0 if request.is_durable else request.call.reply_credit,
             idle_timeout=idle_timeout,
             protocol=request.protocol,
             extend_timeout=partial(self._get_remaining_seconds, app_request),
@@ -200,7 +201,7 @@ class AppClient:
             outcome = _convert_late_outcome(outcome, app_request.timeout, app_request.overdue_seconds)
         if isinstance(outcome, HttpResponse):
             if outcome.stream is not None:
-                self._budget.charge(outcome.stream)
+                self._memory.charge(outcome.stream)
             if request.prefix and has_rewritable_headers(outcome.headers):
                 outcome = self._add_prefix_to_urls(request, outcome)
         elif outcome.kind is FailureKind.CONNECTION_BROKEN:

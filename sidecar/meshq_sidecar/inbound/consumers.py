@@ -27,13 +27,14 @@ from meshq.core.protocol.topology import DEAD_LETTER_EXCHANGE, is_partition_queu
 from meshq.core.registry.instances import ConsumerStatus
 from meshq.core.selectors import Selector
 from meshq.core.traffic.eligibility import HEAVIER
+from meshq.core.traffic.memory_budget import BODY_COPIES_IN_MEMORY
 from meshq.interfaces import BrokerState, ConsumerHandle, Delivery
 from meshq.messaging.interop.deliveries import get_stable_message_id
 from meshq.messaging.ordering import KeyLocks
 from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
 from meshq_sidecar.inbound.admission.controller import Prefetch
 from meshq_sidecar.inbound.admission.limits import MAX_PREFETCH, MAX_UNSTARTED_SECONDS
-from meshq_sidecar.inbound.admission.memory import BODY_COPIES_IN_MEMORY, RESULT_COPIES_IN_MEMORY
+from meshq_sidecar.inbound.admission.memory import RESULT_COPIES_IN_MEMORY
 from meshq_sidecar.inbound.batch_delivery import share_delivery
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.decode import decode_or_settle

@@ -12,7 +12,7 @@ from functools import partial
 
 from meshq.core.errors import Code, problem_error
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, get_header, problem_response
-from meshq.core.traffic.memory_budget import ResponseBufferBudget
+from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.interfaces import HttpClient, HttpExchange
 from meshq.link import frames
 from meshq.link.connection import Link, LinkExchange, ResponseCallback
@@ -37,7 +37,7 @@ class LinkPool:
         http_client: Client for the app's HTTP port; None if the app has no port.
         max_body_bytes: Maximum size of a body that is not streamed, in bytes.
         on_serving_change: Called with True when the first serving link opens, and with False when the last one closes.
-        response_budget: Limits the memory used by responses that the app has not read yet.
+        memory: The sidecar's memory budget.
         max_stream_body: Maximum size of a request stream from the app, in bytes. With 0, such requests get a 413.
     """
 
@@ -46,14 +46,14 @@ class LinkPool:
         http_client: HttpClient | None,
         max_body_bytes: int,
         on_serving_change: Callable[[bool], None],
-        response_budget: ResponseBufferBudget,
+        memory: MemoryBudget,
         max_stream_body: int = 0,
     ) -> None:
         self._http_client = http_client
         self._max_body_bytes = max_body_bytes
         self._max_stream_body = max_stream_body
         self._on_serving_change = on_serving_change
-        self._response_budget = response_budget
+        self._memory = memory
         self._links: list[Link] = []
         self._serving_links: list[Link] = []
         self._serving_since = 0.0
@@ -93,7 +93,7 @@ class LinkPool:
             handle_request,
             max_body=self._max_body_bytes,
             max_stream_body=self._max_stream_body,
-            response_budget=self._response_budget,
+            memory=self._memory,
             on_hello=self._on_hello,
             on_goodbye=self._on_goodbye,
             on_disconnect=self._on_disconnect,

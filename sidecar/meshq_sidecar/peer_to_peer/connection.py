@@ -20,7 +20,7 @@ from contextlib import suppress
 from typing import cast
 
 from meshq.core.protocol.introductions import TICKET_BYTES
-from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
+from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation, MemoryShare
 from meshq.runtime.tasks import call_logging_errors, call_soon_if_open, noop
 from meshq_sidecar.peer_to_peer import tls
 
@@ -82,7 +82,8 @@ class SharedBuffers:
     def __init__(self) -> None:
         self.read_buffer = memoryview(bytearray(CHUNK_BYTES))
         self.read_turns = ReadTurns()
-        self.incomplete_messages = MemoryBudget(MAX_INCOMPLETE_BYTES)
+        self.incomplete_messages = MemoryShare(MemoryBudget(2 * MAX_INCOMPLETE_BYTES))
+        """Outside the sidecar's budget, because the connections carry the replies and credits that free it."""
         self.unsent_bytes = 0
 
 

@@ -94,6 +94,7 @@ def _message_as_json(message: HttpRequest | HttpResponse, frame: list[Any]) -> d
         data,
         stream=None,
         accepts_stream=False,
+        reply_credit=0,
         idle_timeout=None,
         extend_timeout=None,
         on_overdue=None,

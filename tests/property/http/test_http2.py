@@ -68,5 +68,5 @@ def test_arbitrary_frames_cause_no_internal_error_or_memory_leak(steps: list[byt
     owner.run_until_idle()
     connection.connection_lost(None)
     assert not transport.written.endswith(ErrorCodes.INTERNAL_ERROR.to_bytes(4, "big")), "the last frame is GOAWAY"
-    assert owner.body_budget.reserved_bytes == owner.response_budget.reserved_bytes == 0
+    assert owner.memory.requests.reserved_bytes == owner.memory.outbound.reserved_bytes == 0
     assert all(download.outcome is not None for download in downloads)

@@ -37,9 +37,10 @@ REQUEST = st.builds(
     st.none() | st.binary(max_size=50),
     st.none(),
     st.booleans(),
-    st.none(),
-    st.just(""),
+    idle_timeout=st.none(),
+    protocol=st.just(""),
     extend_timeout=st.none(),
+    reply_credit=st.just(0),
     on_overdue=st.none(),
 )
 RESPONSE = st.builds(HttpResponse, st.integers(200, 999), HEADERS, st.binary(max_size=50), st.none(), st.just(()))

@@ -5,41 +5,36 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from meshq.messaging.calls.table import CallTableFullError, DeadlineTable
+from meshq.messaging.calls.table import DeadlineTable
 
-LIMIT, LIMIT_BYTES = 600, 40_000
 names = st.integers(0, 700).map(str)
 
 
 class DeadlineTableMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.table: DeadlineTable[str] = DeadlineTable(LIMIT, LIMIT_BYTES)
-        self.model: dict[str, tuple[float, int]] = {}
+        self.table: DeadlineTable[str] = DeadlineTable()
+        self.model: dict[str, float] = {}
         self.now = 0.0
         self.next_id = 1000
 
-    def _open(self, call: str, wait: float, size: int) -> None:
-        used = sum(size for _, size in self.model.values())
+    def _open(self, call: str, wait: float) -> None:
         if call in self.model:
             with pytest.raises(KeyError):
-                self.table.add(call, self.now + wait, size, f"entry {call}")
-        elif len(self.model) >= LIMIT or used + size > LIMIT_BYTES:
-            with pytest.raises(CallTableFullError):
-                self.table.add(call, self.now + wait, size, f"entry {call}")
+                self.table.add(call, self.now + wait, f"entry {call}")
         else:
-            self.table.add(call, self.now + wait, size, f"entry {call}")
-            self.model[call] = (self.now + wait, size)
+            self.table.add(call, self.now + wait, f"entry {call}")
+            self.model[call] = self.now + wait
 
-    @rule(call=names, wait=st.integers(0, 30), size=st.sampled_from([0, 10, 500, 30_000]))
-    def open(self, call: str, wait: int, size: int) -> None:
-        self._open(call, wait, size)
+    @rule(call=names, wait=st.integers(0, 30))
+    def open(self, call: str, wait: int) -> None:
+        self._open(call, wait)
 
     @rule(count=st.integers(1, 400), wait=st.integers(1, 60))
     def open_many(self, count: int, wait: int) -> None:
         for _ in range(count):
             self.next_id += 1
-            self._open(str(self.next_id), wait, 1)
+            self._open(str(self.next_id), wait)
 
     @rule(call=names)
     def resolve(self, call: str) -> None:
@@ -59,20 +54,19 @@ class DeadlineTableMachine(RuleBasedStateMachine):
     @rule(seconds=st.integers(0, 40))
     def expire(self, seconds: int) -> None:
         self.now += seconds
-        due = sorted((deadline, call) for call, (deadline, _) in self.model.items() if deadline <= self.now)
+        due = sorted((deadline, call) for call, deadline in self.model.items() if deadline <= self.now)
         assert self.table.pop_expired(self.now) == [f"entry {call}" for _, call in due]
         for _, call in due:
             del self.model[call]
 
     @invariant()
     def matches_model(self) -> None:
-        assert len(self.table) == len(self.model) <= LIMIT
-        assert self.table.total_bytes == sum(size for _, size in self.model.values()) <= LIMIT_BYTES
+        assert len(self.table) == len(self.model)
         assert list(self.table) == [f"entry {call}" for call in self.model]
 
     @invariant()
     def next_deadline_is_not_late(self) -> None:
-        first = min((deadline for deadline, _ in self.model.values()), default=None)
+        first = min(self.model.values(), default=None)
         next_deadline = self.table.next_deadline()
         assert first is None or (next_deadline is not None and next_deadline <= first)
 

@@ -6,6 +6,7 @@ import socket
 import ssl
 from base64 import b64encode
 from collections import Counter
+from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -229,20 +230,26 @@ async def test_requests_get_503_when_pending_requests_use_up_the_memory_budget(t
 
         def send(client: int) -> asyncio.Future[RawResponse]:
             head = f"POST /orders\nX-Forwarded-For: 192.0.2.{client}"
-            return asyncio.ensure_future(gateway.request(head, bytes(250_000)))
+            return asyncio.ensure_future(gateway.request(head, bytes(60_000)))
 
-        # Half of the memory is for pending requests, which is enough for 32. One client may use half of that.
-        requests = [send(0) for _ in range(20)]
-        await until(lambda: sum(each.done() for each in requests) == 4)
-        requests += [send(client) for client in range(1, 21)]
-        await until(lambda: sum(each.done() for each in requests) == 8)
+        async def count_admitted(clients: Iterable[int]) -> int:
+            held_before = len(held)
+            for client in clients:
+                requests.append(send(client))
+                await until(lambda: len(held) + sum(each.done() for each in requests) == len(requests))
+            return len(held) - held_before
+
+        # Each request counts once here, and once as a call. One client may use half of this share.
+        requests: list[asyncio.Future[RawResponse]] = []
+        assert await count_admitted([0] * 55) == 50
+        assert await count_admitted(range(1, 41)) == 35
         rejected = [each.result() for each in requests if each.done()]
         assert {(each.status, each.get(b"meshq-error")) for each in rejected} == {(503, b"unavailable")}
         assert all(each.get(b"retry-after") for each in rejected)
         responding.set()
         for exchange in held:
             echo(exchange)
-        assert sorted([(await each).status for each in requests]) == [200] * 32 + [503] * 8
+        assert sorted([(await each).status for each in requests]) == [200] * 85 + [503] * 10
         assert (await gateway.request("POST /orders", bytes(250_000))).status == 200
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from meshq.core.http import HttpResponse, get_header
 from meshq.core.streams import BodyStream, StreamOutcome
+from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.http.server import Limits
 from meshq.interfaces import HttpExchange
 from meshq.settings import InvalidSettingsError
@@ -173,11 +174,17 @@ async def test_body_limit_above_max_stream_body_is_rejected(tmp_path: Path) -> N
 
 async def test_unread_streams_over_the_memory_limit_disconnect_their_client() -> None:
     app = App()
-    limits = Limits(max_unread_stream_bytes=2**20, sweep_interval=0.01)
-    async with running_server(app, limits) as (_, port), connected(port) as reader, connected(port) as stalled:
+    limits = Limits(max_slow_request_bytes=2**20, sweep_interval=0.01)
+    memory = MemoryBudget(2**20)
+    async with (
+        running_server(app, limits, memory=memory) as (_, port),
+        connected(port) as reader,
+        connected(port) as stalled,
+    ):
         for peer in (reader, stalled):
             peer.send(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
             await peer.read_head()
+        memory.outbound.charge(app.downloads[1])
         app.downloads[1].write(bytes(2**25))
         await until(lambda: app.downloads[1].outcome is StreamOutcome.CANCELLED)
         assert not app.downloads[0].is_closed

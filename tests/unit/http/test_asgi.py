@@ -10,6 +10,7 @@ import pytest
 import trustme
 from fastapi import Request, Response
 
+from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.http.apis import create_app
 from meshq.http.asgi import AsgiServer, Limits
 from tests.support.harness import Harness
@@ -17,7 +18,7 @@ from tests.support.http_tools import RawPeer, connected
 
 pytestmark = pytest.mark.uvloop
 
-LIMITS = Limits(max_body=300_000, max_buffered_bytes=300_000, max_header_bytes=1000, max_connections=2, idle_timeout=30)
+LIMITS = Limits(max_body=300_000, max_header_bytes=1000, max_connections=2, idle_timeout=30)
 GET = b"GET /items HTTP/1.1\r\nHost: a\r\n\r\n"
 PUT = b"PUT /items HTTP/1.1\r\nHost: a\r\n"
 
@@ -43,7 +44,7 @@ async def bug() -> None:
 
 @asynccontextmanager
 async def serving(limits: Limits = LIMITS, tls: ssl.SSLContext | None = None) -> AsyncIterator[tuple[AsgiServer, int]]:
-    server = AsgiServer(limits)
+    server = AsgiServer(limits, MemoryBudget(2 * limits.max_body))
     try:
         yield server, await server.listen("127.0.0.1", 0, app, tls)
     finally:
@@ -180,7 +181,7 @@ async def test_client_that_sends_a_whole_oversized_body_over_tls_gets_413() -> N
 
 async def test_client_that_does_not_read_is_disconnected() -> None:
     async with (
-        serving(Limits(max_buffered_bytes=1000, sweep_interval=0.01)) as (server, port),
+        serving(Limits(sweep_interval=0.01)) as (server, port),
         connected(port) as client,
     ):
         client.send(GET.replace(b"/items", b"/items?size=30000000"))

@@ -14,8 +14,8 @@ from h2.events import InformationalResponseReceived, ResponseReceived
 from h2.settings import SettingCodes
 
 from meshq.core.http import Headers, HttpRequest, HttpResponse
-from meshq.core.traffic.memory_budget import MemoryReservation
-from meshq.http.connection import HTTP2_PREFACE, LARGE_BODY_BYTES, SHUTDOWN_LINGER_SECONDS
+from meshq.core.traffic.memory_budget import LARGE_BODY_BYTES, MemoryBudget, MemoryReservation
+from meshq.http.connection import HTTP2_PREFACE, SHUTDOWN_LINGER_SECONDS
 from meshq.http.http2 import (
     MAX_WRITE_BUFFER_BYTES,
     RAPID_RESET_WINDOW_SECONDS,
@@ -350,7 +350,7 @@ async def test_large_body_is_read_only_after_memory_is_reserved() -> None:
     body = bytes(4 * LARGE_BODY_BYTES)
 
     received: list[HttpExchange] = []
-    client = Http2Client(received.append, Limits(max_buffered_bytes=len(body)))
+    client = Http2Client(received.append, owner=FakeConnectionOwner(memory=MemoryBudget(2 * len(body))))
     sized = request_headers(b"/", (b"content-length", b"%d" % len(body)), method=b"PUT")
     first, second = client.start_request(sized), client.start_request(sized)
     assert client.send_body(first, body[:-1], end=False) == b""
@@ -359,7 +359,7 @@ async def test_large_body_is_read_only_after_memory_is_reserved() -> None:
     client.request(request_headers(b"/small", method=b"POST"), bytes(STREAM_WINDOW_BYTES // 2))
     client.send_body(first, body[-1:])
     assert [len(exchange.request.body or b"") for exchange in received] == [STREAM_WINDOW_BYTES // 2, len(body)]
-    assert client.owner.body_budget.reserved_bytes == len(body)
+    assert client.owner.memory.requests.reserved_bytes == len(body)
     for exchange in received:
         exchange.respond(HttpResponse(204, []))
     del exchange
@@ -386,7 +386,7 @@ async def test_body_waiting_for_memory_is_freed_when_client_disconnects() -> Non
     clients = 50
 
     owner = FakeConnectionOwner()
-    full = MemoryReservation(owner.body_budget, owner.limits.max_buffered_bytes)
+    full = MemoryReservation(owner.memory.requests, owner.memory.max_bytes)
     tracemalloc.start()
     try:
         for _ in range(clients):
@@ -397,7 +397,7 @@ async def test_body_waiting_for_memory_is_freed_when_client_disconnects() -> Non
                 )
                 == b""
             )
-            assert owner.body_budget.has_waiters
+            assert owner.memory.requests.has_waiters
             client.connection.connection_lost(None)
         gc.collect()
         traced_bytes = tracemalloc.get_traced_memory()[0]
@@ -415,7 +415,7 @@ def test_oversized_body_of_unknown_length_gets_413() -> None:
     client.send_body(stream, b"x", end=False)
     assert client.status(stream) == 413
     assert client.resets(stream) == [ErrorCodes.NO_ERROR], "the client need not send the rest"
-    assert client.owner.body_budget.reserved_bytes == 0
+    assert client.owner.memory.requests.reserved_bytes == 0
 
 
 def test_rejection_filter_receives_the_head_of_a_rejected_request() -> None:
@@ -433,7 +433,7 @@ def test_concurrent_responses_wait_for_their_flow_control_windows() -> None:
     streams = [client.request(request_headers()) for _ in range(3)]
     for exchange in received:
         exchange.respond(HttpResponse(200, [], b"abcdef"))
-    assert client.owner.response_budget.reserved_bytes == 18, "also small ones, because there may be many"
+    assert client.owner.memory.outbound.reserved_bytes == 18, "also small ones, because there may be many"
     for stream in streams[:2]:
         client.h2.increment_flow_control_window(4, stream)
     client.pump()
@@ -442,8 +442,7 @@ def test_concurrent_responses_wait_for_their_flow_control_windows() -> None:
         client.h2.increment_flow_control_window(6, stream)
     client.pump()
     assert [client.response(stream) for stream in streams] == [(200, [(b"content-length", b"6")], b"abcdef")] * 3
-    assert client.owner.response_budget.reserved_bytes == 0
-    assert not client.owner.response_budget.recipients
+    assert client.owner.memory.outbound.reserved_bytes == 0
 
 
 def test_request_body_memory_is_released_while_response_waits_to_be_sent() -> None:
@@ -451,32 +450,27 @@ def test_request_body_memory_is_released_while_response_waits_to_be_sent() -> No
     client.request(
         request_headers(b"/", (b"content-length", b"%d" % LARGE_BODY_BYTES), method=b"PUT"), bytes(LARGE_BODY_BYTES)
     )
-    assert (client.owner.body_budget.reserved_bytes, client.owner.response_budget.reserved_bytes) == (
+    assert (client.owner.memory.requests.reserved_bytes, client.owner.memory.outbound.reserved_bytes) == (
         0,
         LARGE_BODY_BYTES,
     )
 
 
-def test_stream_with_unread_response_is_reset_when_other_responses_need_memory() -> None:
+def test_aborting_unread_responses_resets_only_their_streams() -> None:
     received: list[HttpExchange] = []
-    owner = FakeConnectionOwner(Limits(max_buffered_bytes=100_000))
-    greedy, other = (
-        Http2Client(received.append, owner=owner, window=0, reads=False),
-        Http2Client(received.append, owner=owner),
-    )
-    unread, waits, wants = (
-        greedy.request(request_headers()),
-        greedy.request(request_headers()),
-        other.request(request_headers()),
-    )
+    client = Http2Client(received.append, window=0, reads=False)
+    unread = client.request(request_headers())
+    waiting = client.request(request_headers())
     received[0].respond(HttpResponse(200, [], bytes(90_000)))
-    received[2].respond(HttpResponse(200, [], bytes(30_000)))
-    assert other.status(wants) == 200
-    greedy.pump()
-    assert greedy.resets(unread) == [ENHANCE_YOUR_CALM]
+    assert client.connection.count_unread_response_bytes() == 90_000
+
+    client.connection.abort_unread_responses(excess_bytes=1)
     received[1].respond(HttpResponse(204, []))
-    greedy.pump()
-    assert greedy.status(waits) == 204, "its other requests go on"
+    client.pump()
+
+    assert client.resets(unread) == [ENHANCE_YOUR_CALM]
+    assert client.status(waiting) == 204
+    assert client.owner.memory.reserved_bytes == 0
 
 
 def test_writing_stops_when_client_does_not_read_socket() -> None:
@@ -826,14 +820,14 @@ def test_memory_reserved_for_a_request_body_is_released_when_the_client_stalls()
     client = Http2Client(echo)
     stream = client.start_request(request_headers(b"/", (b"content-length", b"%d" % LARGE_BODY_BYTES), method=b"PUT"))
     client.send_body(stream, bytes(STREAM_WINDOW_BYTES), end=False)
-    assert client.owner.body_budget.reserved_bytes == LARGE_BODY_BYTES
+    assert client.owner.memory.requests.reserved_bytes == LARGE_BODY_BYTES
     client.connection.pause_writing()
     client.transport.buffered_bytes = MAX_WRITE_BUFFER_BYTES
     client.send(frame(PING, bytes(8)))
     assert not client.transport.reading, "so the rest of the body cannot come"
     for now in (5.0, 10.0):
         client.connection.check_timeouts(now)
-    assert client.owner.body_budget.reserved_bytes == 0
+    assert client.owner.memory.requests.reserved_bytes == 0
     for now in (11.0, 71.0):
         client.connection.check_timeouts(now)
     assert client.transport.closed

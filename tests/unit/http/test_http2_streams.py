@@ -174,7 +174,7 @@ def test_upload_advances_only_as_it_is_read() -> None:
     assert not streams.events(InformationalResponseReceived, stream)
     body.start(noop)
     rest = streams.client.send_body(stream, rest)
-    assert len(content) - len(rest) == UPLOAD_WINDOW_BYTES == streams.client.owner.body_budget.reserved_bytes
+    assert len(content) - len(rest) == UPLOAD_WINDOW_BYTES == streams.client.owner.memory.requests.reserved_bytes
     assert streams.events(InformationalResponseReceived, stream)
     received = b""
     while body.outcome is None:
@@ -182,7 +182,7 @@ def test_upload_advances_only_as_it_is_read() -> None:
         streams.client.pump()
         rest = rest and streams.client.send_body(stream, rest)
     assert (body.outcome, received == content) == (StreamOutcome.COMPLETED, True)
-    assert streams.client.owner.body_budget.reserved_bytes == 0
+    assert streams.client.owner.memory.requests.reserved_bytes == 0
 
 
 def test_body_of_unknown_length_is_streamed_above_max_body_up_to_max_stream_body() -> None:
@@ -212,7 +212,7 @@ def test_incomplete_upload_is_aborted_and_disconnects_the_handler(event: str, st
     elif event == "slow":
         streams.client.connection.check_timeouts(10.0)
     assert (streams.client.status(stream), body.outcome, disconnects) == (status, StreamOutcome.ABORTED, [stream])
-    assert streams.client.owner.body_budget.reserved_bytes == 0
+    assert streams.client.owner.memory.requests.reserved_bytes == 0
 
 
 def test_early_response_stops_the_upload_and_tolerates_data_in_transit() -> None:

@@ -14,8 +14,8 @@ import pytest
 import trustme
 
 from meshq.core.http import HttpResponse
+from meshq.core.traffic.memory_budget import LARGE_BODY_BYTES, MemoryBudget
 from meshq.http.connection import (
-    LARGE_BODY_BYTES,
     LINGERING_CLOSE_IDLE_SECONDS,
     MAX_LINGERING_CLOSE_SECONDS,
     TLS_WRITE_CHUNK_BYTES,
@@ -746,9 +746,6 @@ class SecureTransport(MemoryTransport):
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self if name == "sslcontext" else super().get_extra_info(name, default)
 
-    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        pass
-
 
 def test_tls_connection_is_closed_when_client_half_closes() -> None:
     """If the connection stayed, the event loop would log a warning for each impatient client."""
@@ -774,10 +771,10 @@ def test_last_tls_response_is_fully_written_before_close() -> None:
     connection.data_received(get(b"/", b"Connection: close\r\n"))
     exchanges[0].respond(HttpResponse(200, [], body))
     for _ in range(3):
-        assert (server.response_budget.reserved_bytes, transport.closed) == (len(body), False)
+        assert (server.memory.outbound.reserved_bytes, transport.closed) == (len(body), False)
         connection.resume_writing()
     assert transport.written.endswith(b"\r\n\r\n" + body)
-    assert (server.response_budget.reserved_bytes, transport.closed) == (0, True)
+    assert (server.memory.outbound.reserved_bytes, transport.closed) == (0, True)
 
 
 async def test_connection_with_many_pipelined_requests_yields_to_event_loop() -> None:
@@ -872,9 +869,10 @@ async def test_large_body_waits_for_memory_without_timing_out() -> None:
 
     handler, limits = (
         RecordingHandler(),
-        Limits(max_buffered_bytes=2 * len(body), body_grace_period=0.1, sweep_interval=0.02),
+        Limits(body_grace_period=0.1, sweep_interval=0.02),
     )
-    async with running_server(handler, limits) as (server, port), AsyncExitStack() as stack:
+    memory = MemoryBudget(5 * len(body))  # half of it is enough for two bodies
+    async with running_server(handler, limits, memory=memory) as (server, port), AsyncExitStack() as stack:
         peers = [await stack.enter_async_context(connected(port)) for _ in range(4)]
         for number in (0, 1):
             peers[number].send(large)
@@ -891,79 +889,36 @@ async def test_large_body_waits_for_memory_without_timing_out() -> None:
             handler.respond(number)
         handler.exchanges.clear()
         assert [(await peer.read_response(b"POST")).status for peer in peers[:3]] == [200] * 3
-        assert server.body_budget.reserved_bytes == 0
+        assert server.memory.requests.reserved_bytes == 0
 
 
-async def test_large_response_becomes_502_when_unread_responses_fill_the_memory_budget() -> None:
-    body = bytes(16 * 2**20)  # exceeds the kernel's buffers if the client does not read
-
-    def build_request(method: bytes) -> bytes:
-        return method + b" / HTTP/1.1\r\nHost: localhost\r\n\r\n"
-
-    handler = RecordingHandler()
-    async with (
-        running_server(handler, Limits(max_buffered_bytes=2 * len(body))) as (server, port),
-        AsyncExitStack() as stack,
-    ):
-        peers = [await stack.enter_async_context(connected(port)) for _ in range(5)]
-        for number, method in enumerate((b"GET", b"GET", b"GET", b"POST", b"GET")):
-            peers[number].send(build_request(method))
-            await handler.wait_for_requests(number + 1)
-            handler.respond(number, b"small" if number == 4 else body)
-        assert server.response_budget.reserved_bytes == 2 * len(body)
-        rejections = [json.loads((await peers[number].read_response()).body) for number in (2, 3)]
-        assert [(each["code"], each["retryable"]) for each in rejections] == [
-            ("bad-gateway", True),
-            ("bad-gateway", False),
-        ]
-        assert (await peers[4].read_response()).body == b"small", "others do not notice"
-        assert (await peers[0].read_response()).body == body
-        await until(lambda: server.response_budget.reserved_bytes == len(body))
-        peers[2].send(build_request(b"GET"))
-        await handler.wait_for_requests(6)
-        handler.respond(5, body)
-        peers[1].reset()
-        assert (await peers[2].read_response()).body == body
-        await until(lambda: server.response_budget.reserved_bytes == 0)
-
-
-async def test_client_with_unread_responses_is_evicted_when_other_clients_need_memory() -> None:
-    body = bytes(16 * 2**20)  # exceeds the kernel's buffers if the client does not read
-
-    handler = RecordingHandler()
-    async with (
-        running_server(handler, Limits(max_buffered_bytes=2 * len(body))) as (server, port),
-        AsyncExitStack() as stack,
-    ):
-        greedy, other = [await stack.enter_async_context(connected(port)) for _ in range(2)]
-        greedy.send(get(b"/") * 2)
-        await handler.wait_for_requests(2)
-        for number in range(2):
-            handler.respond(number, body)
-        assert server.response_budget.reserved_bytes == 2 * len(body)
-        other.send(get(b"/"))
-        await handler.wait_for_requests(3)
-        handler.respond(2, body[: 2**20])
-        assert len((await other.read_response()).body) == 2**20
-        await until(lambda: not server.response_budget.recipients)
-        assert server.response_budget.reserved_bytes == 0
-
-
-def test_queued_pipelined_responses_count_toward_memory_budget() -> None:
-    server, exchanges = FakeConnectionOwner(Limits(max_buffered_bytes=100_000)), list[HttpExchange]()
-
-    def client(requests: bytes) -> MemoryTransport:
-        connection, transport = Http1Connection(server, exchanges.append), MemoryTransport()
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    ("limits", "unread_bytes", "is_aborted"),
+    [
+        (Limits(), 100_000, False),
+        (Limits(), 120_000, True),
+        (Limits(max_slow_request_bytes=2**20), 50_000, False),
+        (Limits(max_slow_request_bytes=2**20), 70_000, True),
+    ],
+    ids=["app above the budget", "app far above it", "untrusted with room", "untrusted without room"],
+)
+async def test_only_the_slowest_reader_is_aborted_when_memory_runs_out(
+    limits: Limits, unread_bytes: int, is_aborted: bool
+) -> None:
+    server = Server(limits, MemoryBudget(100_000))
+    exchanges: list[HttpExchange] = []
+    transports = [MemoryTransport(), MemoryTransport()]
+    for transport, size in zip(transports, (unread_bytes, 20_000), strict=True):
+        connection = Http1Connection(server, exchanges.append)
         connection.connection_made(transport)
-        connection.data_received(requests)
-        return transport
+        connection.data_received(get(b"/slow") + get(b"/large"))
+        exchanges[-1].respond(HttpResponse(200, [], bytes(size)))
 
-    greedy, other = client(get(b"/slow") + get(b"/large")), client(get(b"/"))
-    exchanges[1].respond(HttpResponse(200, [], bytes(90_000)))
-    assert not greedy.closed
-    exchanges[2].respond(HttpResponse(200, [], bytes(20_000)))
-    assert greedy.closed
-    assert other.written.startswith(b"HTTP/1.1 200 ")
+    await asyncio.sleep(limits.sweep_interval / 2)
+
+    assert [transport.closed for transport in transports] == [is_aborted, False]
+    await server.close(0)
 
 
 def test_small_queued_response_counts_toward_memory_budget_until_it_is_sent() -> None:
@@ -972,14 +927,17 @@ def test_small_queued_response_counts_toward_memory_budget_until_it_is_sent() ->
         get(b"/slow") + get(b"/", b"Content-Length: %d\r\n" % LARGE_BODY_BYTES) + bytes(LARGE_BODY_BYTES)
     )
     exchanges[1].respond(HttpResponse(200, [], b"abc"))
-    assert (connection._server.body_budget.reserved_bytes, connection.response_budget.reserved_bytes) == (0, 3)
+    assert (connection._server.memory.requests.reserved_bytes, connection._server.memory.outbound.reserved_bytes) == (
+        0,
+        3,
+    )
     transport.buffered_bytes = 1
     connection.pause_writing()
     exchanges[0].respond(HttpResponse(200, [], b"abc"))
-    assert connection.response_budget.reserved_bytes == 6
+    assert connection._server.memory.outbound.reserved_bytes == 6 + transport.buffered_bytes
     transport.buffered_bytes = 0
     connection.resume_writing()
-    assert connection.response_budget.reserved_bytes == 0
+    assert connection._server.memory.outbound.reserved_bytes == 0
 
 
 def test_slow_client_is_disconnected_only_when_it_stops_reading_entirely(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -1015,8 +973,8 @@ async def test_tls_responses_count_toward_memory_budget_until_read() -> None:
     handler.respond(0, bytes(2 * half))
     await peer.read_head()
     await with_timeout(peer.reader.readexactly(half))
-    assert server.response_budget.reserved_bytes == 2 * half
+    assert server.memory.outbound.reserved_bytes == 2 * half
     await with_timeout(peer.reader.readexactly(half))
-    await until(lambda: server.response_budget.reserved_bytes == 0)
+    await until(lambda: server.memory.outbound.reserved_bytes == 0)
     await peer.close()
     await server.close(0)

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure
-from meshq.core.traffic.memory_budget import ResponseBufferBudget
+from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.link import frames as link_frames
 from meshq.link.connection import (
     HELLO_TIMEOUT_SECONDS,
@@ -195,15 +195,15 @@ async def test_reading_pauses_when_peer_floods_without_reading(flood: str) -> No
     await joined.settle()
 
 
-async def test_unread_large_responses_stay_within_memory_budget() -> None:
+async def test_responses_are_dropped_while_unread_ones_overdraw_the_memory_budget() -> None:
     body, budget, served, outcomes = (
         bytes(2**20),
-        ResponseBufferBudget(2 * 2**20),
+        MemoryBudget(2**20),
         RecordingLinkHandler(),
         OutcomeRecorder(),
     )
     app = Link(RecordingLinkHandler())
-    joined = TransportPair(Link(served, response_budget=budget), app)
+    joined = TransportPair(Link(served, memory=budget), app)
     await joined.settle()
     for request in (GET, GET, GET, post(b"")):
         app.request(request, 5, outcomes.callback())

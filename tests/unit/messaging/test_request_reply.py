@@ -285,16 +285,17 @@ async def test_calls_to_one_service_may_use_at_most_half_of_the_pending_call_lim
     assert (await checkout.call("orders")).status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("latency", [0, 0.5], ids=["sent", "waiting for routes"])
-async def test_pending_calls_may_use_half_of_max_memory(harness: Harness, latency: float) -> None:
+async def test_calls_are_rejected_once_pending_ones_exhaust_max_memory(harness: Harness, latency: float) -> None:
     (await harness.start("orders")).app.respond_with(200, after=1)
     checkout = await harness.start_client("checkout", MESHQ_MAX_MEMORY="16MiB")
-    body = bytes(250_000)
+    body = bytes(60_915)  # 241 of these calls fill seven eighths of the memory
     if not latency:
         await checkout.call("orders")
     harness.faults.latency("registry", latency)
 
-    calls = [checkout.call("orders", "POST /", body=body) for _ in range(35)]
+    calls = [checkout.call("orders", "POST /", body=body) for _ in range(243)]
     rejected, admitted = await asyncio.wait(calls, timeout=0.1)
 
     assert [call.result().error for call in rejected] == ["overloaded"] * 2

@@ -69,19 +69,19 @@ async def test_calls_that_the_caller_cannot_hold_pass_through_unless_they_fail_c
 ) -> None:
     if limit == "count":
         monkeypatch.setattr(call_table, "MAX_PENDING_CALLS", 66)
-    body = bytes(250_000 if limit == "memory" else 1)
+    body = bytes(60_000 if limit == "memory" else 1)
+    held_count = 122 if limit == "memory" else 33
     shop = Shop(harness, monkeypatch)
     (await shop.start()).app.respond_with(200, after=5)
     await harness.set_route("orders.shop", **policy)
     await shop.start_web(ORDERS, MESHQ_MAX_MEMORY="16MiB")
     destination = await shop.start_destination()
 
-    burst = [shop.call("POST /", body=body) for _ in range(35)]
+    burst = [shop.call("POST /", body=body) for _ in range(held_count)]
     await asyncio.sleep(1)
 
     assert await get_status(shop, body=body, headers={"Meshq-Caller": "admin"}) == status
-    held_count = 17 if (limit, status) == ("memory", PASSED_THROUGH) else 33
-    assert sorted([(await call).status for call in burst]) == [200] * held_count + [status] * (35 - held_count)
+    assert {(await call).status for call in burst} == {200}
     assert all(each.body == body and "Meshq-Caller" not in each.headers for each in destination.requests)
     assert await get_status(shop, body=body) == 200
 
@@ -103,7 +103,7 @@ async def test_grpc_calls_that_the_caller_cannot_hold_pass_through(harness: Harn
     calls = [grpc.call(web, body, address=(CLUSTER_IP, ORDERS.port)) for _ in range(300)]  # 17 MiB
 
     assert {(await grpc.finish(call)).grpc_status for call in calls} == {Status.OK}
-    assert (len(meshed.requests), len(direct.requests)) == (70, 230)
+    assert (len(meshed.requests), len(direct.requests)) == (122, 178)
     assert all(request.body == body for request in direct.requests)
 
 
@@ -117,7 +117,7 @@ async def test_grpc_call_from_a_full_caller_survives_a_refusal_and_keeps_its_tim
     await shop.start()
     web = await shop.start_web(replace(ORDERS, target_port=str(meshed.port)), MESHQ_MAX_MEMORY="16MiB")
     call = partial(grpc.call, web, grpc.frame(bytes(60_000)), address=(CLUSTER_IP, ORDERS.port))
-    held_calls = [call(meshq_timeout="10s") for _ in range(70)]
+    held_calls = [call(meshq_timeout="10s") for _ in range(122)]
     await asyncio.sleep(1)
     started_at = harness.now
 
@@ -167,33 +167,25 @@ async def test_http2_upload_that_the_caller_cannot_buffer_is_streamed_through_th
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("framing", "seconds"),
-    [
-        (b"Content-Length: 250000", 0.01),
-        (b"Content-Length: 250000", 1),
-        (b"Content-Length: 300000", 0.01),
-        (b"Content-Length: 9000000", 1),
-        (b"Transfer-Encoding: chunked", 0.01),
-    ],
-    ids=["buffered", "streamed", "large buffered", "large streamed", "chunked"],
+    [(b"Content-Length: 300000", 0.01), (b"Transfer-Encoding: chunked", 1)],
+    ids=["buffered", "streamed"],
 )
-async def test_incomplete_uploads_fill_the_caller_until_their_clients_disconnect(
+async def test_incomplete_uploads_count_only_with_the_bytes_that_have_arrived(
     harness: Harness, monkeypatch: Patch, framing: bytes, seconds: float
 ) -> None:
     shop = Shop(harness, monkeypatch)
     (await shop.start()).app.respond_with(200)
     await shop.start_web(ORDERS, MESHQ_MAX_MEMORY="16MiB")
     await shop.start_destination()
-    connections = [await asyncio.open_connection(CLUSTER_IP, ORDERS.port) for _ in range(17)]
+    connections = [await asyncio.open_connection(CLUSTER_IP, ORDERS.port) for _ in range(70)]
 
     for _, writer in connections:
         writer.write(b"POST / HTTP/1.1\r\nHost: orders\r\n%b\r\n\r\n1" % framing)
     await asyncio.sleep(seconds)
-    assert await get_status(shop) == PASSED_THROUGH
+    assert await get_status(shop) == 200
 
     for _, writer in connections:
         writer.transport.abort()
-    await asyncio.sleep(1)
-    assert await get_status(shop) == 200
 
 
 @pytest.mark.slow

@@ -89,21 +89,3 @@ async def test_evicted_pod_can_still_make_outbound_calls_after_its_drain_complet
     orders.app.stop()
     await orders.terminate()
     await harness.until(lambda: [request.target for request in billing.app.requests] == ["/last", "/last-durable"])
-
-
-async def test_sidecar_stops_reading_request_bodies_while_they_use_a_quarter_of_max_memory(harness: Harness) -> None:
-    orders = await harness.start("orders")
-    shop = await harness.start_client("shop", MESHQ_MAX_MEMORY="16MiB")
-    head = b"POST /v1/call/orders/ HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % 2**20
-    connections = [await asyncio.open_connection("127.0.0.1", shop.port) for _ in range(5)]
-    for _, writer in connections:
-        for part in (head + bytes(2**19), bytes(2**19)):  # a body that arrives in one piece has been read already
-            writer.write(part)
-            await asyncio.sleep(0.04)  # a slower body would be streamed
-    assert len(orders.app.requests) == 4
-
-    orders.app.requests[0].respond(200)
-    await asyncio.sleep(1)
-    assert len(orders.app.requests) == 5
-    for _, writer in connections:
-        writer.transport.abort()

@@ -112,7 +112,7 @@ async def test_watches_without_a_deadline_do_not_exhaust_the_limit_of_a_scaling_
 
 
 @pytest.mark.long  # test_streams.py covers the memory budget
-async def test_unread_streams_beyond_the_memory_budget_do_not_break_their_channel(harness: Harness) -> None:
+async def test_unread_streams_beyond_the_memory_budget_wait_without_blocking_their_channel(harness: Harness) -> None:
     app, web = await GrpcApp.start(harness), await harness.start_client("web", MESHQ_MAX_MEMORY="16MiB")
     await harness.start("orders", MESHQ_APP_GRPC_PORT=str(app.port))
     unary, unary_exchange = call(web), await app.next_exchange()
@@ -122,7 +122,8 @@ async def test_unread_streams_beyond_the_memory_budget_do_not_break_their_channe
     )
 
     streams = [(await call(web)).stream for _ in range(200)]
-    await harness.until(lambda: any(stream is not None and stream.is_closed for stream in streams))
+    await asyncio.sleep(5)
+    assert all(stream is not None and not stream.is_closed for stream in streams)
 
     respond(unary_exchange)
     assert (await unary).grpc_status is Status.OK
@@ -180,7 +181,7 @@ async def test_lost_instance_is_unavailable(harness: Harness, has_responded: boo
 @pytest.mark.parametrize("has_memory", [True, False])
 def test_broken_stream_ends_after_its_last_whole_message(piece_bytes: int, has_memory: bool) -> None:
     whole, partial = frame(b"first") + frame(b"") + frame(b"third"), frame(b"fourth")[:-1]
-    source, budget, received = BodyStream(), MemoryBudget(1000), bytearray()
+    source, budget, received = BodyStream(), MemoryBudget(1000).outbound, bytearray()
     budget.reserve(0 if has_memory else 1000, "")
     body = to_grpc_response(HttpResponse(200, [CONTENT_TYPE], b"", source), budget).to_stream()
     body.start(lambda: received.extend(body.read()))

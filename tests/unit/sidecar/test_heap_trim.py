@@ -16,7 +16,7 @@ async def test_reservation_in_a_reference_cycle_is_freed_without_automatic_colle
     was_enabled = gc.isenabled()
     gc.disable()
     try:
-        cycle: list[object] = [MemoryReservation(budget, 2**20)]
+        cycle: list[object] = [MemoryReservation(budget.outbound, 2**20)]
         cycle.append(cycle)
         del cycle
         assert budget.reserved_bytes == 2**20

@@ -513,7 +513,7 @@ async def test_max_memory_leaves_messages_in_the_queue_when_half_of_it_is_used(h
     orders = await harness.start("orders", MESHQ_MAX_MEMORY="16MiB")
     checkout = await harness.start_client("checkout")
     for _ in range(14):
-        checkout.call("orders", "POST /", body=bytes(MIB))
+        checkout.call("orders", "PUT /", body=bytes(MIB))
         await harness.settle()
     await asyncio.sleep(1)
     assert 4 * MIB < await orders.metric("meshq_buffered_bytes") <= 8 * MIB

@@ -79,14 +79,14 @@ async def test_stream_is_stored_up_to_max_body_and_never_repeated(harness: Harne
 
 
 async def test_stream_is_not_stored_while_other_recordings_exhaust_the_memory(harness: Harness) -> None:
-    web, llm = await start(harness, MESHQ_MAX_MEMORY="16MiB")  # a quarter of it is for recordings
+    web, llm = await start(harness, MESHQ_MAX_MEMORY="16MiB", MESHQ_MAX_BODY="8MiB")  # at most half is for recordings
     large = post(web, "large")
-    large_request = await stream(llm, bytes(4 * MIB - 10))
+    large_request = await stream(llm, bytes(7 * MIB))
 
     async def get_status_of_duplicate(key: str) -> int:
         original = post(web, key)
-        (await stream(llm, b"a", bytes(100), b"b")).respond_raw(LAST_CHUNK)
-        assert len((await original).body) == 102
+        (await stream(llm, b"a", bytes(MIB), b"b")).respond_raw(LAST_CHUNK)
+        assert len((await original).body) == MIB + 2
         return (await post(web, key)).status
 
     assert await get_status_of_duplicate("during") == 409

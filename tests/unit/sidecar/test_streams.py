@@ -31,7 +31,6 @@ from meshq.messaging.calls.streams import (
     MAX_BULK_IN_TRANSIT_BYTES,
     MAX_FRAME_BYTES,
     MAX_WINDOW_BYTES,
-    RETRANSMIT_BUDGET_BYTES,
 )
 from meshq.runtime.tracing import OtelTracer
 from meshq.testing.memory_transport import InMemoryTransport
@@ -724,7 +723,7 @@ async def test_frames_for_a_closed_stream_are_ignored(harness: Harness) -> None:
 
 
 async def test_caller_that_grants_credit_but_acknowledges_nothing_pins_little_memory(harness: Harness) -> None:
-    llm = await harness.start("llm", MESHQ_MAX_BODY="1KiB")
+    llm = await harness.start("llm", MESHQ_MAX_BODY="1KiB", MESHQ_MAX_MEMORY="64MiB")
     llm.app.respond_with(200, bytes(MIB))
 
     for number in range(30):  # each address is a peer with its own limit on the data in transit
@@ -732,7 +731,7 @@ async def test_caller_that_grants_credit_but_acknowledges_nothing_pins_little_me
         await send_forged_frame(harness, llm, f"m{number}", frames.Ack, credit=2**50)
 
     await harness.settle()
-    assert RETRANSMIT_BUDGET_BYTES < sent_data_bytes(llm) < RETRANSMIT_BUDGET_BYTES + 2 * MIB
+    assert 15 * MIB < sent_data_bytes(llm) < 18 * MIB  # memory is low at a quarter of the budget
 
 
 @pytest.mark.slow
@@ -791,12 +790,23 @@ async def test_streams_that_exhaust_the_memory_budget_delay_calls_until_they_end
 
 
 @pytest.mark.slow
-async def test_calling_sidecar_disconnects_slow_readers_above_its_memory_limit(harness: Harness) -> None:
-    llm, web = await harness.start("llm"), await harness.start_client("web", MESHQ_MAX_MEMORY="16MiB")
+async def test_slow_readers_get_their_whole_responses_and_delay_no_small_call(harness: Harness) -> None:
+    llm, web = await start(harness, MESHQ_MAX_MEMORY="16MiB")
+    body = random.randbytes(MIB)
+    llm.app.respond_with(200, body)
+    clients = [await Client.call(web) for _ in range(40)]
+    await asyncio.sleep(5)
 
-    await start_unread_downloads(llm, web, 120)
+    llm.app.respond_with(200)
+    assert (await web.call("llm", headers={"Meshq-Timeout": "1s"})).status == 200
+    # 5 MiB of whole responses until memory is low, 2 MiB of grown windows, and 64 KiB for each stream.
+    assert max([await pod.metric("meshq_buffered_bytes") for pod in (llm, web)]) < 10 * MIB
 
-    assert 20 < len(llm.app.in_flight) < 120
+    for client in reversed(clients):
+        assert await client.read_status() == 200
+        assert await client.reader.readexactly(len(body)) == body
+    await harness.settle()
+    assert [await pod.metric("meshq_buffered_bytes") for pod in (llm, web)] == [0, 0]
 
 
 def test_unread_tiny_frames_take_little_more_memory_than_their_credit() -> None:

@@ -10,7 +10,7 @@ runs, and releases the slot, whereupon its outcome adjusts the limits. Request-r
     capacity         max_concurrency, unless the app lowers it  jobs, events, some calls (*)
     max_open         MESHQ_APP_MAX_OPEN                         all requests and streamed responses together
     connections      how many connections the app accepts       all requests
-    memory           half of MESHQ_MAX_MEMORY                   all requests
+    memory           a share of MESHQ_MAX_MEMORY                all requests
     adaptive limit   the app's latency and timeouts             jobs, events, some calls (**)
     circuit breaker  the app's consecutive failures             jobs, events
 
@@ -39,6 +39,7 @@ from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.adaptive_concurrency import AdaptiveConcurrencyLimit, RunningRequest
 from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
+from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.interfaces import Broker, BrokerState, Clock, Delivery, Metrics
 from meshq.runtime.tasks import resolve_future
 from meshq.settings import Settings
@@ -53,7 +54,7 @@ from meshq_sidecar.inbound.admission.limits import (
     compute_prefetch,
     should_resubscribe,
 )
-from meshq_sidecar.inbound.admission.memory import IntakeBudget
+from meshq_sidecar.inbound.admission.memory import CallMemory, IntakeMemory
 from meshq_sidecar.inbound.admission.parking import ParkingBudget
 from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
 from meshq_sidecar.inbound.lease import Lease
@@ -130,6 +131,7 @@ class Admission:
         clock: Clock,
         metrics: Metrics,
         counters: InboundCounters,
+        memory: MemoryBudget,
         has_healthy_peer: HealthyPeerCheck,
         *,
         is_autoscaled: bool,
@@ -147,9 +149,10 @@ class Admission:
         self.consumer_timeouts = ConsumerTimeoutCheck(broker, self.timeouts, settings.broker_consumer_timeout)
         self.slots = ConcurrencyLimiter(concurrency, settings.max_open)
         self.capacity = CapacityThrottle(concurrency, self._update)
-        self.memory = IntakeBudget(settings.max_memory // 2, self._update)
-        self.result_memory = IntakeBudget(settings.max_memory // 4, self._update)
-        """A separate budget, so that results cannot block other messages during a store outage."""
+        self.call_memory = CallMemory(memory, self._update)
+        self.memory = IntakeMemory(memory, self._update)
+        self.result_memory = IntakeMemory(memory, self._update)
+        """A separate share, so that results cannot block other messages during a store outage."""
         self.circuit_breaker = CircuitBreaker(has_healthy_peer, metrics, self._on_circuit_change)
         self.adaptive_limit = AdaptiveConcurrencyLimit(concurrency)
         self._outbound_call_count = 0
@@ -282,7 +285,7 @@ class Admission:
         # These stop or slow the consumers, even if they do not lower the limit.
         if self.circuit_breaker.state is CircuitState.HALF_OPEN:
             return AdmissionStatus(reason=self._get_circuit_reason(), limit=1)
-        if self.memory.is_full:
+        if self.memory.is_full or self.call_memory.is_full:
             return AdmissionStatus(
                 reason=AdmissionReason.MEMORY, limit=1 if self.memory.is_over_budget else lowest.limit
             )
@@ -633,7 +636,7 @@ class Admission:
             min(self.capacity.current_capacity, self.adaptive_call_limit) if limits_calls else self.slots.max_open
         )
         self.slots.set_limit(min(capacity, 1 if self.memory.is_over_budget else self._connection_limit))
-        is_open = not (self.stop_reason or self.memory.is_full) and capacity > 0
+        is_open = not (self.stop_reason or self.call_memory.is_full) and capacity > 0
         self.call_line.configure(is_open, self._service_time.seconds)
 
     def _update_prefetch(self) -> None:

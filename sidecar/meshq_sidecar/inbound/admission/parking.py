@@ -10,8 +10,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from meshq.core.protocol.message import Request
-from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES
-from meshq_sidecar.inbound.admission.memory import BODY_COPIES_IN_MEMORY
+from meshq.core.traffic.memory_budget import BODY_COPIES_IN_MEMORY, SMALL_BODY_BYTES
 
 _WHOLE_SHARE = 1 << 32
 """100 % of the open requests and memory, in fixed point. With floats, released shares would not sum to exactly 0."""

@@ -15,7 +15,7 @@ from meshq.core.delivery.idempotency import completes_key, should_deduplicate
 from meshq.core.errors import Problem, ProblemError
 from meshq.core.http import HttpResponse, RequestFailure, get_header
 from meshq.core.streams import BodyStream
-from meshq.core.traffic.memory_budget import MemoryBudget
+from meshq.core.traffic.memory_budget import MemoryShare
 from meshq.runtime.tasks import noop
 from meshq_sidecar.inbound.calls.call import wait_until_done
 from meshq_sidecar.inbound.calls.hashed_body import HashedBody
@@ -36,7 +36,7 @@ class DeduplicateCalls:
 
     def __init__(self, context: InboundContext) -> None:
         self._context = context
-        self._recording_budget = MemoryBudget(context.admission.memory.max_bytes // 2)
+        self._recording_memory = MemoryShare(context.admission.call_memory.share.budget)
 
     def __call__(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         if message.call is None or not message.request.has_idempotency_key:
@@ -94,13 +94,13 @@ class DeduplicateCalls:
         if not completes_key(response.status, durable=False):
             return False
         grace_seconds = self._context.admission.get_timeout(message)
-        recorder = ResponseRecorder(response, max_bytes, self._recording_budget, grace_seconds, store)
+        recorder = ResponseRecorder(response, max_bytes, self._recording_memory, grace_seconds, store)
         attempt.outcome = response._replace(stream=recorder.forwarded_body)
         return True
 
     async def _repeat_response(self, message: Message, stored: StoredResponse) -> Attempt:
         """Return the stored response to a duplicate, after checking that any upload matches the original one."""
-        self._context.admission.memory.reserve_response(message.lease.delivery, stored.response)
+        self._context.admission.call_memory.reserve_response(message.lease.delivery, stored.response)
         upload = message.body_stream
         digest = get_header(stored.response.headers, UPLOAD_DIGEST_HEADER)
         if isinstance(upload, HashedBody) and digest:  # only its length was known when the key was looked up

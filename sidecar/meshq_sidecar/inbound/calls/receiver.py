@@ -82,6 +82,7 @@ class CallReceiver:
         self._clock = context.clock
         self._metrics = context.metrics
         self._line = context.admission.call_line
+        self._memory = context.admission.call_memory
         self._served_by = str(context.identity)
         self.holder = holder
         self._offers = RoomOffers(self._line, holder, context.clock)
@@ -209,14 +210,13 @@ class CallReceiver:
         request = replace(self._messages[call].request, body=None)
         topic = self._messages[call].source.topic
         call.is_streaming = True
-        if isinstance(decision, HttpResponse) and decision.stream is not None:
-            # A stream can last for hours, so free the request's body and its share of the memory budget.
-            call.lease = Lease(_NO_DELIVERY)
-            self._messages[call] = replace(self._messages[call], request=request, lease=call.lease)
+        # A stream can last for hours, so free the request's body. The stream itself counts the response's.
+        call.lease = Lease(_NO_DELIVERY)
+        self._messages[call] = replace(self._messages[call], request=request, lease=call.lease)
         head: Response | ErrorReply
         if isinstance(decision, HttpResponse):
             head = self._build_response(request, decision._replace(body=b"", trailers=()), served_by)
-            body = decision.to_stream()
+            body = decision.stream or BodyStream.from_bytes(decision.body, decision.trailers, is_whole=True)
         else:
             problem = decision if isinstance(decision, Problem) else Problem(Code.UNAVAILABLE, "the call was cancelled")
             head = ErrorReply.from_problem(request.id, problem, self._served_by)
@@ -300,7 +300,7 @@ class CallReceiver:
     def _on_direct_calls(
         self, source: QueueSource, requests: list[tuple[Request, Selector | None]], delivery: Delivery
     ) -> None:
-        can_accept = self._line.is_open and self._context.admission.memory.try_reserve(delivery)
+        can_accept = self._line.is_open and self._memory.try_reserve(delivery)
         for request, selector in requests:
             call = InboundCall(Place(self._line), Lease(delivery))
             message = self._build_message(source, request, selector, delivery, call)
@@ -333,7 +333,7 @@ class CallReceiver:
             return
         if delivery.redelivered:
             self._metrics.count("redelivered")
-        if place is None or not self._context.admission.memory.try_reserve(delivery):
+        if place is None or not self._memory.reserve_or_pause(delivery):
             call.place.leave()
             self._requeue(message)
             return
@@ -450,7 +450,8 @@ class CallReceiver:
             return False
         has_http1_trailers = bool(response.trailers) and not message.request.protocol
         fits_in_one_message = self._context.broker.accepts_size(len(response.body) + MESSAGE_GROWTH_MARGIN_BYTES)
-        return has_http1_trailers or not fits_in_one_message
+        exceeds_credit = 0 < message.request.call.reply_credit < len(response.body)
+        return exceeds_credit or has_http1_trailers or not fits_in_one_message
 
     def _encode_reply(self, request: Request, decision: HttpResponse | Problem, served_by: str) -> bytes:
         if isinstance(decision, HttpResponse):

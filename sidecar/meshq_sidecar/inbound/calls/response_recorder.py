@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.streams import BodyStream, StreamOutcome
-from meshq.core.traffic.memory_budget import MemoryBudget
+from meshq.core.traffic.memory_budget import MemoryShare
 
 
 class ResponseRecorder:
@@ -14,7 +14,7 @@ class ResponseRecorder:
     Args:
         response: The app's response, which has a stream.
         max_bytes: The size above which only the status is recorded.
-        budget: Limits the memory of all recordings. If it is exhausted, only the status is recorded too.
+        memory: The share of all recordings. If it is full, only the status is recorded too.
         grace_seconds: How long the app may continue after the caller has disconnected.
         on_done: Called once, with the outcome in the form that `IdempotencyGuard.complete` takes.
     """
@@ -23,7 +23,7 @@ class ResponseRecorder:
         self,
         response: HttpResponse,
         max_bytes: int,
-        budget: MemoryBudget,
+        memory: MemoryShare,
         grace_seconds: float,
         on_done: Callable[[HttpResponse | RequestFailure], object],
     ) -> None:
@@ -31,13 +31,14 @@ class ResponseRecorder:
         self._response = response
         self._app_body = response.stream
         self._max_bytes = max_bytes
-        self._budget = budget
+        self._memory = memory
         self._grace_seconds = grace_seconds
         self._on_done = on_done
         self._recording = bytearray() if (self._app_body.length or 0) <= max_bytes else None
         """The body so far; None if only the status is recorded."""
         self._grace_timer: asyncio.TimerHandle | None = None
         self.forwarded_body = BodyStream(self._app_body.length)
+        self.forwarded_body.is_whole = self._app_body.is_whole
         self.forwarded_body.on_writable = self._forward
         self.forwarded_body.on_cancel = self._on_caller_gone
         self._app_body.start(self._forward)
@@ -59,18 +60,18 @@ class ResponseRecorder:
     def _record(self, data: bytes) -> None:
         if self._recording is None or not data:
             return
-        if len(self._recording) + len(data) > self._max_bytes or not self._budget.has_capacity(len(data)):
+        if len(self._recording) + len(data) > self._max_bytes or not self._memory.has_capacity(len(data)):
             self._take_recording()  # discards the body so far: only the status will be stored
         else:
-            self._budget.reserve(len(data), client="")
+            self._memory.reserve(len(data))
             self._recording += data
 
     def _take_recording(self) -> bytearray | None:
-        """End the recording, release its memory budget, and return it. Return None if it has already ended."""
+        """End the recording, release its memory, and return it. Return None if it has already ended."""
         recording = self._recording
         self._recording = None
         if recording:
-            self._budget.release(len(recording), client="")
+            self._memory.release(len(recording))
         return recording
 
     def _on_caller_gone(self) -> None:

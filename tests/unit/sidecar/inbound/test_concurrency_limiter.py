@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from meshq.core.traffic.admission import AdmissionReason
+from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.runtime.clock import ManualClock
 from meshq.settings import load_settings
 from meshq_sidecar.inbound.admission.controller import Admission
@@ -41,7 +42,16 @@ def test_concurrency_limit_is_minimum_of_capacity_and_app_connection_limit(
     # Not on the harness: the sidecar learns the number of connections from the kernel's accept queue.
     servers = {"MESHQ_BROKER_URL": "embedded:", "MESHQ_REGISTRY_URL": "embedded:"}
     settings = load_settings({"MESHQ_SERVICE": "orders", "MESHQ_SERVICE_VERSION": "1.0.0", **servers})
-    admission = Admission(settings, Mock(), ManualClock(), Mock(), InboundCounters(), has_healthy_peer=Mock())
+    admission = Admission(
+        settings,
+        Mock(),
+        ManualClock(),
+        Mock(),
+        InboundCounters(),
+        MemoryBudget(),
+        has_healthy_peer=Mock(),
+        is_autoscaled=False,
+    )
     admission.set_stop_reason(AdmissionReason.NONE)
 
     admission.set_connection_limit(1)

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 import pytest
 
 from meshq.core.protocol import topology
-from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
 from tests.support.harness import AppRequest, Harness, Pod
 
 CALLS, WORK = "meshq.orders.v1.call", "meshq.orders.v1.work"
@@ -38,16 +37,16 @@ async def start(harness: Harness, concurrency: int | None = 8) -> tuple[Pod, Pod
     return orders, await harness.start_client("checkout")
 
 
-async def process(harness: Harness, pod: Pod, count: int) -> list[AppRequest]:
+async def process(harness: Harness, pod: Pod, count: int, result_bytes: float = 0) -> list[AppRequest]:
     """Respond to `count` requests one by one, and check the budget before each."""
     requests = []
     for _ in range(count):
         requests.append(await pod.app.next_request())
-        assert await pod.metric("meshq_buffered_bytes") <= BUDGET_BYTES
+        assert await pod.metric("meshq_buffered_bytes") - result_bytes <= BUDGET_BYTES - result_bytes / 2
         assert requests[-1].attempt == 1
         requests[-1].respond()
     await asyncio.sleep(0.1)
-    assert await pod.metric("meshq_buffered_bytes") == 0
+    assert await pod.metric("meshq_buffered_bytes") == result_bytes
     return requests
 
 
@@ -109,10 +108,11 @@ async def test_responses_to_ordered_jobs_do_not_lower_the_prefetch_of_a_later_ba
     assert await harness.depth(WORK) == (0, 4)
 
 
-async def test_large_non_idempotent_calls_over_memory_budget_are_deferred_and_processed_once(harness: Harness) -> None:
+@pytest.mark.parametrize("method", ["POST", "PUT"])
+async def test_large_calls_over_memory_budget_are_deferred_and_processed_once(harness: Harness, method: str) -> None:
     orders, checkout = await start(harness, concurrency=2)
 
-    calls = [checkout.call("orders", "POST /", body=LARGE_BODY) for _ in range(10)]
+    calls = [checkout.call("orders", f"{method} /", body=LARGE_BODY) for _ in range(10)]
     await asyncio.sleep(0.5)
     assert await orders.metric("meshq_requeued_total") <= 10, "calls do not circle between queue and sidecar"
 
@@ -125,7 +125,7 @@ async def test_call_over_the_memory_budget_is_requeued_if_it_cannot_be_republish
     orders, checkout = await start(harness)
 
     with harness.faults.block_sends(orders):
-        calls = [checkout.call("orders", "POST /", body=LARGE_BODY) for _ in range(5)]
+        calls = [checkout.call("orders", "PUT /", body=LARGE_BODY) for _ in range(5)]
         await harness.settle()
 
     assert len({request.id for request in await process(harness, orders, 5)}) == 5
@@ -198,9 +198,10 @@ async def test_large_results_that_wait_for_the_store_do_not_block_other_messages
     with harness.faults.outage("store", orders):
         await asyncio.sleep(2)
         assert await harness.depth("meshq.orders.results") == (2, 1)
+        result_bytes = await orders.metric("meshq_buffered_bytes")
         for _ in range(5):
             await checkout.send("orders", body=LARGE_BODY)
-        await process(harness, orders, 5)
+        await process(harness, orders, 5, result_bytes)
     await asyncio.sleep(5)
 
     assert await harness.depth("meshq.orders.results") == (0, 0)
@@ -242,38 +243,3 @@ async def test_body_over_the_receivers_limit_is_rejected(
     assert [(dead_letter["reason"], dead_letter["size"]) for dead_letter in dead_letters] == [
         ("too-large", 1001)
     ] * durable
-
-
-def test_memory_budget_counts_reservation_until_last_reference_is_dropped() -> None:
-    memory, notified = MemoryBudget(100), list[int]()
-    assert memory.has_capacity(1000), "an oversized body fits if nothing else is held"
-    first, second = MemoryReservation(memory, 60), MemoryReservation(memory, 40)
-    assert not memory.has_capacity(1)
-    memory.call_when_available(50, lambda: notified.append(memory.reserved_bytes))
-
-    del second
-    assert (memory.reserved_bytes, notified) == (60, [])
-    del first
-    assert (memory.reserved_bytes, notified) == (0, [0])
-
-
-def test_memory_budget_limits_each_client_to_half_of_the_available_bytes() -> None:
-    memory, reservations, notified = MemoryBudget(100), list[MemoryReservation](), list[str]()
-
-    def fill(client: str) -> int:
-        before = memory.reserved_bytes
-        while memory.has_capacity(1, client):
-            reservations.append(MemoryReservation(memory, 1, client))
-        return memory.reserved_bytes - before
-
-    assert memory.has_capacity(1000, "ann")
-    assert [fill(client) for client in ("ann", "bob", "eve")] == [50, 25, 12]
-    assert (memory.has_capacity(13, "joe"), memory.has_capacity(14, "joe")) == (True, False)
-    memory.call_when_available(1, lambda: notified.append("ann"), "ann")
-    memory.call_when_available(14, lambda: notified.append("joe"), "joe")
-    del reservations[0]
-    assert notified == ["joe"]
-    del reservations[:30]
-    assert notified == ["joe", "ann"]
-    reservations.clear()
-    assert not memory._bytes_by_client, "clients without reservations are forgotten"

@@ -9,7 +9,7 @@ import pytest
 
 from meshq import Problem
 from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure
-from meshq.core.traffic.memory_budget import ResponseBufferBudget
+from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.link import frames
 from meshq.link.connection import Link, LinkExchange
 from meshq.link.frames import Pong
@@ -210,7 +210,7 @@ def test_request_to_an_app_with_no_link_and_no_http_port_fails_with_connection_r
     # Not on the harness: the sidecar stops consuming when the last link ends, so only a race gets here.
     outcomes: list[HttpResponse | RequestFailure] = []
 
-    LinkPool(None, 1000, lambda serves: None, ResponseBufferBudget(2**20)).request(
+    LinkPool(None, 1000, lambda serves: None, MemoryBudget(2**20)).request(
         HttpRequest(b"GET", b"/", [], None), 5, outcomes.append
     )
 
