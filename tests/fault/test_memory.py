@@ -1,9 +1,12 @@
 """A sidecar stays within its container's memory limit under large bodies, and loses no message."""
 
+import asyncio
 import json
 import resource
+from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -19,6 +22,8 @@ MEMORY_LIMIT_BYTES = 256 * 2**20
 BODY = bytes(4 * 2**20)
 REQUESTS_PER_MODE = 24
 CONCURRENCY = 12
+BURST_CALLS = 1000
+BURST_BODY_BYTES = 300_000
 DURABLE = {"Prefer": "respond-async"}
 
 
@@ -77,3 +82,44 @@ def test_sidecar_stays_within_memory_limit_under_concurrent_large_bodies(
         assert all(sidecar.running for sidecar in sidecars)
         peaks = {sidecar.service: sidecar.peak_memory_bytes() // 2**20 for sidecar in sidecars}
         assert max(peaks.values()) * 2**20 < MEMORY_LIMIT_BYTES, peaks
+
+
+async def transfer_simultaneously(port: int, method: str, path: str, body: bytes) -> Counter[tuple[int, int]]:
+    """Send a burst of calls, read no body until every response has begun, and count their statuses and sizes."""
+    all_begun = asyncio.Barrier(BURST_CALLS)
+    head = f"{method} /v1/call/files{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"
+    request = f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
+
+    async def transfer() -> tuple[int, int]:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=4096)
+        with closing(writer):
+            writer.write(request)
+            response_head = await reader.readuntil(b"\r\n\r\n")
+            await all_begun.wait()
+            return int(response_head.split()[1]), len(await reader.read())
+
+    async with asyncio.timeout(120):
+        return Counter(await asyncio.gather(*[transfer() for _ in range(BURST_CALLS)]))
+
+
+@pytest.mark.needs_linux
+@pytest.mark.long  # it moves a gigabyte; test_large_bodies.py checks the mechanisms
+def test_thousand_simultaneous_transfers_succeed_within_the_memory_limit(
+    broker_url: str, redis_url: str, tmp_path: Path
+) -> None:
+    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
+    with running_process_mesh(broker_url, redis_url, tmp_path / "mesh") as processes:
+        files = processes.pod("files")
+        web = processes.sidecar("web")
+        files.sidecar.wait_ready()
+        web.wait_ready()
+        web.wait(lambda: web.instances("files"), "the service known")
+
+        for method in ("POST", "PUT"):
+            uploads = asyncio.run(transfer_simultaneously(web.port, method, "/bytes/2", bytes(BURST_BODY_BYTES)))
+            assert uploads == {(200, 2): BURST_CALLS}
+        downloads = asyncio.run(transfer_simultaneously(web.port, "GET", f"/bytes/{BURST_BODY_BYTES}", body=b""))
+        assert downloads == {(200, BURST_BODY_BYTES): BURST_CALLS}
+
+        assert max(web.peak_memory_bytes(), files.sidecar.peak_memory_bytes()) < MEMORY_LIMIT_BYTES

@@ -48,7 +48,7 @@ def make_block(call_id: str, index: int) -> bytes:
 
 
 class App(ThreadingHTTPServer):
-    request_queue_size = 512
+    request_queue_size = 1024
 
     def __init__(self, port: int, journal: str) -> None:
         self._journal = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CREAT)

@@ -1,0 +1,116 @@
+"""Bodies between 64 KiB and MESHQ_MAX_BODY, which are held whole only while there is memory for them."""
+
+import asyncio
+import random
+
+import pytest
+from fastapi import Response
+
+from meshq import Service
+from tests.support.harness import Harness
+
+BODY = random.Random(0).randbytes(1_000_000)
+LITTLE_MEMORY = {"MESHQ_MAX_MEMORY": "16MiB"}
+"""Enough to hold four requests with `BODY`."""
+LARGE_RESPONSE = 2 * BODY
+"""With `LITTLE_MEMORY`, it exceeds a call's credit, but the caller can collect it."""
+
+
+@pytest.mark.parametrize(("method", "status"), [("GET", 200), ("POST", 502)])
+async def test_call_whose_instance_dies_during_a_large_response_is_retried_if_idempotent(
+    harness: Harness, method: str, status: int
+) -> None:
+    files = await harness.start("files")
+    web = await harness.start_client("web", **LITTLE_MEMORY)
+    call = web.call("files", f"{method} /", headers={"Meshq-Timeout": "8s"})
+    request = await files.app.next_request()
+    other = await harness.start("files")
+    other.app.respond_with(200, LARGE_RESPONSE)
+
+    with harness.faults.lose_messages(web):  # without credit, only the start of the body arrives
+        request.respond(200, LARGE_RESPONSE)
+        await harness.settle()
+        assert await web.metric("meshq_outbound_open_streams") == 1
+        await files.kill()
+
+    response = await call
+    assert response.status == status
+    assert (response.body == LARGE_RESPONSE) == bool(other.app.requests) == (status == 200)
+    assert await web.metric("meshq_buffered_bytes") == 0
+
+
+@pytest.mark.parametrize(
+    ("method", "is_keyed", "started_count"), [("POST", False, 8), ("POST", True, 4), ("PUT", False, 4)]
+)
+async def test_uploads_beyond_the_callers_memory_are_streamed_unless_they_may_be_retried(
+    harness: Harness, method: str, is_keyed: bool, started_count: int
+) -> None:
+    files = await harness.start("files")
+    web = await harness.start_client("web", **LITTLE_MEMORY)
+    files.app.respond_with(200, after=5)
+    headers = [{"Idempotency-Key": f"key-{number}"} if is_keyed else {} for number in range(8)]
+
+    calls = [web.call("files", f"{method} /", body=BODY, headers=each) for each in headers]
+    await asyncio.sleep(2)
+
+    assert len(files.app.requests) == started_count
+    assert {(await call).status for call in calls} == {200}
+    assert {request.body for request in files.app.requests} == {BODY}
+
+
+async def test_instance_that_is_full_of_jobs_still_serves_and_sends_calls(harness: Harness) -> None:
+    worker = await harness.start("worker", **LITTLE_MEMORY)
+    web = await harness.start("web")
+    for _ in range(8):
+        await web.send("worker", body=BODY)
+    await harness.settle()
+    worker.app.respond_with(200, BODY)
+    web.app.respond_with(200, BODY)
+
+    calls = [web.call("worker"), worker.call("web", "PUT /", body=BODY)]
+
+    assert {(await call).body for call in calls} == {BODY}
+
+
+async def test_uploads_beyond_the_instances_memory_are_streamed_to_it(harness: Harness) -> None:
+    files = await harness.start("files", **LITTLE_MEMORY)
+    web = await harness.start_client("web")
+    files.app.respond_with(200, after=10)
+
+    calls = [web.call("files", "POST /", body=BODY) for _ in range(10)]
+    await asyncio.sleep(5)
+
+    assert [request.body == BODY for request in files.app.requests] == [True] * 10
+    assert {(await call).status for call in calls} == {200}
+
+
+@pytest.mark.slow
+async def test_sdk_uploads_wait_in_the_app_until_its_sidecar_has_memory(harness: Harness) -> None:
+    files = await harness.start("files")
+    web = await harness.start_client("web", **LITTLE_MEMORY)
+    files.app.respond_with(200, after=2)
+    mesh = web.sdk()
+
+    calls = asyncio.gather(*[mesh.call("files", "PUT /", body=BODY) for _ in range(24)])
+    await asyncio.sleep(1)
+    assert len(files.app.requests) == 4
+
+    await calls
+    assert [request.body == BODY for request in files.app.requests] == [True] * 24
+
+
+async def test_large_response_of_an_sdk_handler_is_stored_for_its_idempotency_key(harness: Harness) -> None:
+    files = await harness.start_client("files")
+    web = await harness.start_client("web", **LITTLE_MEMORY)
+    service = Service("files", mesh=files.sdk())
+    bodies = [LARGE_RESPONSE]
+
+    @service.post("/")
+    async def render() -> Response:
+        return Response(bodies.pop())
+
+    await files.serve(service)
+    await harness.settle()
+
+    for _ in range(2):
+        assert (await web.call("files", "POST /", headers={"Idempotency-Key": "key"})).body == LARGE_RESPONSE
