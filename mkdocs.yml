@@ -149,6 +149,7 @@ nav:
       - Registry: internals/registry.md
       - Transparent capture: internals/capture.md
       - Streaming: internals/streaming.md
+      - Memory: internals/memory.md
       - Peer connections: internals/peer-connections.md
       - Claim check: internals/claim-check.md
       - Wire formats: internals/wire-formats.md
