@@ -64,3 +64,13 @@ def test_exhausted_share_leaves_others_one_large_body_and_room_for_small_calls()
     assert not budget.outbound.is_exhausted
     budget.outbound.reserve(1)
     assert budget.outbound.is_exhausted
+
+
+def test_client_can_release_a_reservation_that_has_shrunk_to_nothing() -> None:
+    memory = MemoryShare(MemoryBudget())
+    reservation = MemoryReservation(memory, 10, "ann")
+    reservation.resize(0)
+
+    del reservation
+
+    assert not memory.bytes_by_client
