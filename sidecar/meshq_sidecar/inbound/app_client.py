@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 
 from meshq.core.delivery.completion import is_completed
+from meshq.core.delivery.idempotency import should_deduplicate
 from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS
 from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, get_header, split_headers
 from meshq.core.labels import split_labels
@@ -149,6 +150,8 @@ class AppClient:
             headers.append((b"Meshq-Event", b"1"))  # lets the SDK distinguish events from calls to the same path
         # If an idle timeout is configured for an open-ended call, the call's stream enforces it.
         idle_timeout = MAX_APP_TIMEOUT_SECONDS if request.is_open_ended else None
+        # Storing a response must not wait for the caller to read it: a crash meanwhile would repeat the call.
+        is_response_stored = request.is_durable or should_deduplicate(request)
         http_request = HttpRequest(
             method=request.method.encode(),
             target=target,
@@ -156,7 +159,7 @@ class AppClient:
             body=request.body,
             stream=message.body_stream,
             accepts_stream=message.accepts_stream,
-            reply_credit=0 if request.is_durable else request.call.reply_credit,
+            reply_credit=0 if is_response_stored else request.call.reply_credit,
             idle_timeout=idle_timeout,
             protocol=request.protocol,
             extend_timeout=partial(self._get_remaining_seconds, app_request),

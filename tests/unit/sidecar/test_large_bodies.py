@@ -99,11 +99,11 @@ async def test_sdk_uploads_wait_in_the_app_until_its_sidecar_has_memory(harness:
     assert [request.body == BODY for request in files.app.requests] == [True] * 24
 
 
-async def test_large_response_of_an_sdk_handler_is_stored_for_its_idempotency_key(harness: Harness) -> None:
-    files = await harness.start_client("files")
+async def test_large_responses_of_an_sdk_handler_are_stored_for_their_idempotency_keys(harness: Harness) -> None:
+    files = await harness.start_client("files", **LITTLE_MEMORY)
     web = await harness.start_client("web", **LITTLE_MEMORY)
     service = Service("files", mesh=files.sdk())
-    bodies = [LARGE_RESPONSE]
+    bodies = [LARGE_RESPONSE] * 6
 
     @service.post("/")
     async def render() -> Response:
@@ -113,4 +113,5 @@ async def test_large_response_of_an_sdk_handler_is_stored_for_its_idempotency_ke
     await harness.settle()
 
     for _ in range(2):
-        assert (await web.call("files", "POST /", headers={"Idempotency-Key": "key"})).body == LARGE_RESPONSE
+        calls = [web.call("files", "POST /", headers={"Idempotency-Key": f"key-{number}"}) for number in range(6)]
+        assert [(await call).body == LARGE_RESPONSE for call in calls] == [True] * 6
