@@ -115,8 +115,6 @@ class LinkExchange(BaseHttpExchange["Link"]):
             self._respond_with_stream(response, response.stream)
         elif len(response.body) > self.max_buffered_body and self.accepts_stream:
             self.respond(HttpResponse(response.status, response.headers, stream=BodyStream.from_bytes(response.body)))
-        elif 0 < self.request.reply_credit < len(response.body):
-            self.respond(response._replace(body=b"", stream=BodyStream.from_bytes(response.body, is_whole=True)))
         elif (link := self._detach()) is not None:
             response, reservation = link.reserve_response(self.request, response)
             try:

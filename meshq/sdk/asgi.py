@@ -424,6 +424,8 @@ class AsgiRequestCycle:
             self._exchange.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, detail))
         elif self._may_stream and len(body) > self._exchange.max_buffered_body:
             self._respond_with_stream(BodyStream.from_bytes(body))
+        elif self._may_stream and 0 < self._exchange.request.reply_credit < len(body):
+            self._respond_with_stream(BodyStream.from_bytes(body, is_whole=True))
         else:
             self._exchange.respond(HttpResponse(self._status, self._response_headers, body))
         self._changed.set()

@@ -115,3 +115,27 @@ async def test_large_responses_of_an_sdk_handler_are_stored_for_their_idempotenc
     for _ in range(2):
         calls = [web.call("files", "POST /", headers={"Idempotency-Key": f"key-{number}"}) for number in range(6)]
         assert [(await call).body == LARGE_RESPONSE for call in calls] == [True] * 6
+
+
+async def test_stopping_sdk_service_waits_until_its_large_response_is_sent(harness: Harness) -> None:
+    files = await harness.start_client("files")
+    web = await harness.start_client("web", **LITTLE_MEMORY)
+    service = Service("files", mesh=files.sdk())
+    started = asyncio.Event()
+
+    @service.post("/")
+    async def render() -> Response:
+        started.set()
+        await asyncio.sleep(0.5)
+        return Response(LARGE_RESPONSE)
+
+    await files.serve(service)
+    call = web.call("files", "POST /")
+    await started.wait()
+
+    with harness.faults.delay_messages(web):
+        stopping = harness.spawn(harness.sdk_cleanup.aclose())
+        await asyncio.sleep(4)
+
+    assert (await call).status == 200
+    await stopping
