@@ -60,7 +60,7 @@ from meshq.http.connection import (
     HttpConnection,
     get_min_body_rate,
 )
-from meshq.http.request import MalformedRequestError, RequestHead, describe_body_timeout, describe_slow_body
+from meshq.http.request import CHUNKED, MalformedRequestError, RequestHead, describe_body_timeout, describe_slow_body
 from meshq.http.request_reader import RequestDivertedError, RequestReader
 from meshq.http.response import (
     CHUNKED_FRAMING,
@@ -893,10 +893,12 @@ class Http1Connection(HttpConnection):
         body. The rest is reserved in one step, because half-read bodies that filled the memory could never finish.
         """
         size = self._reader.max_body_bytes
+        head = self._reader.head_awaiting_body
+        may_be_small = head is not None and head.body_length == CHUNKED
         if (
             size < LARGE_BODY_BYTES
             or self._body_reservation is not None
-            or self._reader.received_body_bytes < READ_AHEAD_BYTES
+            or self._reader.received_body_bytes < (LARGE_BODY_BYTES if may_be_small else READ_AHEAD_BYTES)
         ):
             return True
         share = self._server.memory.requests

@@ -139,3 +139,20 @@ async def test_stopping_sdk_service_waits_until_its_large_response_is_sent(harne
 
     assert (await call).status == 200
     await stopping
+
+
+async def test_small_chunked_body_does_not_wait_for_memory(harness: Harness) -> None:
+    files = await harness.start("files")
+    web = await harness.start_client("web", **LITTLE_MEMORY)
+    web.call("files", "PUT /", body=BODY)
+    await files.app.next_request()
+    reader, writer = await asyncio.open_connection("127.0.0.1", web.port)
+    files.app.respond_with(204)
+
+    writer.write(b"PUT /v1/call/files/ HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n")
+    writer.write(b"4000\r\n" + bytes(0x4000) + b"\r\n")
+    await asyncio.sleep(0.01)
+    writer.write(b"0\r\n\r\n")
+
+    assert b" 204 " in await asyncio.wait_for(reader.readline(), 1)
+    writer.close()
