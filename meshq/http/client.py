@@ -586,8 +586,7 @@ class Client:
 
     def must_stream_early(self, request: HttpRequest) -> bool:
         """Return whether to stream an incomplete response now, because buffering it could pin too much memory."""
-        # The response to an upload waits for its reader even if it is buffered.
-        return request.accepts_stream and (request.stream is not None or self.memory.is_low)
+        return request.accepts_stream and self.memory.is_low
 
     def request(self, request: HttpRequest, timeout: float, on_done: ResponseCallback) -> Callable[[], None]:
         """Send a request; see `interfaces.HttpClient`. `on_done` is never called before this method returns."""

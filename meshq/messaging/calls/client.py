@@ -315,16 +315,12 @@ class RequestReplyClient:
             if isinstance(event, HttpResponse):
                 return event
             now = self._clock.monotonic()
-            is_streaming = call.app_request.stream is not None and call.id in self.inbox.streams
             match event:
                 case Problem():
-                    may_be_lost = event is DEADLINE_PASSED and not is_streaming and watch.is_suspect(now)
+                    may_be_lost = event is DEADLINE_PASSED and watch.is_suspect(now)
                     if may_be_lost and not call.is_idempotent:
                         raise ProblemError(problems.explain_unknown_outcome(call))
                     raise ProblemError(event)
-                case _ if is_streaming:  # an upload detects losses itself, and cannot move to another holder
-                    watch.on_heard(now)
-                    call.timer_due_at = math.inf  # no more probes
                 case frames.Claim():
                     self._dispatcher.on_claim(call, event, oldest_valid_copy=call.copy_number)
                 case frames.CallFrame() if not call.is_held_at(event.address):  # from a former holder
@@ -355,7 +351,7 @@ class RequestReplyClient:
                 holder.backoff_until = now + BACKOFF_SECONDS
                 watch.unreachable_since = min(watch.unreachable_since, now)
             case Signal.TIMER if self.inbox.can_send_frames:
-                if watch.is_lost(now, may_retry=call.may_retry):
+                if watch.is_lost(now, may_retry=call.may_retry and not self._has_begun_upload(call)):
                     self._on_holder_lost(call)
                 else:
                     self._dispatcher.send_grant(call, now)
@@ -366,7 +362,7 @@ class RequestReplyClient:
                 watch.interrupted_at = now
                 call.timer_due_at = now
                 may_run_twice = call.restriction.may_pass_through and call.app_request.method in SAFE_METHODS
-                if may_run_twice and not self._sender.has_broker:
+                if may_run_twice and not (self._sender.has_broker or self._has_begun_upload(call)):
                     _withdraw_if_asked(call)
 
     def _on_release(self, call: PendingCall, holder: Target, release: frames.Release) -> None:
@@ -388,8 +384,12 @@ class RequestReplyClient:
         if release.reason is ReleaseReason.LOST and self._clock.mesh_ms() >= call.deadline_ms:
             raise ProblemError(DEADLINE_PASSED)  # every instance would return it, until its monotonic timer fires
 
+    def _has_begun_upload(self, call: PendingCall) -> bool:
+        """Return whether the holder has opened a streamed request body, which cannot be sent a second time."""
+        return call.app_request.stream is not None and call.id in self.inbox.streams
+
     def _on_holder_lost(self, call: PendingCall) -> None:
-        if not call.may_retry:
+        if not call.may_retry or self._has_begun_upload(call):
             raise ProblemError(problems.explain_unknown_outcome(call))
         self._sender.metrics.count("outbound_resent")
         self.stats.record_failure(call, Code.BAD_GATEWAY)

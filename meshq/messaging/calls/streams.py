@@ -59,6 +59,8 @@ RETRANSMIT_TICKS = 4
 PEER_TIMEOUT_TICKS = 20
 """10 s: longer than a peer usually needs to leave a failed broker node and reach another."""
 BROKER_TIMEOUT_TICKS = 40
+BUFFERED_TIMEOUT_TICKS = 120
+"""Replaces both timeouts while a stream is not live. It only frees the resources of a call whose caller has died."""
 BODY_TOO_LARGE_ERROR = "the body exceeds MESHQ_MAX_STREAM_BODY"
 CALLER_GONE = "the caller is no longer waiting for the response"
 """The reason of a reset that is a cancellation, as opposed to a failure."""
@@ -428,6 +430,19 @@ class Stream:
 
     # --- timeouts and closing -----------------------------------------------------------------------------------------
 
+    @property
+    def is_live(self) -> bool:
+        """Whether an app or a client is partway through a body, and should therefore learn of a failure quickly.
+
+        Otherwise the call must survive what an unstreamed call survives. Its caller's probes detect a lost holder.
+        """
+        incoming = self._incoming_body
+        outgoing = self._outgoing_body
+        is_reading = incoming is not None and not incoming.is_closed and self._collected_body_reservation is None
+        has_uploaded = self._endpoint.is_caller and self._has_sent_end
+        is_writing = outgoing is not None and not (outgoing.is_whole or has_uploaded)
+        return is_reading or is_writing
+
     def tick(self, now: float) -> None:
         """Send what is due, and enforce the timeouts. Called every `TICK_SECONDS` while the broker is available."""
         self._ticks_since_received += 1
@@ -436,8 +451,9 @@ class Stream:
         default_idle_timeout = math.inf if self.is_open_ended else DEFAULT_IDLE_TIMEOUT_SECONDS
         idle_timeout = self._endpoint.idle_timeout or default_idle_timeout
         awaits_data = self.has_head or (self._incoming_body is not None and self._incoming_body.is_starved)
-        if self._ticks_since_received > PEER_TIMEOUT_TICKS:
-            self.time_out(f"the other sidecar has been silent for {PEER_TIMEOUT_TICKS * TICK_SECONDS:g} s")
+        timeout_ticks = PEER_TIMEOUT_TICKS if self.is_live else BUFFERED_TIMEOUT_TICKS
+        if self._ticks_since_received > timeout_ticks:
+            self.time_out(f"the other sidecar has been silent for {timeout_ticks * TICK_SECONDS:g} s")
         elif awaits_data and now - self.last_progress_at >= idle_timeout:
             self.time_out(f"no data has moved for {idle_timeout:g} s (MESHQ_STREAM_IDLE_TIMEOUT)")
         elif self._ticks_awaiting_ack > RETRANSMIT_TICKS:
@@ -712,8 +728,9 @@ class StreamEndpoint:
         self._disconnected_ticks = 0 if self._own_address else self._disconnected_ticks + 1
         now = self.clock.monotonic()
         for stream in list(self._streams):
-            if self._disconnected_ticks > BROKER_TIMEOUT_TICKS:
-                stream.time_out(f"the broker has been unavailable for {BROKER_TIMEOUT_TICKS * TICK_SECONDS:g} s")
+            timeout_ticks = BROKER_TIMEOUT_TICKS if stream.is_live else BUFFERED_TIMEOUT_TICKS
+            if self._disconnected_ticks > timeout_ticks:
+                stream.time_out(f"the broker has been unavailable for {timeout_ticks * TICK_SECONDS:g} s")
             elif self._own_address and not stream.is_closed:
                 stream.tick(now)
         if not self._streams:
