@@ -128,15 +128,16 @@ def test_message_over_broker_size_limit_does_not_fail_other_calls(node: Cluster,
         orders.app.handler = lambda request: request.respond(200, bytes(10**6 if request.target == "/download" else 1))
         shop = await harness.start_client("shop")
 
-        for path, size in [("/upload", 10**6), ("/download", 1)] * 2:
+        upload = "POST /upload" if fast_path else "PUT /upload"  # a queued POST of this size is always streamed
+        for line, size in [(upload, 10**6), ("POST /download", 1)] * 2:
             # After an oversized request, the caller briefly sends no direct calls, so wait before each burst.
             await harness.select_call_path(shop, "orders", fast_path)
             sent = await shop.metric("meshq_fast_path_sent_total")
-            requests = [("/small", 1)] * 10 + [(path, size)] + [("/small", 1)] * 9
-            calls = [shop.call("orders", f"POST {target}", body=bytes(length)) for target, length in requests]
+            requests = [("POST /small", 1)] * 10 + [(line, size)] + [("POST /small", 1)] * 9
+            calls = [shop.call("orders", target, body=bytes(length)) for target, length in requests]
             responses = await asyncio.gather(*calls)
             assert [response.status for response in responses] == [200] * 20
-            assert len(responses[10].body) == (10**6 if path == "/download" else 1)
+            assert len(responses[10].body) == (1 if line == upload else 10**6)
             direct_calls = await shop.metric("meshq_fast_path_sent_total") - sent
             assert direct_calls > 5 if fast_path else direct_calls == 0
         assert [(await pod.status())["largestMessage"] for pod in (shop, orders)] == [524_288] * 2

@@ -77,7 +77,6 @@ def test_call_reaches_the_app_with_only_the_documented_mesh_headers_added(servic
     assert (response.status, response.body, response.headers["Meshq-Attempt"]) == (200, b"body", "1")
     assert response.headers["Meshq-Served-By"].startswith("orders/1.4.0/")
     (request,) = services.orders.app.handled("/headers?a=%20b")
-    assert request.headers.pop("meshq-deadline").isdigit()
     assert request.headers == {
         "host": f"{LOOPBACK}:{services.shop.port}",
         "x-forwarded-prefix": "/v1/call/orders@1",
