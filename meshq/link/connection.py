@@ -211,6 +211,7 @@ class Link(asyncio.Protocol):
         max_stream_body: Maximum size of a received request stream, in bytes. With 0, requests with a stream get a 413.
         get_health: Returns the health status to send in a PONG.
         memory: The sidecar's memory budget, or None at the app's endpoint.
+        stream_filter: Decides whether a whole body that does not fit into memory is passed on as a stream.
         on_hello: Called when the peer's HELLO arrives.
         on_goodbye: Called when the peer stops accepting new requests.
         on_disconnect: Called when the connection has closed.
@@ -227,6 +228,7 @@ class Link(asyncio.Protocol):
         max_stream_body: float = float("inf"),
         get_health: Callable[[], Pong] = Pong,
         memory: MemoryBudget | None = None,
+        stream_filter: Callable[[HttpRequest], bool] = lambda _: False,
         on_hello: Callable[["Link"], None] = noop,
         on_goodbye: Callable[["Link"], None] = noop,
         on_disconnect: Callable[["Link"], None] = noop,
@@ -247,6 +249,7 @@ class Link(asyncio.Protocol):
         self._streams = StreamMultiplexer(self._write, self._close_if_drained)
         self._get_health = get_health
         self._memory = memory
+        self._stream_filter = stream_filter
         self._on_hello = on_hello
         self._on_goodbye = on_goodbye
         self._on_disconnect = on_disconnect
@@ -549,15 +552,21 @@ class Link(asyncio.Protocol):
             self._dispatch(exchange)
 
     def _collect_request(self, exchange: LinkExchange, stream: BodyStream) -> None:
-        """Read a whole body once there is memory for it, and then pass its request to the handler."""
+        """Pass a request to the handler with its whole body. Without the memory for that, stream the body or wait."""
         if self._memory is not None and not stream.is_closed:
             share = self._memory.requests
             size = BODY_COPIES_IN_MEMORY * (stream.length or 0)
-            if not share.has_capacity(size):
-                retry = partial(self._collect_request, exchange, stream)
-                share.call_when_available(size, partial(call_soon_if_open, self._loop, retry))
+            destination = _get_destination(exchange.request)  # a slow one must leave memory for the others
+            if share.has_capacity(size, destination):
+                exchange.body_reservation = MemoryReservation(share, size, destination)
+            elif self._max_stream_body and self._stream_filter(exchange.request):
+                stream.is_whole = False
+                self._dispatch(exchange)
                 return
-            exchange.body_reservation = MemoryReservation(share, size)
+            else:
+                retry = partial(self._collect_request, exchange, stream)
+                share.call_when_available(size, partial(call_soon_if_open, self._loop, retry), destination)
+                return
         parts: list[bytes] = []
 
         def read() -> None:
@@ -789,6 +798,11 @@ def _check_stream_is_accepted(request: HttpRequest, stream: BodyStream) -> None:
 
 def _stream_too_large_response(max_bytes: float) -> HttpResponse:
     return _too_large_response(f"the body is over {max_bytes} bytes, the limit of MESHQ_MAX_STREAM_BODY")
+
+
+def _get_destination(request: HttpRequest) -> str:
+    """Return the start of a target such as `/v1/call/<address>/<path>`, up to its address."""
+    return b"/".join(request.target.split(b"/", maxsplit=4)[:4]).decode("latin-1")
 
 
 def _too_large_response(detail: str) -> HttpResponse:

@@ -13,7 +13,7 @@ from functools import partial
 from meshq.core.errors import Code, problem_error
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, get_header, problem_response
 from meshq.core.traffic.memory_budget import MemoryBudget
-from meshq.interfaces import HttpClient, HttpExchange
+from meshq.interfaces import HttpClient, HttpExchange, StreamFilter
 from meshq.link import frames
 from meshq.link.connection import Link, LinkExchange, ResponseCallback
 from meshq.runtime.tasks import noop
@@ -76,12 +76,15 @@ class LinkPool:
     def __len__(self) -> int:
         return len(self._links)
 
-    def accept(self, exchange: HttpExchange, handle_request: Callable[[LinkExchange], None]) -> None:
+    def accept(
+        self, exchange: HttpExchange, handle_request: Callable[[LinkExchange], None], stream_filter: StreamFilter
+    ) -> None:
         """Handle `GET /v1/link` by upgrading the connection to `meshq-link/1`.
 
         Args:
             exchange: The upgrade request. Without the upgrade headers, the response is 426.
             handle_request: Called with each request that the app sends over the link.
+            stream_filter: Decides whether a body that does not fit into memory is streamed. It must not raise.
 
         Raises:
             ProblemError: The connection cannot be upgraded.
@@ -94,6 +97,7 @@ class LinkPool:
             max_body=self._max_body_bytes,
             max_stream_body=self._max_stream_body,
             memory=self._memory,
+            stream_filter=stream_filter,
             on_hello=self._on_hello,
             on_goodbye=self._on_goodbye,
             on_disconnect=self._on_disconnect,

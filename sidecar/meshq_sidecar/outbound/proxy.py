@@ -12,7 +12,7 @@ from urllib.parse import SplitResult, urlsplit
 
 from msgspec.structs import replace
 
-from meshq.core.errors import Code, as_problem_error, problem_error
+from meshq.core.errors import Code, ProblemError, as_problem_error, problem_error
 from meshq.core.grpc import GRPC
 from meshq.core.hosts import (
     HostKind,
@@ -22,11 +22,11 @@ from meshq.core.hosts import (
     is_foreign_origin,
     is_preflight,
 )
-from meshq.core.http import HttpRequest, SplitHeaders, get_header, split_headers, to_origin_form
+from meshq.core.http import IDEMPOTENT_METHODS, HttpRequest, SplitHeaders, get_header, split_headers, to_origin_form
 from meshq.core.protocol.call import PATH_PREFIX, parse_call, parse_deadline_header, split_path
 from meshq.core.protocol.message import Request
 from meshq.core.selectors import Address
-from meshq.interfaces import HttpExchange
+from meshq.interfaces import HttpExchange, StreamUndecidedError
 from meshq.messaging.caller import Caller
 from meshq.messaging.durable.events import PATH_PREFIX as PUBLISH_PREFIX
 from meshq.settings import Settings
@@ -173,6 +173,15 @@ class OutboundProxy:
         address = _qualify(destination, self._namespace)
         call = parse_call(request, address, target, prefix=b"", presplit_headers=parsed_headers)
         return self._caller.should_stream(call)
+
+    def should_stream_from_link(self, request: HttpRequest) -> bool:
+        """Return whether an SDK request that does not fit into memory is streamed. One that can be retried waits."""
+        try:
+            return request.method.decode("latin-1") not in IDEMPOTENT_METHODS and self.should_stream(
+                self._port, request
+            )
+        except (ProblemError, StreamUndecidedError):
+            return False
 
     def _route_by_host(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         ignores_host = target.startswith(_HOST_INDEPENDENT_PREFIXES)

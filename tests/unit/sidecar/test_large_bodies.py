@@ -156,3 +156,48 @@ async def test_small_chunked_body_does_not_wait_for_memory(harness: Harness) -> 
 
     assert b" 204 " in await asyncio.wait_for(reader.readline(), 1)
     writer.close()
+
+
+@pytest.mark.parametrize("responds_during_outage", [False, True])
+async def test_call_with_large_bodies_survives_a_broker_outage(harness: Harness, responds_during_outage: bool) -> None:
+    files = await harness.start("files")
+    web = await harness.start_client("web", **LITTLE_MEMORY)
+    await harness.set_route("files", fastPath=False)
+    call = web.call("files", "POST /", body=BODY, headers={"Meshq-Timeout": "60s"})
+    request = await files.app.next_request()
+    asyncio.get_running_loop().call_later(1 if responds_during_outage else 30, request.respond, 200, LARGE_RESPONSE)
+
+    with harness.faults.outage("broker", web):
+        await asyncio.sleep(25)
+
+    response = await call
+    assert (response.status, len(response.body)) == (200, len(LARGE_RESPONSE))
+
+
+async def test_small_call_passes_queued_uploads_that_do_not_fit_into_the_instance(harness: Harness) -> None:
+    files = await harness.start("files", **LITTLE_MEMORY)
+    web = await harness.start_client("web")
+    for _ in range(6):
+        web.call("files", "PUT /", body=BODY)
+    await asyncio.sleep(2)
+    files.app.respond_with(200)
+
+    assert (await web.call("files", headers={"Meshq-Timeout": "5s"})).status == 200
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["POST", "PUT"])
+async def test_sdk_uploads_to_a_slow_service_do_not_block_those_to_another(harness: Harness, method: str) -> None:
+    files = await harness.start("files")
+    slow = await harness.start("slow")
+    web = await harness.start_client("web")
+    files.app.respond_with(200)
+    slow.app.respond_with(200, after=10)
+    mesh = web.sdk()
+    slow_calls = asyncio.gather(*[mesh.call("slow", f"{method} /", body=BODY) for _ in range(36)])
+    await asyncio.sleep(1)
+
+    await mesh.call("files", "PUT /", body=BODY, timeout=2)
+
+    assert (len(slow.app.requests) == 36) == (method == "POST")
+    await slow_calls

@@ -636,7 +636,7 @@ class Admission:
             min(self.capacity.current_capacity, self.adaptive_call_limit) if limits_calls else self.slots.max_open
         )
         self.slots.set_limit(min(capacity, 1 if self.memory.is_over_budget else self._connection_limit))
-        is_open = not (self.stop_reason or self.call_memory.is_full) and capacity > 0
+        is_open = not self.stop_reason and capacity > 0
         self.call_line.configure(is_open, self._service_time.seconds)
 
     def _update_prefetch(self) -> None:

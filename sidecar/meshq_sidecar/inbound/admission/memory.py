@@ -52,7 +52,7 @@ class CallMemory:
     def __init__(self, budget: MemoryBudget, on_change: Callable[[], None]) -> None:
         self.share = MemoryShare(budget)
         self.is_full = False
-        """Whether the instance takes no calls, because the first one in its queue does not fit."""
+        """Whether the instance takes no calls from its queue, because the first one there does not fit."""
         self._on_change = on_change
 
     def try_reserve(self, delivery: Delivery) -> bool:

@@ -24,7 +24,7 @@ class CallQueue:
         broker: The broker to consume from.
         queue: The name of the queue.
         line: Decides whether there is room.
-        has_share: Returns False if a traffic split gives this instance no calls.
+        may_consume: Returns False if a traffic split gives this instance no calls, or the next does not fit in memory.
         receive: Called with each delivery and its place, or None if it must be requeued.
     """
 
@@ -33,13 +33,13 @@ class CallQueue:
         broker: Broker,
         queue: str,
         line: CallLine,
-        has_share: Callable[[], bool],
+        may_consume: Callable[[], bool],
         receive: Callable[[Delivery, Place | None], None],
     ) -> None:
         self._broker = broker
         self._queue = queue
         self._line = line
-        self._has_share = has_share
+        self._may_consume = may_consume
         self._receive = receive
         self._subscription: ConsumerHandle | None = None
         self._prefetch = 0
@@ -61,7 +61,7 @@ class CallQueue:
 
     def reconcile(self) -> None:
         """Subscribe, resubscribe or unsubscribe, so that the prefetch follows the room in the line."""
-        prefetch = 0 if self._is_stopped_for_room or not self._has_share() else self._line.prefetch
+        prefetch = 0 if self._is_stopped_for_room or not self._may_consume() else self._line.prefetch
         if not prefetch or prefetch >= 2 * self._prefetch:  # a smaller change is not worth a new subscription
             self._unsubscribe()
         if prefetch and self._subscription is None:

@@ -101,7 +101,7 @@ class CallReceiver:
                 context.broker,
                 source.queue,
                 self._line,
-                partial(context.releases.has_share, source),
+                partial(self._may_consume, source),
                 partial(self._on_queued_call, source),
             )
             for source in sources
@@ -259,6 +259,9 @@ class CallReceiver:
         return decision, attempt.served_by
 
     # --- arrival ------------------------------------------------------------------------------------------------------
+
+    def _may_consume(self, source: QueueSource) -> bool:
+        return not self._memory.is_full and self._context.releases.has_share(source)
 
     def on_records(self, records: list[Record], delivery: Delivery) -> None:
         """Handle the calls or the frames that a caller has sent to this instance's reply queue."""
