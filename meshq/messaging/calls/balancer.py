@@ -335,7 +335,8 @@ class Balancer:
 
     def _list_peers(self, topic: str, restriction: Restriction, now: float) -> list[Target]:
         ready = self._list_ready(topic)
-        if restriction is UNRESTRICTED:
+        # A call that has waited since before a split has no draw, and so belongs to the heavier side.
+        if restriction is UNRESTRICTED and not self._snapshot.get_policy(_get_service(topic)).split:
             return ready
         selector = restriction.selector
         side = self.get_side(topic, restriction)

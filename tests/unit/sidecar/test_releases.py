@@ -605,6 +605,18 @@ async def test_calls_wait_instead_of_reaching_a_subset_with_weight_0(
     assert ([(await call).status for call in calls], canary.app.requests) == ([200] * 3, [])
 
 
+async def test_calls_that_were_waiting_before_a_split_do_not_reach_weight_0(harness: Harness) -> None:
+    await start(harness, STABLE, 0.1, MESHQ_APP_CONCURRENCY="1")
+    web = await harness.start_client("web")
+    calls = [web.call("ocr") for _ in range(200)]  # more than one caller puts into the queue
+    await asyncio.sleep(0.5)
+
+    await set_split(harness, 0)
+    canary = await start(harness, CANARY)
+
+    assert ({(await call).status for call in calls}, len(canary.app.requests)) == ({200}, 0)
+
+
 async def test_failing_canary_keeps_its_share(harness: Harness) -> None:
     _, canary, web = await start(harness), await start(harness, CANARY), await harness.start_client("web")
     canary.app.respond_with(500)
