@@ -285,7 +285,7 @@ def _list_durable_waits(history: History, message: Message) -> Iterator[Wait]:
     yield Wait(message, started_at=queued_at, due_at=queued_at + message.delay, ended_at=ends[0])
     for previous, ended_at in zip(message.attempts, starts[1:], strict=False):
         if previous.status not in (200, 400):
-            faults = history.find_periods({"broker-alarm"}, previous.ended_at, previous.ended_at)
+            faults = history.find_periods(BROKER_DOWN, previous.ended_at, previous.ended_at, pods=[previous.replica])
             republished_at = max([previous.ended_at, *(fault.ended_at for fault in faults)])
             due_at = republished_at + MAX_JITTER * get_backoff(history, previous, counts_interruptions=True)
             yield Wait(message, started_at=previous.ended_at, due_at=due_at, ended_at=ended_at)

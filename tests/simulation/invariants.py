@@ -706,6 +706,8 @@ def abandoned_call_is_dropped(history: History) -> Iterator[Finding]:
 def backlog_is_counted(history: History) -> Iterator[Finding]:
     for at, queued_count, _ in history.inspections:
         waits = analysis.list_counted_waits(history, at)
+        # All services share the delay queues, so a message there is counted only through its record.
+        waits = [wait for wait in waits if at > wait.due_at or not history.had(REDIS_LOSS, wait.started_at, at)]
         names = [wait.message.name for wait in waits if not analysis.is_overdue_in_delay_queue(history, wait, at)]
         lacks_server = history.had(
             REDIS_FAULTS | BROKER_FAULTS | {"statistics-outage"},
@@ -738,6 +740,8 @@ def listed_state_is_true(history: History) -> Iterator[Finding]:
             is_unrecorded = state == "missing" and "queued" in states and not has_started
             if is_unrecorded and analysis.has_sender_exited_before_recording(history, job):
                 continue
+            if state == "succeeded" and any(each.status == 200 and each.ended_at <= at for each in job.attempts):
+                continue  # `job_runs_once` decides whether it may run again
             if state == "cancelled" and job.ignores_timeout and analysis.may_be_cancelled(history, job):
                 continue  # its handler cannot be stopped
             if state == "running" and any(each.fault and at <= each.ended_at < at + 0.1 for each in history.attempts):
