@@ -666,7 +666,7 @@ def test_drain_timeout_of_autoscaled_app_defaults_to_its_longest_timeout() -> No
     assert drain("scale: {}", {"MESHQ_APP_TIMEOUT": "5m"}) == 300
     assert drain("scale: {}, sidecar: {appTimeout: 5m}", {}) == 300
     assert drain("scale: {}", {"MESHQ_APP_TIMEOUT": "5m", "MESHQ_DRAIN_TIMEOUT": "1s"}) == 1
-    assert drain("scale: {}, subscribe: [{event: paid, path: /paid, timeout: 5m}]", {}) == 300
+    assert drain("scale: {}, subscribe: [{event: paid, path: /paid, timeout: 20m}]", {}) == 1200
     assert drain("replicas: 2", {}) == 25
 
 
