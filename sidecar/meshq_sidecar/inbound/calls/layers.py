@@ -36,6 +36,7 @@ from meshq.core.streams import BodyStream
 from meshq.messaging.calls.streams import BODY_TOO_LARGE_ERROR
 from meshq.runtime.tasks import resolve_future, wait_for_event
 from meshq_sidecar.inbound.admission.call_line import MAX_WAIT_SECONDS
+from meshq_sidecar.inbound.calls.call import InboundCall
 from meshq_sidecar.inbound.calls.grpc import run_grpc_call
 from meshq_sidecar.inbound.calls.overload import measure_timeout
 from meshq_sidecar.inbound.context import InboundContext
@@ -158,6 +159,7 @@ def _count_as_open_stream(context: InboundContext, topic: str, body: BodyStream)
 @dataclass(slots=True, eq=False)
 class _Suspect:
     request: Request
+    call: InboundCall
     arrived_at: float
     block_reason: asyncio.Future[str] = field(default_factory=asyncio.Future)
     """Resolved when the wait ends, with "" if the call may start."""
@@ -219,8 +221,8 @@ class IsolatePoisonRequests:
 
     async def _run_suspect(self, inner: Serve, message: Message) -> Attempt:
         request = message.request
-        suspect = _Suspect(request, arrived_at=self._clock.monotonic())
         assert message.call is not None
+        suspect = _Suspect(request, message.call, arrived_at=self._clock.monotonic())
         # Free the place, so that other calls can use it during the wait. `admit` rejoins the line.
         message.call.place.leave()
         if block_reason := await self._wait_for_turn(suspect):
@@ -256,9 +258,17 @@ class IsolatePoisonRequests:
                 self._turn_started_at = now
                 for suspect in turn:
                     resolve_future(suspect.block_reason, result="")
+            if not self._context.admission.call_line.room:
+                self._release_waiting_suspects(now)
             self._turn_ended.clear()
             await wait_for_event(self._turn_ended, SUSPECT_POLL_SECONDS)
         self._is_scheduling = False
+
+    def _release_waiting_suspects(self, now: float) -> None:
+        """Return suspects to their callers like other calls that find no slot, so that they do not expire here."""
+        for suspect in self._waiting_suspects:
+            if now - suspect.arrived_at >= MAX_WAIT_SECONDS and not suspect.block_reason.done():
+                suspect.call.interrupt(NOT_READY)
 
     def _choose_next_turn(self) -> list[_Suspect]:
         """Return all cleared suspects, or else the least blamed one if it may start.
