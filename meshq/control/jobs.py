@@ -11,24 +11,18 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from msgspec.structs import replace
-
 from meshq.control.dead_letters.views import MIN_ID_PREFIX_LENGTH, format_short_id_hint, shorten_id
 from meshq.control.errors import ConflictError, NotFoundError
 from meshq.core.delivery.idempotency import RetentionLimits
-from meshq.core.delivery.results import CANCELLED_REASON
 from meshq.core.errors import Code, problem_error
 from meshq.core.jobs import CANCELLED_BY_OPERATOR, HistoryGaps, Job, JobQuery, JobState
 from meshq.core.labels import split_labels
 from meshq.core.names import format_service, service_as_fields
 from meshq.core.protocol.job_ids import is_job_between
-from meshq.core.protocol.message import ErrorReply, Response
-from meshq.core.protocol.message_codec import decode
-from meshq.core.protocol.wire import DecodeError
 from meshq.core.registry.views import format_unix_ms
 from meshq.core.units import pluralize
 from meshq.interfaces import Clock, Store
-from meshq.messaging.jobs import CancelOutcome, cancel_job, cancel_jobs
+from meshq.messaging.jobs import CancelOutcome, cancel_job, cancel_jobs, with_stored_result
 
 MAX_RESULT_LOOKUPS = 50
 """The number of stale jobs per page whose result is looked up. Each lookup transfers the whole result."""
@@ -151,7 +145,7 @@ class JobAdmin:
             raise problem_error(
                 Code.BAD_REQUEST, f"the id prefix {id_or_prefix} matches several jobs: use a longer prefix"
             )
-        return jobs[0] if jobs[0].record.is_finished else await self._with_stored_result(jobs[0])
+        return jobs[0] if jobs[0].record.is_finished else await with_stored_result(self.get_store(), jobs[0])
 
     async def cancel(self, id_or_prefix: str) -> Job | None:
         """Cancel a job and its unfinished descendants.
@@ -184,39 +178,9 @@ class JobAdmin:
     async def _resolve_stale(self, jobs: Sequence[Job]) -> list[Job]:
         now_ms = self.clock.mesh_ms()
         stale_jobs = [job for job in jobs if job.record.is_stale(now_ms) or job.record.misses][:MAX_RESULT_LOOKUPS]
-        updated_jobs = await asyncio.gather(*map(self._with_stored_result, stale_jobs))
+        updated_jobs = await asyncio.gather(*[with_stored_result(self.get_store(), job) for job in stale_jobs])
         resolved = {(job.id, job.service, job.caller): job for job in updated_jobs}
         return [resolved.get((job.id, job.service, job.caller), job) for job in jobs]
-
-    async def _with_stored_result(self, job: Job) -> Job:
-        """Return the job as finished if its caller has stored a result, and otherwise unchanged. Nothing is written.
-
-        The record can lag behind the result, because an instance can stop before its last update is written.
-        """
-        request = await self.get_store().get_request(job.caller, job.id)
-        if request is None or request.result is None:
-            return job
-        try:
-            result = next(iter(decode(request.result)), None)
-        except DecodeError:
-            return job
-        # The failure of a job that was reopened, for example by a replay, may be that of an earlier run.
-        if not isinstance(result, Response | ErrorReply) or (result.failure_reason and job.record.is_reopened):
-            return job
-        if not result.failure_reason:
-            state = JobState.SUCCEEDED
-        elif result.failure_reason == CANCELLED_REASON:
-            state = JobState.CANCELLED
-        else:
-            state = JobState.FAILED
-        record = replace(
-            job.record,
-            state=state,
-            lease_until_ms=0,
-            status=result.status if isinstance(result, Response) else 0,
-            reason=result.failure_reason,
-        )
-        return job._replace(record=record)
 
 
 def describe_job(job: Job, now_ms: int) -> dict[str, Any]:

@@ -22,6 +22,15 @@ from msgspec import Struct
 from meshq.core.delivery.idempotency import KEY_TTL_SECONDS
 from meshq.core.jobs import NO_MAJOR, NO_PERCENT, JobRecord, JobState, is_same_run
 
+LEASE_MS = 10_000
+"""How long the job of a dead holder waits. A lease is renewed after a third of this time."""
+MAX_OUTAGE_SECONDS = 180.0
+"""How long jobs wait for unreadable records. It covers a move of Redis's volume, but a lost Redis must not stop jobs."""
+WAITING_WITHOUT_REDIS = (
+    f"Jobs that may have been started or cancelled wait for Redis for up to {MAX_OUTAGE_SECONDS / 60:g} min, "
+    "and work with an idempotency key or a limit waits until it is back"
+)
+"""The explanation for operators."""
 SUCCESSOR_GRACE_MS = 5000
 """How long after a retry is due a copy of an earlier attempt's message is still kept from starting.
 

@@ -47,6 +47,12 @@ class Publication(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """
     reports_late_confirm: bool = False
     """Whether a confirm that arrives after its timeout is reported as a second outcome, following UNKNOWN."""
+    copy_body: bytes | None = None
+    """Replaces `body` once the broker may already have the message, if receivers must be able to recognize a copy."""
+
+    def as_copy(self) -> "Publication":
+        """Return the message to send if an earlier attempt may have reached the broker."""
+        return self if self.copy_body is None else msgspec.structs.replace(self, body=self.copy_body, copy_body=None)
 
     @property
     def destination(self) -> tuple[str, str]:

@@ -15,10 +15,11 @@ from enum import Enum
 from itertools import islice
 from typing import NamedTuple
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from meshq.core.delivery.idempotency import RetentionLimits
-from meshq.core.delivery.results import make_cancelled_result
+from meshq.core.delivery.results import CANCELLED_REASON, make_cancelled_result
 from meshq.core.job_updates import Accept, Cancel, Claim, Defer, JobUpdate, Report
 from meshq.core.jobs import (
     CANCELLED_BY_CALLER,
@@ -33,9 +34,10 @@ from meshq.core.jobs import (
     get_job_path,
 )
 from meshq.core.names import SERVICE_ID_PATTERN, get_topic_major, get_topic_service
-from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import encode
+from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.protocol.topology import parse_job_major, parse_job_service
+from meshq.core.protocol.wire import DecodeError
 from meshq.interfaces import Store, StoreFullError, StoreUnavailableError
 from meshq.messaging.flush_loop import FlushLoop
 
@@ -51,6 +53,18 @@ CANCELLATION_CHECK_SECONDS = 0.5
 
 _History = tuple[str, str]
 """Identifies a history: the called service and the caller."""
+
+
+class JobWrite(Struct, frozen=True, kw_only=True, tag="job"):
+    """An update of one job that has not been written yet."""
+
+    service: str
+    caller: str
+    job_id: str
+    update: Accept | Report
+
+    async def apply(self, store: Store) -> None:
+        await store.update_jobs(self.service, self.caller, {self.job_id: self.update})
 
 
 class JobWriter:
@@ -104,6 +118,13 @@ class JobWriter:
     def get(self, service: str, caller: str, job_id: str) -> JobUpdate | None:
         """Return a job's unwritten update, if it has one."""
         return self._unwritten.get((service, caller), {}).get(job_id)
+
+    def list_unwritten(self) -> list[JobWrite]:
+        return [
+            JobWrite(service=service, caller=caller, job_id=job_id, update=update)
+            for (service, caller), updates in self._unwritten.items()
+            for job_id, update in updates.items()
+        ]
 
     async def write_now(self, service: str, caller: str, updates: Mapping[str, JobUpdate]) -> dict[str, JobRecord]:
         """Write at most `MAX_UPDATES_PER_WRITE` updates ahead of other jobs, and return the result of `Store.update_jobs`.
@@ -179,6 +200,37 @@ async def iter_job_pages(store: Store, query: JobQuery, now_ms: int) -> AsyncIte
         if len(page.jobs) < query.limit:
             return
         query = query._replace(before=page.jobs[-1].cursor)
+
+
+async def with_stored_result(store: Store, job: Job) -> Job:
+    """Return the job as finished if its caller has stored a result, and otherwise unchanged. Nothing is written.
+
+    The record can lag behind the result, if its holder dies during a Redis outage or Redis loses a write.
+    """
+    request = await store.get_request(job.caller, job.id)
+    if request is None or request.result is None:
+        return job
+    try:
+        result = next(iter(decode(request.result)), None)
+    except DecodeError:
+        return job
+    # The failure of a job that was reopened, for example by a replay, may be that of an earlier run.
+    if not isinstance(result, Response | ErrorReply) or (result.failure_reason and job.record.is_reopened):
+        return job
+    if not result.failure_reason:
+        state = JobState.SUCCEEDED
+    elif result.failure_reason == CANCELLED_REASON:
+        state = JobState.CANCELLED
+    else:
+        state = JobState.FAILED
+    record = replace(
+        job.record,
+        state=state,
+        lease_until_ms=0,
+        status=result.status if isinstance(result, Response) else 0,
+        reason=result.failure_reason,
+    )
+    return job._replace(record=record)
 
 
 def _split_into_batches(updates: Mapping[str, JobUpdate]) -> Iterable[Mapping[str, JobUpdate]]:

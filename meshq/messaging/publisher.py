@@ -106,6 +106,8 @@ class Publisher:
             if not may_retry:
                 break
             retry_count += 1
+            if outcome.is_unknown:
+                publication = publication.as_copy()
             outcome = await self.publish_once(publication, on_confirm)
             if outcome in outcomes:
                 outcomes.remove(outcome)

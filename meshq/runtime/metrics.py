@@ -58,20 +58,26 @@ EVENT_COUNTERS = {
         "fast_path_fallbacks",
         (
             "Fast-path calls that returned to their caller to wait, by reason: "
-            "not-ready, selector, retry, lost or unroutable"
+            "not-ready, no-store, selector, retry, lost or unroutable"
         ),
     ),
     "forged_call": ("forged_calls", "Calls dropped because they reached this instance's own queue as replies"),
     "expired": ("expired", "Messages not started because their deadline had passed"),
     "redelivered": ("redelivered", "Messages redelivered after their consumer was lost"),
-    "requeued": ("requeued", "Messages returned to their queue or caller, by reason: not-ready, selector or retry"),
+    "requeued": (
+        "requeued",
+        "Messages returned to their queue or caller, by reason: not-ready, no-store, selector or retry",
+    ),
     "copy_dropped": ("copies_dropped", "Copies of jobs and events that were already running or settled"),
     "deduplicated": ("deduplicated", "Messages not handled because their idempotency key was already used"),
     "key_reprocessed": (
         "idempotency_reprocessed",
         "Calls with an SDK-generated idempotency key that were reprocessed because no stored response was available",
     ),
-    "store_unavailable": ("store_unavailable", "Idempotency store operations that failed because it was unavailable"),
+    "store_unavailable": (
+        "store_unavailable",
+        "Times that a message, or the response to an idempotency key, had to wait for Redis",
+    ),
     "dead_lettered": ("dead_lettered", "Messages moved to the dead-letter queue"),
     "retried": ("retries", "Retries scheduled for jobs and events"),
     "deferred": ("deferrals", "Attempts at jobs and events that the app deferred"),

@@ -68,6 +68,7 @@ from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.idempotency import LEASE_MARGIN_SECONDS, IdempotencyGuard
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.load_counters import InboundCounters
+from meshq_sidecar.inbound.outages import RecordOutages
 from meshq_sidecar.inbound.peers import Peers
 from meshq_sidecar.inbound.receiver import Receiver
 from meshq_sidecar.inbound.releases import ReleaseRouter
@@ -77,6 +78,7 @@ from meshq_sidecar.inbound.service_queues import ServiceQueues
 from meshq_sidecar.inbound.settlement import Settlement
 from meshq_sidecar.inbound.shovel import StoppedVersionShovel
 from meshq_sidecar.inbound.telemetry import Telemetry
+from meshq_sidecar.inbound.unwritten import publish_unwritten
 from meshq_sidecar.load_report import LoadReporter
 from meshq_sidecar.local_app import LocalApp
 from meshq_sidecar.membership.membership import Membership
@@ -198,6 +200,7 @@ class Sidecar:
         self._peers: Peers = Peers(self._membership, lambda: self.registration.instance)
         self.app = LocalApp(settings, self._membership, self._admission, self._memory)
         self._init_sender(tracer)
+        self._exit_stack.push_async_callback(self._publish_unwritten)  # runs after the later components have closed
         self._init_outbound()
         self._init_dns()
         self._init_backlog_tracking()
@@ -211,6 +214,9 @@ class Sidecar:
         """Close `component` when the sidecar stops."""
         self._exit_stack.push_async_callback(component.close)
         return component
+
+    async def _publish_unwritten(self) -> None:
+        await publish_unwritten(self._sender, [*self.requests_api.list_unwritten(), *self._receiver.list_unwritten()])
 
     def _init_dns(self) -> None:
         self._upstream_resolvers = filter_upstream_servers(read_nameservers(), self.settings.dns_port)
@@ -378,6 +384,11 @@ class Sidecar:
                 self.metrics,
                 served_by=name,
                 lease_seconds=settings.app_timeout_seconds + LEASE_MARGIN_SECONDS,
+            ),
+            outages=RecordOutages(
+                clock,
+                self._tasks,
+                probe_redis=lambda: self._store.get_job(settings.service, settings.service, job_id=""),
             ),
             settlement=Settlement(sender, name, self._spool_forwarder),
             telemetry=Telemetry(sender, self._counters, retry_reporter),

@@ -16,11 +16,10 @@ from tests.simulation.analysis import (
     PROPAGATION_SECONDS,
     REDIS_DOWN,
     REDIS_FAULTS,
-    REDIS_LOSS,
 )
-from tests.simulation.history import History, Replica
+from tests.simulation.history import History
 from tests.simulation.invariants import Check, Finding
-from tests.simulation.scenario import MAX_ATTEMPTS, Scenario
+from tests.simulation.scenario import Scenario
 
 Explanation = Callable[[History, Finding], bool]
 
@@ -41,24 +40,6 @@ def known_defect(*checks: Check, seed: int, options: str) -> Callable[[Explanati
         return explains
 
     return register
-
-
-@known_defect(
-    invariants.job_runs_once,
-    invariants.retry_policy_holds,
-    invariants.cancellation_stops_job,
-    invariants.listed_state_is_true,
-    seed=3,
-    options="jobs,slow,cancel,node-drain",
-)
-def job_starts_without_its_record(history: History, finding: Finding) -> bool:
-    """Without Redis, a sidecar treats a job's record as empty. Afterwards, it takes over before a holder has renewed."""
-    job = finding.message
-    starts = finding.attempts[-1:] or [each for each in job.attempts if "listed as cancelled" in finding.detail]
-    return any(
-        history.had(REDIS_DOWN, each.started_at - PROPAGATION_SECONDS, each.started_at, pods=[each.replica])
-        for each in starts
-    )
 
 
 @known_defect(invariants.error_has_cause, invariants.captured_call_works, seed=1, options="calls,jobs,broker-outage")
@@ -89,31 +70,6 @@ def eviction_is_suspended(history: History, finding: Finding) -> bool:
     live = history.live_instances[finding.at]
     lost = [each for each in history.replicas if each.gone_at < finding.at and each.name in live]
     return len(lost) > 3 or history.had(REDIS_FAULTS, finding.at - 2 * DETECTION_SECONDS, finding.at)
-
-
-@known_defect(
-    invariants.redis_keys_return,
-    invariants.listed_state_is_true,
-    invariants.job_runs_once,
-    seed=1,
-    options="jobs,slow,cancel,node-drain",
-)
-def finished_job_keeps_an_unfinished_record(history: History, finding: Finding) -> bool:
-    """Nothing repairs a record whose last update is lost, because its holder exits without Redis or Redis loses it."""
-    job = finding.message
-
-    def has_exited_without_redis(pod: Replica) -> bool:
-        return history.had(REDIS_FAULTS, pod.gone_at - PROPAGATION_SECONDS, pod.gone_at, pods=[pod])
-
-    if "ran again" in finding.detail:  # a second submission of its key has found the unfinished record
-        first = finding.attempts[0]
-        lacked_redis = history.had(REDIS_DOWN, first.ended_at, first.ended_at, pods=[first.replica])
-        return len(job.submissions) > 1 and lacked_redis and has_exited_without_redis(first.replica)
-    if job is None or job.final_state == "pending" or job.last_seen_at > finding.at:
-        return False
-    holders = [job.attempts[-1].replica] if 200 in job.statuses else history.list_pods(job.service)
-    exited = [pod for pod in holders if pod.created_at <= job.last_seen_at <= pod.gone_at]
-    return any(map(has_exited_without_redis, exited)) or history.had(REDIS_LOSS, since=job.last_seen_at)
 
 
 @known_defect(
@@ -154,23 +110,6 @@ def session_waits_for_a_drained_pod(history: History, finding: Finding) -> bool:
         return False
     exited = [pod for pod in history.list_pods(call.service) if call.sent_at - LEASE_SECONDS < pod.gone_at < finding.at]
     return any(history.had(REDIS_DOWN, pod.stopping_at, pod.gone_at, pods=[pod]) for pod in exited)
-
-
-@known_defect(
-    invariants.free_capacity_is_used,
-    seed=910003,
-    options="failing-dependency,failing-instance,jobs,kill,restart,slow,tenant-concurrency",
-)
-def last_attempts_postpone_the_trial(history: History, finding: Finding) -> bool:
-    """A repaired instance opens its circuit again for each last attempt that it fetches, although other jobs wait."""
-    if not finding.message.is_durable:
-        return False
-    for at in analysis.list_idle_seconds(history, finding.wait):
-        if any(analysis.list_failed_trials(history, pod, at) is not None for pod in history.list_ready("work", at)):
-            waiting = [wait.message for wait in analysis.list_waiting(history, since=at, until=at)]
-            if any(sum(each.ended_at <= at for each in job.attempts) >= MAX_ATTEMPTS - 1 for job in waiting):
-                return True
-    return False
 
 
 @known_defect(invariants.overloaded_service_stays_useful, seed=920088, options="grpc,overload,queued-calls")

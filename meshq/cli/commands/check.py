@@ -16,6 +16,7 @@ from meshq.cli.options import reject_ineffective_options
 from meshq.cli.output import ControlOption, FormatOption, OutputFormat, fit_text, write_document
 from meshq.cli.tables import sanitize_text
 from meshq.core.diagnostics.findings import CheckStatus, Finding
+from meshq.core.job_updates import WAITING_WITHOUT_REDIS
 
 if TYPE_CHECKING:
     from meshq.control.checks import MeshSize
@@ -110,7 +111,8 @@ def _run_checks(
 
         servers = ServerAdmin()
         findings_by_group["RabbitMQ"] = _collect_findings(lambda: servers.check_broker(mesh_size))
-        findings_by_group["Redis"] = _collect_findings(lambda: servers.check_redis(mesh_size, pre=pre))
+        consequence = "" if pre else f"\n{WAITING_WITHOUT_REDIS}"
+        findings_by_group["Redis"] = _collect_findings(lambda: servers.check_redis(mesh_size, pre=pre), consequence)
     elif pre:
         if not os.environ.get("MESHQ_BROKER_URL"):
             findings_by_group["Bundled RabbitMQ"] = [_check_bundled_broker(mesh_size, profile)]
@@ -201,16 +203,16 @@ def _check_blob_store(url: str, mesh: str) -> Finding:
     return Finding(CheckStatus.WARNING, "a new object is not listed", "unused objects are deleted only once listed")
 
 
-def _collect_findings(run_checks: Callable[[], Iterable[Finding]]) -> list[Finding]:
+def _collect_findings(run_checks: Callable[[], Iterable[Finding]], consequence: str = "") -> list[Finding]:
     """Call `run_checks` and return its findings.
 
-    If a server is unreachable, the error is appended as a failed finding, so that the earlier findings are not lost.
+    If a server is unreachable, the error and its `consequence` become a failed finding after the earlier ones.
     """
     findings: list[Finding] = []
     try:
         findings.extend(run_checks())
     except OSError as error:
-        findings.append(Finding(CheckStatus.FAILED, "cannot complete the checks", str(error)))
+        findings.append(Finding(CheckStatus.FAILED, "cannot complete the checks", f"{error}{consequence}"))
     return findings
 
 

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from meshq.control.overview.state import WORK_QUEUE_KINDS, Overview, collect_admission_reasons, summarize_backlog
 from meshq.core.diagnostics.findings import abbreviate_list
 from meshq.core.http import FailureKind
+from meshq.core.job_updates import WAITING_WITHOUT_REDIS
 from meshq.core.names import format_service, format_topic, get_namespace, get_topic_service, service_from_fields
 from meshq.core.protocol.topology import LOST_QUEUE, NAME_PREFIX, parse_subscription_name
 from meshq.core.traffic.admission import ORDINARY_REASONS, AdmissionReason, describe_reasons
@@ -168,7 +169,9 @@ def _find_server_problems(overview: Overview) -> Iterator[MeshProblem]:
             CRITICAL,
             "The registry is unavailable.",
             _join_sentences(
-                registry["error"], "Sidecars that cannot reach it keep routing calls from their last registry snapshot"
+                registry["error"],
+                "Sidecars that cannot reach it keep routing calls from their last registry snapshot",
+                WAITING_WITHOUT_REDIS,
             ),
         )
     if mesh["queueStats"] != "ok" and broker["publishing"]:
@@ -411,7 +414,10 @@ def _find_instance_problems(service: Record, version: Record) -> Iterator[MeshPr
     label = _format_version(service, version)
     if count := states["suspect"] + states["down"]:
         summary = f"{pluralize(count, 'instance')} of {label} stopped sending heartbeats."
-        detail = "The registry removes an instance after 10 min without a heartbeat."
+        detail = _join_sentences(
+            "If an instance is running but cannot reach Redis, its jobs wait for another instance",
+            "The registry removes an instance after 10 min without a heartbeat",
+        )
         yield MeshProblem(f"heartbeats:{subject}", WARNING, summary, detail, service=name, topic=topic)
     if count := version.get("ejected", 0):
         summary = f"Outlier detection has ejected {pluralize(count, 'instance')} of {label}."

@@ -70,6 +70,7 @@ class ReleaseReason(Enum):
     NOT_READY = "not-ready"  # the app has no capacity, or did not accept the call; does not count as an attempt
     SELECTOR = "selector"  # this instance's version does not match the selector
     RETRY = "retry"  # the outcome is unknown and the call is idempotent; counts as an attempt
+    NO_STORE = "no-store"  # the call has an idempotency key, and the instance cannot reach Redis
     LOST = "lost"  # the instance has no copy of the call
 
     @classmethod

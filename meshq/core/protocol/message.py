@@ -144,6 +144,8 @@ class DurableOptions(WireStruct, frozen=True, kw_only=True, tag="d"):
     held: Held | None = field(name="hd", default=None)
     scheduled_ms: MeshTime = field(name="sc", default=0)
     """The due time, if the job is a run of a schedule."""
+    accepted_in_outage: bool = field(name="ao", default=False)
+    """Whether the caller lacked Redis, and so could not cancel the job. Its first delivery may start without a claim."""
 
     # State carried over from earlier deliveries
     arrival: Arrival | None = field(name="ar", default=None)

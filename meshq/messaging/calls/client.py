@@ -372,6 +372,13 @@ class RequestReplyClient:
         match release.reason:
             case ReleaseReason.NOT_READY:
                 holder.on_rejected(self._clock.monotonic())
+            case ReleaseReason.NO_STORE:
+                now = self._clock.monotonic()
+                call.lacks_store_since = min(call.lacks_store_since, now)
+                # The default timeout does not run while a call has a holder, but this one has only been waiting.
+                if now - call.lacks_store_since >= call.timeout_ms / 1000:
+                    call.dismiss_holder()
+                    raise ProblemError(DEADLINE_PASSED)
             case ReleaseReason.SELECTOR:
                 call.count_selector_miss()
             case ReleaseReason.RETRY:

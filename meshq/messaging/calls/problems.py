@@ -1,5 +1,7 @@
 """The errors that a caller's own sidecar returns for a request-reply call."""
 
+import math
+
 from meshq.core.errors import Code, Problem
 from meshq.core.names import format_topic
 from meshq.core.registry.instances import InstanceState, Snapshot, is_in_panic_mode
@@ -29,6 +31,8 @@ def explain_blocked_broker(state: BrokerState) -> Problem:
 
 def explain_timeout(call: PendingCall, sender: Sender) -> Problem:
     cause = sender.broker.state.error or _describe_missing_instances(call.service, sender.snapshots.snapshot)
+    if call.lacks_store_since < math.inf and not cause:
+        cause = "the call had to wait for Redis, which stores its Idempotency-Key"
     if call.limits_only_waiting and call.holder is None:
         cause = cause or "no instance had room to start the call; add instances, or set Meshq-Timeout to wait longer"
     elif call.limits_only_waiting and not cause:

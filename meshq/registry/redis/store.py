@@ -135,7 +135,7 @@ class RedisStore:
             # A full Redis still runs this variant. The last argument, `is_full`, limits it to existing keys.
             ((state, *details),) = await self._batcher.call("claim_key_when_full", key.service, keys, (*args, True))
         if state == b"evicted":
-            raise StoreUnavailableError(KEYS_EVICTED_MESSAGE)
+            raise StoreFullError(KEYS_EVICTED_MESSAGE)
         if state == b"full":
             raise StoreFullError(FULL_MESSAGE)
         match ClaimState(state.decode()):

@@ -63,7 +63,7 @@ from meshq.interfaces import (
 )
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.flush_loop import FlushLoop
-from meshq.messaging.jobs import CancelOutcome, JobWriter, cancel_job
+from meshq.messaging.jobs import CancelOutcome, JobWrite, JobWriter, cancel_job
 from meshq.messaging.signing_keys import SigningKeys
 from meshq.runtime.streams import wait_writable
 from meshq.runtime.tasks import BackgroundTasks
@@ -164,6 +164,9 @@ class RequestsApi:
         await self._tasks.close()
         await self._flush_loop.close()
         await self._job_writer.close()
+
+    def list_unwritten(self) -> list[JobWrite]:
+        return self._job_writer.list_unwritten()
 
     def abort_event_streams(self) -> None:
         """Abort the present and future event streams, so that they do not delay a shutdown. Clients reconnect."""

@@ -44,6 +44,7 @@ from meshq_sidecar.inbound.peers import get_queue_id
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.results import ResultWriter
 from meshq_sidecar.inbound.unreported import report_dead_letter
+from meshq_sidecar.inbound.unwritten import holds_unwritten, store_unwritten
 
 logger = logging.getLogger(__name__)
 
@@ -249,7 +250,8 @@ class QueueConsumer:
     def _should_yield_partition(self) -> bool:
         peers = self._context.peers.get(self._source)
         oldest, _ = next(iter(self._held.values()))
-        if self._is_handing_over or not peers.should_hand_over(oldest.selector):
+        lacks_record = not oldest.lease.is_active and self._context.outages.must_wait(oldest)
+        if self._is_handing_over or not peers.should_hand_over(oldest.selector, can_start=not lacks_record):
             return False
         if self._is_blocked_by_oldest():
             return True
@@ -335,9 +337,10 @@ class QueueConsumer:
         delivery.queue = source.retry_queue or source.forwarded_from_queue or delivery.queue
         # Without a subscription, the message was in transit when the consumer was cancelled.
         can_accept = self._subscription is not None and self._try_reserve_memory(delivery)
-        if source.holds_results and _is_dead_letter_copy(delivery):
+        if source.holds_results and (_is_dead_letter_copy(delivery) or holds_unwritten(self._context, delivery)):
             if can_accept:
-                self._result_tasks.start(report_dead_letter(self._context, delivery), "report a dead letter")
+                settle = report_dead_letter if _is_dead_letter_copy(delivery) else store_unwritten
+                self._result_tasks.start(settle(self._context, delivery), "update job records")
             else:
                 delivery.requeue()
             return

@@ -18,6 +18,7 @@ from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.idempotency import IdempotencyGuard
 from meshq_sidecar.inbound.identity import InstanceIdentity, SenderIdentity, identify_sender
 from meshq_sidecar.inbound.load_counters import InboundCounters
+from meshq_sidecar.inbound.outages import RecordOutages
 from meshq_sidecar.inbound.peers import Peers
 from meshq_sidecar.inbound.releases import ReleaseRouter
 from meshq_sidecar.inbound.route_policy import InboundPolicy
@@ -48,6 +49,7 @@ class InboundContext:
     has_app_died: Callable[[], Awaitable[bool]]
     """Checks the app after it has dropped a connection."""
     idempotency_guard: IdempotencyGuard
+    outages: RecordOutages
     settlement: Settlement
     telemetry: Telemetry
     counters: InboundCounters

@@ -14,20 +14,19 @@ unchanged, so the new run claims a key that is derived from the first. An earlie
 key in the same way, so derived keys form a chain. Retries follow it to the first key that is free or has a usable
 response.
 
-While the store is unavailable, no message with a key starts. After `MAX_STORE_OUTAGE_SECONDS`, a request-reply call
-fails, and a durable message is postponed, because another instance may still reach the store. A message that has
-already started continues, and its response is stored after the recovery. If its lease has expired by then, a later
-message with the same key is processed again.
+While the store is unavailable, no message with a key starts. A message that has already started continues, and its
+response is stored after the recovery. If its lease has expired by then, a later message with the same key is processed
+again.
 """
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from itertools import count
 from typing import NamedTuple
 from uuid import uuid4
+
+from msgspec import Struct
 
 from meshq.core.delivery.decisions import get_retry_state
 from meshq.core.delivery.idempotency import (
@@ -42,17 +41,26 @@ from meshq.core.delivery.idempotency import (
 from meshq.core.delivery.principal import hash_credentials
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, RequestFailure
+from meshq.core.job_updates import MAX_OUTAGE_SECONDS
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.wire import DecodeError
-from meshq.interfaces import ClaimState, Clock, Delivery, IdempotencyClaim, Metrics, Store, StoreUnavailableError
+from meshq.interfaces import (
+    ClaimState,
+    Clock,
+    Delivery,
+    IdempotencyClaim,
+    Metrics,
+    Store,
+    StoreUnavailableError,
+)
 from meshq.runtime.tasks import BackgroundTasks, resolve_future, run_with_timeout
 
 logger = logging.getLogger(__name__)
 
-LEASE_MARGIN_SECONDS = 30.0
+LEASE_MARGIN_SECONDS = MAX_OUTAGE_SECONDS
 """Time by which the lease on an idempotency key exceeds the app's timeout.
 
-It covers the sidecar's own processing and a short store outage.
+It covers a store outage, in which the claim can be neither renewed nor completed.
 """
 RENEW_INTERVAL_SECONDS = 5.0
 STALE_CLAIM_SECONDS = 15.0
@@ -61,8 +69,6 @@ STALE_CLAIM_SECONDS = 15.0
 The waiting instance measures this time itself, because after a store outage the claims of live instances appear old
 too.
 """
-MAX_STORE_OUTAGE_SECONDS = 3.0
-"""How long a message with an idempotency key waits in this instance for an unavailable store."""
 MIN_BACKOFF_SECONDS = 0.05
 """The first delay of the exponential backoff between store requests."""
 MAX_BACKOFF_SECONDS = 1.0
@@ -106,6 +112,23 @@ class _WatchedClaim(NamedTuple):
         if claim.expires_at_ms != self.expires_at_ms:
             return _WatchedClaim(claim.expires_at_ms)
         return self._replace(unrenewed_seconds=self.unrenewed_seconds + elapsed_seconds)
+
+
+class KeyWrite(Struct, frozen=True, kw_only=True, tag="key"):
+    """The write that ends a claim."""
+
+    key: IdempotencyKey
+    owner: str
+    status: int | None = None
+    """The status that completes the key. None releases it."""
+    response: bytes = b""
+    retry_state: str = ""
+
+    async def apply(self, store: Store) -> None:
+        if self.status is None:
+            await store.release_key(self.key, self.owner, self.retry_state)
+        else:
+            await store.complete_key(self.key, self.owner, self.response, self.status, KEY_TTL_SECONDS)
 
 
 class ClaimAcquired(NamedTuple):
@@ -153,6 +176,8 @@ class IdempotencyGuard:
         """The claims that await a precautionary release, each with its lease expiry in monotonic seconds."""
         self._watched_claims: dict[IdempotencyKey, _WatchedClaim] = {}
         """Kept across deliveries, because a busy instance requeues a waiting message before the claim becomes stale."""
+        self.unwritten: dict[ClaimToken, KeyWrite] = {}
+        """The writes in progress. They stay here if `close` cancels them."""
         self._write_tasks = BackgroundTasks()
         self._renewal_tasks = BackgroundTasks()
 
@@ -174,6 +199,9 @@ class IdempotencyGuard:
             subscriber: The subscriber, if the request is an event.
             is_long_job: Whether to give up, with `unavailable`, once the key's current owner is known to be alive.
                 Otherwise the message would occupy the prefetch for as long as that job runs.
+
+        Raises:
+            StoreUnavailableError: The store is unavailable or full.
         """
         key = build_key(request, caller, topic, subscriber)
         token = ClaimToken(
@@ -193,12 +221,9 @@ class IdempotencyGuard:
                 reprocess_reason = result.detail
                 token = token._replace(key=derive_retry_key(token.key, token.credentials_hash))
                 result = self._to_claim_result(await self._wait_for_claim(token), token)
-        except asyncio.CancelledError:
+        except (asyncio.CancelledError, StoreUnavailableError):
             self._track_unconfirmed_claim(token)
             raise
-        except StoreUnavailableError as error:
-            self._track_unconfirmed_claim(token)
-            return unavailable_problem(str(error))
         except Exception:  # no error may leave a message waiting forever
             logger.exception("idempotency key lookup failed for message %s", token.message_id)
             return unavailable_problem("the key lookup failed; see the sidecar's log")
@@ -239,15 +264,13 @@ class IdempotencyGuard:
             encoded_response = encode_stored_response(
                 token.credentials_hash, token.message_id, outcome, self._served_by, token.attempt
             )
-        write_to_store = partial(
-            self._store.complete_key, token.key, token.owner, encoded_response, status, KEY_TTL_SECONDS
-        )
-        return self._finish_claim(token, write_to_store, delivery)
+        write = KeyWrite(key=token.key, owner=token.owner, status=status, response=encoded_response)
+        return self._finish_claim(token, write, delivery)
 
     def release(self, token: ClaimToken, retry_state: str = "") -> asyncio.Future[None]:
         """Release the key of a message that did not complete. The next message with this key gets `retry_state`."""
-        write_to_store = partial(self._store.release_key, token.key, token.owner, retry_state)
-        return self._finish_claim(token, write_to_store, delivery=None)
+        write = KeyWrite(key=token.key, owner=token.owner, retry_state=retry_state)
+        return self._finish_claim(token, write, delivery=None)
 
     async def _wait_for_claim(self, token: ClaimToken) -> IdempotencyClaim:
         """Poll the store until the key is claimed for `token`, or another message has completed it.
@@ -259,7 +282,7 @@ class IdempotencyGuard:
             The key's state. It is RUNNING if the message has given up (see `_should_give_up`).
 
         Raises:
-            StoreUnavailableError: The store has not responded for `MAX_STORE_OUTAGE_SECONDS`.
+            StoreUnavailableError: The store is unavailable or full.
         """
         get_time = self._clock.monotonic
         last_response_at = get_time()
@@ -274,19 +297,16 @@ class IdempotencyGuard:
             try:
                 claim = await self._store.claim_key(token.key, token.owner, self._lease_seconds, stale_expiry_ms)
             except StoreUnavailableError:
-                self._metrics.count("store_unavailable")
-                if get_time() - last_response_at >= MAX_STORE_OUTAGE_SECONDS:
-                    raise
-                watched = _WatchedClaim()  # the owner could not renew its claim during the outage either
-            else:
-                elapsed_seconds = get_time() - last_response_at
-                last_response_at = get_time()
-                # At the first poll, `watched` may be from an earlier delivery, and so proves no recent renewal.
-                is_renewed = has_polled and watched.expires_at_ms not in (_NO_EXPIRY, claim.expires_at_ms)
-                if claim.state is not ClaimState.RUNNING or self._should_give_up(token, call_deadline, is_renewed):
-                    self._watched_claims.pop(token.key, None)
-                    return claim
-                watched = watched.after_poll(claim, elapsed_seconds)
+                self._watched_claims.pop(token.key, None)  # its owner may be unable to renew it
+                raise
+            elapsed_seconds = get_time() - last_response_at
+            last_response_at = get_time()
+            # At the first poll, `watched` may be from an earlier delivery, and so proves no recent renewal.
+            is_renewed = has_polled and watched.expires_at_ms not in (_NO_EXPIRY, claim.expires_at_ms)
+            if claim.state is not ClaimState.RUNNING or self._should_give_up(token, call_deadline, is_renewed):
+                self._watched_claims.pop(token.key, None)
+                return claim
+            watched = watched.after_poll(claim, elapsed_seconds)
             has_polled = True
             self._remember_watched_claim(token.key, watched)
             await asyncio.sleep(backoff_seconds)
@@ -388,26 +408,26 @@ class IdempotencyGuard:
     async def _release_unconfirmed_claims(self) -> None:
         while self._unconfirmed_claims:
             token, deadline = next(iter(self._unconfirmed_claims.items()))
-            release_key = partial(self._store.release_key, token.key, token.owner)
+            release_key = KeyWrite(key=token.key, owner=token.owner)
             if self._clock.monotonic() >= deadline or await self._try_write(release_key):
                 del self._unconfirmed_claims[token]
             else:
                 await asyncio.sleep(MAX_BACKOFF_SECONDS / 2)
 
-    def _finish_claim(
-        self, token: ClaimToken, write: Callable[[], Awaitable[None]], delivery: Delivery | None
-    ) -> asyncio.Future[None]:
+    def _finish_claim(self, token: ClaimToken, write: KeyWrite, delivery: Delivery | None) -> asyncio.Future[None]:
         self._active_claims.discard(token)
+        self.unwritten[token] = write
         first_write_future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._write_tasks.start(
-            self._write_with_retries(write, first_write_future, delivery), f"store the outcome of {token.message_id}"
+            self._write_with_retries(token, first_write_future, delivery), f"store the outcome of {token.message_id}"
         )
         return first_write_future
 
     async def _write_with_retries(
-        self, write: Callable[[], Awaitable[None]], first_write_future: asyncio.Future[None], delivery: Delivery | None
+        self, token: ClaimToken, first_write_future: asyncio.Future[None], delivery: Delivery | None
     ) -> None:
         """Retry a write for one lease period. `delivery` is only kept alive, together with its memory reservation."""
+        write = self.unwritten[token]
         deadline = self._clock.monotonic() + self._lease_seconds
         backoff_seconds = MIN_BACKOFF_SECONDS
         written = await self._try_write(write)
@@ -418,15 +438,16 @@ class IdempotencyGuard:
             await asyncio.sleep(backoff_seconds)
             written = await self._try_write(write)
             backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
+        del self.unwritten[token]
         if not written:
             logger.error(
                 "the lease of an idempotency key expired before its outcome was stored; a retry will be processed again"
             )
 
-    async def _try_write(self, write_to_store: Callable[[], Awaitable[None]]) -> bool:
+    async def _try_write(self, write: KeyWrite) -> bool:
         """Return False if the write should be retried."""
         try:
-            await write_to_store()
+            await write.apply(self._store)
         except StoreUnavailableError:
             return False
         except Exception:  # a retry would fail too

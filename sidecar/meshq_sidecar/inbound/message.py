@@ -44,6 +44,13 @@ class Message(Struct, frozen=True, kw_only=True):
     call: InboundCall | None = None
     """Set for a request-reply call."""
 
+    @property
+    def is_first_delivery(self) -> bool:
+        """Whether a durable message is as its sender first published it, and no other instance has had it."""
+        durable = self.request.durable
+        is_republished = self.request.attempt > 1 or durable.hops > 0 or durable.replays > 0
+        return not (is_republished or self.lease.delivery.redelivered)
+
     def get_arrival(self, clock: Clock) -> Arrival | None:
         """Return a durable message's earliest known arrival at its present queue, or None without a reliable time."""
         queue = self.lease.delivery.queue

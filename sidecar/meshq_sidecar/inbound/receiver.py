@@ -24,6 +24,7 @@ from meshq_sidecar.inbound.layers.limits import JobLimiter
 from meshq_sidecar.inbound.parents import Parents
 from meshq_sidecar.inbound.results import ResultWriter
 from meshq_sidecar.inbound.stacks import build_call_stack, build_stack
+from meshq_sidecar.inbound.unwritten import Write
 from meshq_sidecar.inbound.waiting_jobs import WaitingJobMonitor
 
 
@@ -66,6 +67,7 @@ class Receiver:
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
         """Update the consumers when this service's route policy or instances have changed."""
+        self._context.outages.on_snapshot(is_stale=snapshot.stale)
         self.admission.on_snapshot(snapshot)
         self.parents.on_snapshot(snapshot)
         updated_ms = snapshot.policy_updated_ms.get(self._context.identity.service)
@@ -129,6 +131,9 @@ class Receiver:
         while not self.is_idle:
             await self.consumers.wait_until_idle()
             await self.calls.wait_until_idle()
+
+    def list_unwritten(self) -> list[Write]:
+        return [*self.jobs.list_unwritten(), *self._context.idempotency_guard.unwritten.values()]
 
     async def close(self) -> None:
         await self.calls.close()

@@ -29,6 +29,7 @@ from meshq_sidecar.inbound.layers.limits import JobLimiter
 from meshq_sidecar.inbound.layers.observe import observe, trace
 from meshq_sidecar.inbound.layers.ordering import OrderedRetries
 from meshq_sidecar.inbound.layers.purge import drop_purged
+from meshq_sidecar.inbound.layers.store import wait_for_store
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.results import forward_callback
@@ -119,6 +120,8 @@ def _list_admission_layers(
     return [
         # First, so that a denied sender occupies nothing. A callback was authenticated with its result.
         None if source.holds_callbacks else partial(authorize, context),
+        # Above every layer that needs Redis, and above `admit`, so that a waiting message occupies no slot.
+        partial(wait_for_store, context),
         # This can wait, and the message must not occupy a slot meanwhile.
         partial(deduplicate, context),
         partial(admit, context),

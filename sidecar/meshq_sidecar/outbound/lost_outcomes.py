@@ -10,13 +10,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from meshq.core.job_updates import MAX_MISSES, Miss
-from meshq.core.jobs import NO_MAJOR, UNFINISHED_STATES, JobQuery, JobRecord, JobState, format_cursor_time
+from meshq.core.job_updates import MAX_MISSES, Miss, Report
+from meshq.core.jobs import NO_MAJOR, UNFINISHED_STATES, Job, JobQuery, JobRecord, JobState, format_cursor_time
 from meshq.core.names import get_topic_service, topic_name
 from meshq.core.protocol import topology
 from meshq.core.registry.current_version import list_stopped_majors
 from meshq.interfaces import Registry, RegistryUnavailableError, Store, StoreUnavailableError
-from meshq.messaging.jobs import iter_job_pages, update_jobs
+from meshq.messaging.jobs import iter_job_pages, update_jobs, with_stored_result
 from meshq.messaging.queue_depths import GetQueueStats
 from meshq.messaging.sender import Sender
 
@@ -115,9 +115,26 @@ class LostOutcomeDetector:
                 target = job.service, await self._find_majors(job.service, job.record)
                 if target not in may_have_backlog:
                     may_have_backlog[target] = await self._may_have_backlog(*target)
-                if not may_have_backlog[target]:
+                if not may_have_backlog[target] and not await self._try_finish_from_result(job):
                     missed_jobs.append(job)
             await update_jobs(self.store, missed_jobs, Miss())
+
+    async def _try_finish_from_result(self, job: Job) -> bool:
+        """Record the outcome of a job that has a result, but whose last report was lost."""
+        record = (await with_stored_result(self.store, job)).record
+        if not record.is_finished or record.is_reopened:  # the result may be that of an earlier run
+            return False
+        report = Report(
+            state=record.state,
+            submission=record.submission,
+            major=record.major,
+            instance=record.instance,
+            claimed_ms=record.claimed_ms,
+            status=record.status,
+            reason=record.reason,
+        )
+        await update_jobs(self.store, [job], report)
+        return True
 
     async def _find_majors(self, callee: str, record: JobRecord) -> frozenset[int]:
         """Return the major versions in whose queues a job can stay. The set is empty if they are unknown."""

@@ -6,26 +6,8 @@ has explained. Delete an entry together with its defect.
 
 from collections.abc import Callable
 
-from tests.fault.chaos.checks import DETECTION_SECONDS, REDIS_RECONNECT_SECONDS, Finding, find_app_faults
+from tests.fault.chaos.checks import DETECTION_SECONDS, Finding, find_app_faults
 from tests.fault.chaos.history import BROKER_INTERRUPTIONS, REDIS_OUTAGES, History
-
-
-def job_starts_without_its_record(history: History, finding: Finding) -> bool:
-    """While Redis is unreachable, a job that the broker delivers again starts as if it had no record."""
-    if finding.problem != "job repeated":
-        return False
-    repeated_at = finding.attempts[-1].started_at
-    broker_faults = history.find_faults(BROKER_INTERRUPTIONS, finding.request.sent_at, repeated_at)
-    redis_outages = history.find_faults(REDIS_OUTAGES, repeated_at - REDIS_RECONNECT_SECONDS, repeated_at)
-    return bool(broker_faults and redis_outages)
-
-
-def keyed_call_does_not_wait_for_redis(history: History, finding: Finding) -> bool:
-    """A call with an idempotency key fails after 3 s without Redis, whatever its deadline."""
-    call = finding.request
-    if finding.problem != "call failed" or call.error != "unavailable" or not call.sender.has_idempotency_key:
-        return False
-    return bool(history.find_faults(REDIS_OUTAGES, call.sent_at, call.ended_at))
 
 
 def broker_failover_without_redis_suspends_ejection(history: History, finding: Finding) -> bool:
@@ -44,8 +26,4 @@ def _is_call_to_broken_app(history: History, finding: Finding) -> bool:
     return bool(find_app_faults(history, finding.attempts[-1]))
 
 
-KNOWN_DEFECTS: tuple[Callable[[History, Finding], bool], ...] = (
-    job_starts_without_its_record,
-    keyed_call_does_not_wait_for_redis,
-    broker_failover_without_redis_suspends_ejection,
-)
+KNOWN_DEFECTS: tuple[Callable[[History, Finding], bool], ...] = (broker_failover_without_redis_suspends_ejection,)

@@ -321,19 +321,6 @@ async def test_running_job_keeps_its_permit_through_a_long_store_outage(harness:
     assert len(ocr.app.in_flight) == 1
 
 
-async def test_only_limited_jobs_wait_while_the_store_is_unavailable(harness: Harness) -> None:
-    shop, ocr = await start(harness, {"path": "/limited", "concurrency": 5})
-    outage = harness.faults.outage("store")
-    await send(shop, 1, path="/limited")
-    await send(shop, 1, path="/free")
-    await asyncio.sleep(120)
-    assert [request.target for request in ocr.app.requests] == ["/free"]
-
-    outage.end()
-    await harness.until(lambda: len(ocr.app.requests) == 2)
-    assert ocr.app.requests[1].attempt == 1
-
-
 @pytest.mark.parametrize(("rate", "should_scale"), [("1/s", False), ("1000/s", True)])
 async def test_backlog_adds_replicas_only_if_the_limit_allows_more_work(
     harness: Harness, rate: str, should_scale: bool

@@ -116,3 +116,17 @@ async def test_lost_outcome_is_detected_after_its_version_has_stopped(harness: H
     await asyncio.sleep(10 + DETECTION_SECONDS)
 
     assert await list_states(harness) == expected
+
+
+async def test_result_finishes_the_record_of_a_job_whose_holder_has_died_without_redis(harness: Harness) -> None:
+    ocr = await harness.start("ocr")
+    shop = await harness.start_client("shop")
+    job_id = await shop.send("ocr")
+    request = await ocr.app.next_request()
+    with harness.faults.outage("store", ocr):
+        request.respond(201)
+        await asyncio.sleep(1)
+        await ocr.kill()
+    await asyncio.sleep(DETECTION_SECONDS)
+
+    assert [job["id"] for job in (await harness.control("GET /v1/jobs?state=succeeded")).json()["jobs"]] == [job_id]

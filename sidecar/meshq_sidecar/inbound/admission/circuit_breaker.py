@@ -108,14 +108,18 @@ class CircuitBreaker:
             self._close(cause="the trial has run far longer than any failed attempt")
 
     def try_spare(self, message: Message) -> bool:
-        """Open the circuit instead of making this message a trial, if a healthy peer can take it."""
+        """Return whether to leave this message to a healthy peer, instead of making it a trial.
+
+        A half-open circuit stays so if the message can make way for another trial. Otherwise the circuit opens.
+        """
         if self._failure_count < BREAKER_FAILURE_THRESHOLD:
             return False
         if not self._has_healthy_peer(message.source, message.selector):
             return False
         self._last_failure = message.source, message.selector
         self._could_peer_take_last_failure = True
-        if self.state is not CircuitState.OPEN:
+        can_make_way = self.state is CircuitState.HALF_OPEN and not message.source.ordered
+        if self.state is not CircuitState.OPEN and not can_make_way:
             # No trial has failed, and the app may have recovered, so the next one should follow soon.
             self._open(min(self._open_seconds, MAX_SPARED_OPEN_SECONDS))
         self._mark_failing()

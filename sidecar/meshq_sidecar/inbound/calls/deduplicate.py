@@ -7,22 +7,27 @@ so that the reuse of a key with another body is detected.
 A layer is middleware: it passes a `Message` toward the app by calling `inner`, and returns the resulting `Attempt`.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
+from meshq.core.delivery.decisions import Release
 from meshq.core.delivery.idempotency import completes_key, should_deduplicate
 from meshq.core.errors import Problem, ProblemError
 from meshq.core.http import HttpResponse, RequestFailure, get_header
+from meshq.core.protocol.frames import ReleaseReason
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.memory_budget import MemoryShare
+from meshq.interfaces import StoreFullError, StoreUnavailableError
 from meshq.runtime.tasks import noop
 from meshq_sidecar.inbound.calls.call import wait_until_done
 from meshq_sidecar.inbound.calls.hashed_body import HashedBody
 from meshq_sidecar.inbound.calls.layers import explain_broken_upload
 from meshq_sidecar.inbound.calls.response_recorder import ResponseRecorder
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.idempotency import KEY_REUSED_PROBLEM, StoredResponse
+from meshq_sidecar.inbound.idempotency import KEY_REUSED_PROBLEM, StoredResponse, unavailable_problem
+from meshq_sidecar.inbound.layers.store import STORE_RETRY_SECONDS
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
 UPLOAD_DIGEST_HEADER = b"meshq-upload-digest"
@@ -59,7 +64,16 @@ class DeduplicateCalls:
         upload = message.body_stream
         assert message.call is not None
         claiming = guard.claim(request, message.source.topic, message.sender.idempotency_scope)
-        result = await message.call.place.keep_during(claiming)  # a long wait frees the call's slot at the app
+        try:
+            result = await message.call.place.keep_during(claiming)  # a long wait frees the call's slot at the app
+        except StoreFullError as error:
+            raise ProblemError(unavailable_problem(str(error))) from error
+        except StoreUnavailableError:
+            # The caller sends the call again until its deadline, and may find an instance that can reach the store.
+            self._context.metrics.count("store_unavailable")
+            message.call.place.leave()
+            await asyncio.sleep(STORE_RETRY_SECONDS)
+            return Attempt(request, Release(ReleaseReason.NO_STORE))
         if isinstance(result, Problem):
             raise ProblemError(result)
         if isinstance(result, StoredResponse):

@@ -9,6 +9,7 @@ from collections.abc import Awaitable
 
 from meshq.core.delivery.decisions import DEFERRAL_SECONDS, Requeue, RetryAfterDelay, SendToDeadLetters, is_expired
 from meshq.core.protocol import dead_letters
+from meshq_sidecar.inbound.admission.circuit_breaker import CircuitState
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message, Serve, end_early
 
@@ -32,6 +33,8 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
             return Attempt(request, Requeue())
         is_last_retry = request.attempt > 1 and request.counted_attempts >= context.policy.retry_policy.attempts
         if is_last_retry and context.admission.circuit_breaker.try_spare(message):
+            if context.admission.circuit_breaker.state is CircuitState.HALF_OPEN:  # the next message becomes the trial
+                return Attempt(request, RetryAfterDelay(request, delay_seconds=1))
             # Opening the circuit makes the consumer cancel this task, and requeue its messages in order.
             return await end_early(Attempt(request, Requeue()))
         attempt = await inner(message)

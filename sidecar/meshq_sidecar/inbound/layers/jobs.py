@@ -17,6 +17,7 @@ import logging
 import math
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from secrets import token_hex
 from typing import NamedTuple
 
@@ -34,6 +35,7 @@ from meshq.core.delivery.decisions import (
 )
 from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.job_updates import (
+    LEASE_MS,
     SUCCESSOR_GRACE_MS,
     Claim,
     JobUpdate,
@@ -60,6 +62,7 @@ from meshq.messaging.batcher import BatchedOperation
 from meshq.messaging.jobs import (
     CANCELLATION_CHECK_SECONDS,
     MAX_UPDATES_PER_WRITE,
+    JobWrite,
     JobWriter,
     build_deferral,
     cancel_children,
@@ -70,9 +73,6 @@ from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
 logger = logging.getLogger(__name__)
-
-LEASE_MS = 10_000
-"""How long the job of a dead holder waits. A lease is renewed after a third of this time."""
 
 RENEW_BEFORE_EXPIRY_MS = LEASE_MS * 2 // 3
 MAX_CAUSE_BYTES = 100
@@ -111,12 +111,13 @@ class TrackedJob:
 
 
 class JobTracker:
-    """The layers `hold`, `watch` and `claim`. During a store outage, every job may start."""
+    """The layers `hold`, `watch` and `claim`."""
 
     def __init__(self, context: InboundContext) -> None:
         self._context = context
         self._writer = JobWriter(context.store)
         self._clock = context.clock
+        self._outages = context.outages
         identity = context.identity
         self._service = identity.service
         self._version = str(identity.version)
@@ -138,6 +139,9 @@ class JobTracker:
     async def close(self) -> None:
         await self._tasks.close()
         await self._writer.close()
+
+    def list_unwritten(self) -> list[JobWrite]:
+        return self._writer.list_unwritten()
 
     async def hold(self, inner: Serve, message: Message) -> Attempt:
         """Renew a job's lease while its message is in this instance, and give the lease up if the message leaves."""
@@ -205,8 +209,10 @@ class JobTracker:
         message = job.message
         message.lease.activate()
         try:
-            record = await self._context.store.get_job(self._service, message.sender.name, message.request.id)
+            record = await self._read_record(message)
         except StoreUnavailableError:
+            if job.lease_report is None and not self._outages.may_proceed_without_record(message):
+                attempt.decision = RetryAfterDelay(attempt.request, DEFERRAL_SECONDS)
             return
         has_failed_too = job.lease_report is not None and record is not None and record.state == JobState.FAILED
         if has_failed_too:
@@ -238,11 +244,22 @@ class JobTracker:
             attempt.request = attempt.request.with_delivery(callback=b"")
 
     async def claim(self, inner: Serve, message: Message) -> Attempt:
-        """Start an attempt only if the record allows it, and with the attempt number that the record assigns."""
+        """Start an attempt only if the record allows it, and with the attempt number that the record assigns.
+
+        Raises:
+            StoreUnavailableError: The job must wait for its record.
+        """
         if (job := self._jobs.get(message.lease)) is None:
             return await inner(message)
         request = message.request
         caller = message.sender.name
+        if self._outages.may_lack_reports(caller):  # a claim would take an expired lease over, so look first
+            try:
+                if turned_away := await self.try_turn_away(message):
+                    return turned_away
+            except StoreUnavailableError:
+                if not self._outages.may_proceed_without_record(message):
+                    raise
         claimant = self._claimed.setdefault((caller, request.id), job)
         if claimant is not job:  # this process has another message of the same job
             return Attempt(request, RetryAfterDelay(request, DEFERRAL_SECONDS))
@@ -250,12 +267,16 @@ class JobTracker:
         running = claim.to_report()
         try:
             records = await self._updates.submit(caller, (request.id, claim))
-        except asyncio.CancelledError:  # the claim may have been granted, and must not look like a crash
-            # After a redelivery, only the record may know the attempt number.
-            last_attempt = None if message.lease.delivery.redelivered else request.attempt - 1
-            self._release(job, replace(running, state=JobState.QUEUED, lease_until_ms=_NO_LEASE, attempt=last_attempt))
+        except asyncio.CancelledError:
+            self._withdraw_claim(job, running)
             raise
-        if records is None:  # the store is unavailable, so the job starts, and is reported in the background
+        if records is None and not self._outages.may_proceed_without_record(message):
+            if self._writer.get(self._service, caller, request.id) is None:
+                self._withdraw_claim(job, running)
+            else:  # the claim was not sent, and the queued report of an earlier attempt must stay
+                self._release(job, report=None)
+            raise StoreUnavailableError("the job's record is unreadable")
+        if records is None:  # the start is reported in the background
             self._report(job, running)
             return await inner(message)
         record = records.get(request.id)
@@ -270,6 +291,13 @@ class JobTracker:
         if refusal is None:  # the other lease has expired since
             refusal = RetryAfterDelay(request, delay_seconds=1)
         return self._turn_away(message, request, refusal)
+
+    def _withdraw_claim(self, job: TrackedJob, running: Report) -> None:
+        """Give up a claim that has got no reply. It may have been granted, and must not look like a crash."""
+        message = job.message
+        # After a redelivery, only the record may know the attempt number.
+        last_attempt = None if message.lease.delivery.redelivered else message.request.attempt - 1
+        self._release(job, replace(running, state=JobState.QUEUED, lease_until_ms=_NO_LEASE, attempt=last_attempt))
 
     async def _continue_from_record(
         self, inner: Serve, message: Message, job: TrackedJob, running: Report, record: JobRecord
@@ -289,22 +317,30 @@ class JobTracker:
         if (job := self._jobs.get(message.lease)) is None:
             return None
         request = message.request
-        caller = message.sender.name
-        await self._writer.write_queued(self._service, caller, [request.id])
-        record = await self._context.store.get_job(self._service, caller, request.id)
+        record = await self._read_record(message)
         refusal = self._react_to_record(job, request, record)
         return None if refusal is None else self._turn_away(message, request, refusal)
+
+    async def _read_record(self, message: Message) -> JobRecord | None:
+        """Return the job's record, including this instance's queued report. Raises `StoreUnavailableError`."""
+        caller = message.sender.name
+        job_id = message.request.id
+        try:
+            await self._writer.write_queued(self._service, caller, [job_id])
+            return await self._context.store.get_job(self._service, caller, job_id)
+        except StoreUnavailableError as error:
+            self._on_store_failure(caller, [job_id], error)
+            raise
+
+    def _on_store_failure(self, caller: str, job_ids: list[str], error: StoreUnavailableError) -> None:
+        reads = dict.fromkeys(job_ids, _READ)
+        self._outages.on_failure(caller, error, probe=partial(self._writer.write_now, self._service, caller, reads))
 
     async def cancel_purged(self, inner: Serve, message: Message) -> Attempt:
         """Cancel a job whose message was purged, unless the message may be only a copy. `claim` then decides."""
         job = self._jobs[message.lease]
         request = message.request
-        caller = message.sender.name
-        try:
-            await self._writer.write_queued(self._service, caller, [request.id])
-            record = await self._context.store.get_job(self._service, caller, request.id)
-        except StoreUnavailableError:
-            return await inner(message)
+        record = await self._read_record(message)
         if record is not None and (record.replays > request.replays or record.submission != request.durable.submission):
             return await inner(message)  # the job may have been restarted since the purge
         if (refusal := self._react_to_record(job, request, record)) is not None:
@@ -384,6 +420,8 @@ class JobTracker:
         if claimant is not None and claimant is not job:
             return RetryAfterDelay(request, DEFERRAL_SECONDS)
         decision = decide_start(record, self._build_claim(job, request), request.attempt, now_ms)
+        if decision is StartDecision.START and self._may_have_unreported_holder(job, record):
+            return RetryAfterDelay(request, delay_seconds=1)
         if record is None or decision is StartDecision.START:
             return None
         if decision is StartDecision.CANCELLED:
@@ -396,6 +434,16 @@ class JobTracker:
             return DropRequest()
         # Another message of this job is running or awaits its retry. Keep this one, in case the other is lost.
         return RetryAfterDelay(request, _get_recheck_seconds(record, now_ms))
+
+    def _may_have_unreported_holder(self, job: TrackedJob, record: JobRecord | None) -> bool:
+        """Return whether another instance may have run the job during an outage, and has yet to report that."""
+        message = job.message
+        if job.lease_report is not None or not self._outages.may_lack_reports(message.sender.name):
+            return False
+        if record is not None and record.claimed_ms:
+            return record.lease_until_ms > 0 and record.holder != self._holder_id
+        may_have_started_unclaimed = message.request.durable.accepted_in_outage and not message.request.replays
+        return may_have_started_unclaimed and not message.is_first_delivery
 
     def _decide_after_crash(self, request: Request, lost_holders: int) -> DurableDecision | None:
         """Dead-letter a job whose holder died in its last attempt, or retry it as a crash suspect.
@@ -464,8 +512,7 @@ class JobTracker:
             case DropRequest():  # its stored body was deleted when an earlier copy succeeded
                 job.final_report = replace(finished, state=JobState.SUCCEEDED)
             case RetryAfterDelay(retry, delay_seconds):
-                if not job.message.source.ordered:
-                    released = replace(released, next_attempt=retry.attempt, deferrals=retry.durable.deferrals)
+                released = replace(released, next_attempt=retry.attempt, deferrals=retry.durable.deferrals)
                 due_ms = now_ms + delay_seconds * 1000
                 cause = _describe_cause(attempt.outcome)
                 self._release(job, replace(released, state=JobState.RETRYING, due_ms=due_ms, cause=cause))
@@ -497,8 +544,8 @@ class JobTracker:
                 records |= await self._writer.write_now(self._service, caller, updates)
             return records
         except StoreUnavailableError as error:
-            logger.debug("failed to read job records: %s", error)
-        except Exception:  # the jobs are not to blame, so they continue as during an outage
+            self._on_store_failure(caller, [job_id for job_id, _ in batch], error)
+        except Exception:  # the jobs are not to blame, so they wait as during an outage
             logger.exception("failed to read job records")
         return None
 

@@ -10,8 +10,8 @@ A layer is middleware: it passes a `Message` toward the app by calling `inner`, 
 """
 
 import asyncio
-import math
 from collections.abc import Awaitable
+from contextlib import suppress
 from dataclasses import dataclass
 from secrets import token_hex
 
@@ -33,11 +33,6 @@ MAX_BACKOFF_DOUBLINGS = 10
 """Bounds the exponent of that delay, which comes from the message."""
 ORDERED_POLL_SECONDS = 1
 RENEW_INTERVAL_SECONDS = PERMIT_LEASE_MS / 1000 / 4
-RECOVERY_SECONDS = 2 * RENEW_INTERVAL_SECONDS
-"""How long no new permit is taken after a store failure, so that running jobs can first restore their expired ones.
-
-The outage can last for one more renewal interval after the last failure, and the renewals take another.
-"""
 
 
 @dataclass(slots=True)
@@ -60,7 +55,6 @@ class JobLimiter:
         self._permits: dict[Lease, _Permit] = {}
         self._unused_reservations: set[Lease] = set()
         self._renewer: asyncio.Task[None] | None = None
-        self._store_failed_at = -math.inf
 
     def return_reservation(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         """Free the reservation of a woken job that does not get to use it, for example because it is a duplicate."""
@@ -103,24 +97,21 @@ class JobLimiter:
         return _Permit(token_hex(6), allowances, get_depth(request), reservation, action)
 
     async def _run_or_hold(self, inner: Serve, message: Message, permit: _Permit) -> Attempt:
-        """Take the job's allowances and run it, or hold it if the store refuses them or is unavailable."""
-        is_recovering = self._context.clock.monotonic() < self._store_failed_at + RECOVERY_SECONDS
-        received = message
+        """Take the job's allowances and run it, or hold it if they are refused. Raises `StoreUnavailableError`."""
         message = _end_wake(message)
+        turned_away = await self._jobs.try_turn_away(message)
+        if turned_away is not None:  # a cancelled or duplicate job must not use up an allowance
+            return turned_away
+        if self._context.outages.is_recovering(message.sender.name) and not all(
+            item.is_rate for item in permit.allowances
+        ):
+            raise StoreUnavailableError("running jobs may have yet to restore their permits")
         try:
-            turned_away = await self._jobs.try_turn_away(message)
-            if turned_away is not None:  # a cancelled or duplicate job must not use up an allowance
-                return turned_away
-            if is_recovering and not all(item.is_rate for item in permit.allowances):
-                return await self._wait_for_store(received, permit)
-            self._unused_reservations.discard(message.lease)
             refusal = await self._write(permit)
-        except StoreUnavailableError:
-            self._store_failed_at = self._context.clock.monotonic()
-            return await self._wait_for_store(received, permit)
-        except asyncio.CancelledError:  # the permit may have been granted
+        except (asyncio.CancelledError, StoreUnavailableError):  # the permit may have been granted
             self._release(permit)
             raise
+        self._unused_reservations.discard(message.lease)
         if refusal is not None:
             reason = next(item.description for item in permit.allowances if item.name == refusal.allowance)
             return await self._hold(message, reason)
@@ -136,20 +127,13 @@ class JobLimiter:
         finally:
             self._release(self._permits.pop(message.lease))
 
-    async def _wait_for_store(self, message: Message, permit: _Permit) -> Attempt:
-        if permit.action is AllowanceAction.TAKE_WOKEN:  # another instance may be able to use its reservation
-            self._unused_reservations.discard(message.lease)
-            return Attempt(message.request, RetryAfterDelay(message.request, delay_seconds=1))
-        return await self._hold(_end_wake(message), reason="")
-
     async def _hold(self, message: Message, reason: str) -> Attempt:
         """Move a job to the held queue. An ordered job polls instead, because it must not leave its queue."""
         request = message.request
         delivery = message.lease.delivery
         if not message.source.ordered and not await self._dispatcher.try_declare_queue():
             return await self._back_off(message, reason)
-        if reason:
-            await self._jobs.record_limit(message, reason, due_ms=0)
+        await self._jobs.record_limit(message, reason, due_ms=0)
         if message.source.ordered:
             return Attempt(request, RetryAfterDelay(request, ORDERED_POLL_SECONDS, is_throttled=True))
         earlier = request.durable.held
@@ -198,10 +182,8 @@ class JobLimiter:
 
     def _write_in_background(self, permit: _Permit) -> None:
         async def write() -> None:
-            try:
+            with suppress(StoreUnavailableError):  # the permit is renewed again, or expires
                 await self._write(permit)
-            except StoreUnavailableError:  # the permit is renewed again, or expires
-                self._store_failed_at = self._context.clock.monotonic()
 
         if permit.allowances:
             self._context.tasks.start(write(), "update a permit")

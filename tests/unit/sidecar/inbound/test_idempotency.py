@@ -279,7 +279,7 @@ async def test_pause_requeues_a_duplicate_that_is_waiting_for_the_original_call(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("app_timeout", [5, 100])
-async def test_unrenewed_idempotency_claim_expires_after_the_app_timeout_plus_30_seconds(
+async def test_unrenewed_idempotency_claim_expires_after_the_app_timeout_plus_three_minutes(
     harness: Harness, app_timeout: int
 ) -> None:
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT=f"{app_timeout}s", MESHQ_RETRY="1")
@@ -289,7 +289,7 @@ async def test_unrenewed_idempotency_claim_expires_after_the_app_timeout_plus_30
     await switch_instance(harness, orders)
 
     # A request with another body does not take over a claim, so it shows whether the claim exists.
-    await asyncio.sleep(request.received_at + app_timeout + 29.5 - harness.now)
+    await asyncio.sleep(request.received_at + app_timeout + 179.5 - harness.now)
     assert (await pay(checkout, body=b"6 EUR")).error == "key-reused"
     await asyncio.sleep(1)
     assert (await pay(checkout, body=b"6 EUR")).status == 200
@@ -353,7 +353,7 @@ async def test_request_reply_duplicate_stops_waiting_for_the_original_but_a_dura
     durable, started_at = await pay_durably(checkout), harness.now
 
     assert (await pay(checkout)).error == "unavailable"
-    assert 35 <= harness.now - started_at <= 36
+    assert 185 <= harness.now - started_at <= 186
     await asyncio.sleep(10)
     request.respond(201)
     await asyncio.sleep(1)
@@ -399,21 +399,6 @@ async def test_store_outage_delays_an_ordered_call_with_an_idempotency_key_witho
     assert [(request.id, request.attempt) for request in orders.app.requests] == [(sent[0], 1), (sent[1], 1)]
 
 
-async def test_request_reply_call_waits_three_seconds_for_an_unavailable_store(harness: Harness) -> None:
-    orders, checkout = await start(harness)
-    orders.app.respond_with(200)
-    started_at = harness.now
-
-    with harness.faults.outage("store", orders):
-        assert ((await pay(checkout)).error, orders.app.requests) == ("unavailable", [])
-        assert 3 <= harness.now - started_at <= 4
-        call = pay(checkout)
-        await asyncio.sleep(2)
-
-    assert (await call).status == 200
-    assert await orders.metric("meshq_store_unavailable_total") > 0
-
-
 async def test_idempotency_key_is_released_after_a_store_outage_that_interrupted_its_acquisition(
     harness: Harness,
 ) -> None:
@@ -423,14 +408,14 @@ async def test_idempotency_key_is_released_after_a_store_outage_that_interrupted
         call = pay(checkout)
         await asyncio.sleep(0.5)
     with harness.faults.outage("store", orders, method="claim_key"):
-        assert (await call).error == "unavailable"
+        await asyncio.sleep(4)
     started_at = harness.now
 
-    assert (await pay(checkout)).status == 200
-    assert harness.now - started_at < 1
+    assert (await call).status == 200
+    assert harness.now - started_at < 2
 
 
-@pytest.mark.parametrize(("outage", "freed"), [(33, 3), (36, 0)])
+@pytest.mark.parametrize(("outage", "freed"), [(183, 3), (186, 0)])
 async def test_cleanup_of_idempotency_keys_after_a_store_outage_is_limited_by_count_and_age(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, outage: int, freed: int
 ) -> None:
@@ -440,7 +425,10 @@ async def test_cleanup_of_idempotency_keys_after_a_store_outage_is_limited_by_co
         harness.faults.outage("store", orders, method="claim_key"),
         harness.faults.outage("store", orders, method="release_key"),
     ):
-        await asyncio.gather(*(pay(checkout) for _ in range(5)))
+        calls = [pay(checkout) for _ in range(5)]
+        await asyncio.sleep(0.5)
+        for call in calls:
+            call.cancel()
         await asyncio.sleep(outage)
         orders.store.calls.clear()
 
@@ -449,7 +437,7 @@ async def test_cleanup_of_idempotency_keys_after_a_store_outage_is_limited_by_co
     assert orders.store.calls.count("release_key") == freed
 
 
-@pytest.mark.parametrize(("outage", "processed"), [(33, 1), (37, 2)])
+@pytest.mark.parametrize(("outage", "processed"), [(183, 1), (187, 2)])
 async def test_response_is_stored_after_a_store_outage_unless_the_idempotency_lease_has_expired(
     harness: Harness, outage: int, processed: int
 ) -> None:
@@ -469,8 +457,10 @@ async def test_response_is_stored_after_a_store_outage_unless_the_idempotency_le
     assert [record.levelname for record in harness.logs].count("ERROR") == processed - 1
 
 
-@pytest.mark.parametrize(("outage", "stored"), [(0.5, True), (5, False)])
-async def test_shutdown_waits_one_second_to_store_a_response(harness: Harness, outage: float, stored: bool) -> None:
+@pytest.mark.parametrize(("outage", "has_exited"), [(0.5, False), (5, True)])
+async def test_response_is_stored_although_its_instance_stops_during_an_outage(
+    harness: Harness, outage: float, has_exited: bool
+) -> None:
     orders, checkout = await start(harness)
     call = pay(checkout)
     request = await orders.app.next_request()
@@ -480,11 +470,11 @@ async def test_shutdown_waits_one_second_to_store_a_response(harness: Harness, o
         await call
         shutdown = orders.terminate()
         await asyncio.sleep(outage)
-        assert shutdown.done() is not stored
+        assert shutdown.done() is has_exited
     await shutdown
 
     (await harness.start("orders")).app.respond_with(200)
-    assert (await pay(checkout)).status == (201 if stored else 200)
+    assert (await pay(checkout)).status == 201
 
 
 @pytest.mark.slow

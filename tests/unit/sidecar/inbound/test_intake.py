@@ -195,7 +195,7 @@ async def test_large_results_that_wait_for_the_store_do_not_block_other_messages
     (await harness.start("billing")).app.respond_with(201, LARGE_BODY, after=1)
     call_ids = [await orders.send("billing") for _ in range(3)]
 
-    with harness.faults.outage("store", orders):
+    with harness.faults.outage("store", orders, method="put_result"):
         await asyncio.sleep(2)
         assert await harness.depth("meshq.orders.results") == (2, 1)
         result_bytes = await orders.metric("meshq_buffered_bytes")

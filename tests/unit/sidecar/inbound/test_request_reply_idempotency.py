@@ -111,22 +111,6 @@ async def test_response_over_max_body_marks_the_idempotency_key_processed_only_o
     assert (second.error, len(orders.app.requests)) == (error, processed)
 
 
-async def test_call_with_an_idempotency_key_gets_503_after_3_s_of_store_outage(
-    harness: Harness,
-) -> None:
-    orders, checkout = await start(harness)
-    orders.app.respond_with(201)
-    harness.faults.outage("store", orders)
-    started_at = harness.now
-
-    response = await pay(checkout)
-
-    assert (response.status, response.error, response.json()["retryable"]) == (503, "unavailable", True)
-    assert 3 <= harness.now - started_at < 4
-    assert orders.app.requests == []
-    assert (await checkout.call("orders", "POST /pay")).status == 201
-
-
 async def test_response_is_returned_during_a_store_outage_and_stored_afterwards(harness: Harness) -> None:
     orders, checkout = await start(harness)
     first = pay(checkout)

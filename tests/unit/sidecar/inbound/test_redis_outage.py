@@ -1,0 +1,195 @@
+"""An unreadable record is not an empty record."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import msgspec
+import pytest
+
+from meshq.core.job_updates import Report
+from meshq.core.jobs import JobState
+from meshq.core.protocol import topology
+from meshq.interfaces import Publication
+from meshq.messaging.jobs import JobWrite
+from meshq_sidecar.inbound.unwritten import MESSAGE_ID
+from meshq_sidecar.membership.watcher import LONG_POLL_TIMEOUT_SECONDS
+from tests.support.harness import Harness, Pod
+
+KEY = {"Idempotency-Key": "order-7"}
+ORDERED = {"Meshq-Key": "a"}
+
+
+async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
+    ocr = await harness.start("ocr", **settings)
+    shop = await harness.start_client("shop")
+    await shop.look_up("ocr")
+    return ocr, shop
+
+
+@asynccontextmanager
+async def redis_outage(harness: Harness, pod: Pod | None = None) -> AsyncIterator[None]:
+    with harness.faults.outage("store", pod), harness.faults.outage("registry", pod):
+        await asyncio.sleep(LONG_POLL_TIMEOUT_SECONDS + 1)  # the sidecars have noticed it by then
+        yield
+
+
+@pytest.mark.parametrize("is_claimed", [True, False])
+@pytest.mark.parametrize("is_rival_new", [True, False])
+async def test_running_job_is_not_taken_over_before_its_holder_has_reconnected(
+    harness: Harness, is_claimed: bool, is_rival_new: bool
+) -> None:
+    holder, shop = await start(harness)
+    if is_claimed:
+        job_id = await shop.send("ocr")
+        await asyncio.sleep(1)
+    with harness.faults.outage("store", holder):
+        async with redis_outage(harness):
+            if not is_claimed:
+                job_id = await shop.send("ocr")
+                await asyncio.sleep(1)
+            (request,) = holder.app.in_flight
+            rival = harness.create("ocr")
+            if not is_rival_new:
+                await rival.start()
+                await asyncio.sleep(3)
+            broker_cut = harness.faults.outage("broker", holder)
+            await asyncio.sleep(15)
+        if is_rival_new:
+            await rival.start()
+        await asyncio.sleep(7)
+    await asyncio.sleep(10)
+    broker_cut.end()
+    request.respond(201)
+    await asyncio.sleep(12)
+
+    assert (len(holder.app.requests), rival.app.requests, (await shop.result(job_id)).status) == (1, [], 201)
+
+
+async def test_new_job_starts_once_although_its_publisher_has_sent_a_copy(harness: Harness) -> None:
+    first, shop = await start(harness)
+    second = await harness.start("ocr")
+    async with redis_outage(harness):
+        with harness.faults.lose_confirms(times=1):
+            await shop.send("ocr")
+        await asyncio.sleep(5)
+
+        assert len(shop.broker.published) == 2
+        assert len(first.app.requests + second.app.requests) == 1
+
+
+async def test_job_that_was_cancelled_between_two_outages_does_not_start(harness: Harness) -> None:
+    ocr, shop = await start(harness)
+    async with redis_outage(harness):
+        job_id = await shop.send("ocr", headers={"Meshq-Delay": "15s"})
+    await asyncio.sleep(5)
+    assert (await shop.api(f"DELETE /v1/requests/{job_id}")).status == 204
+    async with redis_outage(harness):
+        await asyncio.sleep(10)
+    await asyncio.sleep(3)
+
+    assert (ocr.app.requests, await harness.depth("meshq.ocr.v1.work")) == ([], (0, 0))
+
+
+@pytest.mark.parametrize("headers", [{}, KEY, ORDERED], ids=["plain", "keyed", "ordered"])
+async def test_instance_without_redis_leaves_jobs_to_another(harness: Harness, headers: dict[str, str]) -> None:
+    first, shop = await start(harness, MESHQ_ORDERED="1")
+    second = await harness.start("ocr", MESHQ_ORDERED="1")
+    for cut_off, healthy in ((first, second), (second, first)):
+        async with redis_outage(harness, cut_off):
+            await shop.send("ocr", headers=headers)
+            await asyncio.sleep(6)
+            (request,) = healthy.app.in_flight
+            assert (request.attempt, cut_off.app.in_flight) == (1, [])
+            request.respond(400)
+        await asyncio.sleep(12)
+
+
+@pytest.mark.slow
+async def test_only_keyed_and_limited_jobs_wait_for_more_than_three_minutes(harness: Harness) -> None:
+    ocr, shop = await start(harness, MESHQ_RETRY="1")
+    ocr.app.respond_with(200)
+    await harness.set_route("ocr", limits=[{"path": "/limited", "concurrency": 5}])
+    await shop.send("ocr", "POST /old", headers={"Meshq-Delay": "100s"})
+    async with redis_outage(harness):
+        await asyncio.sleep(60)
+        await shop.send("ocr", "POST /keyed", headers=KEY)
+        await shop.send("ocr", "POST /limited")
+        await shop.send("ocr", "POST /new")
+        await asyncio.sleep(110)
+        assert [request.target for request in ocr.app.requests] == ["/new"]
+        await asyncio.sleep(12)
+        assert [request.target for request in ocr.app.requests] == ["/new", "/old"]
+    await asyncio.sleep(13)
+
+    assert [(each.target, each.attempt) for each in ocr.app.requests[2:]] == [("/keyed", 1), ("/limited", 1)]
+
+
+async def test_log_and_check_say_why_jobs_wait(harness: Harness) -> None:
+    _, shop = await start(harness)
+    await harness.cli("check")
+    await shop.send("ocr", headers={"Meshq-Delay": "2s"})
+    async with redis_outage(harness):
+        await asyncio.sleep(10)
+        check = await harness.cli("check")
+
+    explanation = "that may have been started or cancelled wait for Redis"
+    assert explanation in " ".join(check.out.split())
+    assert sum(explanation in record.getMessage() for record in harness.logs) == 1
+
+
+async def test_keyed_call_waits_for_redis_until_its_deadline_without_occupying_the_app(harness: Harness) -> None:
+    ocr, shop = await start(harness, MESHQ_APP_CONCURRENCY="1")
+    ocr.app.respond_with(201)
+    async with redis_outage(harness):
+        patient = shop.call("ocr", "POST /", headers={**KEY, "Meshq-Timeout": "60s"})
+        started_at = harness.now
+        expired = await shop.call("ocr", "POST /", headers=KEY)
+        assert (await shop.call("ocr", "POST /")).status == 201
+        assert (expired.error, 30 <= harness.now - started_at <= 32) == ("deadline", True)
+        assert "Redis" in expired.json()["detail"]
+
+    assert (await patient).status == 201
+
+
+async def test_instance_without_redis_leaves_keyed_calls_to_another(harness: Harness) -> None:
+    cut_off, shop = await start(harness)
+    (await harness.start("ocr")).app.respond_with(201)
+    async with redis_outage(harness, cut_off):
+        calls = [shop.call("ocr", "POST /", headers={"Idempotency-Key": f"k{n}"}) for n in range(10)]
+
+        assert {response.status for response in await asyncio.gather(*calls)} == {201}
+
+
+async def test_pods_that_stop_during_an_outage_leave_their_records_to_their_successors(harness: Harness) -> None:
+    ocr, shop = await start(harness)
+    finished_id = await shop.send("ocr", headers=KEY)
+    request = await ocr.app.next_request()
+    async with redis_outage(harness):
+        request.respond(201)
+        delayed_id = await shop.send("ocr", headers={"Meshq-Delay": "1h"})
+        await asyncio.gather(ocr.terminate(), shop.terminate())
+    ocr, shop = await start(harness)
+    await shop.send("ocr", headers=KEY)
+    await asyncio.sleep(20)
+
+    jobs = (await harness.control("GET /v1/jobs?state=succeeded")).json()["jobs"]
+    assert ([job["id"] for job in jobs], ocr.app.requests) == ([finished_id], [])
+    assert (await shop.result(delayed_id)).json()["state"] == "scheduled"
+
+
+async def test_another_service_cannot_pose_as_a_stopped_instance(harness: Harness) -> None:
+    _, shop = await start(harness)
+    job_id = await shop.send("ocr", headers={"Meshq-Delay": "1h"})
+    write = JobWrite(service="ocr", caller="shop", job_id=job_id, update=Report(state=JobState.CANCELLED))
+    forgery = Publication(
+        exchange=topology.REPLIES_EXCHANGE,
+        routing_key=topology.results_routing_key("ocr"),
+        body=msgspec.msgpack.encode([write]),
+        message_id=MESSAGE_ID,
+        kind="records",
+    )
+    await harness.publish_raw(forgery, user="intruder")
+    await asyncio.sleep(1)
+
+    assert (await shop.result(job_id)).json()["state"] == "scheduled"
