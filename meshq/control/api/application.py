@@ -37,6 +37,7 @@ from meshq.control.registry_cache import registry_unavailable_error
 from meshq.control.tokens import RegistrationTokens
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import RAW_REQUEST_KEY, HttpRequest, HttpResponse, conflict_response, problem_response
+from meshq.core.job_updates import WAITING_WITHOUT_REDIS
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
 from meshq.http.apis import (
     allow_anonymous,
@@ -70,9 +71,8 @@ _ERROR_RESPONSES: dict[type[Exception], Callable[[Any], HttpResponse]] = {
     UnavailableError: _unavailable_response,
     RegistryUnavailableError: lambda error: _unavailable_response(registry_unavailable_error(error)),
     StoreUnavailableError: lambda error: _unavailable_response(
-        "the job history is unavailable, so any listing would be incomplete. Jobs with an idempotency key, which the "
-        "SDK adds to those that a job or event handler sends, wait for Redis and can delay other jobs. Try again once "
-        f"this is resolved: {error}",
+        f"the job history is unavailable, so any listing would be incomplete. {WAITING_WITHOUT_REDIS}. The SDK adds a "
+        f"key to the jobs that a job or event handler sends. Try again once this is resolved: {error}",
     ),
 }
 
