@@ -208,6 +208,20 @@ def count_shared_messages(
     )
 
 
+def has_unlisted_instances(workload: Workload, mesh_stats: MeshStats) -> bool:
+    """Return whether the workload's own queues have consumers, although the registry lists no replica.
+
+    Instances that cannot reach Redis are evicted, but keep working.
+    """
+    if workload.instances or workload.name not in workload.served_topics:
+        return False
+    for stats in mesh_stats.queues.shared_by_topic.get(workload.name, ()):
+        name = parse_queue_name(stats.queue)
+        if stats.consumers and name is not None and name.kind in ("call", "work"):
+            return True
+    return False
+
+
 def describe_other_work(workload: Workload, mesh_stats: MeshStats, external_queues: Iterable[str] = ()) -> str | None:
     """Describe any work, other than shared messages, that requires the workload to keep one instance.
 

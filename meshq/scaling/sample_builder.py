@@ -25,7 +25,13 @@ from meshq.core.scaling.counters import CounterSum, DequeueCounter, QueueDistrib
 from meshq.core.scaling.model import STALE_AFTER_SECONDS, Sample
 from meshq.core.traffic.admission import AdmissionReason
 from meshq.interfaces import QueueStats
-from meshq.scaling.backlog import MeshStats, SharedQueueCounts, count_shared_messages, describe_other_work
+from meshq.scaling.backlog import (
+    MeshStats,
+    SharedQueueCounts,
+    count_shared_messages,
+    describe_other_work,
+    has_unlisted_instances,
+)
 from meshq.scaling.subscriptions import SubscriptionBacklogs
 from meshq.scaling.workloads import Workload
 
@@ -186,7 +192,7 @@ class SampleBuilder:
             queues_changed=state.queues_changed,
             starting={instance.state for instance in workload.instances} == {InstanceState.STARTING},
         )
-        if observation.snapshot is not None:
+        if observation.snapshot is not None and not has_unlisted_instances(workload, mesh_stats):
             ready_count = sum(instance.state in LIVE_STATES for instance in workload.instances)
             sample = replace(sample, replicas=len(workload.instances), ready=ready_count)
         if mesh_stats.reports is not None:

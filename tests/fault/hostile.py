@@ -472,11 +472,11 @@ class RedisFuzzer(Fuzzer):
 
     def _argument(self) -> str | bytes | int:
         rng = self.rng
-        fields = ("rev", "epoch", "sweep", "preserving", "policy", "a", "a:status", "a:commands", "returned")
+        fields = ("rev", "epoch", "sweep", "lowered", "policy", "a", "a:status", "a:commands", "created")
         return rng.choice(
             (
                 *(rng.text(), rng.name(), rng.choice(fields), rng.choice(NUMBERS), rng.choice(NUMBERS)),
-                *(f"{rng.choice(SERVICES)}/a", "+inf", "1 ready 0 0 1 400 0", msgpack.packb([rng.text()])),
+                *(f"{rng.choice(SERVICES)}/a", "+inf", "1 ready 0 0 1 400 0 0", msgpack.packb([rng.text()])),
                 bytes(rng.choice((10, 1000, 2**16, LARGE_BYTES))),
             )
         )

@@ -80,7 +80,7 @@ def persistent_node() -> Iterator[RedisNode]:
         yield node
 
 
-@pytest.mark.long  # it must keep up with leases of 1.5 s; contract/registry/test_eviction.py has the same rules
+@pytest.mark.long  # it must keep up with leases of 1.5 s; unit/registry/redis/test_expiry.py has the same rule
 @pytest.mark.parametrize("count", [2, 20])
 async def test_only_instances_that_stop_heartbeating_are_evicted_after_a_redis_restart(
     persistent_node: RedisNode, redis_server: RedisDatabases, count: int
@@ -93,14 +93,14 @@ async def test_only_instances_that_stop_heartbeating_are_evicted_after_a_redis_r
         await asyncio.to_thread(persistent_node.start)
         back = await retry_until_available(owner.snapshot)
         assert states(back) == dict.fromkeys(generations, InstanceState.SUSPECT)
-        assert (back.epoch, back.self_preservation) == (before.epoch, True)
+        assert back.epoch == before.epoch
         first = [
             retry_until_available(partial(owner.heartbeat, "orders", *each, InstanceLoad()))
             for each in generations.items()
         ]
         assert None not in await asyncio.gather(*first)
         assert states(await owner.snapshot()) == dict.fromkeys(generations, InstanceState.READY)
-        # Instances that do not return are evicted when the guard period ends.
+        # Instances that do not return are evicted.
         del generations["i0"]
         for _ in range(20):
             await pass_time(redis_server, 0.4)

@@ -11,7 +11,6 @@ from tests.simulation import analysis, invariants
 from tests.simulation.analysis import (
     BROKER_DOWN,
     BROKER_FAULTS,
-    DETECTION_SECONDS,
     LEASE_SECONDS,
     PROPAGATION_SECONDS,
     REDIS_DOWN,
@@ -62,14 +61,6 @@ def wait_for_a_server_ends_before_the_deadline(history: History, finding: Findin
         or (sender_lacks_redis and analysis.is_first_use(history, message, submission))
         or (receiver_lacks_redis and message.has_idempotency_key and not message.is_durable)
     )
-
-
-@known_defect(invariants.lost_pod_is_shown_as_down, seed=0, options="node-loss")
-def eviction_is_suspended(history: History, finding: Finding) -> bool:
-    """No instance is evicted while more than three leases are expired, or for 30 s after one has been renewed."""
-    live = history.live_instances[finding.at]
-    lost = [each for each in history.replicas if each.gone_at < finding.at and each.name in live]
-    return len(lost) > 3 or history.had(REDIS_FAULTS, finding.at - 2 * DETECTION_SECONDS, finding.at)
 
 
 @known_defect(

@@ -25,11 +25,9 @@ async def record_keys(cluster: Cluster) -> None:
     cluster.history.idle_keys = _list_keys(redis)
 
     control_plane = RedisRegistry(redis, mesh="default")
-    for _ in range(len(cluster.history.replicas) + 3):  # a sweep may evict only one instance
+    for _ in range(3):  # the sweeps see the expired leases, evict the instances, and delete them
         clock.advance(MAX_RETENTION_SECONDS)
-        snapshot = await control_plane.snapshot()
-        if not any(service.instances for service in snapshot.services.values()):
-            break
+        await control_plane.snapshot()
     cluster.history.permanent_keys = _list_keys(redis)
 
 

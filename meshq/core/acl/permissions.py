@@ -315,7 +315,7 @@ _FUNCTION_COMMANDS = """
 REDIS_COMMANDS = (*_ADAPTER_COMMANDS.split(), *_FUNCTION_COMMANDS.split())
 """The Redis commands that every meshq user needs.
 
-Without `info`, a Redis restart goes undetected, so instances may be evicted before their next heartbeat. Without
+Without `info`, the storage quotas do not follow `maxmemory`, and keys that Redis evicts go undetected. Without
 `role`, the master reported by Sentinel cannot be verified.
 """
 SHARED_KEY_COMMANDS = (

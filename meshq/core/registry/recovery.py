@@ -18,6 +18,7 @@ from meshq.core.registry.instances import (
     EMPTY_SNAPSHOT,
     LEASE_TTL_MS,
     CurrentVersionRecord,
+    Instance,
     InstanceState,
     ServicePause,
     ServiceRecord,
@@ -203,20 +204,28 @@ class SnapshotRecovery:
         return dict(lost)
 
 
-def excuse_suspects(snapshot: Snapshot) -> Snapshot:
-    """Show suspect instances as ready, in a stale snapshot. Return `snapshot` itself if it has none.
+def excuse_suspects(snapshot: Snapshot, previous: Snapshot) -> Snapshot:
+    """Ignore expired leases, in a stale snapshot. Return `snapshot` itself if that changes nothing.
 
-    Just after an outage, an expired lease means only that the instance has not reconnected yet.
+    Just after an outage, an expired lease means only that the instance has not reconnected yet. A suspect instance is
+    therefore shown as ready. An evicted one keeps its state from `previous`, because the outage may have spared the
+    process that sweeps, or have begun after a sweep saw the expired lease.
     """
     services = {}
     for name, service in snapshot.services.items():
-        if any(each.state is InstanceState.SUSPECT for each in service.instances):
-            instances = tuple(
-                replace(each, state=InstanceState.READY) if each.state is InstanceState.SUSPECT else each
-                for each in service.instances
-            )
+        previous_states = {each.id: each.state for each in previous.get_instances(name)}
+        instances = tuple(_excuse(each, previous_states.get(each.id)) for each in service.instances)
+        if instances != service.instances:
             services[name] = replace(service, instances=instances)
     return replace(snapshot, services={**snapshot.services, **services}, stale=True) if services else snapshot
+
+
+def _excuse(instance: Instance, previous_state: InstanceState | None) -> Instance:
+    if instance.state is InstanceState.SUSPECT:
+        return replace(instance, state=InstanceState.READY)
+    if instance.state is InstanceState.DOWN and previous_state is not None:
+        return replace(instance, state=previous_state)
+    return instance
 
 
 def _without_records(snapshot: Snapshot, names: set[str]) -> Snapshot:

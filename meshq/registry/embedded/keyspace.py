@@ -75,8 +75,6 @@ class Keyspace:
     def __init__(self) -> None:
         self.values: dict[bytes, Value] = {}
         self.expiries_ms = SortedSet()
-        self.run_id = ""
-        """Reported by INFO. A test that simulates restarts sets it to hexadecimal digits."""
         self.on_change: Callable[[bytes, Iterable[bytes]], None] = noop
         """Receives each key that changes, with the affected fields or members."""
         self._now_ms = 0
@@ -130,7 +128,7 @@ class Keyspace:
 
     @_command
     def info(self, section: bytes = b"") -> bytes:
-        sections = {b"server": f"run_id:{self.run_id}", b"memory": "maxmemory:0", b"stats": "evicted_keys:0"}
+        sections = {b"memory": "maxmemory:0", b"stats": "evicted_keys:0"}
         return f"\r\n{sections.get(section, '')}\r\n".encode()
 
     @_command

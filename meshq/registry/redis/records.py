@@ -115,12 +115,10 @@ class InstanceEntry(NamedTuple):
     """A decoded instance, with flags that show whether its lease or pause has expired."""
 
     instance: Instance
-    awaits_eviction: bool
-    """Whether the lease has expired but the instance has not been evicted."""
     has_unlogged_expiry: bool
     """Whether a lease or pause has expired, and the expiry is not in the change log yet."""
     is_evictable: bool
-    """Whether the lease expired at least one TTL ago and the instance has not been evicted."""
+    """Whether the instance's eviction is overdue."""
 
 
 def encode_instance(instance: Instance, process: str = "") -> bytes:
@@ -242,10 +240,9 @@ def decode_instance(
     """
     record = cache.get_or_parse(instance_id, fields[instance_id], _decode_instance_record)
     generation, reported_state, *numeric_fields = fields[instance_id + b":status"].split()
-    # `expiry_marker` is 0 until a sweep has seen the lease expire, then 1, and the lease's expiry time after eviction.
-    _, in_flight, capacity, ttl, expiry_marker = map(parse_int, numeric_fields)
+    _, in_flight, capacity, ttl, expired_at_ms, evict_at_ms = map(parse_int, numeric_fields)
     is_evicted = instance_id not in lease_expiries
-    lease_expiry_ms = expiry_marker if is_evicted else parse_int(float(lease_expiries[instance_id]))
+    lease_expiry_ms = expired_at_ms if is_evicted else parse_int(float(lease_expiries[instance_id]))
     is_expired = now_ms >= lease_expiry_ms
     commands = _NO_COMMANDS
     if (packed_commands := fields.get(instance_id + b":commands")) is not None:
@@ -285,10 +282,9 @@ def decode_instance(
         requires_mesh=record.requires_mesh,
         consumer_status=consumer_status,
     )
-    awaits_eviction = is_expired and not is_evicted
-    has_unlogged_expiry = commands.has_expired_pause or (awaits_eviction and expiry_marker == 0)
-    is_evictable = not is_evicted and now_ms >= lease_expiry_ms + ttl
-    return InstanceEntry(instance, awaits_eviction, has_unlogged_expiry, is_evictable)
+    has_unlogged_expiry = commands.has_expired_pause or (is_expired and not is_evicted and evict_at_ms == 0)
+    is_evictable = not is_evicted and 0 < evict_at_ms <= now_ms
+    return InstanceEntry(instance, has_unlogged_expiry, is_evictable)
 
 
 def parse_int(text: bytes | float) -> int:

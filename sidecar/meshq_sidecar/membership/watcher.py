@@ -260,8 +260,10 @@ class RegistryWatcher:
         """Keep the first instances that reconnect after an outage from getting all calls and partitions."""
         if self.error and self.has_snapshot:
             self._reconnection_ends_at = now + RECONNECTION_SECONDS
-        if now < self._reconnection_ends_at < math.inf and (excused := excuse_suspects(snapshot)) is not snapshot:
-            return excused
+        if now < self._reconnection_ends_at < math.inf:
+            excused = excuse_suspects(snapshot, previous=self.snapshot)
+            if excused is not snapshot:
+                return excused
         self._reconnection_ends_at = math.inf
         return snapshot
 

@@ -12,16 +12,13 @@ import pytest
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, ServicePort
 from meshq.core.registry.instances import (
     DOWN_RETENTION_MS,
-    EVICTION_GRACE_MS,
     Instance,
     InstanceLoad,
     InstanceState,
     OperatorCommands,
     Pause,
     Snapshot,
-    eviction_limit,
 )
-from meshq.core.registry.instances import LEASE_TTL_MS as USUAL_TTL_MS
 from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.scope import Scope
@@ -186,7 +183,7 @@ async def test_retiring_last_major_deletes_all_service_keys(backend: RedisServer
 
 async def write_raw_record(client: Any, instance_id: str, record: bytes) -> None:
     """Write a record directly, as another application or another meshq version could."""
-    await client.hset(INSTANCES_KEY, mapping={instance_id: record, f"{instance_id}:status": "1 ready 0 0 1 400 0"})
+    await client.hset(INSTANCES_KEY, mapping={instance_id: record, f"{instance_id}:status": "1 ready 0 0 1 400 0 0"})
     await client.zadd(LEASES_KEY, {instance_id: 2**50})
 
 
@@ -337,29 +334,6 @@ async def test_fencing_token_and_revision_keep_increasing_when_the_redis_clock_g
         await client.hset(STATE_KEY, "rev", f"{future}-1")
     assert await registry.register(make_instance()) == future + 1
     assert (await registry.snapshot()).revision == future + 1
-
-
-async def test_concurrent_lease_sweeps_share_the_eviction_rate_limit(backend: RedisServersRegistryBackend) -> None:
-    owner = await backend.connect()
-    readers = [await backend.connect() for _ in range(10)]
-    for n in range(8):
-        await owner.register(make_instance(f"lives-{n}", ttl_ms=LONG_TTL_MS))
-    for n in range(3):
-        await owner.register(make_instance(f"silent-{n}"))
-    assert eviction_limit(11) == 1
-
-    def down(snapshot: Snapshot) -> int:
-        return sum(i.state is InstanceState.DOWN for i in snapshot.services["orders"].instances)
-
-    await backend.advance(2.1)
-    snapshots = await asyncio.gather(*(reader.snapshot() for reader in readers))
-    revisions = [snapshot.revision for snapshot in snapshots if down(snapshot)]
-    assert max(map(down, snapshots)) == 1
-    assert min(revisions) + 1000 > max(revisions)
-    assert (
-        down(await backend.wait_for_snapshot(readers[0], lambda observed: down(observed) == 3, 3 * TTLS_PER_SECOND))
-        == 3
-    )
 
 
 # --- change log -------------------------------------------------------------------------------------------------------
@@ -787,47 +761,6 @@ async def test_duplicate_registration_by_the_same_process_does_not_fence_that_pr
     await other.register(make_instance(ttl_ms=LONG_TTL_MS))
     with pytest.raises(FencedError):
         await owner.heartbeat("orders", "a", again, InstanceLoad())
-
-
-SLACK_MS = 50
-"""Allowance for the time between the heartbeat that starts the guard period and reading Redis's clock."""
-
-
-async def now_ms(backend: RedisServersRegistryBackend) -> int:
-    """Return the time on Redis's clock."""
-    async with backend.redis() as client:
-        seconds, micros = await client.time()
-    return int(seconds * 1000 + micros // 1000)
-
-
-async def test_eviction_waits_for_grace_period_after_redis_outage(backend: RedisServersRegistryBackend) -> None:
-    owner, reader = await backend.connect(), await backend.connect()
-    generations = {instance_id: await owner.register(make_instance(instance_id)) for instance_id in "abcd"}
-    await backend.advance(3)  # no client reads or sweeps, as in a network outage
-    observed: list[Snapshot] = []
-    quiet_until_ms = 0
-    for back in ("a", "ab", "abc", "abc"):
-        for instance_id in back:
-            assert await owner.heartbeat("orders", instance_id, generations[instance_id], InstanceLoad()) is not None
-        quiet_until_ms = quiet_until_ms or await now_ms(backend) + EVICTION_GRACE_MS * TTL_MS // USUAL_TTL_MS - SLACK_MS
-        snapshot = await reader.snapshot()
-        if await now_ms(backend) < quiet_until_ms:  # on a busy machine, the guard period can end early in the loop
-            observed.append(snapshot)
-        await backend.advance(0.45)
-    assert len(observed) > 1, "the machine is too slow for this"
-    assert not [
-        i for snapshot in observed for i in snapshot.services["orders"].instances if i.state is InstanceState.DOWN
-    ]
-    assert observed[-1].self_preservation
-    for _ in range(20):
-        for instance_id in "abc":
-            assert await owner.heartbeat("orders", instance_id, generations[instance_id], InstanceLoad()) is not None
-        snapshot = await reader.snapshot()
-        if (states := {i.id: i.state for i in snapshot.services["orders"].instances})["d"] is InstanceState.DOWN:
-            break
-        await backend.advance(0.4)
-    assert states == {**dict.fromkeys("abc", InstanceState.READY), "d": InstanceState.DOWN}
-    assert not snapshot.self_preservation
 
 
 async def test_cancelled_watch_leaves_registry_usable(backend: RedisServersRegistryBackend) -> None:

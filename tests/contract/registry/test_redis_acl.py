@@ -315,15 +315,15 @@ async def test_corrupt_data_from_one_service_does_not_hide_other_services(
         with redis.Redis.from_url(users.url_for("evil")) as evil:
             inst, lease, _, _, ends, about, unlogged, reports, _ = RegistryKeys(MESH).service_keys("evil")
             evil.sadd("mq:{test}:services", b"\xff\xfe", "Not a service", "a/b", "", "evil")
-            evil.hset("mq:{test}:state", mapping={"rev": "soon", "epoch": b"\xff", "sweep": "inf", "evictions": huge})
+            evil.hset("mq:{test}:state", mapping={"rev": "soon", "epoch": b"\xff", "sweep": "inf", "lowered": huge})
             evil.xadd("mq:{test}:log", {b"\xff": b"\xff"})
             evil.hset(about, mapping={"returned": huge, huge: "1.0.0", b"\xff": "", "policy": '{"timeout": 1e999}'})
             for instance_id, status, ends_at in (
-                (b"endless", "1 ready 0 0 1 400 0", "+inf"),
-                (b"never", "1 ready 0 0 1 400 0", "-inf"),
-                (b"no text \xff", "1 ready 0 0 1 400 0", "1"),
-                (b"huge", f"{huge} ready 0 0 {huge} {huge} 0", "1"),
-                (b"many", f"1 ready 0 0 {2**70} 400 0", "1"),
+                (b"endless", "1 ready 0 0 1 400 0 0", "+inf"),
+                (b"never", "1 ready 0 0 1 400 0 0", "-inf"),
+                (b"no text \xff", "1 ready 0 0 1 400 0 0", "1"),
+                (b"huge", f"{huge} ready 0 0 {huge} {huge} 0 0", "1"),
+                (b"many", f"1 ready 0 0 {2**70} 400 0 0", "1"),
             ):
                 evil.hset(inst, mapping={instance_id: msgpack.packb(record), instance_id + b":status": status})
                 evil.zadd(lease, {instance_id: ends_at})
@@ -428,7 +428,7 @@ async def test_oversized_data_from_one_service_does_not_exhaust_reader_memory(us
                 evil.zadd(lease, {"a": 2**50})
                 for value in ([[[[]]]] * 300_000, "x" * 1000):
                     metadata = msgpack.packb({"a": value})
-                    evil.hset(inst, mapping={"a": record, "a:status": "1 ready 0 0 1 400 0", "a:meta": metadata})
+                    evil.hset(inst, mapping={"a": record, "a:status": "1 ready 0 0 1 400 0 0", "a:meta": metadata})
                     await read_all()
                 assert (await registry.snapshot()).services["evil"].instances
                 assert tracemalloc.get_traced_memory()[1] < 15 * MIB

@@ -265,9 +265,8 @@ class FaultInjector:
         keyspace.del_(*[key for key in keyspace.values if key.startswith(prefix)])
 
     def restart_redis(self) -> None:
-        """Give Redis a new run ID, and fail the requests in progress. The data stays."""
+        """Fail the Redis requests in progress. The data stays."""
         self.redis_restart_count += 1
-        self._harness.redis.keyspace.run_id = f"{self.redis_restart_count:040x}"
 
     def stop_replication(self) -> InjectedFault:
         """When the fault ends, undo all writes to Redis since now, like a failover."""

@@ -91,6 +91,19 @@ async def test_no_replica_is_removed_during_an_outage(harness: Harness, dependen
     assert len(warnings) == (1 if dependency == "statistics" else 3), "once for each kind of query"
 
 
+async def test_no_replica_is_removed_while_evicted_instances_keep_consuming(harness: Harness) -> None:
+    pods = [await start_orders(harness) for _ in range(2)]
+    await harness.set_route("orders", scale={"min": 0, "idle": "45s", "stabilization": "45s"})
+    sampler, _ = await run_sampler(harness)
+
+    for pod in pods:
+        harness.faults.outage("registry", pod)
+    await asyncio.sleep(120)
+
+    (signal,) = sampler.list_signals()
+    assert (signal.decision.desired, signal.decision.stale) == (2, True)
+
+
 async def test_evaluation_waits_at_most_eight_seconds_for_the_broker(harness: Harness) -> None:
     await start_orders(harness)
     sampler = Sampler(lambda: asyncio.sleep(60, []), harness.connect_registry(), harness.clock)

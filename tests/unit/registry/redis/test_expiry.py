@@ -1,7 +1,6 @@
 """The registry's exact and long timeouts, which need a server whose clock the test controls."""
 
 import asyncio
-import random
 from collections import Counter
 
 import pytest
@@ -9,14 +8,11 @@ import pytest
 from meshq.core.registry.instances import (
     DOWN_RETENTION_MS,
     LEASE_TTL_MS,
-    MAX_SELF_PRESERVATION_MS,
     PAUSE_RETENTION_MS,
-    SECOND_MS,
     InstanceLoad,
     InstanceState,
     OperatorCommands,
     Pause,
-    eviction_limit,
 )
 from meshq.registry.redis.registry import RedisRegistry
 from meshq.runtime.clock import ManualClock, SystemClock
@@ -30,7 +26,9 @@ async def test_down_instance_is_forgotten_after_retention_period() -> None:
     clock = ManualClock()
     registry = create_registry(clock)
     generation = await registry.register(make_instance())
-    clock.advance(2 * LEASE_TTL_MS / 1000)
+    clock.advance(LEASE_TTL_MS / 1000)
+    await registry.snapshot()
+    clock.advance(LEASE_TTL_MS / 1000)
     assert [i.state for i in (await registry.snapshot()).services["orders"].instances] == [InstanceState.DOWN]
     clock.advance((DOWN_RETENTION_MS - 1) / 1000)
     before = await registry.snapshot()
@@ -57,76 +55,22 @@ async def count_states(registry: RedisRegistry) -> Counter[InstanceState]:
     return Counter(i.state for service in (await registry.snapshot()).services.values() for i in service.instances)
 
 
-async def test_expired_instances_are_evicted_gradually_once_self_preservation_times_out() -> None:
+async def test_instances_have_one_ttl_to_reconnect_after_an_outage() -> None:
     clock = ManualClock()
     registry = create_registry(clock)
-    for n in range(200):
-        await registry.register(make_instance(f"silent-{n}", service=f"service-{n % 3}"))
-    clock.advance((MAX_SELF_PRESERVATION_MS - SECOND_MS) / 1000)
-    assert (await count_states(registry), (await registry.snapshot()).self_preservation) == (
-        {InstanceState.SUSPECT: 200},
-        True,
-    )
-    clock.advance(1)
-    left = [200]
-    while left[-1]:
-        left.append((await count_states(registry))[InstanceState.SUSPECT])
-        assert left[-2] - left[-1] == min(left[-2], eviction_limit(left[-2]))
-        clock.advance((SECOND_MS - 1) / 1000)
-        assert (await count_states(registry))[InstanceState.SUSPECT] == left[-1], "not within the same second"
-        clock.advance(0.001)
-    assert not (await registry.snapshot()).self_preservation
-    clock.advance(DOWN_RETENTION_MS / 1000)
-    assert await count_states(registry) == {}
-
-
-async def test_late_heartbeat_from_one_instance_delays_eviction_of_other_instances() -> None:
-    clock = ManualClock()
-    registry = create_registry(clock)
+    registered_ms = clock.mesh_ms()
     await registry.register(make_instance("lost"))
     generation = await registry.register(make_instance("back"))
-    clock.advance((2 * LEASE_TTL_MS - 1000) / 1000)
-    assert await registry.heartbeat("orders", "back", generation, InstanceLoad()) is not None
-    clock.advance(1)
-    assert ((await count_states(registry))[InstanceState.SUSPECT], (await registry.snapshot()).self_preservation) == (
-        1,
-        True,
-    ), "else it were down now"
-    for _ in range(6):
-        clock.advance((2 * LEASE_TTL_MS - 1000) / 1000 / 6)
-        assert await registry.heartbeat("orders", "back", generation, InstanceLoad()) is not None
-    assert (await count_states(registry), (await registry.snapshot()).self_preservation) == (
-        {InstanceState.READY: 1, InstanceState.DOWN: 1},
-        False,
-    )
 
+    for milliseconds in (120_000, LEASE_TTL_MS - 1):
+        clock.advance(milliseconds / 1000)
+        instances = (await registry.snapshot()).get_instances("orders")
+        assert [(i.state, i.last_seen_ms) for i in instances] == [(InstanceState.SUSPECT, registered_ms)] * 2
+    await registry.heartbeat("orders", "back", generation, InstanceLoad())
+    clock.advance(0.001)
 
-async def test_eviction_order_is_random() -> None:
-    async def first(seed: int) -> set[str]:
-        clock = ManualClock()
-        random.seed(seed)
-        registry = create_registry(clock)
-        for n in range(100):
-            await registry.register(make_instance(f"silent-{n}"))
-        clock.advance(MAX_SELF_PRESERVATION_MS / 1000)
-        return {i.id for i in (await registry.snapshot()).services["orders"].instances if i.state is InstanceState.DOWN}
-
-    assert await first(1) == await first(1) != await first(2)
-    assert len(await first(1)) == len(await first(2)) == eviction_limit(100)
-
-
-@pytest.mark.virtual_time
-async def test_registry_watcher_is_woken_by_each_rate_limited_eviction(clock: ManualClock) -> None:
-    registry = create_registry(clock, ttl_ms=50)
-    for instance_id in ("a", "b"):
-        await registry.register(make_instance(instance_id))
-    revision, down = (await registry.snapshot()).revision, []
-    async with asyncio.timeout(60):
-        while (await count_states(registry))[InstanceState.DOWN] < 2:
-            revision = await registry.wait_for_change(revision, 90)
-            down.append(((await count_states(registry))[InstanceState.DOWN], revision))
-    (first,) = (at for count, at in down if count == 1)
-    assert down[-1][1] - first >= SECOND_MS - 1
+    back, lost = (await registry.snapshot()).get_instances("orders")
+    assert (back.state, lost.state, lost.last_seen_ms) == (InstanceState.READY, InstanceState.DOWN, registered_ms)
 
 
 async def test_registry_remembers_callers_of_service_for_one_day() -> None:

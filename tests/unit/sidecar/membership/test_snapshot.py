@@ -146,7 +146,11 @@ async def test_stale_snapshot_is_used_during_a_registry_outage(harness: Harness)
     assert await checkout.metric("meshq_registry_stale") == 0
 
 
-async def test_expired_lease_counts_only_once_its_instance_has_had_time_to_reconnect(harness: Harness) -> None:
+@pytest.mark.parametrize(("outage_seconds", "state"), [(16, "suspect"), (40, "down")])
+async def test_expired_lease_counts_only_once_its_instance_has_had_time_to_reconnect(
+    harness: Harness, outage_seconds: int, state: str
+) -> None:
+    await harness.start_client("sweeper")
     orders = await harness.start("orders")
     checkout = await harness.start_client("checkout")
     await checkout.look_up("orders")
@@ -157,13 +161,13 @@ async def test_expired_lease_counts_only_once_its_instance_has_had_time_to_recon
 
     harness.faults.outage("registry", orders)
     with harness.faults.outage("registry", checkout):
-        await asyncio.sleep(16)
+        await asyncio.sleep(outage_seconds)
     stale_revision = checkout.revision
     await harness.until(lambda: checkout.revision != stale_revision)
 
     assert await get_state() == ("ready", "true")
     await asyncio.sleep(MAX_RETRY_SECONDS)
-    assert await get_state() == ("suspect", "false")
+    assert await get_state() == (state, "false")
 
 
 async def test_unexpected_snapshot_error_is_logged_once_and_retried(harness: Harness) -> None:
