@@ -21,6 +21,7 @@ SCENARIOS = [
     Scenario.parse(seed=25, options="calls,canary,preview"),
     Scenario.parse(seed=24, options="calls,grpc,peers,peer-faults,rollout"),
     Scenario.parse(seed=23, options="calls,jobs,slow,autoscaler,autoscaler-restart"),
+    Scenario.parse(seed=0, options="node-loss"),
     Scenario.parse(seed=183, options="calls,app-crash,overload"),
     Scenario.parse(seed=26, options="schedules,schedule-edits,control-restarts,redis-outage"),
 ]

@@ -205,7 +205,9 @@ async def test_deregistration_is_retried_if_it_races_with_another_registration(
 async def test_evicted_container_is_registered_again(harness: Harness) -> None:
     cache, calls = connect(harness)
     await harness.registry.register(container())
-    await asyncio.sleep(31)
+    await asyncio.sleep(15)
+    await harness.registry.snapshot()  # sees the expired lease
+    await asyncio.sleep(16)
 
     assert (await register(cache, container())).created
     assert writes(calls) == ["register"]
