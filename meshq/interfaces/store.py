@@ -92,9 +92,12 @@ class Store(Protocol):
     ) -> None:
         """Mark a key as handled and store the encoded response for `ttl_seconds`.
 
-        If the response exceeds the quota, only `status` is stored. The call has no effect if another owner holds the
-        claim.
+        The response is pinned if the key has an origin, and is otherwise cached (`meshq.core.delivery.idempotency`). If
+        it does not fit, or is evicted, only `status` remains. The key is unchanged if another owner holds the claim.
         """
+
+    async def unpin_responses(self, origin: str) -> None:
+        """Release the quota of the present and future responses with this `IdempotencyKey.origin`, by caching them."""
 
     async def release_key(self, key: IdempotencyKey, owner: str, retry_state: str = "") -> None:
         """Release the claim on a key whose message was not handled, so that another attempt can claim it.

@@ -98,6 +98,7 @@ def _build_request(message: OutboundCall, caller: str, delivery: CallOptions | D
         deadline_ms=call.deadline_ms,
         key_forwarded=call.key_forwarded,
         key_generated=call.key_generated,
+        key_origin=call.key_origin,
     )
 
 

@@ -122,6 +122,7 @@ def build_mirror_request(request: Request, message_id: str) -> Request:
         selector="",
         unversioned=False,
         key_generated=False,  # the response is discarded, so a copy is never reprocessed to obtain it
+        key_origin="",
     )
     if not request.is_durable:
         return copy.with_delivery(needs_grant=False, accepts_stream=False)

@@ -80,9 +80,12 @@ async def _check_handler_outcome(context: Context, status: int) -> None:
     """Raise the problem that the handler has swallowed, or a `TypeError` if it has not awaited one of its calls."""
     if context.raised_problem is not None and status != context.raised_problem.status:
         raise context.raised_problem
-    has_made_calls = "nested" in vars(context)  # reading `context.nested` would create the call tracker
-    if status < 400 and has_made_calls:
+    if status < 400 and _has_made_calls(context):
         await context.nested.check_all_awaited()
+
+
+def _has_made_calls(context: Context) -> bool:
+    return "nested" in vars(context)  # reading `context.nested` would create the call tracker
 
 
 class _Responder:
@@ -111,7 +114,7 @@ class _Responder:
             await _check_handler_outcome(self._context, message["status"])
         self._context.has_responded = True
         self.has_sent_response_part = True
-        await self._send(message)
+        await self._send(self._add_origin(message))
         if message["type"] == "http.response.body" and not message.get("more_body"):
             self._context.finished = True  # background tasks must not inherit the caller's deadline
 
@@ -140,7 +143,13 @@ class _Responder:
         if self._context.progress_reporter is not None:
             await self._context.progress_reporter.flush()
         while self.buffered_messages:
-            await self._send(self.buffered_messages.pop(0))
+            await self._send(self._add_origin(self.buffered_messages.pop(0)))
+
+    def _add_origin(self, message: Message) -> Message:
+        """Add the `Meshq-Idempotency-Origin` header of the handler's calls, if `message` starts the response."""
+        if message["type"] != "http.response.start" or not _has_made_calls(self._context):
+            return message
+        return {**message, "headers": [*message.get("headers", ()), *self._context.nested.origin_headers]}
 
     def _add_cause(self, message: Message) -> Message:
         """Add the `Meshq-Cause` header, if `message` starts an error response to an exception."""

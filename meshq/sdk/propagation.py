@@ -12,6 +12,9 @@ caused the retry, so the next attempt must execute it again. That call's key is 
 A derived key has the form `<hash>-<n>`, for the handler's n-th call with that hash. After `Context.retry` has discarded
 that call's response r times, the key is `<hash>-<n>+<r>`, for which no response is stored yet. `Meshq-Retry-State` is a
 comma-separated list of these longer keys.
+
+`Meshq-Idempotency-Origin` names the handler's message, both on these calls and on the handler's response. The mesh keeps
+the calls' responses from being evicted until that response is a success.
 """
 
 import asyncio
@@ -57,6 +60,8 @@ class NestedCalls:
         """How many calls this attempt has made, by the hash in their keys."""
         self._calls_to_await: list[CoroutineType[Any, Any, Any]] = []
         """Calls that the handler made, and may have forgotten to await."""
+        self.origin_headers: Headers = []
+        """The header that names the handler's message, once a call has carried it."""
         self._in_flight_count = 0
         self._key_to_discard_on_retry = ""
         """The idempotency key of the handler's latest call. Empty if that call had none, or overlapped other calls."""
@@ -106,6 +111,16 @@ class NestedCalls:
         key = f"{call_hash}-{self._identical_call_counts[call_hash]}"
         discard_count = self._discard_counts[key]
         return f"{key}+{discard_count}" if discard_count else key
+
+    def pin_response(self) -> Headers:
+        """Return the header that keeps a call's stored response until the handler's message has succeeded."""
+        if "meshq-message-id" not in self._headers:  # a direct request, whose success no sidecar would see
+            return []
+        from hashlib import blake2s  # imported late: it loads OpenSSL, which few apps need
+
+        origin = blake2s(self._message_identity, digest_size=16).hexdigest()
+        self.origin_headers = [(b"meshq-idempotency-origin", origin.encode())]
+        return self.origin_headers
 
     @cached_property
     def _message_identity(self) -> bytes:

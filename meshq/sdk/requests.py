@@ -253,6 +253,10 @@ class SidecarRequestBuilder:
                 idempotency_key = _make_random_key()
             if idempotency_key:
                 headers.append((_KEY_GENERATED_HEADER, b"1"))
+            context = get_current_context()
+            # Once the handler's response has begun, it can no longer report the origin's success.
+            if derived_key and context is not None and not context.has_responded:
+                headers += context.nested.pin_response()
         headers = _with_idempotency_key(headers, idempotency_key)
         target = b"/v1/call/" + quote_segment(address) + path.encode()
         return self.build_request(method, target, headers, body, request_reply=request_reply), derived_key

@@ -14,7 +14,6 @@ from tests.simulation.analysis import (
     LEASE_SECONDS,
     PROPAGATION_SECONDS,
     REDIS_DOWN,
-    REDIS_FAULTS,
 )
 from tests.simulation.history import History
 from tests.simulation.invariants import Check, Finding

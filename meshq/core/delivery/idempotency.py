@@ -6,6 +6,12 @@ the same credentials as the original.
 
 An SDK-generated key must not make a retry fail, because the app never requested deduplication. If its stored response
 is not available, the request is processed again under the key from `derive_retry_key`.
+
+Stored responses are a cache, which the store evicts to make room for job results and newer responses. The fact that a
+key was handled is never evicted. The *origin* of a generated key is the message whose handler made the call. A retry of
+the origin would repeat a call that has lost its response, so that response is *pinned*: it cannot be evicted until the
+origin has succeeded. It then joins the cache instead of being deleted, because a lost acknowledgement or reply can
+still repeat the origin.
 """
 
 from typing import NamedTuple
@@ -22,7 +28,7 @@ DAY_SECONDS = 24 * 3600.0
 MAX_STORED_BODY_BYTES = 15 * 1024 * 1024
 """The maximum body size of a stored response. It equals the highest value that MESHQ_MAX_BODY allows."""
 LARGE_RESPONSE_BYTES = 64 * 1024
-"""A stored response above this size may use only three quarters of the storage quota (see `response_quota`)."""
+"""A pinned response above this size may use only three quarters of the storage quota (see `pin_quota`)."""
 MAX_OVERHEAD_BYTES = 128 * 1024
 """The space allowed for a stored response's headers and metadata. HTTP headers take at most 64 KiB of it."""
 
@@ -58,7 +64,7 @@ class RetentionLimits(NamedTuple):
 
 
 SERVICE_QUOTA_FACTOR = 3
-"""A service may use this multiple of the space that remains free (lua/store/reserve_quota.lua).
+"""A service may use this multiple of the space that remains free (lua/store/quota.lua).
 
 So one service can fill three quarters of a quota, and some space always remains for the next.
 """
@@ -78,8 +84,8 @@ def is_storable(encoded_response: bytes) -> bool:
     return 0 < len(encoded_response) <= MAX_STORED_BODY_BYTES + MAX_OVERHEAD_BYTES
 
 
-def response_quota(size: int, max_bytes: int) -> int:
-    """Return the part of `max_bytes` that is available to a response of `size` bytes.
+def pin_quota(size: int, max_bytes: int) -> int:
+    """Return the part of `max_bytes` that is available to a pinned response of `size` bytes.
 
     Large responses must leave a quarter free. Otherwise a few dozen of them would keep all small responses and results
     out of the store for a day.
@@ -108,6 +114,8 @@ class IdempotencyKey(NamedTuple):
 
     This is set if the caller forwarded an idempotency key that it had received with another request.
     """
+    origin: str = ""
+    """For a generated key, a hash that identifies its origin and the calling service; otherwise empty."""
 
 
 def should_deduplicate(request: Request) -> bool:
@@ -154,7 +162,23 @@ def build_key(request: Request, caller: str, topic: str, subscription_id: str = 
         digest = hash_parts(query, f"stream {request.streamed_body.length}".encode())
     else:
         digest = hash_parts(query, request.body or b"")
-    return IdempotencyKey(service, scope, digest[:_CONTENT_DIGEST_HEX_DIGITS], request.key_forwarded)
+    origin = _hash_origin(request.caller, request.key_origin.encode())
+    return IdempotencyKey(service, scope, digest[:_CONTENT_DIGEST_HEX_DIGITS], request.key_forwarded, origin)
+
+
+def find_succeeded_origin(service: str, request: Request, response: HttpResponse) -> str:
+    """Return the `IdempotencyKey.origin` whose responses `service` no longer needs after this response, or ""."""
+    name = get_header(response.headers, b"meshq-idempotency-origin")
+    if not name or not is_completed(response.status, durable=request.is_durable):
+        return ""
+    # A mirrored request's original may still fail, and an event from an event log can be replayed after its success.
+    if request.mirrored or (request.is_durable and request.durable.replay_ms):
+        return ""
+    return _hash_origin(service, name)
+
+
+def _hash_origin(service: str, name: bytes) -> str:
+    return hash_parts(service.encode(), name) if name else ""
 
 
 def derive_job_proof(secret: bytes, request: Request, topic: str) -> str:

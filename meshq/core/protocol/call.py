@@ -103,6 +103,8 @@ class Call(Struct, frozen=True, kw_only=True):
     """Whether the caller forwarded an idempotency key that it received with another request."""
     key_generated: bool = False
     """Whether the caller's SDK generated the idempotency key."""
+    key_origin: str = ""
+    """Names the message from which the SDK derived the idempotency key, if any."""
     stream: BodyStream | None = None
     """The request's `HttpRequest.stream`."""
     accepts_stream: bool = False
@@ -267,6 +269,7 @@ def _apply_control_headers(call: Call, control_headers: dict[bytes, bytes]) -> C
         key=parse_key_header(control_headers),
         priority=parse_priority_header(control_headers),
         key_generated=parse_key_generated_header(control_headers),
+        key_origin=parse_key_origin_header(control_headers),
     )
 
 
@@ -425,6 +428,17 @@ def parse_key_generated_header(control_headers: ControlHeaders) -> bool:
     if value not in (None, b"1"):
         raise problem_error(Code.BAD_HEADER, "Meshq-Idempotency-Generated: send 1, or omit the header")
     return value is not None
+
+
+def parse_key_origin_header(control_headers: ControlHeaders) -> str:
+    value = control_headers.get(b"meshq-idempotency-origin")
+    if value is None:
+        return ""
+    if not re.fullmatch(rb"[0-9a-f]{32}", value):
+        raise problem_error(
+            Code.BAD_HEADER, "Meshq-Idempotency-Origin: send 32 lower-case hex digits, or omit the header"
+        )
+    return value.decode()
 
 
 def parse_delay_header(control_headers: ControlHeaders) -> int:

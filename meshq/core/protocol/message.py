@@ -203,6 +203,8 @@ class Request(WireStruct, frozen=True, kw_only=True, tag="q"):
     """Whether the caller forwarded an idempotency key that it received with another request."""
     key_generated: bool = field(name="gk", default=False)
     """Whether the caller's SDK generated the idempotency key, in which case the key is hidden from the app."""
+    key_origin: Token = field(name="go", default="")
+    """Names the message from which the SDK derived the idempotency key (`meshq.core.delivery.idempotency`), if any."""
     mirrored: bool = field(name="z", default=False)
     """Whether this is a copy for another version. Its response is discarded, and it is dropped on failure."""
     native: NativeMessage | None = field(name="am", default=None)

@@ -41,6 +41,7 @@ READ_ONLY_FUNCTIONS = frozenset(
         "service/read_subscriptions",
         "store/get_request",
         "store/get",
+        "store/get_response",
         "store/list_signing_keys",
         "store/list_histories",
         "store/scan_jobs",
@@ -54,6 +55,8 @@ DENY_OOM_FUNCTIONS = frozenset(("store/record_accepted", "store/add_usage", "sto
 All others are flagged `allow-oom`, so that a full mesh can be operated and can drain. A function whose data grows with
 traffic must therefore check `get_memory` in lua/store/common.lua.
 """
+QUOTA_SCRIPTS = ("reserve_quota", "put_response", "unpin_responses")
+"""The scripts that have lua/store/quota.lua as a second prelude."""
 ALIASES = {"claim_key_when_full": "claim_key"}
 """Second names for scripts, with their own flags.
 
@@ -109,6 +112,8 @@ def _read_sources() -> Iterator[tuple[str, str]]:
         folder = files(__package__) / "lua" / directory
         sources = {file.name.removesuffix(".lua"): file.read_text("utf-8") for file in folder.iterdir()}
         prelude = sources.pop("common")
+        quota_prelude = sources.pop("quota", "")
+        sources |= {name: quota_prelude + sources[name] for name in QUOTA_SCRIPTS if name in sources}
         sources |= {name: build_job_prelude() + sources[name] for name in JOB_SCRIPTS if name in sources}
         if "use_allowances" in sources:
             sources["use_allowances"] = build_limit_prelude() + sources["use_allowances"]

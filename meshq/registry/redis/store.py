@@ -4,7 +4,7 @@ Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that desc
 
     dedup:{<callee>}:<scope>                 an idempotency key (`find_claim` in common.lua)
     dedup:{<callee>}:<scope>:<digest>:retry  retry state for the next attempt (release_key.lua)
-    dedup:{<callee>}:<scope>:<id>:response   a large response, referenced from the key as `@<status>:<id>`
+    response:{quota}:<callee>:<id>           the key's response (put_response.lua)
     req:{<caller>}:<id>                      the record of a job (record_accepted.lua)
     result:{<caller>}:<id>                   its result (put_result.lua)
     signing:{<caller>}:keys                  the keys that signed its jobs (add_signing_key.lua)
@@ -13,7 +13,9 @@ Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that desc
     rate:{<service>}:<name>                  a rate-limit bucket: the time at which it is empty (add_usage.lua)
     rate:{<service>}:jobs:buckets, :idle     the buckets of the service's job limits (use_allowances.lua)
     rate:{<service>}:jobs:freed              the allowances that the dispatcher should try again
-    {quota}:bytes, {quota}:bytes:<service>   quota counters for stored bytes (reserve_quota.lua)
+    {quota}:bytes, {quota}:bytes:<service>   quota counters for reserved bytes (quota.lua)
+    {quota}:bytes-cached, {quota}:cache      the size and the index of the cached responses, also per service
+    {quota}:origin:<id>:pins, :succeeded     the responses that are pinned for a message (unpin_responses.lua)
     {quota}:tombstones                       quota counter for tombstones
     {quota}:pending                          quota counter for the records of calls without a result
 
@@ -22,6 +24,8 @@ The keys of the job history are described in jobs.py.
 In a cluster, the quota counters and the data can be on different servers, so quota is reserved first and the data is
 written afterwards. If the write fails, the reservation remains until it expires. Data also counts against the quota for
 up to 10 minutes after it expires. The limit is therefore never exceeded, but some capacity can go unused.
+
+Responses share the counters' hash slot, so that the script that reserves quota can evict those of any service.
 
 Large responses and results are transferred one at a time, over a second connection that is opened on first use. In a
 shared round trip they would delay all other operations, and concurrent reads would exceed the reply size limit.
@@ -35,7 +39,6 @@ import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
-from uuid import uuid4
 
 from msgspec import Struct
 
@@ -46,8 +49,9 @@ from meshq.core.delivery.idempotency import (
     IdempotencyKey,
     RetentionLimits,
     is_storable,
-    response_quota,
+    pin_quota,
 )
+from meshq.core.delivery.principal import hash_parts
 from meshq.core.job_limits import Allowance, AllowanceAction, Refusal
 from meshq.core.job_updates import JobUpdate
 from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState, WaitingJobs
@@ -65,10 +69,8 @@ While Redis is marked unavailable, operations fail immediately.
 """
 LARGE_VALUE_TIMEOUT_FACTOR = 10
 """Multiplier applied to the timeout for the transfer of a large response."""
-LARGE_RESPONSE_REF_PREFIX = b"@"
-"""Marks a stored value as a reference to a large response. Inline responses start with a hex digit instead."""
 _STATUS_ONLY = b""
-"""The payload with which only the status of a response or result is stored."""
+"""The payload with which only the status of a result is stored."""
 _NO_SIZE_LIMIT = 0
 BYTES_QUOTA_KIND = "bytes"
 PENDING_QUOTA_KIND = "pending"
@@ -139,12 +141,8 @@ class RedisStore:
         if state == b"full":
             raise StoreFullError(FULL_MESSAGE)
         match ClaimState(state.decode()):
-            case ClaimState.DONE if details[0].startswith(LARGE_RESPONSE_REF_PREFIX):
-                return await self._read_large_response(key, reference=details[0])
             case ClaimState.DONE:
-                return IdempotencyClaim(ClaimState.DONE, response=details[0])
-            case ClaimState.NOT_STORED:
-                return IdempotencyClaim(ClaimState.NOT_STORED, status=details[0])
+                return await self._read_response(key, status=details[0], response_id=details[1].decode())
             case ClaimState.RUNNING:
                 return IdempotencyClaim(ClaimState.RUNNING, expires_at_ms=details[0])
             case ClaimState.NEW:
@@ -155,46 +153,50 @@ class RedisStore:
     async def complete_key(
         self, key: IdempotencyKey, owner: str, response: bytes, status: int, ttl_seconds: float
     ) -> None:
-        quota = response_quota(len(response), self._retention_limits.max_bytes)
-        granted = []
-        if is_storable(response):
-            space = _Reservation(kind=BYTES_QUOTA_KIND, amount=len(response), ttl_seconds=ttl_seconds, limit=quota)
-            granted = await self._reserve_quota([space], key.service)
-        payload = response if granted else _STATUS_ONLY
-        response_id = ""
-        if len(payload) > LARGE_RESPONSE_BYTES:
-            response_id = uuid4().hex
-            payload = await self._write_large_response(key, response_id, response, status, ttl_seconds)
-        args = (key.digest, key.is_scoped_by_digest, owner, status, payload, _to_ms(ttl_seconds))
-        (is_stored,) = await self._batcher.call("complete_key", key.service, self._idempotency_keys(key), args)
-        if not is_stored or payload == _STATUS_ONLY:
-            self._release_quota(granted, key.service)
-            if response_id:  # the large response is unreferenced, so overwrite it with a TTL of 1 ms
-                self._batcher.call_nowait("put", key.service, [self._response_key(key, response_id)], (b"", 1))
+        # A repeated write gets the same ID, so it takes no more space. The owner's name makes the ID unpredictable.
+        response_id = hash_parts(key.scope.encode(), key.digest.encode(), owner.encode())
+        is_stored = is_storable(response) and await self._put_response(key, response_id, response, ttl_seconds)
+        stored_id = response_id if is_stored else ""
+        args = (key.digest, key.is_scoped_by_digest, owner, status, stored_id, _to_ms(ttl_seconds))
+        await self._batcher.call("complete_key", key.service, self._idempotency_keys(key), args)
 
-    async def _write_large_response(
-        self, key: IdempotencyKey, response_id: str, response: bytes, status: int, ttl_seconds: float
-    ) -> bytes:
-        """Store a response under a Redis key of its own. Return the reference to it, or `_STATUS_ONLY` on failure."""
+    async def _put_response(self, key: IdempotencyKey, response_id: str, response: bytes, ttl_seconds: float) -> bool:
+        """Store a response, and return whether that succeeded."""
+        counter_key, _ = self._quota_keys(BYTES_QUOTA_KIND, key.service)
+        keys = [counter_key, self._response_key(key, response_id), *self._origin_keys(key.origin)]
+        quota = self._retention_limits.max_bytes
+        args = (
+            key.service,
+            response_id,
+            response,
+            _to_ms(ttl_seconds),
+            bool(key.origin),
+            quota,
+            pin_quota(len(response), quota),
+        )
+        if len(response) <= LARGE_RESPONSE_BYTES:
+            return await self._batcher.call("put_response", QUOTA_HASH_TAG, keys, args) == [True]
         try:
-            (is_written,) = await self._call_for_large_value(
-                "put", key.service, [self._response_key(key, response_id)], (response, _to_ms(ttl_seconds))
-            )
+            return await self._call_for_large_value("put_response", QUOTA_HASH_TAG, keys, args) == [True]
         except StoreUnavailableError as error:
             # The key must be completed anyway; otherwise a duplicate request would be processed again.
             logger.warning("failed to store a response of %d bytes: %s; storing only its status", len(response), error)
-            return _STATUS_ONLY
-        if not is_written:
-            return _STATUS_ONLY
-        return b"%b%d:%b" % (LARGE_RESPONSE_REF_PREFIX, status, response_id.encode())
+            return False
 
-    async def _read_large_response(self, key: IdempotencyKey, reference: bytes) -> IdempotencyClaim:
-        status, _, response_id = reference.removeprefix(LARGE_RESPONSE_REF_PREFIX).decode().partition(":")
+    async def _read_response(self, key: IdempotencyKey, status: int, response_id: str) -> IdempotencyClaim:
         keys = [self._response_key(key, response_id)]
-        (response,) = await self._call_for_large_value("get", key.service, keys, args=())
+        (response,) = await self._batcher.call("get_response", QUOTA_HASH_TAG, keys, (LARGE_RESPONSE_BYTES,))
+        if response is True:  # it is too large for a shared round trip
+            (response,) = await self._call_for_large_value("get", QUOTA_HASH_TAG, keys, args=())
         if not response:
-            return IdempotencyClaim(ClaimState.NOT_STORED, status=int(status))
+            return IdempotencyClaim(ClaimState.NOT_STORED, status=status)
         return IdempotencyClaim(ClaimState.DONE, response)
+
+    async def unpin_responses(self, origin: str) -> None:
+        keys = self._origin_keys(origin)
+        has_more = True
+        while has_more:
+            (has_more,) = await self._batcher.call("unpin_responses", QUOTA_HASH_TAG, keys, (_to_ms(KEY_TTL_SECONDS),))
 
     async def _call_for_large_value(
         self, script: str, hash_tag: str, keys: Sequence[str], args: Sequence[Any]
@@ -203,7 +205,10 @@ class RedisStore:
             return await self._large_value_batcher.call(script, hash_tag, keys, args)
 
     def _response_key(self, key: IdempotencyKey, response_id: str) -> str:
-        return f"{self._idempotency_keys(key)[0]}:{response_id}:response"
+        return f"{self._key_prefix}:response:{{{QUOTA_HASH_TAG}}}:{key.service}:{response_id}"
+
+    def _origin_keys(self, origin: str) -> list[str]:
+        return [f"{self._key_prefix}:{{{QUOTA_HASH_TAG}}}:origin:{origin}:{kind}" for kind in ("pins", "succeeded")]
 
     async def release_key(self, key: IdempotencyKey, owner: str, retry_state: str = "") -> None:
         args = (key.digest, key.is_scoped_by_digest, owner, retry_state, _to_ms(KEY_TTL_SECONDS))

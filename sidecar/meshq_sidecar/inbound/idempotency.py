@@ -8,7 +8,7 @@ The first message claims the key in the store (Redis) and runs. Its claim is ren
 called. Later messages poll the store until a response is stored, the key is released, or the claim is no longer
 renewed. In the last two cases they claim the key themselves.
 
-A completed key may have no usable response: it was not stored, or it belongs to other credentials. That is an error if
+A completed key may have no usable response: it is missing, or it belongs to other credentials. That is an error if
 the app chose the key. If the SDK generated the key, the request runs again instead. The completed record must stay
 unchanged, so the new run claims a key that is derived from the first. An earlier retry may have completed the derived
 key in the same way, so derived keys form a chain. Retries follow it to the first key that is free or has a usable
@@ -344,7 +344,7 @@ class IdempotencyGuard:
             case ClaimState.NOT_STORED:
                 return not_stored_problem(
                     f"this idempotency key was processed with status {claim.status}, but the response was not stored: "
-                    "it exceeded MESHQ_MAX_BODY or the store's quota, or the store rejected it"
+                    "it exceeded MESHQ_MAX_BODY or the store's quota, or was evicted to make room"
                 )
             case _:  # DONE
                 return self._decode_response(claim, token)

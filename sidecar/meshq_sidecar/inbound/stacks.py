@@ -30,6 +30,7 @@ from meshq_sidecar.inbound.layers.observe import observe, trace
 from meshq_sidecar.inbound.layers.ordering import OrderedRetries
 from meshq_sidecar.inbound.layers.purge import drop_purged
 from meshq_sidecar.inbound.layers.store import wait_for_store
+from meshq_sidecar.inbound.layers.unpin import unpin_responses
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.results import forward_callback
@@ -39,7 +40,8 @@ _Layers = list[Layer[Message, Attempt] | None]
 
 def build_call_stack(context: InboundContext, list_running: Callable[[], list[Request]]) -> Serve:
     return stack(
-        # Above `decide`, so that it sees each call's final decision.
+        # These two are above `decide`, so that they see each call's final decision.
+        partial(unpin_responses, context),
         partial(observe, context),
         # Turns a `ProblemError` into a reply, so it is above every layer that raises one.
         partial(calls.decide, context),
@@ -69,6 +71,8 @@ def build_stack(
     return stack(
         # First, because a message that is redelivered before it is settled still needs its body.
         bodies.delete_when_finished if bodies.is_enabled else None,
+        # Above `consume`, because a message can be repeated until it is settled.
+        partial(unpin_responses, context),
         # Above `consume`, because the job's lease must last until its result has been confirmed.
         jobs.hold if source.holds_jobs else None,
         # Settles the message. The remaining layers run once per attempt.

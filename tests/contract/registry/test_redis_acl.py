@@ -15,7 +15,7 @@ import pytest
 import redis
 
 from meshq.core.acl import permissions
-from meshq.core.delivery.idempotency import IdempotencyKey
+from meshq.core.delivery.idempotency import IdempotencyKey, RetentionLimits
 from meshq.core.job_limits import AllowanceAction, JobLimit, find_allowances
 from meshq.core.job_updates import Accept, Cancel, Report
 from meshq.core.jobs import JobQuery, JobState
@@ -193,6 +193,29 @@ async def test_service_counts_its_waiting_jobs_and_learns_of_cancelled_parents(u
         assert await orders.pop_cancelled_parents("orders", max_count=9) == {("shop", "a")}
 
 
+async def test_service_can_evict_but_not_read_the_responses_of_another(
+    users: ServiceUsers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshq.registry.redis.store.RetentionLimits", lambda: RetentionLimits(max_bytes=10_000))
+    async with (
+        users.sidecar(OPERATOR_NAME) as (control, _),
+        users.sidecar("orders") as (_, orders),
+        users.sidecar("shop") as (_, shop),
+    ):
+        await control.snapshot()  # loads the functions
+        await orders.complete_key(KEY._replace(origin="origin"), "a", bytes(6000), 200, LONG_TTL_SECONDS)
+        with redis.Redis.from_url(users.url) as admin, redis.Redis.from_url(users.url_for("shop")) as other:
+            (response_key,) = admin.scan_iter("*:response:*")
+            for command in (("GET", response_key), ("SET", response_key, "forged")):
+                with pytest.raises(redis.exceptions.NoPermissionError):
+                    other.execute_command(*command)  # type: ignore[no-untyped-call]
+
+        await shop.unpin_responses("origin")
+        await shop.put_result("shop", "r", "orders", bytes(6000), 200)
+
+        assert await orders.claim_key(KEY, "b", LONG_TTL_SECONDS) == IdempotencyClaim(ClaimState.NOT_STORED, status=200)
+
+
 async def test_service_acl_denies_access_to_other_services_data(users: ServiceUsers) -> None:
     async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("orders") as (registry, store):
         await control.put_policy("orders", Policy("orders", allow=frozenset({"shop"})))
@@ -279,7 +302,9 @@ async def test_expired_instances_are_evicted_by_the_control_plane_user_but_not_b
         await backend.advance(DOWN_AFTER_TTLS + TTLS_PER_SECOND)
         for _ in range(3):
             assert get_only_instance(await registry.snapshot()).state is InstanceState.SUSPECT
-        assert get_only_instance(await control.snapshot()).state is InstanceState.DOWN
+        await backend.wait_for_snapshot(
+            control, lambda observed: get_only_instance(observed).state is InstanceState.DOWN, DOWN_AFTER_TTLS
+        )
         assert get_only_instance(await registry.snapshot()).state is InstanceState.DOWN
 
 

@@ -10,6 +10,7 @@ import msgpack
 import pytest
 
 from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, IdempotencyKey, RetentionLimits
+from meshq.core.delivery.principal import hash_parts
 from meshq.core.job_updates import Accept, Cancel, Read, Report
 from meshq.core.jobs import JobQuery, JobState
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, Store, StoreFullError, StoreUnavailableError
@@ -210,7 +211,9 @@ async def test_full_redis_rejects_new_data_but_lets_work_finish(fault_redis: Red
             for operation in operations:
                 await operation()
             assert await store.get_request("shop", "r") == RequestRecord(b"result", "orders")
-            assert await store.claim_key(key, "b", LONG_TTL_SECONDS) == IdempotencyClaim(ClaimState.DONE, b"yes")
+            assert await store.claim_key(key, "b", LONG_TTL_SECONDS) == IdempotencyClaim(
+                ClaimState.NOT_STORED, status=200
+            )
 
             await store.update_jobs("ocr", "shop", {f"j{n}": Accept() for n in range(200)})
             assert sum((await store.count_jobs(JobQuery(service="ocr"), 0)).values()) == 100
@@ -223,6 +226,25 @@ async def test_full_redis_rejects_new_data_but_lets_work_finish(fault_redis: Red
             with pytest.raises(StoreFullError):
                 await store.claim_key(key._replace(scope="new"), "a", LONG_TTL_SECONDS)
             await client.config_set("maxmemory", 0)
+    finally:
+        await backend.close()
+
+
+async def test_cached_response_makes_room_for_a_result_in_a_nearly_full_redis(fault_redis: RedisServer) -> None:
+    backend = RedisStoreBackend(fault_redis.url)
+    store = await backend.connect()
+    try:
+        for number in range(100):
+            await store.complete_key(
+                IdempotencyKey("orders", f"k{number}", "d"), "a", bytes(40_000), 200, LONG_TTL_SECONDS
+            )
+        async with backend.redis() as client:
+            await client.setrange("other data", 2**23, "x")  # keeps the responses within their quota
+            used_bytes = (await client.info("memory"))["used_memory"]
+            await client.config_set("maxmemory", int(used_bytes / 0.97))
+            await store.put_result("shop", "r", "orders", bytes(1000), 200)
+            await client.config_set("maxmemory", 0)
+        assert await store.get_request("shop", "r") == RequestRecord(bytes(1000), "orders")
     finally:
         await backend.close()
 
@@ -379,9 +401,12 @@ async def test_store_keys_have_hash_tags_and_only_offset_and_quota_keys_lack_a_t
         lasting = {key for key in keys if await client.pttl(key) < 0}
     of_services = {"dedup:{orders}:k", "req:{shop}:r", "result:{shop}:r", "leader:{copy}"}
     of_services |= {"job:{orders/shop}:r", "jobs:{orders/shop}:finished", "{quota}:jobs"}
+    response_id = hash_parts(b"k", b"d", b"a")
+    of_services |= {f"response:{{quota}}:orders:{response_id}", "{quota}:cache", "{quota}:cache:orders"}
     counts = {
         "{quota}:bytes",
-        "{quota}:bytes:orders",
+        "{quota}:bytes-cached",
+        "{quota}:bytes-cached:orders",
         "{quota}:bytes:shop",
         "{quota}:tombstones",
         "{quota}:pending",

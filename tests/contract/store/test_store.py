@@ -207,14 +207,59 @@ async def test_one_service_cannot_exhaust_shared_quota(stores: StoreBackend) -> 
     assert await claim(store, "b") == done_claim(bytes(400))
 
 
-async def test_small_response_is_still_stored_after_large_responses_reach_their_quota(stores: StoreBackend) -> None:
-    stores.retention = RetentionLimits(max_bytes=400_000)  # one service alone may use 300,000 bytes
+async def store_responses(store: Store, service: str, count: int, size: int, origin: str = "") -> list[IdempotencyKey]:
+    keys = [IdempotencyKey(service, f"{origin}{number}", "d", origin=origin) for number in range(count)]
+    for number, key in enumerate(keys):  # responses of the same millisecond need different TTLs to have an order
+        await store.complete_key(key, "a", bytes(size), 200, LONG_TTL_SECONDS + number)
+    return keys
+
+
+async def have_responses(store: Store, keys: list[IdempotencyKey]) -> list[bool]:
+    claims = [await store.claim_key(key, "b", LONG_TTL_SECONDS) for key in keys]
+    assert all(each.response or each == not_stored_claim(200) for each in claims), "every key stays handled"
+    return [bool(each.response) for each in claims]
+
+
+@pytest.mark.parametrize("size", [10_000, 100_000])
+async def test_oldest_responses_of_the_largest_cache_make_room(stores: StoreBackend, size: int) -> None:
+    stores.retention = RetentionLimits(max_bytes=int(5.5 * size))
     store = await stores.connect()
-    for scope in ("k1", "k2", "k3"):
-        await complete(store, "a", bytes(100_000), scope)
-    await complete(store, "a", b"small", "k4")
-    observed = [await claim(store, "b", scope) for scope in ("k2", "k3", "k4")]
-    assert observed == [done_claim(bytes(100_000)), not_stored_claim(200), done_claim(b"small")]
+    quiet = await store_responses(store, "quiet", count=1, size=size)
+    busy = await store_responses(store, "busy", count=5, size=size)
+    assert await have_responses(store, busy) == [False, True, True, True, True]
+
+    await store.put_result("shop", "r", "orders", bytes(2 * size), 200)
+
+    assert await store.get_request("shop", "r") == RequestRecord(bytes(2 * size), "orders")
+    assert await have_responses(store, busy) == [False, False, False, True, True]
+    assert await have_responses(store, quiet) == [True]
+
+
+@pytest.mark.parametrize(("succeeds", "is_kept"), [("never", True), ("before", False), ("after", False)])
+async def test_response_is_evicted_only_once_its_origin_has_succeeded(
+    stores: StoreBackend, succeeds: str, is_kept: bool
+) -> None:
+    stores.retention = RetentionLimits(max_bytes=10_000)
+    store = await stores.connect()
+    if succeeds == "before":
+        await store.unpin_responses("origin")
+    keys = await store_responses(store, "orders", count=1, size=6000, origin="origin")
+    if succeeds == "after":
+        await store.unpin_responses("origin")
+    assert await have_responses(store, keys) == [True]
+
+    await store.put_result("shop", "r", "orders", bytes(6000), 200)
+
+    assert await have_responses(store, keys) == [is_kept]
+    assert (await store.get_request("shop", "r") == RequestRecord(bytes(6000), "orders")) is not is_kept
+
+
+async def test_large_pinned_responses_leave_room_for_results(stores: StoreBackend) -> None:
+    stores.retention = RetentionLimits(max_bytes=410_000)  # one service alone may use about 300,000 bytes
+    store = await stores.connect()
+    await store_responses(store, "orders", count=3, size=100_000, origin="origin")
+    await store.put_result("orders", "r", "shop", bytes(50_000), 200)
+    assert await store.get_request("orders", "r") == RequestRecord(bytes(50_000), "shop")
 
 
 async def test_concurrent_duplicates_all_get_the_first_large_response(stores: StoreBackend) -> None:
@@ -224,22 +269,18 @@ async def test_concurrent_duplicates_all_get_the_first_large_response(stores: St
     assert await asyncio.gather(*(claim(store, f"c{n}") for n in range(20))) == [done_claim(response)] * 20
 
 
-async def test_only_status_is_stored_when_quota_is_exhausted(stores: StoreBackend) -> None:
+async def test_data_that_cannot_fit_keeps_only_its_status_and_evicts_nothing(stores: StoreBackend) -> None:
     stores.retention = RetentionLimits(max_bytes=1100)
-    a, b = await stores.connect(), await stores.connect()
-    for scope in ("k1", "k2", "k3"):
-        await claim(a, "a", scope)
-        await complete(a, "a", bytes(400), scope)
-    observed = [await claim(b, "b", scope) for scope in ("k1", "k2", "k3")]
-    assert observed == [done_claim(bytes(400)), done_claim(bytes(400)), not_stored_claim(200)]
-    await b.put_result("shop", "r1", "orders", bytes(400), 200)
-    assert await b.get_request("shop", "r1") == RequestRecord(None, "orders", status=200)
-    await b.put_result("shop", "r2", "orders", bytes(150), 200)
-    assert await b.get_request("shop", "r2") == RequestRecord(bytes(150), "orders")
+    store = await stores.connect()
+    small = await store_responses(store, "shop", count=1, size=400)
+    large = await store_responses(store, "orders", count=1, size=1200)
+    await store.put_result("shop", "r", "orders", bytes(1200), 200)
+    assert await store.get_request("shop", "r") == RequestRecord(None, "orders", status=200)
+    assert await have_responses(store, small + large) == [True, False]
 
 
 async def test_ignored_duplicate_writes_do_not_use_storage_quota(stores: StoreBackend) -> None:
-    stores.retention = RetentionLimits(max_bytes=1200)
+    stores.retention = RetentionLimits(max_bytes=1500)
     store = await stores.connect()
     await claim(store, "somebody", "taken")
     for _ in range(5):

@@ -116,6 +116,9 @@ VALID: dict[str, list[Record]] = {
     "call: mirrored": [replace(MINIMAL_REQUEST, mirrored=True)],
     "call: forwarded idempotency key": [replace(MINIMAL_REQUEST, key_forwarded=True)],
     "call: generated idempotency key": [replace(MINIMAL_REQUEST, key_generated=True)],
+    "call: generated idempotency key with an origin": [
+        replace(MINIMAL_REQUEST, key_generated=True, key_origin="0f" * 16)
+    ],
     "call: path prefix": [replace(MINIMAL_REQUEST, prefix=b"/v1/call/orders@%5E2")],
     "call: retried after a crash": [replace(MINIMAL_REQUEST, attempt=2, crash_count=1)],
     "call: unversioned": [replace(MINIMAL_REQUEST, unversioned=True)],

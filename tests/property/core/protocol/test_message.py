@@ -52,6 +52,7 @@ request_fields = {
     "remaining_ms": st.none() | numbers,
     "key_forwarded": st.booleans(),
     "key_generated": st.booleans(),
+    "key_origin": st.sampled_from(["", "0f" * 16]),
     "mirrored": st.booleans(),
     "native": st.none()
     | st.builds(NativeMessage, queue=printable, properties=bodies, error=texts, body=st.none() | bodies),

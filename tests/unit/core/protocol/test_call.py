@@ -106,6 +106,7 @@ INVALID_HEADERS: list[tuple[bytes, list[bytes]]] = [
     (b"Meshq-Priority", [b"", b"High", b"9", b"urgent", b"\xff"]),
     (b"Meshq-Delay", [b"5s"]),
     (b"Meshq-Host", [b"", b"a b", b"user@shop.example", b"shop.example/path"]),
+    (b"Meshq-Idempotency-Origin", [b"", b"0" * 33, b"x" * 32]),
     (b"Meshq-Idempotency-Generated", [b"", b"0", b"true"]),
     (b"Meshq-Async", [b"", b"yes", b"0", b"wait", b"wait=soon", b"\xff"]),
     (b"Meshq-Callback", [b"/done"]),

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from meshq import Context, MeshError, Problem, Retry, Service
+from meshq.core.delivery.idempotency import RetentionLimits
 from tests.support.harness import Harness, Pod, Response
 
 REPROCESSED = "meshq_idempotency_reprocessed_total"
@@ -25,13 +26,13 @@ def pay(pod: Pod, headers: dict[str, str]) -> "asyncio.Task[Response]":
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("cause", "method"), [(None, "call"), ("quota", "call"), ("quota", "send"), ("refreshed token", "call")]
+    ("cause", "method"), [(None, "call"), ("not stored", "call"), ("not stored", "send"), ("refreshed token", "call")]
 )
 async def test_generated_idempotency_key_of_a_nested_call_does_not_block_retries_of_the_outer_call(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, cause: str | None, method: str
 ) -> None:
-    if cause == "quota":
-        monkeypatch.setattr("meshq.registry.redis.store.response_quota", lambda *_: 1)  # only results fit
+    if cause == "not stored":
+        monkeypatch.setattr("meshq_sidecar.inbound.idempotency.encode_stored_response", lambda *_: b"")
     orders, jobs = (
         await harness.start("orders"),
         await harness.start_client("jobs", MESHQ_RETRY="2:1s", MESHQ_RESULT_TTL="500ms"),
@@ -109,3 +110,39 @@ async def test_concurrent_duplicates_are_reprocessed_only_once_if_the_first_resp
 
     assert ([response.body for response in responses], len(orders.app.requests)) == ([b"short"] * 3, 2)
     assert (await orders.metric(REPROCESSED), await orders.metric("meshq_deduplicated_total")) == (1, 2)
+
+
+@pytest.mark.parametrize("kind", ["call", "job"])
+async def test_response_to_nested_call_is_pinned_until_its_message_succeeds(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    monkeypatch.setattr("meshq.registry.redis.store.RetentionLimits", lambda: RetentionLimits(max_bytes=100_000))
+    orders = await harness.start("orders")
+    orders.app.respond_with(200, bytes(40_000))  # a service can reserve space for only one
+    shop = await harness.start_client("shop", MESHQ_RETRY="2:1s")
+    mesh = shop.sdk()
+    service = Service("shop", mesh=mesh)
+    attempts = list[str]()
+
+    @service.post("/run", status_code=204)
+    async def run(ctx: Context) -> None:
+        attempts.append(ctx.headers["idempotency-key"])
+        await mesh.call("orders", "POST /charge", returns=bytes)
+        if len(attempts) % 2:
+            for number in range(3):  # replaces all cached responses
+                await mesh.call("orders", "PUT /", idempotency_key=f"{attempts[-1]}{number}", returns=bytes)
+            raise Problem("database-unavailable")
+
+    await shop.serve(service)
+    for key in ("a", "b"):
+        headers = {"Idempotency-Key": key}
+        if kind == "job":
+            await orders.send("shop", "POST /run", headers=headers)
+        else:
+            await orders.call("shop", "POST /run", headers=headers)
+            response = await orders.call("shop", "POST /run", headers=headers)
+            assert "Meshq-Idempotency-Origin" not in response.headers
+        await asyncio.sleep(3)
+
+    assert attempts == ["a", "a", "b", "b"]
+    assert sum(request.method == "POST" for request in orders.app.requests) == 2

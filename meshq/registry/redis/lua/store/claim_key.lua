@@ -5,8 +5,7 @@
 -- Returns one of:
 --   {'new', retry state}       the caller now holds the claim
 --   {'running', claim expiry}  another owner holds it
---   {'done', response}         the request has completed
---   {'not stored', status}     the request has completed, but its response was not stored
+--   {'done', status, ID}       the request has completed; the ID of its response is '' if that was not stored
 --   {'reused'}                 the key was used for a request with a different digest
 --   {'evicted'}                the key is missing, but Redis may have evicted it
 --   {'full'}                   the key is new, and Redis has no space for it
@@ -29,10 +28,8 @@ return for_each_item(3, 6, function(key_offset, arg_offset)
   if claim then
     if claim.digest ~= digest then
       return {'reused'}
-    elseif claim.response == '' then
-      return {'not stored', claim.status}
-    elseif claim.response then
-      return {'done', claim.response}
+    elseif claim.status then
+      return {'done', claim.status, claim.response_id}
     elseif claim.owner ~= owner and claim.expires_ms ~= abandoned_expiry_ms then
       return {'running', claim.expires_ms}
     end

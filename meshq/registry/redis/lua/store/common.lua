@@ -40,6 +40,7 @@ end
 -- have more space than the records of waiting jobs, because only a result frees such a record.
 local HISTORY_FILL = 0.7
 local RECORDS_FILL = 0.8
+local CACHE_FILL = 0.85 -- cached responses are evicted from here on
 local RESULTS_FILL = 0.9
 local KEYS_FILL = 1
 local DEFAULT_MAXMEMORY = 512 * 2^20
@@ -73,20 +74,20 @@ local function parse_claim(value)
   if digest then
     return {digest = digest, owner = owner, expires_ms = tonumber(expires_ms)}
   end
-  local completed_digest, status, response = value:match('^(%w+)=(%d%d?%d?)(.*)$')
+  local completed_digest, status, response_id = value:match('^(%w+)=(%d+):(%x*)$')
   if completed_digest then
-    return {digest = completed_digest, status = tonumber(status), response = response}
+    return {digest = completed_digest, status = tonumber(status), response_id = response_id}
   end
 end
 
 -- Looks up an idempotency key.
 -- The stored value is "<digest> <owner> <claim expiry>" while the request is in flight, and
--- "<digest>=<status><response>" afterwards. The response is omitted if it was not stored.
+-- "<digest>=<status>:<response ID>" afterwards. The ID is omitted if the response was not stored (put_response.lua).
 -- KEYS: the Redis key for the whole scope, and the one for this digest only. A per-digest idempotency key is stored
 --   under the second. The same key can be used in both modes, so both are checked.
 -- ARGS: digest, whether the key is per-digest, owner.
 -- Returns: the Redis key that holds or would hold the value, and the value if there is one: {digest, owner, expires_ms}
---   while the request is in flight, and {digest, status, response} afterwards.
+--   while the request is in flight, and {digest, status, response_id} afterwards.
 local function find_claim(key_offset, arg_offset)
   local scope_key, digest_key = unpack(KEYS, key_offset + 1, key_offset + 2)
   local digest, is_per_digest = unpack(ARGS, arg_offset + 1, arg_offset + 2)

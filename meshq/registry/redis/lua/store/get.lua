@@ -1,4 +1,4 @@
--- Reads a value stored by put.lua, or a job record.
+-- Reads a value stored by put.lua or put_response.lua, or a job record.
 -- KEYS: the key.
 -- ARGS: none.
 -- Returns: the value as a string, or false.

@@ -1,0 +1,153 @@
+-- Prelude of the scripts that account for storage (QUOTA_SCRIPTS in scripts.py). Their keys share the hash tag {quota}.
+--
+-- Results and pinned responses reserve quota. Cached responses borrow the remainder, and are evicted when it shrinks.
+--
+-- Usage is counted in 10-minute buckets by expiry time, and past buckets are subtracted. Data therefore counts for up
+-- to 10 minutes longer than it is stored, and never for less. If a process crashes between reserving and storing, its
+-- reservation counts for the whole TTL.
+-- Each counter is a hash. <n>: the amount that expires in the n-th bucket since 1970; `total`: the sum of all buckets;
+-- `first`: a lower bound for the remaining bucket numbers.
+local BUCKET_MS = 600000
+local SHARE_FACTOR = 3 -- SERVICE_QUOTA_FACTOR in core/delivery/idempotency.py
+local MAX_EVICTIONS = 2000 -- per call, because a script blocks Redis. The next calls continue the work.
+
+-- Each of these three keys has a counterpart for every service, <key>:<service>.
+local KEY_PREFIX = KEYS[1]:match('^(.-){quota}')
+local RESERVED_BYTES = KEY_PREFIX .. '{quota}:bytes' -- counter
+local CACHED_BYTES = KEY_PREFIX .. '{quota}:bytes-cached' -- counter
+local CACHE_INDEX = KEY_PREFIX .. '{quota}:cache' -- zset: services by cached bytes; per service, "<ID> <size>" by expiry
+
+local started_ms = now_ms()
+local current_bucket = math.floor(started_ms / BUCKET_MS)
+
+-- --- counters -------------------------------------------------------------------------------------------------------
+
+-- Each counter is read and written once per call, however many items the call has.
+local totals = {}
+local additions = {}
+
+local function prune_expired(key)
+  local first = tonumber(redis.call('HGET', key, 'first') or 0)
+  if first < current_bucket then
+    local fields = redis.call('HGETALL', key)
+    for i = 1, #fields, 2 do
+      local bucket = tonumber(fields[i])
+      if bucket and bucket < current_bucket then
+        redis.call('HINCRBY', key, 'total', format_int(0 - fields[i + 1])) -- negating 0 gives -0, which Redis rejects
+        redis.call('HDEL', key, fields[i])
+      end
+    end
+    redis.call('HSET', key, 'first', format_int(current_bucket))
+  end
+end
+
+local function get_usage(key)
+  if not totals[key] then
+    prune_expired(key)
+    totals[key] = tonumber(redis.call('HGET', key, 'total') or 0)
+    additions[key] = {}
+  end
+  return totals[key]
+end
+
+local function add_to_bucket(key, amount, expires_ms)
+  local bucket = math.floor(expires_ms / BUCKET_MS)
+  if bucket >= current_bucket then
+    totals[key] = get_usage(key) + amount
+    additions[key][bucket] = (additions[key][bucket] or 0) + amount
+  end
+end
+
+local function save_counters()
+  for key, amounts in pairs(additions) do
+    for bucket, amount in pairs(amounts) do
+      redis.call('HINCRBY', key, 'total', format_int(amount))
+      redis.call('HINCRBY', key, format_int(bucket), format_int(amount))
+    end
+  end
+end
+
+local function add_bytes(counter, service, amount, expires_ms)
+  add_to_bucket(counter, amount, expires_ms)
+  add_to_bucket(counter .. ':' .. service, amount, expires_ms)
+end
+
+-- Reserves `amount`, or releases it if it is negative, and returns whether that was granted. `limit` is the mesh's
+-- quota before scaling (see get_memory()). For a quota without shares for the services, both keys are the same.
+local function reserve(mesh_key, service_key, amount, expires_ms, limit)
+  local free = limit * get_memory().scale - get_usage(mesh_key) - amount
+  local has_shares = service_key ~= mesh_key
+  if amount > 0 and free < 0 then
+    return false
+  end
+  if amount > 0 and has_shares and get_usage(service_key) + amount > SHARE_FACTOR * free then
+    return false
+  end
+  add_to_bucket(mesh_key, amount, expires_ms)
+  if has_shares then
+    add_to_bucket(service_key, amount, expires_ms)
+  end
+  return true
+end
+
+-- --- cached responses -----------------------------------------------------------------------------------------------
+
+local eviction_count = 0
+local memory_for_cache
+
+local function remove_from_cache(service, entry, expires_ms)
+  local id, size = entry:match('^(%x+) (%d+)$')
+  redis.call('ZREM', CACHE_INDEX .. ':' .. service, entry)
+  if id then -- every service can write to the index
+    redis.call('DEL', KEY_PREFIX .. 'response:{quota}:' .. service .. ':' .. id)
+    add_bytes(CACHED_BYTES, service, -tonumber(size), tonumber(expires_ms))
+  end
+end
+
+local function update_rank(service)
+  redis.call('ZADD', CACHE_INDEX, format_int(get_usage(CACHED_BYTES .. ':' .. service)), service)
+end
+
+-- Lists a stored response as evictable. `index_ttl_ms` is the longest TTL of a response.
+local function add_to_cache(service, id, size, expires_ms, index_ttl_ms)
+  local index = CACHE_INDEX .. ':' .. service
+  -- Removing two expired entries for each new one lets the index shrink.
+  local expired = redis.call('ZRANGEBYSCORE', index, '-inf', format_int(started_ms), 'WITHSCORES', 'LIMIT', 0, 2)
+  for i = 1, #expired, 2 do
+    remove_from_cache(service, expired[i], expired[i + 1])
+  end
+  redis.call('ZADD', index, format_int(expires_ms), id .. ' ' .. format_int(size))
+  add_bytes(CACHED_BYTES, service, size, expires_ms)
+  update_rank(service)
+  redis.call('PEXPIRE', index, index_ttl_ms)
+  redis.call('PEXPIRE', CACHE_INDEX, index_ttl_ms)
+end
+
+-- Returns the bytes that the cache may hold: the unreserved part of the quota `limit`, unless Redis is nearly full.
+local function get_cache_capacity(limit)
+  local server = get_memory()
+  if not memory_for_cache then -- only once, because `fill` does not reflect this call's changes
+    memory_for_cache = get_usage(CACHED_BYTES) + (CACHE_FILL - server.fill) * server.scale * DEFAULT_MAXMEMORY
+  end
+  return math.min(limit * server.scale - get_usage(RESERVED_BYTES), memory_for_cache)
+end
+
+-- Evicts responses until the cache holds at most `max_bytes`, and returns whether it does. The service with the most
+-- cached bytes loses its oldest response first, so that a busy service cannot displace a quiet one.
+local function shrink_cache(max_bytes)
+  while get_usage(CACHED_BYTES) > max_bytes do
+    local service = redis.call('ZRANGE', CACHE_INDEX, -1, -1)[1]
+    if not service or eviction_count == MAX_EVICTIONS then
+      return false
+    end
+    eviction_count = eviction_count + 1
+    local entry, expires_ms = unpack(redis.call('ZRANGE', CACHE_INDEX .. ':' .. service, 0, 0, 'WITHSCORES'))
+    if entry then
+      remove_from_cache(service, entry, expires_ms)
+      update_rank(service)
+    else
+      redis.call('ZREM', CACHE_INDEX, service)
+    end
+  end
+  return true
+end
