@@ -66,7 +66,6 @@ class ServiceTimes:
     busy_squares: float = 0.0
     """Sum of the squared service times, for computing their variance."""
     failed_count: float = 0.0
-    last_failed_at: float | None = None
     first_in_flight_at: float | None = None
     """When messages were first seen in flight. Set only until the first message completes."""
     recent_samples: tuple[ThroughputSample, ...] = ()

@@ -122,17 +122,11 @@ def _accumulate(
         previous_value = 0.0 if previous_sample is None else getattr(previous_sample, name)
         return 0.0 if value is None or previous_value is None else max(0.0, value - previous_value) * weight
 
-    last_failed_at = sample.at if get_increase("failed") else service_times.last_failed_at
-    # Failures are fast, so a few slow successes would take many minutes to outweigh those of a past incident.
-    has_recovered = (
-        get_increase("handled") and last_failed_at is not None and sample.at - last_failed_at > DECAY_SECONDS
-    )
     return ServiceTimes(
         message_count=service_times.message_count * decay + get_increase("handled"),
         busy_seconds=service_times.busy_seconds * decay + get_increase("busy_seconds"),
         busy_squares=service_times.busy_squares * decay + get_increase("busy_squares"),
-        failed_count=0.0 if has_recovered else service_times.failed_count * decay + get_increase("failed"),
-        last_failed_at=last_failed_at,
+        failed_count=service_times.failed_count * decay + get_increase("failed"),
         first_in_flight_at=service_times.first_in_flight_at,
         recent_samples=service_times.recent_samples,
         stream_seconds=service_times.stream_seconds * decay + get_increase("stream_seconds"),

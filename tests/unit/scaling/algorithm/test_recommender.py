@@ -232,15 +232,6 @@ def test_high_failure_ratio_caps_scale_up() -> None:
     assert desired_and_limit(some) == desired_and_limit(none)
 
 
-def test_past_failures_stop_capping_a_slow_service_after_a_minute_of_successes() -> None:
-    group = SimulatedGroup(WIDE_POLICY, replicas=1, ready=1, in_flight=1, waiting=3000)
-    assert group.take_sample(dequeued=200, failure_ratio=1.0).terms["failing"] == 1
-
-    decisions = [group.take_sample(dequeued=1) for _ in range(round(70 / SAMPLE_INTERVAL_SECONDS))]
-
-    assert not decisions[-1].terms.get("failing")
-
-
 def test_replicas_processing_long_running_messages_are_not_removed() -> None:
     """Each of six replicas is processing a ten-minute message, and nothing has arrived for five minutes."""
     group = SimulatedGroup(replicas=6, ready=6, in_flight=6, **counters_for_service_time(600.0))
