@@ -67,8 +67,11 @@ class LoadReporter:
 
     def _count_slots(self, app_concurrency: int) -> int:
         """Return how many messages the app can work on at once."""
-        slots = min(app_concurrency, self.status.receiver.admission.adaptive_call_limit)
-        slow_job_limit = self.status.receiver.admission.limit_during_slow_jobs
+        admission = self.status.receiver.admission
+        slots = min(app_concurrency, admission.adaptive_call_limit)
+        if admission.adaptive_limit.is_saturated:
+            slots = min(slots, admission.adaptive_limit.job_limit)
+        slow_job_limit = admission.limit_during_slow_jobs
         return slots if slow_job_limit is None else min(slots, slow_job_limit)
 
     def _collect_inbound_stats(self) -> dict[str, InboundStats]:

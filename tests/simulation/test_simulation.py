@@ -22,6 +22,11 @@ SCENARIOS = [
     Scenario.parse(seed=24, options="calls,grpc,peers,peer-faults,rollout"),
     Scenario.parse(seed=23, options="calls,jobs,slow,autoscaler,autoscaler-restart"),
     Scenario.parse(seed=0, options="node-loss"),
+    Scenario.parse(seed=3, options="jobs,slow,cancel,node-drain"),
+    Scenario.parse(
+        seed=910003, options="failing-dependency,failing-instance,jobs,kill,restart,slow,tenant-concurrency"
+    ),
+    choose_scenario(27),  # a serial app's backlog adds replicas
     Scenario.parse(seed=183, options="calls,app-crash,overload"),
     Scenario.parse(seed=26, options="schedules,schedule-edits,control-restarts,redis-outage"),
 ]
@@ -37,7 +42,9 @@ def pool() -> Iterator[Executor]:
 @pytest.mark.parametrize(
     "scenario",
     [
-        pytest.param(each, marks=[] if each.seed in FAST_SEEDS else pytest.mark.slow, id=str(each.seed))
+        pytest.param(
+            each, marks=[] if each in map(choose_scenario, FAST_SEEDS) else pytest.mark.slow, id=str(each.seed)
+        )
         for each in SCENARIOS
     ],
 )

@@ -90,6 +90,11 @@ class AdaptiveConcurrencyLimit:
         """The limit for jobs and events, or None if it has not been measured or equals `max_concurrency`."""
         return self.job_limit if self._cost is not None and self.job_limit < self._max_concurrency else None
 
+    @property
+    def is_saturated(self) -> bool:
+        """Whether `job_limit` is reached, and is not merely in slow start: the latest request has queued in the app."""
+        return not self.has_capacity and self._last_contended_at >= self._silent_since
+
     def assume_full_parallelism(self) -> None:
         """Skip slow start, and forget any overload."""
         self._job_parallelism = float(self._max_concurrency)
