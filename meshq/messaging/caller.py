@@ -2,12 +2,11 @@
 
 A *job* is a call that is stored durably and run later; its `Call.durable` is set. `Caller._start` finds the route,
 assigns the ID and hands the call to the middleware stack (stacks.py). `Caller._finish` awaits the outcome and responds
-to the client. The first calls to a service wait until its registry data has been loaded.
+to the client. The first calls to a service wait until its registry data has been loaded, or until their deadline.
 """
 
 import asyncio
 import logging
-import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
@@ -19,7 +18,7 @@ from meshq.core.delivery.idempotency import derive_job_proof, should_deduplicate
 from meshq.core.delivery.results import make_job_id
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import HttpResponse, get_error_code
-from meshq.core.protocol.call import Call, JobOptions, without_headers_and_body
+from meshq.core.protocol.call import Call, JobOptions, get_server_wait_seconds, without_headers_and_body
 from meshq.core.protocol.job_ids import make_nonce
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.registry.request_stats import NoReplyKey
@@ -30,14 +29,23 @@ from meshq.core.traffic.sinks import ExternalWorker
 from meshq.interfaces import StreamUndecidedError
 from meshq.messaging.calls.client import CallWithdrawnError, RequestReplyClient
 from meshq.messaging.calls.table import MAX_PENDING_CALLS
-from meshq.messaging.message import DEADLINE_PASSED_PROBLEM, OutboundCall, SendCall, build_job_request
+from meshq.messaging.message import (
+    DEADLINE_PASSED_PROBLEM,
+    DEFAULT_WAIT,
+    ClientWait,
+    OutboundCall,
+    SendCall,
+    build_job_request,
+)
 from meshq.messaging.mirror import send_mirrored_call
 from meshq.messaging.route_lookup import ServiceLoader
 from meshq.messaging.sender import Sender
-from meshq.runtime.tasks import BackgroundTasks
+from meshq.runtime.tasks import BackgroundTasks, resolve_future
 
 logger = logging.getLogger(__name__)
 
+LOAD_RETRY_SECONDS = 0.5
+"""The pause between attempts to load the routes for which calls are waiting."""
 _OUT_OF_CPU_RESPONSE = Problem(
     Code.OVERLOADED, "the calling sidecar is out of CPU: send fewer calls, give it more CPU, or add replicas"
 ).as_response()
@@ -51,9 +59,13 @@ class _HttpClient:
         self.is_connected = True
         self.task: asyncio.Task[None] | None = None
         """The task to cancel on a disconnect. None for a job without `wait`, which is sent regardless."""
+        self.disconnected: asyncio.Future[None] | None = None
+        """For a job, the future of its `ClientWait`."""
 
     def disconnect(self) -> None:
         self.is_connected = False
+        if self.disconnected is not None:
+            resolve_future(self.disconnected, result=None)
         # The cancellation is deferred, because a task that is cancelled before its first step cannot clean up.
         if self.task is not None:
             self.task.get_loop().call_soon(self.task.cancel)
@@ -62,12 +74,8 @@ class _HttpClient:
 class _UnroutedCall(Struct, frozen=True):
     call: Call
     arrived_at: float
-    deadline_timer: asyncio.TimerHandle | None
+    deadline_timer: asyncio.TimerHandle
     body_reservation: MemoryReservation
-
-    def cancel_timer(self) -> None:
-        if self.deadline_timer is not None:
-            self.deadline_timer.cancel()
 
 
 class _CallIdentity(Struct, frozen=True):
@@ -103,6 +111,8 @@ class Caller:
         self.load_service = ServiceLoader(sender, request_reply_client, tasks).load
         self._unrouted: dict[str, dict[_HttpClient, _UnroutedCall]] = {}
         """The calls that wait for their service's registry data, by service, in order of arrival."""
+        self._load_problems: dict[str, Problem] = {}
+        """For each service in `_unrouted` whose data could not be loaded, the error for calls that time out."""
         self._shed_counts: Counter[Address] = Counter()
         """The calls that were shed in this event-loop iteration. Each address is routed once, for the statistics."""
 
@@ -110,13 +120,16 @@ class Caller:
         """Send a call, and pass its response to `on_response` later.
 
         Returns:
-            A function to call if the client disconnects. `on_response` is then not called. A job is still delivered,
-            and a request-reply call is cancelled.
+            A function to call if the client disconnects. `on_response` is then not called. A request-reply call
+            is cancelled. A job is still sent, unless it has to wait for a server.
         """
         client = _HttpClient(on_response)
+        if call.durable is not None:
+            client.disconnected = asyncio.get_running_loop().create_future()
         address = call.address
         is_known = self.sender.snapshots.snapshot.scope.keeps(address.service) or self._routes.is_worker(address)
-        if not is_known or address.service in self._unrouted:
+        skips_routes = address.service in self._load_problems and _names_queue(address)
+        if (not is_known or address.service in self._unrouted) and not skips_routes:
             return self._start_when_loaded(call, client)
         self._start_task(call, client)
         return client.disconnect
@@ -136,7 +149,8 @@ class Caller:
         waiting = self._unrouted[service]
         memory = self.sender.memory.outbound
         size = len(call.body or b"") - count_large_body_bytes(call.body)
-        if len(waiting) < MAX_PENDING_CALLS and not memory.is_exhausted:
+        waiting_count = sum(map(len, self._unrouted.values()))
+        if waiting_count < MAX_PENDING_CALLS and not memory.is_exhausted:
             waiting[client] = _UnroutedCall(
                 call,
                 self.sender.clock.monotonic(),
@@ -144,44 +158,54 @@ class Caller:
                 MemoryReservation(memory, size),
             )
         else:
-            detail = f"{len(waiting)} calls are already waiting for the routes of {call.address}"
+            detail = f"{waiting_count} calls are already waiting for the routes of their services"
             self._start_task(call, client, Problem(Code.OVERLOADED, detail))
         is_job = call.durable is not None
 
         def disconnect() -> None:
             client.disconnect()
             if not is_job and client in waiting:
-                waiting.pop(client).cancel_timer()
+                waiting.pop(client).deadline_timer.cancel()
 
         return disconnect
 
-    def _start_deadline_timer(self, call: Call, client: _HttpClient) -> asyncio.TimerHandle | None:
+    def _start_deadline_timer(self, call: Call, client: _HttpClient) -> asyncio.TimerHandle:
         """Enforce an unrouted call's own timeout or deadline. That of its route policy is not known yet."""
-        timeout_ms = call.timeout_ms or math.inf
-        if call.deadline_ms is not None:
-            timeout_ms = min(timeout_ms, call.deadline_ms - self.sender.clock.mesh_ms())
-        if call.durable is not None or timeout_ms == math.inf:
-            return None
+        service = call.address.service
 
         def expire() -> None:
-            unrouted = self._unrouted[call.address.service].pop(client)
-            self._start_task(call, client, DEADLINE_PASSED_PROBLEM, unrouted.arrived_at)
+            self._start_unrouted(service, client, self._load_problems.get(service, DEADLINE_PASSED_PROBLEM))
 
-        return asyncio.get_running_loop().call_later(timeout_ms / 1000, expire)
+        seconds = get_server_wait_seconds(call.timeout_ms, call.deadline_ms, self.sender.clock.mesh_ms())
+        return asyncio.get_running_loop().call_later(seconds, expire)
 
     async def _load_and_start(self, service: str) -> None:
+        """Try to load a service's routes for as long as calls wait for them."""
+        waiting = self._unrouted[service]
         try:
-            problem = await self.load_service(service)
+            while waiting:
+                problem = await self.load_service(service)
+                is_final = problem is None or problem.code is not Code.UNAVAILABLE
+                for client in list(waiting):
+                    if _names_queue(waiting[client].call.address):
+                        self._start_unrouted(service, client, problem=None)
+                    elif is_final or not client.is_connected:
+                        self._start_unrouted(service, client, problem)
+                if problem is not None and waiting:
+                    self._load_problems[service] = problem
+                    await asyncio.sleep(LOAD_RETRY_SECONDS)
         finally:
-            waiting = self._unrouted.pop(service)
+            del self._unrouted[service]
+            self._load_problems.pop(service, None)
             for unrouted in waiting.values():
-                unrouted.cancel_timer()
-        for client in list(waiting):
-            unrouted = waiting.pop(client)
-            unrouted.body_reservation.resize(size=0)  # the pending call counts it from now on
-            selector = unrouted.call.address.selector
-            names_queue = selector is not None and selector.major is not None  # and the receiver enforces `allow`
-            self._start_task(unrouted.call, client, None if names_queue else problem, unrouted.arrived_at)
+                unrouted.deadline_timer.cancel()
+
+    def _start_unrouted(self, service: str, client: _HttpClient, problem: Problem | None) -> None:
+        """End a call's wait for its routes: send it, or fail it with `problem`."""
+        unrouted = self._unrouted[service].pop(client)
+        unrouted.deadline_timer.cancel()
+        unrouted.body_reservation.resize(size=0)  # the pending call counts it from now on
+        self._start_task(unrouted.call, client, problem, unrouted.arrived_at)
 
     async def call_captured(self, call: Call) -> HttpResponse:
         """Send a call that was captured on its way to a Kubernetes Service, and await its response in this task.
@@ -280,6 +304,7 @@ class Caller:
             mirror_topic=mirror_topic,
             proof=identity.proof,
             submission=identity.submission,
+            wait=DEFAULT_WAIT if call.durable is None else self._get_job_wait(call, client, arrived_at=now),
         )
         try:
             response = self._send(message)
@@ -287,6 +312,13 @@ class Caller:
             return self._finish(without_headers_and_body(call), call_id, client, started_at=now, outcome=error.problem)
         call = without_headers_and_body(call)
         return self._finish(call, call_id, client, started_at=now, outcome=response, route=route)
+
+    def _get_job_wait(self, call: Call, client: _HttpClient, arrived_at: float) -> ClientWait:
+        """Return what remains of the client's time after any wait for the job's routes."""
+        clock = self.sender.clock
+        waited_ms = int(1000 * (clock.monotonic() - arrived_at))
+        total_seconds = get_server_wait_seconds(call.timeout_ms, call.deadline_ms, clock.mesh_ms() - waited_ms)
+        return ClientWait(total_seconds - waited_ms / 1000, client.disconnected)
 
     def _identify_job(self, call: Call, route: Route, job: JobOptions) -> _CallIdentity:
         """Return a random identity, or one whose ID is the same for each submission with the job's idempotency key.
@@ -353,3 +385,8 @@ class Caller:
             response=None if call.durable else response,
         )
         client.on_response(response)
+
+
+def _names_queue(address: Address) -> bool:
+    """Return whether a call can be sent without its service's routes. The receiver then enforces `allow`."""
+    return address.selector is not None and address.selector.major is not None

@@ -1,5 +1,6 @@
 """The immutable messages that pass through the outbound middleware (stacks.py), and the requests built from them."""
 
+import asyncio
 from enum import Enum
 
 from msgspec import Struct
@@ -15,6 +16,17 @@ from meshq.core.traffic.routing import Route
 from meshq.messaging.handler import Handler
 
 DEADLINE_PASSED_PROBLEM = Problem(Code.DEADLINE, "the deadline had passed before the call was sent", retryable=False)
+
+
+class ClientWait(Struct, frozen=True):
+    """How long the client of a job or an event waits for the broker to accept it."""
+
+    seconds: float = DEFAULT_TIMEOUT_MS / 1000
+    disconnected: asyncio.Future[None] | None = None
+    """Resolved if the client disconnects. The message is then still published, but not retried."""
+
+
+DEFAULT_WAIT = ClientWait()
 
 
 class OutboundCall(Struct, frozen=True, kw_only=True):
@@ -33,6 +45,8 @@ class OutboundCall(Struct, frozen=True, kw_only=True):
     """A random value that tells apart the submissions of a job with an idempotency key, which share an ID."""
     lineage: Lineage | None = None
     """The parent and root of a job that another job has sent."""
+    wait: ClientWait = DEFAULT_WAIT
+    """Applies only to a job."""
 
 
 def get_timeout_ms(message: OutboundCall, now_ms: int) -> int:
@@ -114,6 +128,7 @@ class DurableMessage(Struct, frozen=True, kw_only=True):
     service: str = ""
     """The called service; "" for an event."""
     mirror_topic: str = ""
+    wait: ClientWait = DEFAULT_WAIT
 
 
 class Acceptance(Enum):

@@ -12,12 +12,6 @@ from meshq.interfaces import Broker, BrokerState, Clock, Publication, PublishOut
 from meshq.messaging.denial_cache import DenialCache
 from meshq.runtime.tasks import noop, resolve_future
 
-MAX_OUTAGE_WAIT_SECONDS = 12.0
-"""How long new messages wait after the broker stopped accepting any. From then on, they fail immediately.
-
-Recovery from the loss of a broker node may take 15 s, of which detecting it takes 3 s. Connecting to another node is
-quick, but that node stalls declarations during its leader elections, and new channels during its DNS lookups.
-"""
 MIN_FULL_BACKOFF_SECONDS = 0.05
 MAX_FULL_BACKOFF_SECONDS = 1.0
 """The longest backoff of a message that waits because too many are in flight. Each confirm also ends one wait."""
@@ -29,10 +23,7 @@ class RetryWindow(NamedTuple):
     """Which outcomes of publishing are retried, for how long, and with which exponential backoff."""
 
     seconds: Mapping[PublishOutcome, float]
-    """For how long each outcome is retried. An outcome that is not listed is final.
-
-    The time counts from the first attempt, or for UNAVAILABLE from the start of the outage.
-    """
+    """For how long after the first attempt each outcome is retried. An outcome that is not listed is final."""
     min_backoff_seconds: float = 0.1
     max_backoff_seconds: float = 1.0
 
@@ -55,7 +46,7 @@ class Publisher:
         self.broker = broker
         self.denials = DenialCache(clock)
         self._clock = clock
-        self._unavailable_since = None if broker.state.can_publish else clock.monotonic()
+        self._can_publish = broker.state.can_publish
         self._waiting_for_capacity: dict[asyncio.Future[None], None] = {}
         """One future for each message that got FULL, oldest first. Resolving it ends the backoff early."""
         self._waiting_for_retry: dict[asyncio.Future[None], None] = {}
@@ -84,9 +75,23 @@ class Publisher:
         return outcome
 
     async def publish(
-        self, publication: Publication, retry: RetryWindow, on_confirm: Callable[[], None] = noop
+        self,
+        publication: Publication,
+        retry: RetryWindow,
+        on_confirm: Callable[[], None] = noop,
+        *,
+        outcomes: list[PublishOutcome] | None = None,
+        abandoned: asyncio.Future[None] | None = None,
     ) -> list[PublishOutcome]:
         """Like `publish_once`, but retry until an outcome is final or its window has ended.
+
+        Args:
+            publication: The message.
+            retry: The outcomes to retry.
+            on_confirm: As for `publish_once`.
+            outcomes: The list to fill and return, for a caller that needs it after a cancellation. An attempt that
+                awaits its confirm is listed as UNKNOWN.
+            abandoned: Ends the retries when it is resolved.
 
         Returns:
             The distinct outcomes of the attempts, with the latest one last.
@@ -94,30 +99,35 @@ class Publisher:
         started_at = self._clock.monotonic()
         retry_until = started_at
         retry_count = 0
-        outcome = await self.publish_once(publication, on_confirm)
-        outcomes = [outcome]
-        while outcome is not PublishOutcome.CONFIRMED and outcome in retry.seconds:
-            window_start = started_at
-            if outcome is PublishOutcome.UNAVAILABLE and self._unavailable_since is not None:
-                window_start = self._unavailable_since
-            retry_until = max(retry_until, window_start + retry.seconds[outcome])
-            remaining_seconds = retry_until - self._clock.monotonic()
-            may_retry = await self._back_off(outcome, retry, retry_count, remaining_seconds)
-            if not may_retry:
-                break
-            retry_count += 1
-            if outcome.is_unknown:
-                publication = publication.as_copy()
+        if outcomes is None:
+            outcomes = []
+        while True:
+            outcomes.append(PublishOutcome.UNKNOWN)
             outcome = await self.publish_once(publication, on_confirm)
+            outcomes.pop()
             if outcome in outcomes:
                 outcomes.remove(outcome)
             outcomes.append(outcome)
-        return outcomes
+            if outcome is PublishOutcome.CONFIRMED or outcome not in retry.seconds:
+                return outcomes
+            retry_until = max(retry_until, started_at + retry.seconds[outcome])
+            remaining_seconds = retry_until - self._clock.monotonic()
+            may_retry = await self._back_off(outcome, retry, retry_count, remaining_seconds, abandoned)
+            if not may_retry:
+                return outcomes
+            retry_count += 1
+            if outcome.is_unknown:
+                publication = publication.as_copy()
 
     async def _back_off(
-        self, outcome: PublishOutcome, retry: RetryWindow, retry_count: int, max_seconds: float
+        self,
+        outcome: PublishOutcome,
+        retry: RetryWindow,
+        retry_count: int,
+        max_seconds: float,
+        abandoned: asyncio.Future[None] | None,
     ) -> bool:
-        """Wait until another attempt is due. Return False if `max_seconds` pass first."""
+        """Wait until another attempt is due. Return False if `max_seconds` pass or `abandoned` is resolved first."""
         if max_seconds <= 0:
             return False
         if outcome is PublishOutcome.FULL:
@@ -127,15 +137,18 @@ class Publisher:
         else:
             waiters = self._waiting_for_retry
             seconds = backoff_seconds(retry_count, retry.min_backoff_seconds, retry.max_backoff_seconds)
-        if self._unavailable_since is not None:
+        if not self._can_publish:
             seconds = OUTAGE_BACKOFF_SECONDS
         woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiters[woken] = None
+        futures = [woken] if abandoned is None else [woken, abandoned]
         try:
-            await asyncio.wait([woken], timeout=min(seconds, max_seconds))
+            done, _ = await asyncio.wait(
+                futures, timeout=min(seconds, max_seconds), return_when=asyncio.FIRST_COMPLETED
+            )
         finally:
             waiters.pop(woken, None)
-        return woken.done() or seconds < max_seconds
+        return abandoned not in done and (woken.done() or seconds < max_seconds)
 
     def _on_outcome(
         self, future: asyncio.Future[PublishOutcome], on_confirm: Callable[[], None], outcome: PublishOutcome
@@ -150,10 +163,8 @@ class Publisher:
             resolve_future(woken, result=None)
 
     def _on_broker_state(self, state: BrokerState) -> None:
-        if not state.can_publish:
-            if self._unavailable_since is None:
-                self._unavailable_since = self._clock.monotonic()
-        elif self._unavailable_since is not None:
-            self._unavailable_since = None
+        has_recovered = state.can_publish and not self._can_publish
+        self._can_publish = state.can_publish
+        if has_recovered:
             for woken in [*self._waiting_for_retry, *self._waiting_for_capacity]:
                 resolve_future(woken, result=None)

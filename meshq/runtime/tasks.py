@@ -52,25 +52,25 @@ class TimeLimit:
 
 
 class SharedTimeLimit:
-    """The same time limit for many tasks, on one timer: `with limit:` raises TimeoutError after `seconds`.
+    """The same time limit for many tasks, on one timer: `async with limit:` raises TimeoutError after `seconds`.
 
     `asyncio.timeout` for each message would cost about a tenth of the sidecar's CPU time.
     """
 
     def __init__(self, seconds: float) -> None:
-        self._seconds = seconds
+        self.seconds = seconds
         self._deadlines: dict[Any, float] = {}
         """Maps each task in the block to its deadline, earliest first."""
         self._timer: asyncio.TimerHandle | None = None
 
-    def __enter__(self) -> None:
+    async def __aenter__(self) -> None:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._seconds
+        deadline = loop.time() + self.seconds
         self._deadlines[asyncio.current_task(loop)] = deadline
         if self._timer is None:
             self._timer = loop.call_at(deadline, self._expire, deadline)
 
-    def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
+    async def __aexit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
         task: Any = asyncio.current_task()
         if self._deadlines.pop(task, None) is not None:
             return

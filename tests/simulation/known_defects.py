@@ -7,12 +7,9 @@ therefore fails `test_known_defect_still_occurs` until the entry is deleted.
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tests.simulation import analysis, invariants
+from tests.simulation import invariants
 from tests.simulation.analysis import (
-    BROKER_DOWN,
-    BROKER_FAULTS,
     LEASE_SECONDS,
-    PROPAGATION_SECONDS,
     REDIS_DOWN,
 )
 from tests.simulation.history import History
@@ -40,28 +37,6 @@ def known_defect(*checks: Check, seed: int, options: str) -> Callable[[Explanati
     return register
 
 
-@known_defect(invariants.error_has_cause, invariants.captured_call_works, seed=1, options="calls,jobs,broker-outage")
-def wait_for_a_server_ends_before_the_deadline(history: History, finding: Finding) -> bool:
-    """Fixed timeouts end a request's wait for the broker, or for Redis if it needs routes or an idempotency key."""
-    message = finding.message
-    submission = finding.submission
-    may_pass_through = message.kind == "captured" and not history.scenario.has("strict")
-    if submission.error != "unavailable" or may_pass_through:
-        return False
-    since = finding.at - PROPAGATION_SECONDS
-    broker_faults = BROKER_FAULTS if message.is_durable else BROKER_DOWN
-    sender_lacks_broker = history.had(broker_faults, since, finding.at, pods=[submission.sender])
-    sender_lacks_redis = history.had(REDIS_DOWN, since, finding.at, pods=[submission.sender])
-    receiver_lacks_redis = history.had(
-        REDIS_DOWN, submission.sent_at, finding.at, pods=history.list_pods(message.service)
-    )
-    return (
-        (sender_lacks_broker and not analysis.has_spool(history, message))
-        or (sender_lacks_redis and analysis.is_first_use(history, message, submission))
-        or (receiver_lacks_redis and message.has_idempotency_key and not message.is_durable)
-    )
-
-
 @known_defect(
     invariants.error_has_cause,
     invariants.captured_call_works,
@@ -77,14 +52,6 @@ def reply_is_lost_in_a_node_drain(history: History, finding: Finding) -> bool:
         if attempt.status and attempt.replica.gone_at <= finding.at and any(cut.is_planned for cut in cuts):
             return True
     return False
-
-
-@known_defect(invariants.captured_call_works, seed=3, options="capture,node-drain")
-def captured_call_fails_on_a_stale_table(history: History, finding: Finding) -> bool:
-    """Without Redis, a caller does not learn of a replacement pod. It neither waits for one nor tries the cluster IP."""
-    call = finding.message
-    lacks_redis = history.had(REDIS_DOWN, call.sent_at - PROPAGATION_SECONDS, finding.at, pods=call.pods)
-    return finding.submission.error == "no-instance" and lacks_redis
 
 
 @known_defect(

@@ -383,6 +383,14 @@ def parse_async_header(control_headers: ControlHeaders) -> Preferences | None:
     return Preferences(respond_async=True, wait_seconds=wait_seconds)
 
 
+def get_server_wait_seconds(timeout_ms: int | None, deadline_ms: int | None, now_ms: int) -> float:
+    """Return how long a request with this `Meshq-Timeout` and `Meshq-Deadline` waits for the broker or Redis."""
+    wait_ms = timeout_ms or DEFAULT_TIMEOUT_MS
+    if deadline_ms is not None:
+        wait_ms = min(wait_ms, deadline_ms - now_ms)
+    return wait_ms / 1000
+
+
 def parse_timeout_header(control_headers: ControlHeaders) -> int | None:
     """Return `Meshq-Timeout` in milliseconds, or None if it is absent."""
     value = control_headers.get(b"meshq-timeout")

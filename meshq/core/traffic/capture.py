@@ -15,7 +15,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from meshq.core.registry.capture import CaptureCaller, ServicePort
-from meshq.core.registry.instances import LIVE_STATES, Instance, InstanceState, Snapshot
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, LIVE_STATES, Instance, InstanceState, Snapshot
 from meshq.core.registry.route_policy import WhenAbsent
 
 REPLACEMENT_WAIT_MS = 30_000
@@ -27,7 +27,7 @@ class Path(Enum):
 
     MESH = auto()
     PASSTHROUGH = auto()
-    WAIT = auto()  # at the caller, until the service has a queue, or the capture table reflects its allow list
+    WAIT = auto()  # at the caller, until the service has a queue, or the capture table is up to date
     FAIL = auto()
 
 
@@ -151,6 +151,10 @@ def should_wait_for_pod(snapshot: Snapshot, port: ServicePort, now_ms: int) -> b
     )
 
 
+def lacks_registry(snapshot: Snapshot) -> bool:
+    return snapshot.stale or snapshot is EMPTY_SNAPSHOT
+
+
 def is_paused(snapshot: Snapshot, service: str) -> bool:
     states = {instance.state for instance in snapshot.get_instances(service)}
     return InstanceState.PAUSED in states and InstanceState.READY not in states
@@ -166,9 +170,18 @@ def may_bypass_full_sidecar(snapshot: Snapshot, destination: Destination) -> boo
 
 
 def choose_path(
-    snapshot: Snapshot, destination: Destination, reach: Reach, *, has_broker: bool, may_wait: bool, is_new: bool
+    snapshot: Snapshot,
+    destination: Destination,
+    reach: Reach,
+    *,
+    has_broker: bool,
+    may_wait: bool,
+    is_new: bool,
+    was_refused: bool,
 ) -> Decision:
     """Choose the path of a request that no instance can have started.
+
+    The table can lag, so a request that may pass through fails only after its original destination has refused it.
 
     Args:
         snapshot: The caller's registry snapshot.
@@ -177,15 +190,18 @@ def choose_path(
         has_broker: Whether the broker is connected, and accepts messages.
         may_wait: The result of `should_wait_for_pod`, or True if the request has a `Meshq-Timeout`.
         is_new: Whether the request has neither waited nor been refused by its original destination.
+        was_refused: Whether the original destination has refused the request's latest attempt.
     """
     may_pass_through = not destination.mesh_only
     if destination.obstacle and destination.mesh_only == "allow":  # the table may not reflect the allow list yet
+        return Decision(Path.WAIT)
+    if destination.obstacle and destination.mesh_only and lacks_registry(snapshot):
         return Decision(Path.WAIT)
     if destination.obstacle:
         return Decision(Path.PASSTHROUGH if may_pass_through else Path.FAIL, destination.obstacle)
     if may_pass_through and not has_broker:
         # If the registry is unavailable too, as after meshq is uninstalled, `may_wait` rests on outdated data.
-        if is_new or (may_wait and not snapshot.stale):
+        if not was_refused or (may_wait and not snapshot.stale):
             return Decision(Path.PASSTHROUGH, "broker")
         return Decision(Path.FAIL, "no-ready-pod")
     # The table may lack a pod that has just become Ready, so a new request tries the cluster IP. Requests that have
@@ -193,7 +209,9 @@ def choose_path(
     if may_pass_through and is_new and reach is Reach.NONE:
         return Decision(Path.PASSTHROUGH, "no-ready-pod")
     if may_pass_through and reach is Reach.UNREACHABLE:
-        return Decision(Path.PASSTHROUGH, "unreachable") if is_new or may_wait else Decision(Path.FAIL, "no-ready-pod")
-    if not may_wait and reach in (Reach.NONE, Reach.DRAINING):
+        if may_wait or not was_refused:
+            return Decision(Path.PASSTHROUGH, "unreachable")
         return Decision(Path.FAIL, "no-ready-pod")
+    if not may_wait and reach in (Reach.NONE, Reach.DRAINING):
+        return Decision(Path.PASSTHROUGH if may_pass_through and not was_refused else Path.FAIL, "no-ready-pod")
     return Decision(Path.MESH if snapshot.has_queues(destination.port.service) else Path.WAIT)

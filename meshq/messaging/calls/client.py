@@ -159,10 +159,12 @@ class RequestReplyClient:
             return response
         except ProblemError as error:
             problem = error.problem
-            self.stats.record_failure(call, problem.code)
-            if problem is DEADLINE_PASSED:
-                self.stats.record_timeout(call)
+            has_expired = problem is DEADLINE_PASSED
+            if has_expired:
                 problem = problems.explain_timeout(call, self._sender)
+            self.stats.record_failure(call, problem.code)
+            if has_expired:
+                self.stats.record_timeout(call)
             else:
                 self.stats.record_holder_failure(call)
             return problem.as_response()

@@ -173,9 +173,7 @@ class Dispatcher:
         return self.find_other_route(call) is not None or self.check_overflow_call(call) is not None
 
     def check_overflow_call(self, call: PendingCall) -> Problem | None:
-        """Return an error if the broker has been unavailable for too long, or no version matches the selector now."""
-        if problem := self._outbox.check_outage(call):
-            return problem
+        """Return an error if no version matches the selector now."""
         if call.restriction.selector is None:
             return None
         if self._balancer.list_eligible(call.route.topic, call.restriction, self._clock.monotonic()):

@@ -26,7 +26,7 @@ from meshq.core.traffic.memory_budget import LARGE_BODY_BYTES, count_large_body_
 from meshq.messaging.calls import problems
 from meshq.messaging.calls.balancer import UNRESTRICTED, Restriction
 from meshq.messaging.calls.pending import PendingCall
-from meshq.messaging.message import OutboundCall, build_call_request, get_timeout_ms
+from meshq.messaging.message import DEADLINE_PASSED_PROBLEM, OutboundCall, build_call_request, get_timeout_ms
 from meshq.messaging.sender import Sender
 
 
@@ -54,8 +54,12 @@ class CallEncoder:
         waited_ms = int(1000 * (sender.clock.monotonic() - message.started_at))  # for its service's registry data
         arrival_ms = sender.clock.mesh_ms() - waited_ms
         timeout_ms = get_timeout_ms(message, arrival_ms)
+        if waited_ms >= timeout_ms:
+            raise ProblemError(DEADLINE_PASSED_PROBLEM)
         number = next(self.numbers)
         request = build_call_request(message, sender.service, arrival_ms, timeout_ms, number, reply_credit)
+        if waited_ms:
+            request = replace(request, remaining_ms=timeout_ms - waited_ms)
         if app_request.stream is not None:
             request = _with_streamed_body(request, app_request.stream)
 

@@ -78,6 +78,8 @@ class Hold:
     stream: Stream | None = None
     is_open_ended: bool = False
     """Whether the call's stream is exempt from the default idle timeout, as that of a gRPC call is."""
+    timeout_ms: int = 0
+    """The time that remained of the call's timeout when it was sent."""
 
 
 class _PendingClaim(NamedTuple):
@@ -266,6 +268,7 @@ class Holder:
             _, call_id, number = hold.key
             hold.stream = self.streams.open(call_id, self._get_address(number), (REPLIES_EXCHANGE, hold.reply_to))
             hold.stream.is_open_ended = hold.is_open_ended
+            hold.stream.call_timeout_ms = hold.timeout_ms
             hold.stream.on_close = lambda _: hold.on_reset()
         return hold.stream
 

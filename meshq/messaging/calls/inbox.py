@@ -303,6 +303,7 @@ class Inbox:
         stream = self.endpoint.open(call.id, frame.address, peer)
         self.streams[call.id] = stream
         stream.is_open_ended = call.is_open_ended
+        stream.call_timeout_ms = call.timeout_ms
         stream.on_head = partial(self._on_response_head, stream, call.route.topic, body)
         stream.on_close = partial(self._on_stream_closed, call.id, call.route.topic)
         if body is not None and not body.is_tunnel:

@@ -1,22 +1,15 @@
 """Publishes calls to their queues, and lets them wait in order while the broker accepts no messages.
 
 A call that cannot be published is listed in `blocked_calls`, and its coroutine waits. The blocked calls are woken,
-oldest first, when the broker recovers. They are also woken once the outage has lasted `MAX_OUTAGE_WAIT_SECONDS`, so
-that those that were never sent can fail.
+oldest first, when the broker recovers. Only a call's deadline ends its wait, and `CallTable` bounds their number.
 """
 
-import asyncio
 from collections.abc import Callable
 
-from meshq.core.errors import Problem, ProblemError
+from meshq.core.errors import ProblemError
 from meshq.interfaces import BrokerState, Publication
-from meshq.messaging.calls import problems
 from meshq.messaging.calls.pending import DEADLINE_PASSED, AwaitedCall, Signal
-from meshq.messaging.publisher import MAX_OUTAGE_WAIT_SECONDS
 from meshq.messaging.sender import Sender
-
-TIMER_RESOLUTION_SECONDS = 0.002
-"""How early a timer may fire. A call that is woken that early must still give up."""
 
 
 class Outbox:
@@ -41,8 +34,7 @@ class Outbox:
             build_publication: Takes the milliseconds until the call's deadline.
 
         Raises:
-            ProblemError: The deadline has passed, or the call has never been sent and the outage has lasted
-                `MAX_OUTAGE_WAIT_SECONDS`.
+            ProblemError: The deadline has passed.
         """
         sender = self._sender
         remaining_ms = call.deadline_ms - sender.clock.mesh_ms()
@@ -56,19 +48,8 @@ class Outbox:
                 call.is_sent = True
                 return True
         self.record_outage()
-        if problem := self.check_outage(call):
-            raise ProblemError(problem)
         self.blocked_calls[call] = None
         return False
-
-    def check_outage(self, call: AwaitedCall) -> Problem | None:
-        """Return an error if the call has never been sent, and an outage has lasted `MAX_OUTAGE_WAIT_SECONDS`."""
-        if self._blocked_since is None or call.is_sent:
-            return None
-        gives_up_at = self._blocked_since + MAX_OUTAGE_WAIT_SECONDS - TIMER_RESOLUTION_SECONDS
-        if self._sender.clock.monotonic() < gives_up_at:
-            return None
-        return problems.explain_blocked_broker(self._sender.broker.state)
 
     def forget(self, call: AwaitedCall) -> None:
         self.blocked_calls.pop(call, None)
@@ -77,16 +58,12 @@ class Outbox:
         """Record that the broker accepts no messages, and return the monotonic time at which that began."""
         if self._blocked_since is None:
             self._blocked_since = self._sender.clock.monotonic()
-            asyncio.get_running_loop().call_later(MAX_OUTAGE_WAIT_SECONDS, self._wake_blocked_calls)
         return self._blocked_since
 
     def _on_broker_state(self, state: BrokerState) -> None:
         if state.can_publish and self._sender.broker.reply_to:
             self._blocked_since = None
-            self._wake_blocked_calls()
+            for call in self.blocked_calls:
+                call.post(Signal.BROKER_CHANGED)
         else:
             self.record_outage()
-
-    def _wake_blocked_calls(self) -> None:
-        for call in self.blocked_calls:
-            call.post(Signal.BROKER_CHANGED)

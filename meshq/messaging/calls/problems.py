@@ -5,7 +5,6 @@ import math
 from meshq.core.errors import Code, Problem
 from meshq.core.names import format_topic
 from meshq.core.registry.instances import InstanceState, Snapshot, is_in_panic_mode
-from meshq.interfaces import BrokerState
 from meshq.messaging.calls.pending import AwaitedCall, PendingCall
 from meshq.messaging.sender import Sender
 
@@ -22,17 +21,20 @@ STREAMED_BODY_UNSUPPORTED = Problem(
 )
 
 
-def explain_blocked_broker(state: BrokerState) -> Problem:
-    if state.can_publish and state.can_consume:
-        detail = "messages are being sent faster than the broker accepts them; the write buffer is full"
-        return Problem(Code.OVERLOADED, detail)
-    return Problem(Code.UNAVAILABLE, state.error or "the connection to the broker is not ready")
+def explain_missing_broker(sender: Sender) -> Problem:
+    """Return the error for a call that has waited for the broker until its deadline, and was never sent."""
+    return Problem(Code.UNAVAILABLE, sender.broker.state.error or "the connection to the broker is not ready")
 
 
 def explain_timeout(call: PendingCall, sender: Sender) -> Problem:
-    cause = sender.broker.state.error or _describe_missing_instances(call.service, sender.snapshots.snapshot)
-    if call.lacks_store_since < math.inf and not cause:
-        cause = "the call had to wait for Redis, which stores its Idempotency-Key"
+    if not (call.is_sent or sender.has_broker):
+        return explain_missing_broker(sender)
+    snapshot = sender.snapshots.snapshot
+    cause = sender.broker.state.error or _describe_missing_instances(call.service, snapshot)
+    if call.lacks_store_since < math.inf:
+        cause = cause or "the call had to wait for Redis, which stores its Idempotency-Key"
+    if snapshot.stale and call.holder is None:
+        cause = cause or "no instance took the call, and the registry is unavailable"
     if call.limits_only_waiting and call.holder is None:
         cause = cause or "no instance had room to start the call; add instances, or set Meshq-Timeout to wait longer"
     elif call.limits_only_waiting and not cause:

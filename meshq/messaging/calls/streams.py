@@ -21,6 +21,7 @@ from meshq.core.errors import Problem
 from meshq.core.grpc import find_status
 from meshq.core.http import filter_response_headers
 from meshq.core.protocol import frames
+from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS
 from meshq.core.protocol.frames import CallAddress
 from meshq.core.protocol.message_codec import encode
 from meshq.core.streams import CLIENT_DISCONNECTED, BodyStream, StreamOutcome, StreamSummary
@@ -58,9 +59,6 @@ KEEPALIVE_TICKS = 4
 RETRANSMIT_TICKS = 4
 PEER_TIMEOUT_TICKS = 20
 """10 s: longer than a peer usually needs to leave a failed broker node and reach another."""
-BROKER_TIMEOUT_TICKS = 40
-BUFFERED_TIMEOUT_TICKS = 120
-"""Replaces both timeouts while a stream is not live. It only frees the resources of a call whose caller has died."""
 BODY_TOO_LARGE_ERROR = "the body exceeds MESHQ_MAX_STREAM_BODY"
 CALLER_GONE = "the caller is no longer waiting for the response"
 """The reason of a reset that is a cancellation, as opposed to a failure."""
@@ -87,6 +85,7 @@ class Stream:
         on_head: On the caller's side, receives the start of the response.
         on_close: Called once with the reason for a reset, or with "" if the whole response has been transferred.
         last_progress_at: The monotonic time at which data last moved in either direction.
+        call_timeout_ms: The timeout of the stream's call.
         summary: How the stream ended. It is set before `on_close` is called.
     """
 
@@ -101,6 +100,7 @@ class Stream:
         self.is_closed = False
         self.has_head = False
         self.is_open_ended = False
+        self.call_timeout_ms = DEFAULT_TIMEOUT_MS
         self._opened_at = endpoint.clock.monotonic()
         self.last_progress_at = self._opened_at
         self._endpoint = endpoint
@@ -431,13 +431,25 @@ class Stream:
     # --- timeouts and closing -----------------------------------------------------------------------------------------
 
     @property
-    def is_live(self) -> bool:
-        """Whether an app or a client is partway through a body, and should therefore learn of a failure quickly.
+    def max_wait_ticks(self) -> int:
+        """How long the stream waits for the broker: as long as its call would.
 
-        Otherwise the call must survive what an unstreamed call survives. Its caller's probes detect a lost holder.
+        A timeout below the default does not shorten this, because it ends the call itself, and only until the response.
+        """
+        return math.ceil(max(self.call_timeout_ms, DEFAULT_TIMEOUT_MS) / 1000 / TICK_SECONDS)
+
+    @property
+    def is_live(self) -> bool:
+        """Whether a lost peer must be noticed quickly: partway through a response, or through a body of unknown length.
+
+        Otherwise the call must survive what an unstreamed call survives, and a silent peer may be waiting for the
+        broker. The caller's probes detect a lost holder.
         """
         incoming = self._incoming_body
         outgoing = self._outgoing_body
+        has_caller_got_head = self.has_head if self._endpoint.is_caller else self._acked_count > 0
+        if not has_caller_got_head and all(body is None or body.length is not None for body in (incoming, outgoing)):
+            return False
         is_reading = incoming is not None and not incoming.is_closed and self._collected_body_reservation is None
         has_uploaded = self._endpoint.is_caller and self._has_sent_end
         is_writing = outgoing is not None and not (outgoing.is_whole or has_uploaded)
@@ -451,7 +463,7 @@ class Stream:
         default_idle_timeout = math.inf if self.is_open_ended else DEFAULT_IDLE_TIMEOUT_SECONDS
         idle_timeout = self._endpoint.idle_timeout or default_idle_timeout
         awaits_data = self.has_head or (self._incoming_body is not None and self._incoming_body.is_starved)
-        timeout_ticks = PEER_TIMEOUT_TICKS if self.is_live else BUFFERED_TIMEOUT_TICKS
+        timeout_ticks = PEER_TIMEOUT_TICKS if self.is_live else self.max_wait_ticks
         if self._ticks_since_received > timeout_ticks:
             self.time_out(f"the other sidecar has been silent for {timeout_ticks * TICK_SECONDS:g} s")
         elif awaits_data and now - self.last_progress_at >= idle_timeout:
@@ -728,7 +740,7 @@ class StreamEndpoint:
         self._disconnected_ticks = 0 if self._own_address else self._disconnected_ticks + 1
         now = self.clock.monotonic()
         for stream in list(self._streams):
-            timeout_ticks = BROKER_TIMEOUT_TICKS if stream.is_live else BUFFERED_TIMEOUT_TICKS
+            timeout_ticks = stream.max_wait_ticks
             if self._disconnected_ticks > timeout_ticks:
                 stream.time_out(f"the broker has been unavailable for {timeout_ticks * TICK_SECONDS:g} s")
             elif self._own_address and not stream.is_closed:

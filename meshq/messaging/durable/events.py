@@ -9,7 +9,7 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 from urllib.parse import unquote
 
@@ -26,7 +26,14 @@ from meshq.core.http import (
 )
 from meshq.core.names import EventAddress, InvalidNameError, parse_event, split_namespace
 from meshq.core.protocol import topology
-from meshq.core.protocol.call import parse_deadline_header, parse_delay_header, parse_key_header, parse_priority_header
+from meshq.core.protocol.call import (
+    get_server_wait_seconds,
+    parse_deadline_header,
+    parse_delay_header,
+    parse_key_header,
+    parse_priority_header,
+    parse_timeout_header,
+)
 from meshq.core.protocol.cloudevents import (
     AttributeDefaults,
     ContentMode,
@@ -41,9 +48,9 @@ from meshq.core.protocol.message import DurableOptions, Request
 from meshq.core.streams import BodyStream
 from meshq.interfaces import HttpExchange
 from meshq.messaging.durable.claim_check import WEBSOCKET_PROBLEM
-from meshq.messaging.message import Acceptance, DurableMessage, SendDurable, accepted_response
+from meshq.messaging.message import Acceptance, ClientWait, DurableMessage, SendDurable, accepted_response
 from meshq.messaging.sender import Sender
-from meshq.runtime.tasks import BackgroundTasks
+from meshq.runtime.tasks import BackgroundTasks, resolve_future
 
 PATH_PREFIX = b"/v1/publish/"
 
@@ -69,6 +76,7 @@ class _PublishContext(Struct, frozen=True, kw_only=True):
     ordering_key: str
     delay_seconds: int
     deadline_ms: int | None
+    wait: ClientWait
     priority: int | None
     is_idempotency_key_forwarded: bool
     """Whether the publishing app received the idempotency key from another service."""
@@ -96,12 +104,19 @@ class EventPublisher:
         self._event_source = f"/{name}".encode()
 
     def handle(self, exchange: HttpExchange, request_headers: SplitHeaders, target: bytes) -> None:
-        """Serve a publish request. Its events are published even if the client disconnects."""
-        response = self.publish(exchange.request, request_headers, target, self._namespace)
+        """Serve a publish request. If the client disconnects, its events are still published, but not retried."""
+        disconnected: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        response = self.publish(exchange.request, request_headers, target, self._namespace, disconnected)
+        exchange.on_disconnect(partial(resolve_future, disconnected, result=None))
         self._tasks.start(_respond(exchange, response), "publish an event")
 
     def publish(
-        self, request: HttpRequest, request_headers: SplitHeaders, target: bytes, namespace: str = ""
+        self,
+        request: HttpRequest,
+        request_headers: SplitHeaders,
+        target: bytes,
+        namespace: str = "",
+        disconnected: asyncio.Future[None] | None = None,
     ) -> Awaitable[HttpResponse]:
         """Parse an event or a batch of `namespace`, and return the future response.
 
@@ -112,7 +127,7 @@ class EventPublisher:
         if request.method != b"POST":
             return _reject_method()
         content_mode = detect_content_mode(get_header(request_headers.headers, b"content-type"))
-        context = self._build_context(address, request_headers)
+        context = self._build_context(address, request_headers, disconnected)
         # `Host` addressed this sidecar, not the subscribers.
         headers = [(b"Host", b"localhost")]
         headers += [(name, value) for name, value in request_headers.headers if name.lower() != b"host"]
@@ -184,7 +199,9 @@ class EventPublisher:
         _record_outcome(self._sender, context, event_id, outcome)
         return event_id, outcome
 
-    def _build_context(self, address: EventAddress, request_headers: SplitHeaders) -> _PublishContext:
+    def _build_context(
+        self, address: EventAddress, request_headers: SplitHeaders, disconnected: asyncio.Future[None] | None
+    ) -> _PublishContext:
         """Parse the Meshq-* headers. Raise `ProblemError` if one is invalid or the deadline has passed."""
         control_headers = request_headers.control_headers
         started_at = self._clock.monotonic()
@@ -201,6 +218,7 @@ class EventPublisher:
         if deadline_ms is not None and deadline_ms <= now_ms:
             detail = "the deadline had passed before the event was published"
             raise ProblemError(Problem(Code.DEADLINE, detail, retryable=False))
+        wait_seconds = get_server_wait_seconds(parse_timeout_header(control_headers), deadline_ms, now_ms)
         ordering_key = parse_key_header(control_headers)
         delay = parse_delay_header(control_headers)
         priority = parse_priority_header(control_headers)
@@ -216,6 +234,7 @@ class EventPublisher:
             ordering_key=ordering_key,
             delay_seconds=delay,
             deadline_ms=deadline_ms,
+            wait=ClientWait(wait_seconds, disconnected),
             priority=priority,
             is_idempotency_key_forwarded=is_idempotency_key_forwarded,
         )
@@ -256,6 +275,7 @@ class EventPublisher:
             destination=topology.Destination(exchange, routing_key, queue=""),
             priority=context.priority,
             stream=stream,
+            wait=context.wait,
         )
 
 

@@ -91,4 +91,4 @@ def publish(durable_sender: DurableSender, message: DurableMessage) -> Awaitable
         priority=message.priority,
         copy_body=encode(request.with_delivery(hops=1)) if request.durable.accepted_in_outage else None,
     )
-    return durable_sender.send(publication, request.key)
+    return durable_sender.send(publication, request.key, message.wait)

@@ -5,6 +5,7 @@ the broker later.
 """
 
 import asyncio
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -13,9 +14,9 @@ from typing import Protocol
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.traffic.limits import fits_broker_limit, request_too_large
 from meshq.interfaces import Publication, PublishOutcome, SpoolOutcome
-from meshq.messaging.message import Acceptance
+from meshq.messaging.message import DEFAULT_WAIT, Acceptance, ClientWait
 from meshq.messaging.ordering import KeyLocks
-from meshq.messaging.publisher import MAX_OUTAGE_WAIT_SECONDS, Publisher, RetryWindow
+from meshq.messaging.publisher import Publisher, RetryWindow
 from meshq.runtime.tasks import SharedTimeLimit, noop, resolve_future
 
 MAX_PENDING_MESSAGES = 10_000
@@ -25,15 +26,10 @@ SPOOL_AFTER_SECONDS = 10.0
 RETRY_BEFORE_SPOOLING = RetryWindow({PublishOutcome.REJECTED: 5.0, PublishOutcome.UNKNOWN: SPOOL_AFTER_SECONDS})
 """A queue leader election takes under 5 s, and under 10 s together with detecting a dead node."""
 RETRY_WITHOUT_SPOOL = RetryWindow(
-    {**RETRY_BEFORE_SPOOLING.seconds, PublishOutcome.UNAVAILABLE: MAX_OUTAGE_WAIT_SECONDS, PublishOutcome.FULL: 2.0}
+    dict.fromkeys([*RETRY_BEFORE_SPOOLING.seconds, PublishOutcome.UNAVAILABLE, PublishOutcome.FULL], math.inf)
 )
-
-MAX_PENDING_SECONDS = 30.0
-"""Maximum time that a message can wait for a publisher confirm or for the spool, before it fails.
-
-A missing confirm is usually reported much earlier, as `PublishOutcome.UNKNOWN`. This limit is for messages written just
-as the broker began to block publishers.
-"""
+"""Only the message's `ClientWait` ends these retries."""
+SPOOL_WRITE_TIMEOUT_SECONDS = 30.0
 
 DEADLINE_PASSED_DETAIL = "the deadline passed before the broker accepted the message"
 _OVERLOADED_PROBLEM = Problem(Code.OVERLOADED, "messages are being sent faster than the broker accepts them")
@@ -100,13 +96,15 @@ class DurableSender:
         self._pending = PendingLimit("a publisher confirm")
         self._key_locks = KeyLocks()
         self._retry = RETRY_WITHOUT_SPOOL if spool is None else RETRY_BEFORE_SPOOLING
-        self._broker_time_limit = SharedTimeLimit(MAX_PENDING_SECONDS if spool is None else SPOOL_AFTER_SECONDS)
-        self._spool_time_limit = SharedTimeLimit(MAX_PENDING_SECONDS)
+        self._default_time_limit = SharedTimeLimit(DEFAULT_WAIT.seconds if spool is None else SPOOL_AFTER_SECONDS)
+        self._spool_time_limit = SharedTimeLimit(SPOOL_WRITE_TIMEOUT_SECONDS)
 
     def __len__(self) -> int:
         return self._pending.count
 
-    async def send(self, publication: Publication, ordering_key: str = "") -> Acceptance:
+    async def send(
+        self, publication: Publication, ordering_key: str = "", wait: ClientWait = DEFAULT_WAIT
+    ) -> Acceptance:
         """Send a message. Messages with the same ordering key reach their queue in order.
 
         Raises:
@@ -121,26 +119,26 @@ class DurableSender:
             raise ProblemError(request_too_large(size, max_size))
         with self._pending.reserve(size):
             if self._spool is None:
-                result = await self._publish(publication, ordering_key, noop)
+                result = await self._publish(publication, ordering_key, wait, noop)
             else:
-                result = await self._publish_or_spool(publication, ordering_key, self._spool)
+                result = await self._publish_or_spool(publication, ordering_key, wait, self._spool)
         if isinstance(result, Problem):
             raise ProblemError(result)
         return result
 
     async def _publish_or_spool(
-        self, publication: Publication, ordering_key: str, spool: StoreAndForward
+        self, publication: Publication, ordering_key: str, wait: ClientWait, spool: StoreAndForward
     ) -> Acceptance | Problem:
         # Resolved by whichever comes first: the spool's outcome, or the broker's confirm, which can arrive late.
         outcome_future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         result = await self._publish(
-            publication, ordering_key, partial(resolve_future, outcome_future, Acceptance.CONFIRMED)
+            publication, ordering_key, wait, partial(resolve_future, outcome_future, Acceptance.CONFIRMED)
         )
         if isinstance(result, Acceptance) or result.code not in (Code.UNAVAILABLE, Code.OVERLOADED):
             return result
         spool.accept(publication.as_copy(), partial(resolve_future, outcome_future))
         try:
-            with self._spool_time_limit:
+            async with self._spool_time_limit:
                 outcome = await outcome_future
         except TimeoutError:
             return self._unavailable(
@@ -153,22 +151,28 @@ class DurableSender:
         return Acceptance.SPOOLED if outcome is SpoolOutcome.WRITTEN else Acceptance.CONFIRMED
 
     async def _publish(
-        self, publication: Publication, ordering_key: str, on_confirm: Callable[[], None]
+        self, publication: Publication, ordering_key: str, wait: ClientWait, on_confirm: Callable[[], None]
     ) -> Acceptance | Problem:
         """Publish with retries, behind earlier messages with the same `ordering_key` ("" for none).
 
         A failure is returned, not raised, because an `unavailable` or `overloaded` message may still be spooled.
         """
-        outcomes = [PublishOutcome.FULL]  # applies if the time runs out behind other messages with this key
+        seconds = wait.seconds if self._spool is None else min(wait.seconds, SPOOL_AFTER_SECONDS)
+        is_default = seconds == self._default_time_limit.seconds
+        time_limit = self._default_time_limit if is_default else asyncio.timeout(seconds)
+        lock_key = (publication.routing_key, ordering_key) if ordering_key else None
+        outcomes: list[PublishOutcome] = []
         try:
-            with self._broker_time_limit:
-                async with self._key_locks.hold((publication.routing_key, ordering_key) if ordering_key else None):
-                    if self._spool is not None and (self._always_spool or self._spool.should_spool(publication)):
-                        return _MUST_SPOOL
-                    outcomes = [PublishOutcome.UNKNOWN]  # applies if the time runs out before the confirm
-                    outcomes = await self._publisher.publish(publication, self._retry, on_confirm)
+            async with time_limit, self._key_locks.hold(lock_key):
+                if self._spool is not None and (self._always_spool or self._spool.should_spool(publication)):
+                    return _MUST_SPOOL
+                await self._publisher.publish(
+                    publication, self._retry, on_confirm, outcomes=outcomes, abandoned=wait.disconnected
+                )
         except TimeoutError:
-            pass
+            if not outcomes:
+                detail = "the broker has not accepted an earlier message with this ordering key"
+                return self._unavailable(detail, may_be_delivered=False)
         if outcomes[-1] is PublishOutcome.CONFIRMED:
             return Acceptance.CONFIRMED
         if outcomes[-1] is PublishOutcome.UNROUTABLE:

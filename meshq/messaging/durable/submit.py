@@ -95,6 +95,7 @@ class JobSubmitter:
             stream=call.stream,
             service=service,
             mirror_topic=message.mirror_topic,
+            wait=message.wait,
         )
         if not options.wait_seconds:
             return self._respond_when_accepted(message, job)

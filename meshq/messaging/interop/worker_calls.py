@@ -50,6 +50,8 @@ class WorkerClient:
         except ProblemError as error:
             if error.problem is not DEADLINE_PASSED:
                 raise
+            if not (call.is_sent or self._sender.has_broker):
+                return problems.explain_missing_broker(self._sender).as_response()
             detail = problems.describe_timeout(call, self._sender.broker.state.error)
             return Problem(Code.DEADLINE, detail, retryable=False).as_response()
         finally:

@@ -35,6 +35,7 @@ from meshq.messaging.interop.publications import (
 from meshq.messaging.interop.worker_calls import WorkerClient
 from meshq.messaging.message import (
     Acceptance,
+    ClientWait,
     DurableMessage,
     OutboundCall,
     SendCall,
@@ -130,7 +131,7 @@ class DivertToWorkers:
             native_properties=properties,
             deadline_ms=call.deadline_ms,
         )
-        acceptance = await _send(self._durable_sender, publication, call.key)
+        acceptance = await _send(self._durable_sender, publication, call.key, message.wait)
         if acceptance is Acceptance.UNROUTABLE:
             raise ProblemError(explain_unroutable_worker_call(worker.service, destination.exchange, destination.key))
         sender.journal.record_event(message.id, sender.clock.monotonic(), "left", topic, describe_target(worker))
@@ -195,11 +196,11 @@ class DivertToSinks:
             native_properties=properties,
             deadline_ms=deadline_ms,
         )
-        return _send(self._durable_sender, publication, request.key)
+        return _send(self._durable_sender, publication, request.key, message.wait)
 
 
-async def _send(durable_sender: DurableSender, publication: Publication, key: str) -> Acceptance:
-    acceptance = await durable_sender.send(publication, key)
+async def _send(durable_sender: DurableSender, publication: Publication, key: str, wait: ClientWait) -> Acceptance:
+    acceptance = await durable_sender.send(publication, key, wait)
     # An exchange may have no subscribers, but a named queue must exist.
     if acceptance is Acceptance.UNROUTABLE and not publication.exchange:
         raise problem_error(Code.UNKNOWN_SERVICE, f"there is no queue {publication.routing_key!r} in the virtual host")

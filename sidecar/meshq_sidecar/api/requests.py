@@ -16,6 +16,7 @@ import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Any
 from urllib.parse import parse_qsl
@@ -46,6 +47,7 @@ from meshq.core.http import (
 from meshq.core.jobs import CANCELLED_BY_CALLER, JobRecord, JobState
 from meshq.core.labels import split_labels
 from meshq.core.names import get_topic_service
+from meshq.core.protocol.call import get_server_wait_seconds, parse_deadline_header, parse_timeout_header
 from meshq.core.protocol.message import ErrorReply, Request, Response, is_valid_message_id
 from meshq.core.protocol.message_codec import decode
 from meshq.core.protocol.wire import DecodeError
@@ -66,7 +68,7 @@ from meshq.messaging.flush_loop import FlushLoop
 from meshq.messaging.jobs import CancelOutcome, JobWrite, JobWriter, cancel_job
 from meshq.messaging.signing_keys import SigningKeys
 from meshq.runtime.streams import wait_writable
-from meshq.runtime.tasks import BackgroundTasks
+from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.inbound.parents import Child, Parents, parent_requeued_response
 from meshq_sidecar.outbound.lost_outcomes import LostOutcomeDetector
 
@@ -94,6 +96,9 @@ MAX_CONCURRENT_READS = 16
 
 A result can be megabytes in size, and on a gateway any external client can trigger a read.
 """
+MAX_STORE_WAITERS = 10_000
+"""Maximum number of requests that wait for the store during an outage."""
+STORE_RETRY_SECONDS = 0.5
 MAX_EVENT_STREAMS = 1000
 """Maximum number of status URLs that are streamed at once. Each costs four store reads per second."""
 EVENT_POLL_SECONDS = 0.5
@@ -147,6 +152,7 @@ class RequestsApi:
         self._clock = clock
         self._job_writer = JobWriter(store)
         self._event_streams: set[BodyStream] = set()
+        self._store_waiter_count = 0
         self._is_draining = False
         self._claim_check = claim_check
         self._signing_keys = signing_keys
@@ -209,16 +215,51 @@ class RequestsApi:
             exchange.respond(_not_found_response(job_id))
             return
         parent_id = dict(parse_qsl(query.decode("latin-1"))).get("parent", "")
+        accept = (get_header(exchange.request.headers, b"accept") or b"") if method == b"GET" else b""
         if ends_wait:
-            response_coroutine = _abandon_wait(self._get_parents().find_child(job_id, parent_id))
+            operation = partial(_abandon_wait, self._get_parents().find_child(job_id, parent_id))
         elif reads_labels:
-            response_coroutine = self._read_labels(job_id)
+            operation = partial(self._read_labels, job_id)
         elif method == b"DELETE":
-            response_coroutine = self._cancel(job_id)
+            operation = partial(self._cancel, job_id)
         else:
-            accept = get_header(exchange.request.headers, b"accept") if method == b"GET" else None
-            response_coroutine = self.get_status(job_id, accept or b"", parent_id)
+            operation = partial(self.get_status, job_id, accept, parent_id)
+        timeout_ms = parse_timeout_header(parsed_headers.control_headers)
+        deadline_ms = parse_deadline_header(parsed_headers.control_headers)
+        # A poll does not wait, because its client repeats it anyway.
+        is_poll = method != b"DELETE" and timeout_ms is None and not _asks_for_events(accept)
+        wait_seconds = 0.0 if is_poll else get_server_wait_seconds(timeout_ms, deadline_ms, self._clock.mesh_ms())
+        disconnected = asyncio.Event()
+        exchange.on_disconnect(disconnected.set)
+        response_coroutine = self._wait_for_store(operation, wait_seconds, disconnected)
         self._tasks.start(self._respond(exchange, job_id, response_coroutine), "handle /v1/requests")
+
+    async def _wait_for_store(
+        self, operation: Callable[[], Awaitable[HttpResponse]], wait_seconds: float, disconnected: asyncio.Event
+    ) -> HttpResponse:
+        """Repeat an idempotent operation while the store is unreachable.
+
+        Raises:
+            StoreUnavailableError: The time has passed, the client has disconnected, too many requests are waiting, or
+                the store is full.
+        """
+        deadline = self._clock.monotonic() + wait_seconds
+        while True:
+            try:
+                return await operation()
+            except StoreFullError:
+                raise
+            except StoreUnavailableError:
+                remaining_seconds = deadline - self._clock.monotonic()
+                if remaining_seconds <= 0 or self._store_waiter_count >= MAX_STORE_WAITERS:
+                    raise
+                self._store_waiter_count += 1
+                try:
+                    await wait_for_event(disconnected, min(STORE_RETRY_SECONDS, remaining_seconds))
+                finally:
+                    self._store_waiter_count -= 1
+                if disconnected.is_set() or remaining_seconds <= STORE_RETRY_SECONDS:
+                    raise
 
     async def _respond(self, exchange: HttpExchange, job_id: str, response_coroutine: Awaitable[HttpResponse]) -> None:
         try:
@@ -258,7 +299,7 @@ class RequestsApi:
             StoreUnavailableError: As for `get_outcome`.
         """
         child = self._get_parents().find_child(job_id, parent_id)
-        if b"text/event-stream" not in accept.lower():
+        if not _asks_for_events(accept):
             return await (self.get_outcome(job_id) if child is None else self._poll_child(child))
         outcome = await self.get_outcome(job_id, with_blob=False)
         if get_header(outcome.headers, b"meshq-request-status") is None:  # unknown or expired
@@ -495,6 +536,10 @@ async def _abandon_wait(child: Child | None) -> HttpResponse:
     if await child.parent.try_resume():
         return HttpResponse(204, headers=[])
     return json_response({"waiting": True}, 202)
+
+
+def _asks_for_events(accept: bytes) -> bool:
+    return b"text/event-stream" in accept.lower()
 
 
 def _is_pending(outcome: HttpResponse) -> bool:

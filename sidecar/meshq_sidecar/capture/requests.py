@@ -43,6 +43,7 @@ from meshq.core.traffic.capture import (
     Path,
     choose_path,
     find_reach,
+    lacks_registry,
     may_bypass_full_sidecar,
     should_wait_for_pod,
 )
@@ -191,11 +192,12 @@ class CapturedRequests:
         # Without an explicit timeout, the deadline limits only the search for a path, not the wait for a response.
         deadline = started_at + (DEFAULT_TIMEOUT_MS / 1000 if explicit_timeout is None else explicit_timeout)
         is_first_try = True
+        was_refused = False
         while (remaining_seconds := deadline - self._clock.monotonic()) > 0:
             if not is_first_try:
                 destination = await self.load_destination(endpoint)
             path, reason = self._choose_path(
-                destination, has_timeout_header=has_timeout_header, is_first_try=is_first_try
+                destination, has_timeout_header=has_timeout_header, is_first_try=is_first_try, was_refused=was_refused
             )
             is_full = is_over_budget or not self._client.calls.has_room(call.address.service)
             if path is Path.MESH and is_full and self._may_bypass(endpoint):
@@ -227,7 +229,16 @@ class CapturedRequests:
                 if not is_first_try:
                     await asyncio.sleep(min(RETRY_SECONDS, remaining_seconds))
             is_first_try = False
-        raise problem_error(Code.DEADLINE, f"no pod of {_format_port(destination.port)} took the call in time")
+            was_refused = path is Path.PASSTHROUGH
+        raise ProblemError(self._explain_timeout(destination))
+
+    def _explain_timeout(self, destination: Destination) -> Problem:
+        detail = f"no pod of {_format_port(destination.port)} took the call in time"
+        if not self._sender.has_broker:
+            return Problem(Code.UNAVAILABLE, f"{detail}, and the broker is unavailable")
+        if lacks_registry(self._sender.snapshots.snapshot):
+            return Problem(Code.UNAVAILABLE, f"{detail}, and the registry is unavailable")
+        return Problem(Code.DEADLINE, detail)
 
     def _get_timeout(self, call: Call) -> float | None:
         """Return the seconds that the caller or the route policy allows for the call, or None if neither sets a limit."""
@@ -238,7 +249,9 @@ class CapturedRequests:
             timeout_ms = min(timeout_ms or MAX_TIMEOUT_MS, call.deadline_ms - self._clock.mesh_ms())
         return None if timeout_ms is None else timeout_ms / 1000
 
-    def _choose_path(self, destination: Destination, *, has_timeout_header: bool, is_first_try: bool) -> Decision:
+    def _choose_path(
+        self, destination: Destination, *, has_timeout_header: bool, is_first_try: bool, was_refused: bool
+    ) -> Decision:
         snapshot = self._sender.snapshots.snapshot
         now = self._clock.monotonic()
         is_silent = partial(self._client.balancer.is_silent, now=now)
@@ -249,6 +262,7 @@ class CapturedRequests:
             has_broker=self._sender.has_broker,
             may_wait=has_timeout_header or should_wait_for_pod(snapshot, destination.port, self._clock.mesh_ms()),
             is_new=is_first_try,
+            was_refused=was_refused,
         )
         # One full pod is enough for a call that has waited, because its session or major version may tie it to that.
         is_full = self._client.balancer.is_full(destination.port, now, needs_all=is_first_try)
@@ -267,7 +281,9 @@ class CapturedRequests:
             latest = self.get_destination(endpoint)
             if (latest.port.service, latest.port.target_port) != (port.service, port.target_port):
                 return True
-            decision = self._choose_path(latest, has_timeout_header=has_timeout_header, is_first_try=False)
+            decision = self._choose_path(
+                latest, has_timeout_header=has_timeout_header, is_first_try=False, was_refused=False
+            )
             return decision.path is not Path.MESH
 
         options = CaptureOptions(

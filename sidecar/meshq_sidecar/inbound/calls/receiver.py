@@ -183,6 +183,7 @@ class CallReceiver:
     async def _serve_held(self, call: InboundCall, hold: Hold) -> CallDecision:
         """Pass the call to the app, and reply to its caller."""
         hold.is_open_ended = self._messages[call].request.is_open_ended
+        hold.timeout_ms = self._messages[call].request.remaining_ms or 0
         upload = self._open_upload(self._messages[call].request, hold)
         try:
             if upload is not None:
