@@ -29,7 +29,7 @@ def wait_for_broker_error(sidecar: SidecarProcess, text: str) -> None:
 
 def assert_unavailable(sidecar: SidecarProcess, reason: str) -> None:
     wait_for_broker_error(sidecar, reason)
-    response = sidecar.call("orders@1")
+    response = sidecar.call("orders@1", headers={"Meshq-Timeout": "1s"})
     assert (response.status, response.code) == (503, "unavailable")
     assert reason in response.detail
     assert response.headers["Retry-After"]

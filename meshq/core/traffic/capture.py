@@ -142,9 +142,10 @@ def find_reach(snapshot: Snapshot, port: ServicePort, is_silent: Callable[[Insta
 
 
 def should_wait_for_pod(snapshot: Snapshot, port: ServicePort, now_ms: int) -> bool:
-    """Return whether the Service has a pod that is Ready, coming or just gone, or its route policy asks to wait."""
+    """Return whether the Service may have a pod that is Ready, coming or just gone, or its policy asks to wait."""
     return (
         bool(port.ready)
+        or not snapshot.scope.covers(port.service)  # its pods could not be read
         or port.is_pod_coming
         or now_ms < port.last_ready_ms + REPLACEMENT_WAIT_MS
         or snapshot.get_policy(port.service).when_absent is WhenAbsent.WAIT
@@ -199,19 +200,14 @@ def choose_path(
         return Decision(Path.WAIT)
     if destination.obstacle:
         return Decision(Path.PASSTHROUGH if may_pass_through else Path.FAIL, destination.obstacle)
-    if may_pass_through and not has_broker:
-        # If the registry is unavailable too, as after meshq is uninstalled, `may_wait` rests on outdated data.
-        if not was_refused or (may_wait and not snapshot.stale):
-            return Decision(Path.PASSTHROUGH, "broker")
-        return Decision(Path.FAIL, "no-ready-pod")
+    if may_pass_through and (not has_broker or reach is Reach.UNREACHABLE):
+        if was_refused and not may_wait:
+            return Decision(Path.FAIL, "no-ready-pod")
+        return Decision(Path.PASSTHROUGH, "unreachable" if has_broker else "broker")
     # The table may lack a pod that has just become Ready, so a new request tries the cluster IP. Requests that have
     # waited do not, because together they would flood the first pod that starts.
     if may_pass_through and is_new and reach is Reach.NONE:
         return Decision(Path.PASSTHROUGH, "no-ready-pod")
-    if may_pass_through and reach is Reach.UNREACHABLE:
-        if may_wait or not was_refused:
-            return Decision(Path.PASSTHROUGH, "unreachable")
-        return Decision(Path.FAIL, "no-ready-pod")
     if not may_wait and reach in (Reach.NONE, Reach.DRAINING):
         return Decision(Path.PASSTHROUGH if may_pass_through and not was_refused else Path.FAIL, "no-ready-pod")
     return Decision(Path.MESH if snapshot.has_queues(destination.port.service) else Path.WAIT)

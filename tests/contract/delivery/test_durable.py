@@ -153,9 +153,6 @@ async def test_durable_call_survives_a_short_broker_outage_but_is_rejected_in_a_
     harness.faults.outage("broker", checkout)
     response = await checkout.call("orders", "POST /", headers=ASYNC)
     assert (response.error, response.headers["Retry-After"]) == ("unavailable", "1")
-    started_at = harness.now
-    assert (await checkout.call("orders", "POST /", headers=ASYNC)).error == "unavailable"
-    assert harness.now == started_at
 
 
 # --- receiving --------------------------------------------------------------------------------------------------------

@@ -142,7 +142,7 @@ async def test_broker_denial_of_one_delayed_call_also_rejects_calls_to_that_queu
 async def test_durable_call_is_delivered_even_if_its_client_disconnects(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
 
-    with harness.faults.outage("broker", checkout):
+    with harness.faults.hold_publishes(checkout):
         call = checkout.call("orders", headers=ASYNC)
         await asyncio.sleep(0.1)
         call.cancel()

@@ -121,20 +121,20 @@ async def test_durable_messages_are_buffered_in_order_during_a_short_broker_outa
 
 
 @pytest.mark.parametrize(
-    ("outcome", "seconds", "error", "detail"),
+    ("outcome", "error", "detail"),
     [
-        (PublishOutcome.FULL, 2, "overloaded", "faster"),
-        (PublishOutcome.REJECTED, 5, "unavailable", "rejected"),
-        (PublishOutcome.UNKNOWN, 10, "unavailable", "unknown"),
+        (PublishOutcome.FULL, "overloaded", "faster"),
+        (PublishOutcome.REJECTED, "unavailable", "rejected"),
+        (PublishOutcome.UNKNOWN, "unavailable", "unknown"),
     ],
 )
-async def test_failed_publish_is_retried_for_a_limited_time(
-    harness: Harness, outcome: PublishOutcome, seconds: float, error: str, detail: str
+async def test_failed_publish_is_retried_until_the_default_timeout(
+    harness: Harness, outcome: PublishOutcome, error: str, detail: str
 ) -> None:
     orders, checkout = await start_pods(harness)
     with harness.faults.fail_publishes(outcome, checkout):
         call = start_call(checkout, "/retried")
-        await asyncio.sleep(seconds - 1.2)
+        await asyncio.sleep(28)
     assert (await call).status == 202
 
     started_at = harness.now
@@ -142,7 +142,7 @@ async def test_failed_publish_is_retried_for_a_limited_time(
         response = await start_call(checkout, "/rejected")
 
     assert (response.error, detail in response.json()["detail"]) == (error, True)
-    assert harness.now - started_at == pytest.approx(seconds, abs=0.11)
+    assert harness.now - started_at == pytest.approx(30, abs=0.11)
     assert await delivered(orders) == ["/retried"]
     assert await checkout.metric("meshq_outbound_unconfirmed") == 0
     assert (await checkout.result(response.headers["Meshq-Message-Id"])).status == 404
@@ -173,7 +173,7 @@ async def test_publish_with_unknown_outcome_is_reported_as_unknown_even_if_its_r
     response = await start_call(checkout)
 
     assert (response.error, "unknown" in response.json()["detail"]) == ("unavailable", True)
-    assert harness.now - started_at == pytest.approx(10, abs=0.11)
+    assert harness.now - started_at == pytest.approx(30, abs=0.11)
 
 
 async def test_unconfirmed_message_is_republished_with_the_same_id_after_a_reconnect(harness: Harness) -> None:
@@ -224,7 +224,7 @@ async def test_message_is_not_sent_while_an_earlier_one_with_its_ordering_key_is
     with harness.faults.hold_confirms(checkout):
         responses = await asyncio.gather(*(start_call(checkout, f"/{number}", key="a") for number in range(3)))
 
-    assert [response.error for response in responses] == ["unavailable", "overloaded", "overloaded"]
+    assert [response.error for response in responses] == ["unavailable"] * 3
     assert (await start_call(checkout, "/3", key="a")).status == 202
     assert await delivered(orders) == ["/0", "/3"]
 
@@ -243,17 +243,7 @@ async def test_number_and_size_of_unconfirmed_messages_are_limited(
         assert [(await call).status for call in calls] == [202, 202, 429]
 
 
-@pytest.mark.parametrize(
-    ("outcome", "error"),
-    [
-        (PublishOutcome.FULL, "deadline"),
-        (PublishOutcome.REJECTED, "unavailable"),
-        (PublishOutcome.UNKNOWN, "unavailable"),
-    ],
-)
-async def test_native_amqp_event_is_retried_until_its_deadline_with_a_shrinking_expiration(
-    harness: Harness, outcome: PublishOutcome, error: str
-) -> None:
+async def test_native_amqp_event_is_retried_until_its_deadline_with_a_shrinking_expiration(harness: Harness) -> None:
     """After an unknown outcome the broker may have the event, so `deadline` would be untrue."""
     checkout = await harness.start_client("checkout", MESHQ_PUBLISH=SINK)
     hold = harness.faults.hold_publishes(checkout)
@@ -264,10 +254,10 @@ async def test_native_amqp_event_is_retried_until_its_deadline_with_a_shrinking_
         await asyncio.sleep(0.9)
         attempt = hold.held.pop()
         assert attempt.publication.expiration_ms == pytest.approx(1500 - 1000 * (attempt.sent_at - started_at), abs=1)
-        attempt.complete(outcome)
+        attempt.complete(PublishOutcome.UNKNOWN)
 
-    assert ((await request).error, hold.held) == (error, [])
-    assert (await request).json()["retryable"] == (error != "deadline")
+    assert ((await request).error, hold.held) == ("unavailable", [])
+    assert (await request).json()["retryable"]
 
 
 @pytest.mark.parametrize(("remaining_ms", "expiration_ms"), [(1, 1), (0, None)])

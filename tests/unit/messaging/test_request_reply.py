@@ -529,27 +529,6 @@ async def test_buffered_post_call_survives_a_second_broker_disconnect(harness: H
     assert (await call).status == 201
 
 
-@pytest.mark.parametrize("mode", [{}, ASYNC], ids=["call", "durable"])
-async def test_calls_get_503_once_a_broker_outage_has_lasted_12_s(harness: Harness, mode: dict[str, str]) -> None:
-    _, checkout = await start_pods(harness)
-    with harness.faults.outage("broker", checkout):
-        checkout.call("orders", headers=mode)
-        await asyncio.sleep(0.5)
-    await asyncio.sleep(0.5)
-
-    started_at = harness.now
-    with harness.faults.outage("broker", checkout):
-        await asyncio.sleep(0.5)
-        for _ in ("held", "rejected immediately"):
-            response = await checkout.call("orders", "POST /rejected", headers=mode)
-            assert (response.status, response.error, response.json()["retryable"]) == (503, "unavailable", True)
-            assert "injected broker outage" in response.json()["detail"]
-            assert harness.now - started_at == pytest.approx(12.05, abs=0.06)
-    await asyncio.sleep(1)
-
-    assert b"/rejected" not in [request.target for request in sent_requests(checkout)]
-
-
 async def test_buffered_call_is_not_sent_after_its_deadline_or_a_client_disconnect(harness: Harness) -> None:
     _, checkout = await start_pods(harness)
 
@@ -560,7 +539,7 @@ async def test_buffered_call_is_not_sent_after_its_deadline_or_a_client_disconne
         await asyncio.sleep(1)
     await asyncio.sleep(1)
 
-    assert (response.error, checkout.broker.published) == ("deadline", [])
+    assert (response.error, checkout.broker.published) == ("unavailable", [])
     assert "injected broker outage" in response.json()["detail"]
 
 
@@ -591,7 +570,7 @@ async def test_buffered_call_is_not_sent_if_the_clock_jumps_forward_to_its_deadl
     assert ((await call).error, checkout.broker.published) == ("deadline", [])
 
 
-async def test_calls_wait_up_to_12_s_under_backpressure_and_keep_their_order(harness: Harness) -> None:
+async def test_calls_wait_until_their_deadline_under_backpressure_and_keep_their_order(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     orders.app.respond_with(200)
     await asyncio.sleep(10)
@@ -599,7 +578,7 @@ async def test_calls_wait_up_to_12_s_under_backpressure_and_keep_their_order(har
     with harness.faults.block_sends(checkout):
         started_at = harness.now
         response = await checkout.call("orders", "GET /rejected")
-        assert (response.status, response.error, harness.now - started_at) == (429, "overloaded", pytest.approx(12))
+        assert (response.status, response.error, harness.now - started_at) == (504, "deadline", pytest.approx(30))
         calls = [checkout.call("orders", f"GET /{number}") for number in range(3)]
         await asyncio.sleep(1.9)
 

@@ -265,6 +265,38 @@ async def test_backlog_waits_for_a_busy_pod_until_the_broker_fails(harness: Harn
         assert [(await call).status for call in backlog] == [PASSED_THROUGH] * 5
 
 
+@pytest.mark.parametrize(("method", "refusal_seconds"), [("GET", 0), ("POST", 0), ("POST", 5)])
+async def test_waiting_call_passes_through_when_both_servers_are_lost(
+    harness: Harness, monkeypatch: Patch, method: str, refusal_seconds: float
+) -> None:
+    shop, _ = await start_shop(harness, monkeypatch)
+    assert await get_status(shop) == 200
+    harness.faults.partition_redis()
+    await asyncio.sleep(6)
+    harness.faults.lose_messages(shop.web)
+    call = shop.call(f"{method} /")
+    await asyncio.sleep(1)
+
+    harness.faults.outage("broker")
+    await asyncio.sleep(refusal_seconds)
+    await shop.start_destination()
+
+    assert (await call).status == PASSED_THROUGH
+
+
+async def test_call_that_has_waited_tries_the_cluster_ip_before_it_fails(harness: Harness, monkeypatch: Patch) -> None:
+    shop, orders = await start_shop(harness, monkeypatch)
+    await shop.delete(orders)
+    await shop.set_table(COMING)
+    call = shop.call("POST /")
+    await asyncio.sleep(1)
+
+    await shop.start_destination()
+    await shop.set_table(ORDERS)
+
+    assert (await call).status == PASSED_THROUGH
+
+
 @pytest.mark.parametrize("operation", ["POST /v1/self/pause", "POST /v1/self/drain"])
 async def test_paused_or_draining_pod_is_not_bypassed(harness: Harness, monkeypatch: Patch, operation: str) -> None:
     shop, orders = await start_shop(harness, monkeypatch)
@@ -507,7 +539,9 @@ async def test_restarted_sidecar_passes_nothing_through_without_a_table(harness:
     shop.captured.add((CLUSTER_IP, ORDERS.port))
     with harness.faults.outage("registry"):
         await harness.create("web", app=False, MESHQ_NAMESPACE="shop").start()
+        started_at = harness.now
         assert (await shop.call()).error == "unavailable"
+        assert harness.now - started_at == pytest.approx(30, abs=0.1)
 
 
 @pytest.mark.parametrize(("capture", "status"), [("enabled", 200), ("strict", 503)])
@@ -634,7 +668,7 @@ async def test_ambiguous_request_is_rejected(harness: Harness, monkeypatch: Patc
         (["registry"], {"allow": ["web"]}, 200),
         (["registry"], {"timeout": "5s"}, 200),
         (["registry", "broker"], {"timeout": "5s"}, PASSED_THROUGH),
-        (["registry", "broker"], {"allow": ["web"]}, 504),
+        (["registry", "broker"], {"allow": ["web"]}, 503),
     ],
 )
 async def test_first_call_obeys_the_route_policy_during_an_outage(

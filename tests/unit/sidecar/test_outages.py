@@ -1,6 +1,7 @@
 """A pod's probes and calls while the broker or the registry is unavailable, also if the pod starts meanwhile."""
 
 import asyncio
+from contextlib import closing
 from typing import Literal
 
 import pytest
@@ -14,6 +15,7 @@ from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.snapshot_codec import encode_snapshot
 from meshq.interfaces import BrokerState, Publication, RegistryPermissionError
 from tests.support.harness import Harness, Pod
+from tests.support.harness import Response as HttpResponse
 from tests.support.harness.faults import BrokerProxy
 
 
@@ -195,3 +197,101 @@ async def test_forged_lookup_reply_does_not_outlast_the_outage(harness: Harness)
     await asyncio.sleep(10)
 
     assert [(await shop.call("vault")).status, (await vault.call("shop")).status] == [200, 200]
+
+
+# --- only the caller ends a wait for a server -------------------------------------------------------------------------
+
+WAITS = [("broker", "call"), ("broker", "job"), ("broker", "event"), ("registry", "call"), ("registry", "job")]
+
+
+async def start_without(harness: Harness, server: Literal["broker", "registry"], seconds: float) -> tuple[Pod, Pod]:
+    """Start `orders`, and a caller that lacks one server for some time. Without the registry, it gets no routes."""
+    orders = await harness.start("orders", MESHQ_SUBSCRIBE="paid:paid@1=/paid")
+    orders.app.respond_with(200)
+    shop = await harness.start_client("shop")
+    for fault in (harness.faults.outage(server, shop), harness.faults.outage("broker", orders)):
+        asyncio.get_running_loop().call_later(seconds, fault.end)
+    return orders, shop
+
+
+def send(shop: Pod, kind: str, headers: dict[str, str]) -> asyncio.Future[HttpResponse]:
+    if kind == "event":
+        return shop.publish("paid", headers=headers)
+    return shop.call("orders", "POST /", headers=headers | ({"Meshq-Async": "1"} if kind == "job" else {}))
+
+
+@pytest.mark.parametrize(("server", "kind"), WAITS)
+async def test_request_waits_for_a_server_until_its_deadline_or_a_disconnect(
+    harness: Harness, server: Literal["broker", "registry"], kind: str
+) -> None:
+    orders, shop = await start_without(harness, server, seconds=35)
+    started_at = harness.now
+    patient = send(shop, kind, {"Meshq-Timeout": "1m"})
+    abandoned = send(shop, kind, {"Meshq-Timeout": "1m"})
+    expiring = {
+        2: send(shop, kind, {"Meshq-Timeout": "2s"}),
+        5: send(shop, kind, {"Meshq-Deadline": str(harness.now_ms + 5000)}),
+        30: send(shop, kind, headers={}),
+    }
+
+    for seconds, request in expiring.items():
+        response = await request
+        assert (response.error, harness.now - started_at) == ("unavailable", pytest.approx(seconds, abs=0.1))
+        assert server in response.json()["detail"]
+    abandoned.cancel()
+
+    assert (await patient).status == (200 if kind == "call" else 202)
+    await asyncio.sleep(1)
+    assert len(orders.app.requests) == 1
+
+
+async def test_job_with_a_major_version_does_not_wait_behind_one_that_needs_routes(harness: Harness) -> None:
+    _, shop = await start_without(harness, "registry", seconds=10)
+    unversioned = send(shop, "job", headers={})
+    await asyncio.sleep(3.2)
+    started_at = harness.now
+
+    await shop.send("orders@1")
+
+    assert (harness.now, unversioned.done()) == (started_at, False)
+
+
+async def test_cancellation_waits_for_the_store_until_its_deadline_or_a_disconnect(harness: Harness) -> None:
+    await harness.start("orders")
+    shop = await harness.start_client("shop")
+    cancelled_id, kept_id = [await shop.send("orders", headers={"Meshq-Delay": "1h"}) for _ in range(2)]
+
+    with harness.faults.outage("store"):
+        started_at = harness.now
+        patient = shop.api(f"DELETE /v1/requests/{cancelled_id}")
+        abandoned = shop.api(f"DELETE /v1/requests/{kept_id}")
+        response = await shop.api(f"DELETE /v1/requests/{kept_id}", headers={"Meshq-Timeout": "20s"})
+        assert (response.error, harness.now - started_at) == ("unavailable", pytest.approx(20, abs=0.5))
+        abandoned.cancel()
+        await harness.settle()
+
+    assert (await patient).status == 204
+    await asyncio.sleep(1)
+    assert (await shop.result(kept_id)).status == 202
+
+
+@pytest.mark.parametrize("is_caller_dead", [False, True])
+async def test_upload_waits_for_its_silent_caller_until_the_timeout(harness: Harness, is_caller_dead: bool) -> None:
+    files = await harness.start("files")
+    files.app.respond_with(204)
+    web = await harness.start_client("web", MESHQ_MAX_BODY="1KiB")
+    reader, writer = await asyncio.open_connection("127.0.0.1", web.port)
+    with closing(writer):
+        writer.write(b"POST /v1/call/files/ HTTP/1.1\r\nHost: localhost\r\nContent-Length: 4000\r\n\r\n" + bytes(2000))
+        await asyncio.sleep(1)
+        assert await files.metric("meshq_inbound_open_streams") == 1
+
+        if is_caller_dead:
+            await web.kill()
+            await asyncio.sleep(31)
+            assert await files.metric("meshq_inbound_open_streams") == 0
+        else:
+            with harness.faults.outage("broker", web):
+                writer.write(bytes(2000))
+                await asyncio.sleep(25)
+            assert b" 204 " in await reader.readline()

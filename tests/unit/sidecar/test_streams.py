@@ -262,7 +262,7 @@ async def test_broken_stream_aborts_the_callers_connection_and_is_not_retried(ha
         harness.faults.outage("broker")
 
     await client.expect_abort()
-    assert harness.now - broken_at < 25
+    assert harness.now - broken_at < (31 if victim == "broker" else 12)
     await asyncio.sleep(1)
     assert request.disconnected
     assert len(llm.app.requests + other_instance.app.requests) == 1
