@@ -364,7 +364,12 @@ class RequestReplyClient:
                 watch.interrupted_at = now
                 call.timer_due_at = now
                 may_run_twice = call.restriction.may_pass_through and call.app_request.method in SAFE_METHODS
-                if may_run_twice and not (self._sender.has_broker or self._has_begun_upload(call)):
+                # A quick reconnection must not cancel the call: its holder may be the Service's last, draining pod.
+                if (
+                    may_run_twice
+                    and watch.is_suspect(now)
+                    and not (self._sender.has_broker or self._has_begun_upload(call))
+                ):
                     _withdraw_if_asked(call)
 
     def _on_release(self, call: PendingCall, holder: Target, release: frames.Release) -> None:

@@ -251,6 +251,20 @@ async def test_started_call_passes_through_only_if_it_changes_nothing(
         assert (await call).status == status
 
 
+async def test_started_call_stays_with_its_pod_during_a_quick_reconnection(
+    harness: Harness, monkeypatch: Patch
+) -> None:
+    shop, orders = await start_shop(harness, monkeypatch)
+    orders.app.respond_with(200, after=2)
+    call = shop.call("GET /")
+    await asyncio.sleep(0.5)
+
+    with harness.faults.outage("broker", shop.web):
+        await asyncio.sleep(1)
+
+    assert ((await call).status, len(orders.app.requests)) == (200, 1)
+
+
 async def test_backlog_waits_for_a_busy_pod_until_the_broker_fails(harness: Harness, monkeypatch: Patch) -> None:
     shop, orders = await start_shop(harness, monkeypatch, MESHQ_APP_MAX_OPEN="1")
     destination = await shop.start_destination()
