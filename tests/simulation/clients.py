@@ -57,6 +57,8 @@ def _build_headers(cluster: Cluster, message: Message, parent_id: str) -> dict[s
         "Meshq-Delay": message.delay and f"{message.delay:g}s",
         "Meshq-Callback": message.has_callback and f"/{message.name}",
         "Meshq-Parent": parent_id,
+        # A submission outlasts every outage, so that no timeout excuses its failure.
+        "Meshq-Timeout": message.is_durable and "10m",
         "X-Preview": message.is_preview and "1",
         "X-Session": message.session,
     }
