@@ -248,7 +248,6 @@ class AmqpBroker:
         self.has_queue_consumer_timeouts: bool | None = None
         self._browsers: dict[str, QueueBrowser] = {}
         """The `QueueBrowser` for each browsed queue on the current connection, by queue name."""
-        self._consumer_manager = ConsumerManager(name, self.user, self._desired_topology, self._reconcile_event)
         self._reply_queue: ReplyQueue | None = None
         self._topology_errors: list[str] = []
         create_publisher = partial(AmqpPublisher, self.user, name, clock, self._on_unroutable, self._on_unconfirmed)
@@ -270,6 +269,13 @@ class AmqpBroker:
             get_tls_context=tls,
             session=self._run_consume_session,
             on_change=self._notify_if_state_changed,
+        )
+        self._consumer_manager = ConsumerManager(
+            name,
+            self.user,
+            self._desired_topology,
+            self._reconcile_event,
+            connect=self._consume_connection.open_extra_connection,
         )
 
     async def open(self) -> None:
@@ -545,7 +551,7 @@ class AmqpBroker:
         waiters: list[asyncio.Future[None]] = []
         try:
             if self._has_declared_event_logs:  # this is a reconnection
-                await self._restore_reply_queue(connection, declarer)
+                await self._resume_consuming(connection, declarer)
             while True:
                 self._reconcile_event.clear()
                 waiters = self._declare_waiters
@@ -563,19 +569,29 @@ class AmqpBroker:
                     self._queue_check_interval = min(2 * self._queue_check_interval, MAX_QUEUE_CHECK_INTERVAL_SECONDS)
                     await self._consumer_manager.end_consumers_of_deleted_queues(declarer)
         finally:
-            self._consumer_manager.on_connection_lost()
+            self._consumer_manager.on_connection_lost(connection)
             self._browsers = {}
             if self._reply_queue is not None:
                 self._reply_queue.mark_lost()
             for waiter in waiters + self._declare_waiters:
                 resolve_future(waiter, result=None)
 
-    async def _restore_reply_queue(self, connection: FastConnection, declarer: TopologyDeclarer) -> None:
-        """Let calls continue before the other queues are checked, because one without a leader delays that check."""
-        exchanges = [item for item in base_topology().exchanges if item.name in (CALLS_EXCHANGE, REPLIES_EXCHANGE)]
-        if self._reply_queue is not None and not await declarer.find_missing_exchange(exchanges):
+    async def _resume_consuming(self, connection: FastConnection, declarer: TopologyDeclarer) -> None:
+        """Let work continue before the topology is checked, because a queue without a leader delays that check."""
+        if self._reply_queue is not None and not self._reply_queue.routing_key:
+            exchanges = [item for item in base_topology().exchanges if item.name in (CALLS_EXCHANGE, REPLIES_EXCHANGE)]
+            if await declarer.find_missing_exchange(exchanges):
+                return
             await self._reply_queue.open(connection, declarer)
             self._notify_writable()
+        # Rejections are ignored here, because the reconcile loop retries and reports them.
+        async with self._topology_lock:
+            desired_topology = self._desired_topology.combined_topology
+            exclusive_queues = {queue.name for queue in desired_topology.queues if queue.exclusive}
+            lost_parts = select_destinations(desired_topology, exclusive_queues)
+            await declarer.declare_missing(lost_parts, declared_topology=Topology())
+        await self._consumer_manager.start_missing_consumers(connection)
+        self._consume_connection.mark_usable()
 
     async def _apply_desired_state(self, connection: FastConnection, declarer: TopologyDeclarer) -> None:
         """Declare the topology, open the reply queue and start the consumers, as far as they are missing."""
@@ -583,7 +599,7 @@ class AmqpBroker:
         if self._consumer_manager.has_broker_cancellations:
             self._declared_topology = Topology()  # a queue was deleted, so check the others too
         if self._declared_topology != self._desired_topology.combined_topology:
-            errors = await self._declare_desired_topology(declarer)
+            errors = await self._declare_until_answered(connection, declarer)
         if self._reply_queue is not None and not self._reply_queue.routing_key:
             await self._reply_queue.open(connection, declarer)
             self._last_notified_state = None  # force a notification: callers wait for the new reply queue
@@ -598,6 +614,19 @@ class AmqpBroker:
     def _has_new_error(self, errors: Iterable[str]) -> bool:
         """A new error may result from the deletion of any other part, so all parts are then declared once more."""
         return any(error not in self._topology_errors for error in errors)
+
+    async def _declare_until_answered(self, connection: FastConnection, declarer: TopologyDeclarer) -> list[str]:
+        """Retry a declaration that times out on a new channel, so that the other queues keep their consumers."""
+        while True:
+            try:
+                return await self._declare_desired_topology(declarer)
+            except TimeoutError:
+                if not self._has_declared_event_logs:  # nothing runs yet, and `open` waits for an outcome
+                    raise
+                logger.warning("%s: timed out declaring the topology; retrying", self._name)
+            declarer.close()
+            self._declared_topology = Topology()
+            await self._resume_consuming(connection, declarer)
 
     async def _declare_desired_topology(self, declarer: TopologyDeclarer) -> list[str]:
         """Return an error message for each declaration that the broker rejected."""

@@ -66,7 +66,11 @@ class Channel:
         except pika.exceptions.AMQPError as error:
             raise ChannelClosedError(code=_NO_REPLY_CODE, text=str(error) or "the connection is closed") from error
         channel = cls(pika_channel)
-        await channel._wait(open_future)
+        try:
+            await channel._wait(open_future)
+        except TimeoutError:
+            open_future.add_done_callback(lambda _: channel.close())
+            raise
         return channel
 
     async def call(self, operation: Callable[..., Any], **arguments: Any) -> Any:

@@ -42,10 +42,10 @@ MAX_UNCONFIRMED_BYTES = 64 * 2**20
 the throughput of a window of 32, and larger windows brought no gain.
 """
 
-FORCED_CONFIRM_PERIOD_SECONDS = 10.0
+FORCED_CONFIRM_PERIOD_SECONDS = 15.0
 """Time after a new connection or a nack during which request-reply calls are still sent with publisher confirms.
 
-It is longer than a leader election takes.
+It is longer than RabbitMQ takes to detect a lost leader (up to 10 s) and elect another.
 """
 RECENT_CONFIRM_SECONDS = 0.05
 """Time after a publisher confirm during which the queue's leader is assumed not to have changed."""

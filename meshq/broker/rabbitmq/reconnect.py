@@ -2,7 +2,7 @@
 
 Hosts are tried round-robin from a random starting point, with jittered exponential backoff. Each connection runs a
 session, which opens channels, declares the topology, and publishes or consumes. Every attempt creates a new connection
-object, because pika's connections cannot be reused.
+object, because pika's connections cannot be reused. A connection also ends when `NodeCheck` has found a replacement.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ import pika
 
 from meshq.broker.rabbitmq.channel import ChannelClosedError
 from meshq.broker.rabbitmq.connection import FastConnection
+from meshq.broker.rabbitmq.node_check import NodeCheck
 from meshq.broker.rabbitmq.url import AmqpUrl, describe_connection_error
 from meshq.core.backoff import backoff_seconds
 from meshq.runtime.tasks import wait_for_event
@@ -63,32 +64,40 @@ class ReconnectingConnection:
 
     def __post_init__(self) -> None:
         self.error = "no connection to the broker yet"
-        """Why the connection is not ready; "" from `mark_ready` until the next failure."""
+        """Why the connection is not ready; "" from `mark_usable` or `mark_ready` until the next failure."""
         self.is_rejected = False
         """Whether `error` is caused by the configuration, as opposed to an outage."""
         self.connection: FastConnection | None = None
         """The open connection, or None while disconnected."""
-        self._next_host_index = random.randrange(len(self.url.hosts))
+        self._replacement: FastConnection | None = None
+        """An open connection for the next session."""
+        self._host_index = random.randrange(len(self.url.hosts))
+        """The host of the latest connection attempt."""
         self.first_outcome_event = asyncio.Event()
         """Set once a session is ready or was rejected, or every host has failed once."""
         self._stop_event = asyncio.Event()
+        self._failure_count = 0
 
     async def run(self) -> None:
         """Connect, run the session and reconnect, until `close` is called."""
-        failure_count = 0
+        try:
+            await self._reconnect_until_closed()
+        finally:
+            if self._replacement is not None:
+                self._replacement.abort()
+
+    async def _reconnect_until_closed(self) -> None:
         while not self._stop_event.is_set():
-            host, port = self.url.hosts[self._next_host_index % len(self.url.hosts)]
-            self._next_host_index += 1
+            host, port = self._select_next_host() if self._replacement is None else self.url.hosts[self._host_index]
             error = await self._connect_and_run(host, port)
             if self._stop_event.is_set():
                 return
-            was_ready = not self.error
-            failure_count = 1 if was_ready else failure_count + 1
+            self._failure_count += 1
             self.is_rejected = isinstance(error, _REJECTION_ERRORS)
             self._set_error(describe_connection_error(error, self.url, host, port))
             # The next host may be up, so it is tried quickly. The backoff grows after each pass over all hosts:
             # with three hosts, the steps are 0, 0, 1, 0, 0, 2 and so on.
-            failed_passes, failures_in_pass = divmod(failure_count, len(self.url.hosts))
+            failed_passes, failures_in_pass = divmod(self._failure_count, len(self.url.hosts))
             if failed_passes:
                 self.first_outcome_event.set()
             backoff_step = 0 if failures_in_pass else failed_passes
@@ -110,10 +119,20 @@ class ReconnectingConnection:
         if self.connection is not None:
             self.connection.abort()
 
+    async def open_extra_connection(self) -> FastConnection:
+        """Open a connection to the next host, which the caller must close. It raises like `FastConnection.open`."""
+        host, port = self._select_next_host()
+        return await FastConnection.open(self._build_parameters(host, port))
+
+    def _select_next_host(self) -> tuple[str, int]:
+        self._host_index = (self._host_index + 1) % len(self.url.hosts)
+        return self.url.hosts[self._host_index]
+
     async def _connect_and_run(self, host: str, port: int) -> BaseException:
         """Open one connection and run the session on it. Return the reason why the connection failed or ended."""
         try:
-            connection = await FastConnection.open(self._build_parameters(host, port))
+            connection = self._replacement or await FastConnection.open(self._build_parameters(host, port))
+            self._replacement = None
             self.connection = connection
         except Exception as error:  # noqa: BLE001 - `run` logs the error and retries
             return error
@@ -131,11 +150,14 @@ class ReconnectingConnection:
             return ConnectionError("closed")
         close_future = connection.close_future
         session_task = asyncio.ensure_future(self.session(connection))
+        check_task = asyncio.ensure_future(self._leave_failed_node(connection))
         try:
-            await asyncio.wait((session_task, close_future), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((session_task, check_task, close_future), return_when=asyncio.FIRST_COMPLETED)
+            if self._replacement is not None:
+                return ConnectionError("the node cannot reach a majority of its cluster")
             if close_future.done():
                 return close_future.result()
-            error = session_task.exception()
+            error = session_task.exception() if session_task.done() else check_task.exception()
             if error is None:
                 return ConnectionError("the task that uses the connection ended unexpectedly")
             if not isinstance(error, ChannelClosedError | TimeoutError | ConnectionError):
@@ -143,10 +165,22 @@ class ReconnectingConnection:
             return error
         finally:
             session_task.cancel()
-            await asyncio.gather(session_task, return_exceptions=True)
+            check_task.cancel()
+            await asyncio.gather(session_task, check_task, return_exceptions=True)
+
+    async def _leave_failed_node(self, connection: FastConnection) -> None:
+        node_check = NodeCheck(connection, self.url.user, self.open_extra_connection)
+        is_reconnection = self.first_outcome_event.is_set()
+        self._replacement = await node_check.wait_for_replacement(checks_at_once=is_reconnection)
+        connection.abort()  # the node would not complete a graceful close
 
     def mark_ready(self) -> None:
         """Report that the connection's channels and topology are set up, and clear `error`."""
+        self._failure_count = 0
+        self.mark_usable()
+
+    def mark_usable(self) -> None:
+        """Clear `error`, but keep the backoff, because the rest of the setup may fail on every connection."""
         self.first_outcome_event.set()
         if self._stop_event.is_set():
             return

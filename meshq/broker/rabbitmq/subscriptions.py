@@ -3,21 +3,30 @@
 A subscription is the lasting intent to consume a queue, and a consumer fulfils it on one channel. Adding a
 subscription, or losing its consumer, only sets `reconcile_event`. That wakes the reconcile loop in broker.py, which
 declares any missing queues and then calls `start_missing_consumers`.
+
+A consumer that times out is retried on a new channel. However, if RabbitMQ cannot register a consumer because its quorum
+queue has no leader, it closes the whole connection, and no query predicts that. So that this does not repeat, such a
+queue must pass a *trial* on a separate connection before it is consumed again.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+
+import pika.exceptions
+from pika.spec import INTERNAL_ERROR
 
 from meshq.broker.rabbitmq.channel import Channel, ChannelClosedError
 from meshq.broker.rabbitmq.connection import FastConnection
 from meshq.broker.rabbitmq.consumer import ChannelConsumer
 from meshq.broker.rabbitmq.placeholder import needs_placeholder
+from meshq.broker.rabbitmq.reconnect import CLOSE_TIMEOUT_SECONDS, close_gracefully
 from meshq.broker.rabbitmq.topology import TopologyDeclarer, describe_channel_error, parse_rabbitmq_version
 from meshq.core.protocol.declarations import QUORUM_QUEUE_TYPE, SINGLE_ACTIVE_CONSUMER, DesiredTopology
 from meshq.core.subscriptions.model import Offset
 from meshq.interfaces import Delivery
+from meshq.runtime.tasks import noop
 
 logger = logging.getLogger(__name__)
 
@@ -27,6 +36,8 @@ START_WAIT_SECONDS = 2.0
 The broker does not respond while a queue elects a leader. The wait lets a rejection arrive before the connection is
 reported as ready.
 """
+TRIAL_INTERVAL_SECONDS = 5.0
+"""The pause after a failed trial. It is about one election timeout."""
 
 
 @dataclass(slots=True, eq=False)
@@ -43,6 +54,7 @@ class QueueSubscription:
     reconcile_event: asyncio.Event
     consumer: ChannelConsumer | None = None
     is_unsubscribed: bool = False
+    needs_trial: bool = False
 
     @property
     def is_running(self) -> bool:
@@ -74,9 +86,18 @@ class ConsumerManager:
         user: The broker user, for error messages.
         desired_topology: The desired topology, which has each queue's type and arguments.
         reconcile_event: An event that this class sets when `start_missing_consumers` needs to run.
+        connect: Opens the connection for a trial.
     """
 
-    def __init__(self, name: str, user: str, desired_topology: DesiredTopology, reconcile_event: asyncio.Event) -> None:
+    def __init__(
+        self,
+        name: str,
+        user: str,
+        desired_topology: DesiredTopology,
+        reconcile_event: asyncio.Event,
+        connect: Callable[[], Awaitable[FastConnection]],
+    ) -> None:
+        self._connect = connect
         self._name = name
         self._user = user
         self._desired_topology = desired_topology
@@ -100,7 +121,6 @@ class ConsumerManager:
 
         Raises:
             ChannelClosedError: The connection closed.
-            TimeoutError: The broker did not respond.
         """
         errors = self._collect_finished_starts()
         self._subscriptions = [s for s in self._subscriptions if not s.is_finished]
@@ -131,7 +151,10 @@ class ConsumerManager:
             consumer = subscription.consumer
             if consumer is None or not subscription.is_running:
                 continue
-            queue_exists = await declarer.stats(subscription.queue) is not None
+            try:
+                queue_exists = await declarer.stats(subscription.queue) is not None
+            except TimeoutError:
+                continue
             if not queue_exists:
                 logger.error(
                     "%s: queue %s was deleted, but the broker did not cancel its consumer",
@@ -149,16 +172,53 @@ class ConsumerManager:
         ]
         await asyncio.gather(*(consumer.wait_stopped() for consumer in stopping_consumers))
 
-    def on_connection_lost(self) -> None:
+    def on_connection_lost(self, connection: FastConnection) -> None:
         """Discard the consumers of the lost connection."""
+        reason = connection.close_future.result() if connection.close_future.done() else None
+        is_internal_error = isinstance(reason, pika.exceptions.ConnectionClosed) and reason.reply_code == INTERNAL_ERROR
         for task in self._start_tasks.values():
             task.cancel()
         self._start_tasks.clear()
         for subscription in self._subscriptions:
+            if is_internal_error and subscription.consumer is not None:
+                subscription.needs_trial = subscription.consumer.awaits_registration
             subscription.consumer = None
 
     async def _start_consumer(self, connection: FastConnection, subscription: QueueSubscription) -> list[str]:
         """Start the subscription's consumer. Return a list with one error message if the broker rejected it."""
+        while not subscription.is_unsubscribed:
+            if subscription.needs_trial and not await self._passes_trial(subscription.queue):
+                await asyncio.sleep(TRIAL_INTERVAL_SECONDS)
+                continue
+            subscription.needs_trial = False
+            try:
+                return await self._consume_on_new_channel(connection, subscription)
+            except TimeoutError:
+                logger.warning("%s: timed out consuming queue %s; retrying", self._name, subscription.queue)
+        return []
+
+    async def _passes_trial(self, queue: str) -> bool:
+        """Return whether a connection survives consuming the queue. This can cause one message to be redelivered."""
+        connection = None
+        try:
+            connection = await self._connect()
+            channel = await Channel.open(connection)
+            connection.deliver_callbacks[channel.number] = noop
+            await channel.call(channel.pika_channel.basic_qos, prefetch_count=1)
+            await channel.consume(queue)
+            await channel.call(channel.pika_channel.basic_qos, prefetch_count=1)  # waits for the registration
+            await close_gracefully(connection, CLOSE_TIMEOUT_SECONDS)
+        except (OSError, ChannelClosedError, pika.exceptions.AMQPError) as error:
+            if isinstance(error, ChannelClosedError) and not error.is_connection_lost:
+                return True  # the real consumer reports the rejection
+            logger.warning("%s: cannot consume queue %s, which may have no leader; retrying", self._name, queue)
+            return False
+        finally:
+            if connection is not None:
+                connection.abort()
+        return True
+
+    async def _consume_on_new_channel(self, connection: FastConnection, subscription: QueueSubscription) -> list[str]:
         channel = await Channel.open(connection)
         if subscription.is_unsubscribed:
             channel.close()
@@ -173,6 +233,10 @@ class ConsumerManager:
         subscription.consumer = consumer  # set first: deliveries or a cancellation may arrive before `start` returns
         try:
             await consumer.start(subscription.prefetch, subscription.offset)
+        except TimeoutError:
+            connection.deliver_callbacks[channel.number] = noop  # closing the channel requeues late deliveries
+            channel.close()
+            raise
         except ChannelClosedError as error:
             if subscription.is_unsubscribed and connection.is_open:
                 return []

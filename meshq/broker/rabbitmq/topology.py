@@ -158,6 +158,7 @@ class TopologyDeclarer:
     def close(self) -> None:
         if self._channel is not None:
             self._channel.close()
+            self._channel = None
 
     async def _declare_exchange(self, exchange: ExchangeSpec) -> list[str]:
         return await self._try_operation(
@@ -219,7 +220,6 @@ class TopologyDeclarer:
             return if_denied
         except TimeoutError:
             self.close()  # the channel is unusable until the overdue response arrives
-            self._channel = None
             raise
 
     async def _get_channel(self) -> Channel:

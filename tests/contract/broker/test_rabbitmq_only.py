@@ -179,6 +179,7 @@ async def test_deleted_shared_queue_is_redeclared_and_rebound_on_reconnect(rabbi
     states = Recorder[BrokerState]()
     client.on_state_change(states)
     await states.wait_until(lambda seen: bool(seen) and seen[-1] == BrokerState(True, True, ""))
+    await client.declare(Topology())  # waits for the topology check
     assert rabbit.inventory() == to_inventory(shared_topology())
 
 
@@ -380,6 +381,7 @@ async def test_undeclare_keeps_queues_that_another_declaration_needs(rabbit: Rab
     states = Recorder[BrokerState]()
     client.on_state_change(states)
     await states.wait_until(lambda seen: bool(seen) and seen[-1] == BrokerState(True, True, ""))
+    await client.declare(Topology())  # waits for the topology check
     assert rabbit.inventory() == to_inventory(shared_topology() + service_topology("orders.v1")), (
         "the topology is no longer desired"
     )
