@@ -211,8 +211,8 @@ rabbitmq:
   # The number of RabbitMQ nodes, each on its own Kubernetes node. 3 survive the loss of one; use 1 only for a
   # development cluster. Do not reduce this later: queues would lose their quorum.
   replicas: 3
-  # Deploy through the RabbitMQ Cluster Operator, which must be installed. Do not change this later: the queues would
-  # not be migrated.
+  # Deploy through the RabbitMQ Cluster Operator, which must be installed (2.12 or later). Do not change this later:
+  # the queues would not be migrated.
   operator: false
   # The server's image. The default is a version that meshq is tested with.
   image: rabbitmq:4.2.5-management

@@ -236,6 +236,27 @@ def test_rabbitmq_operator_cluster_has_a_disruption_budget() -> None:
     assert {"RabbitmqCluster", "PodDisruptionBudget"} <= kinds
 
 
+def test_broker_is_ready_only_while_it_listens_and_has_a_majority() -> None:
+    def is_ready(*sockets: str, replicas: int = 3) -> bool:
+        command = ["awk", "-v", f"replicas={replicas}", "-f", str(CHART_DIR / "files/rabbitmq-ready.awk")]
+        table = "".join(f"0: {socket}\n" for socket in sockets)
+        return subprocess.run(command, input=table, text=True, capture_output=True, check=False).returncode == 0
+
+    listener = "00000000:1627 00000000:0000 0A"
+    client = "0100000A:1627 0900000A:9000 01"
+    local_tool = "0100000A:6448 0100000A:9000 01"
+    unreachable_peer = "0100000A:9000 0300000A:6448 02"
+    from_peer = "0100000A:6448 0200000A:9000 01"
+    to_peer = "0100000A:9000 0200000A:6448 01"
+
+    assert is_ready(listener, replicas=1)
+    assert is_ready(listener, from_peer)
+    assert is_ready(listener, to_peer)
+    assert not is_ready(client, to_peer)
+    assert not is_ready(listener, client, local_tool, unreachable_peer)
+    assert not is_ready(listener, from_peer, to_peer, replicas=5)
+
+
 def test_chart_gateway_has_valid_config_and_documented_rbac(tmp_path: Path) -> None:
     guides = BROKER_CONFIG.parent / "docs" / "mesh"
     blocks = [*code_blocks(guides / "gateway.md"), *code_blocks(guides / "gateway-api.md")]

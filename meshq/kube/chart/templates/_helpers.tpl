@@ -205,6 +205,19 @@ spec:
     matchLabels: {app.kubernetes.io/name: {{ .name }}}
 {{- end }}
 
+{{/* Takes a RabbitMQ node without a majority out of the clients' Service. /proc/net/tcp6 is missing without IPv6. */}}
+{{- define "meshq.brokerReadinessProbe" -}}
+readinessProbe:
+  exec:
+    command:
+      - sh
+      - -c
+      - cat /proc/net/tcp* | awk -v replicas={{ .Values.rabbitmq.replicas }} "$0"
+      - {{ toJson (.Files.Get "files/rabbitmq-ready.awk") }}
+  periodSeconds: 3
+  timeoutSeconds: 5
+{{- end }}
+
 {{/* A NetworkPolicy, up to its `ingress` rules. */}}
 {{- define "meshq.networkPolicy" -}}
 apiVersion: networking.k8s.io/v1

@@ -49,6 +49,7 @@ spec:
           spec:
             containers: # the operator merges these lists with its own
               - name: rabbitmq
+                {{- include "meshq.brokerReadinessProbe" . | nindent 16 }}
                 volumeMounts:
                   - {name: inter-node, mountPath: /etc/rabbitmq/inter-node-tls.config, subPath: inter-node-tls.config}
             volumes:
@@ -136,7 +137,7 @@ kind: StatefulSet
 spec:
   replicas: {{ .Values.rabbitmq.replicas }}
   serviceName: meshq-rabbitmq-nodes
-  podManagementPolicy: Parallel
+  podManagementPolicy: Parallel # no node is ready until a majority runs
   selector:
     matchLabels: {app.kubernetes.io/name: meshq-rabbitmq}
   template:
@@ -178,10 +179,7 @@ spec:
             - {name: prometheus, containerPort: 15691}
             - {name: epmd, containerPort: 4369}
             - {name: nodes, containerPort: 25672}
-          readinessProbe:
-            tcpSocket: {port: amqp}
-            periodSeconds: 3
-            timeoutSeconds: 5
+          {{- include "meshq.brokerReadinessProbe" . | nindent 10 }}
           lifecycle:
             preStop:
               exec:
