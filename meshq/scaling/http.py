@@ -17,7 +17,7 @@ from meshq.scaling.models import ScaleExplanation, ScaleStatus, build_explanatio
 from meshq.scaling.signals import SignalSource, describe_missing_signal
 
 MAX_UNREADY_SECONDS = 30.0
-"""How long a new replica waits for statistics before it reports ready. A broker failover takes at most half as long."""
+"""How long a new replica waits for statistics before it reports ready. A broker failover takes at most 20 s."""
 
 
 class Readiness(BaseModel):

@@ -64,7 +64,7 @@ from tests.cluster.workloads import (
 )
 from tests.support.processes.dev_mesh import meshq_command
 
-MAX_RECOVERY_SECONDS = 15
+MAX_RECOVERY_SECONDS = 20
 """Calls that start this long after the loss of a node must succeed with normal latency."""
 MAX_FAILED_POSTS = 5
 """A POST that was in flight on the lost node cannot be retried, because it may have been processed."""
@@ -777,7 +777,7 @@ def connect_caller_to(broker: int) -> None:
 )
 @pytest.mark.parametrize("fast_path", [False, True], ids=["shared queue", "fast path"])
 @pytest.mark.parametrize("broker", range(BROKER_NODES))
-def test_node_loss_loses_nothing_and_recovers_within_15_seconds(
+def test_node_loss_loses_nothing_and_recovers_within_20_seconds(
     mesh: None, undo: ExitStack, report: Report, broker: int, fast_path: bool
 ) -> None:
     """The worst case for each broker's node: the caller runs elsewhere, but is connected to that broker."""

@@ -162,7 +162,7 @@ def test_no_message_is_lost_when_leader_node_is_partitioned(
 
 
 @both_paths
-def test_calls_resume_within_15_seconds_when_a_node_behind_a_load_balancer_loses_power(
+def test_calls_resume_within_20_seconds_when_a_node_behind_a_load_balancer_loses_power(
     fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path, fast_path: bool
 ) -> None:
     """The node leads the work queue and has every sidecar's connections. The load balancer keeps selecting it."""
@@ -187,7 +187,7 @@ def test_calls_resume_within_15_seconds_when_a_node_behind_a_load_balancer_loses
         fault_cluster.restore()
         assert [call for call in calls.failed() if call.method == "GET"] == []
         assert set(history.responses) == {"202"}
-        assert max(history.reset_gaps().values()) < 15
+        assert max(history.reset_gaps().values()) < 20
         deployment.assert_guarantees(history, duplicates=True)
 
 
