@@ -77,8 +77,6 @@ class ChannelConsumer:
         self._buffered_deliveries: deque[AmqpDelivery] = deque()
         """Stream deliveries that exceed the prefetch count."""
         self._has_sent_consume = False
-        self.awaits_registration = False
-        """Whether the broker is still registering this consumer with the queue's leader."""
         self._ack_batcher = AckBatcher(connection, channel)
         self._unsettled_count = 0
         """The number of unsettled deliveries, including held ones."""
@@ -110,14 +108,7 @@ class ChannelConsumer:
         self._is_stream = offset is not None
         self._has_sent_consume = True
         arguments = {"x-stream-offset": offset} if self._is_stream else {}
-        self.awaits_registration = True
         await self.channel.consume(self._queue, consumer_tag=CONSUMER_TAG, arguments=arguments)
-        if self.channel.pika_channel.is_open and not self._is_stop_requested:
-            # RabbitMQ confirms a consumer before it registers it, but handles the next method only afterwards.
-            self.channel.pika_channel.basic_qos(prefetch_count=prefetch, callback=self._on_registered)
-
-    def _on_registered(self, _: object) -> None:
-        self.awaits_registration = False
 
     @property
     def is_open(self) -> bool:

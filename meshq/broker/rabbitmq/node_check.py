@@ -15,6 +15,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable
 from itertools import count
+from typing import Any
 
 import pika.exceptions
 
@@ -126,7 +127,7 @@ class NodeCheck:
             channel.pika_channel.exchange_delete(self._exchange, callback=on_response)
         return not await wait_for_event(self._response_event, CHECK_TIMEOUT_SECONDS)
 
-    def _on_alarm(self, _: object, frame: pika.frame.Method) -> None:
+    def _on_alarm(self, _: object, frame: Any) -> None:
         self._is_blocked = isinstance(frame.method, pika.spec.Connection.Blocked)
         self._response_event.set()
 

@@ -140,9 +140,9 @@ class ConsumerManager:
         errors = {}
         for subscription, task in list(self._start_tasks.items()):
             if task.done():
-                del self._start_tasks[subscription]
                 for error in task.result():
                     errors[subscription.queue] = error
+                del self._start_tasks[subscription]  # a task that raised stays for `on_connection_lost`
         return errors
 
     async def end_consumers_of_deleted_queues(self, declarer: TopologyDeclarer) -> None:
@@ -176,12 +176,13 @@ class ConsumerManager:
         """Discard the consumers of the lost connection."""
         reason = connection.close_future.result() if connection.close_future.done() else None
         is_internal_error = isinstance(reason, pika.exceptions.ConnectionClosed) and reason.reply_code == INTERNAL_ERROR
-        for task in self._start_tasks.values():
+        for subscription, task in self._start_tasks.items():
+            has_started = task.done() and not task.cancelled() and task.exception() is None
+            if is_internal_error and not has_started:
+                subscription.needs_trial = True
             task.cancel()
         self._start_tasks.clear()
         for subscription in self._subscriptions:
-            if is_internal_error and subscription.consumer is not None:
-                subscription.needs_trial = subscription.consumer.awaits_registration
             subscription.consumer = None
 
     async def _start_consumer(self, connection: FastConnection, subscription: QueueSubscription) -> list[str]:
@@ -206,7 +207,6 @@ class ConsumerManager:
             connection.deliver_callbacks[channel.number] = noop
             await channel.call(channel.pika_channel.basic_qos, prefetch_count=1)
             await channel.consume(queue)
-            await channel.call(channel.pika_channel.basic_qos, prefetch_count=1)  # waits for the registration
             await close_gracefully(connection, CLOSE_TIMEOUT_SECONDS)
         except (OSError, ChannelClosedError, pika.exceptions.AMQPError) as error:
             if isinstance(error, ChannelClosedError) and not error.is_connection_lost:

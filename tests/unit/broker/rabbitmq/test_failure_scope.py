@@ -49,10 +49,10 @@ class Connection(ScriptedBroker):
                 self.send_method(frame.channel_number, spec.Queue.DeclareOk(method.queue, 0, 0))
             case spec.Basic.Qos():
                 self.send_method(frame.channel_number, spec.Basic.QosOk())
+            case spec.Basic.Consume(queue=self.cluster.leaderless_queue):
+                self.send_method(0, spec.Connection.Close(spec.INTERNAL_ERROR, "failed consuming", 60, 20))
             case spec.Basic.Consume():
                 self.send_method(frame.channel_number, spec.Basic.ConsumeOk(method.consumer_tag))
-                if method.queue == self.cluster.leaderless_queue:
-                    self.send_method(0, spec.Connection.Close(spec.INTERNAL_ERROR, "failed consuming", 60, 20))
             case _:
                 super()._handle_frame(frame)
 
