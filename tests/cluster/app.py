@@ -2,6 +2,7 @@
 """The HTTP app that the cluster tests deploy. It uses only the standard library.
 
 app.py                  serve on port 8080
+app.py traffic          also send traffic to `orders` until SIGTERM, and print each outcome
 app.py send COUNT JSON  send COUNT requests with these arguments of `send`, and print the responses as JSON
 """
 
@@ -25,6 +26,11 @@ CALLS_PER_SECOND = 3
 MAX_LOAD_SECONDS = 1800
 """A load ends by itself if its test was interrupted."""
 WORK_SECONDS = 0.3
+JOB_SECONDS = 45
+JOB_INTERVAL_SECONDS = 7
+"""The jobs of two senders then fit into the 16 default slots of one instance."""
+CANCELLED_JOB_DELAY_SECONDS = 15
+ASYNC = {"Prefer": "respond-async"}
 
 
 def send(
@@ -79,7 +85,7 @@ class Load:
         started = time.monotonic() - self._started
         if kind == "durable":
             key = os.urandom(8).hex()
-            response = send(f"{self._url}/deliver/{key}", "POST", {"Prefer": "respond-async"})
+            response = send(f"{self._url}/deliver/{key}", "POST", ASYNC)
             if response["status"] == 202:
                 self._accepted.add(key)
         else:
@@ -96,6 +102,59 @@ class Load:
             "undelivered": len(accepted - set(deliveries)),
             "duplicates": sum(deliveries[key] > 1 for key in accepted),
         }
+
+
+def record(kind: str, key: str, **fields: object) -> None:
+    """Print an event with a single write, so that the lines of concurrent threads do not mix."""
+    event = {"kind": kind, "key": key, "pod": os.environ["HOSTNAME"], "at": time.time(), **fields}
+    os.write(sys.stdout.fileno(), json.dumps(event).encode() + b"\n")
+
+
+def send_and_record(kind: str, key: str, url: str, method: str, headers: Mapping[str, str]) -> dict[str, Any]:
+    record(kind, key)  # without a later outcome, the request has failed
+    response = send(url, method, headers)
+    record(kind, key, status=response["status"], seconds=response["seconds"], body=response["body"][:400])
+    return response
+
+
+def send_call(key: str) -> None:
+    send_and_record("call", key, f"{CALL_URL}/orders/work", "POST", headers={})
+
+
+def send_keyed_call(key: str) -> None:
+    send_and_record("keyed call", key, f"{CALL_URL}/orders/work", "POST", {"Idempotency-Key": key})
+
+
+def submit_job(key: str) -> None:
+    send_and_record("job", key, f"{CALL_URL}/orders/job/{JOB_SECONDS}/{key}", "POST", ASYNC)
+
+
+def submit_and_cancel_job(key: str) -> None:
+    """The delay keeps the job in the broker, which delivers it at a known time after its cancellation."""
+    headers = ASYNC | {"Meshq-Delay": f"{CANCELLED_JOB_DELAY_SECONDS}s"}
+    response = send_and_record("delayed job", key, f"{CALL_URL}/orders/job/0/{key}", "POST", headers)
+    if response["status"] == 202:
+        url = f"http://localhost:3600/v1/jobs/{json.loads(response['body'])['id']}"
+        send_and_record("cancellation", key, url, "DELETE", {"Meshq-Api": "1"})
+
+
+def send_traffic() -> None:
+    """Start requests at a fixed rate until SIGTERM. Their threads keep the process alive until they have ended."""
+    stopped = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stopped.set())
+    for second in range(MAX_LOAD_SECONDS):
+        actions = [send_call, send_keyed_call, send_call, submit_and_cancel_job]
+        if second % JOB_INTERVAL_SECONDS == 0:
+            actions.append(submit_job)
+        for action in actions:
+            threading.Thread(target=action, args=(os.urandom(8).hex(),)).start()
+            if stopped.wait(1 / len(actions)):
+                return
+
+
+def serve() -> None:
+    ThreadingHTTPServer.request_queue_size = 128
+    ThreadingHTTPServer(("0.0.0.0", 8080), Handler).serve_forever()
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -120,6 +179,10 @@ class Handler(BaseHTTPRequestHandler):
             case ["job", seconds]:
                 time.sleep(int(seconds))
                 document["attempt"] = self.headers["Meshq-Attempt"]
+            case ["job", seconds, key]:
+                record("start", key)
+                time.sleep(int(seconds))
+                record("end", key)
             case ["deliver", key]:  # the caller records deliveries, because this pod may be deleted
                 status = 200 if send(f"{CALL_URL}/shop/delivered/{key}")["status"] == 200 else 503
             case ["delivered", key] if Handler.load:
@@ -145,8 +208,10 @@ class Handler(BaseHTTPRequestHandler):
 if __name__ == "__main__":
     if sys.argv[1:2] == ["send"]:
         print(json.dumps([send(**json.loads(sys.argv[3])) for _ in range(int(sys.argv[2]))]))
+    elif sys.argv[1:] == ["traffic"]:
+        threading.Thread(target=serve, daemon=True).start()
+        send_traffic()
     else:
         # The app exits without finishing its requests, so only the sidecar's drain can prevent failed calls.
         signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
-        ThreadingHTTPServer.request_queue_size = 128
-        ThreadingHTTPServer(("0.0.0.0", 8080), Handler).serve_forever()
+        serve()

@@ -18,6 +18,7 @@ from meshq.kube.generated_secrets import GENERATORS
 from tests.cluster import images, installations
 from tests.cluster.app import CALL_URL
 from tests.cluster.commands import (
+    SHORT_TIMEOUT_SECONDS,
     TIMEOUT_SECONDS,
     Object,
     apply,
@@ -41,6 +42,7 @@ from tests.cluster.commands import (
     wait_for_rollouts,
     wait_until_empty,
 )
+from tests.cluster.drains import REDIS_SELECTOR, DrainHistory
 from tests.cluster.installations import BROKER_NODES, BROKER_SELECTOR, MESHQ, NAMESPACES, STAGING
 from tests.cluster.workloads import (
     APP_VOLUME,
@@ -670,6 +672,36 @@ def test_node_drain_fails_no_call(mesh: None, undo: ExitStack, report: Report, f
     wait_for_rollouts(*NAMESPACES)
 
     load.assert_no_failures(report)
+
+
+def test_draining_every_node_fails_nothing_and_repeats_only_interrupted_jobs(
+    mesh: None, undo: ExitStack, report: Report, tmp_path: Path
+) -> None:
+    service, traffic = make_app("traffic", replicas=2)
+    traffic["spec"]["template"]["spec"]["containers"][0]["args"] = ["traffic"]
+    deploy(undo, service, traffic)
+    history = DrainHistory(tmp_path, undo)
+    report(f"the logs of all pods are in {tmp_path}")
+    redis_nodes = get_pod_nodes(MESHQ, REDIS_SELECTOR)
+    # Redis's node goes first, so that Redis moves at least twice.
+    nodes = sorted(get_pod_nodes(MESHQ, BROKER_SELECTOR), key=lambda node: node not in redis_nodes)
+
+    try:
+        for node in nodes:
+            history.wait_for_cancelled_jobs()
+            report(history.drain(node))
+        kubectl("scale", "-n", SHOP, "deployment/traffic", "--replicas=0")
+        wait_for_rollouts(SHOP)
+        wait_until_empty(history.list_unfinished_jobs, "every accepted job to finish", SHORT_TIMEOUT_SECONDS)
+    finally:
+        for line in history.summarize():
+            report(line)
+
+    assert not history.list_failed_requests()
+    assert not history.list_cancelled_starts()
+    assert not history.list_needless_repeats()
+    is_exercised = any(move.running_count and move.cancelled_count for move in history.list_redis_moves())
+    assert is_exercised, "Redis never moved while jobs were running and cancelled jobs became due"
 
 
 @pytest.mark.parametrize("fast_path", [False, True], ids=["shared queue", "fast path"])
