@@ -99,11 +99,15 @@ class WaitingLine:
     # --- order --------------------------------------------------------------------------------------------------------
 
     def get_next(self, now: float) -> PendingCall:
-        """Return the call that should start next: the oldest, or under overload the newest."""
-        return self.calls[-1] if self.is_overloaded(now) else self.calls[0]
+        return self._select_next(self.calls, now)
 
     def get_next_overflow(self, now: float) -> PendingCall:
-        return self.overflow[-1] if self.is_overloaded(now) else self.overflow[0]
+        return self._select_next(self.overflow, now)
+
+    def _select_next(self, calls: list[PendingCall], now: float) -> PendingCall:
+        """Return the oldest call, or under overload the newest, unless the oldest is patient."""
+        timeout = self.detector.get_timeout(now)
+        return calls[0] if timeout is None or _is_patient(calls[0], timeout, now) else calls[-1]
 
     def wants_room(self, now: float) -> bool:
         """Return whether the line has calls that the queue will not bring to an instance in their turn."""
@@ -128,25 +132,17 @@ class WaitingLine:
     # --- overload -----------------------------------------------------------------------------------------------------
 
     def is_overloaded(self, now: float) -> bool:
-        return self._get_timeout(now) is not None
+        return self.detector.get_timeout(now) is not None
 
     def is_late(self, call: PendingCall, now: float) -> bool:
         """Return whether a call should leave the capacity to newer ones. None should without an overload."""
-        timeout = self._get_timeout(now)
-        return timeout is not None and has_started_late(now - call.started_at, timeout)
+        timeout = self.detector.get_timeout(now)
+        if timeout is None or _is_patient(call, timeout, now):
+            return False
+        return has_started_late(now - call.started_at, timeout)
 
     def has_only_late_calls(self, now: float) -> bool:
-        return self.is_late(self.calls[-1], now)
-
-    def _get_timeout(self, now: float) -> float | None:
-        """Return the detected timeout, unless the oldest call has outlasted it, and so deserves its turn."""
-        timeout = self.detector.get_timeout(now)
-        if timeout is None:
-            return None
-        oldest = self.calls[0]
-        # A busy process removes expired calls late, which does not make them patient.
-        waited_seconds = min(now - oldest.started_at, oldest.timeout_ms / 1000)
-        return None if waited_seconds > (1 + TIMEOUT_TOLERANCE) * timeout else timeout
+        return self.is_late(self.get_next(now), now)
 
     def record_outage(self, now: float) -> None:
         """Record that no instance is serving."""
@@ -170,6 +166,13 @@ class WaitingLine:
         keeps_failing = self._late_starts_since_outage > sum([target.capacity for target in self.targets])
         if call.started_at > self._last_outage_at or (self.targets and keeps_failing):
             self.detector.record_timeout(seconds, now)
+
+
+def _is_patient(call: PendingCall, timeout_seconds: float, now: float) -> bool:
+    """Return whether a call has outlasted the timeout of an overload, and so deserves its turn."""
+    # A busy process removes expired calls late, which does not make them patient.
+    waited_seconds = min(now - call.started_at, call.timeout_ms / 1000)
+    return waited_seconds > (1 + TIMEOUT_TOLERANCE) * timeout_seconds
 
 
 def _count_newer(calls: list[PendingCall], call: PendingCall) -> int:

@@ -94,6 +94,29 @@ async def test_overload_without_the_fast_path_sends_every_call_through_the_queue
     assert await shop.metric("meshq_fast_path_sent_total") == 0
 
 
+async def test_patient_call_starts_under_overload_but_not_the_late_ones_queued_before_it(harness: Harness) -> None:
+    orders = await start_orders(harness, seconds=None)
+    shop = await harness.start_client("shop")
+    await harness.set_route("orders", fastPath=False)
+    shop.call("orders")
+    first = await orders.app.next_request()
+    for timeout in ("9s", "10s"):  # these timeouts begin the overload
+        shop.call("orders", headers={"Meshq-Timeout": timeout})
+    await asyncio.sleep(5)
+    shop.call("orders", "GET /patient")
+    await asyncio.sleep(6)
+    call_in_order(shop, 2)
+    await harness.settle()
+    first.respond()
+    second = await orders.app.next_request()
+    await asyncio.sleep(7)
+    second.respond()
+    await orders.app.next_request()
+
+    assert orders.app.requests[1].target != "/patient"
+    assert orders.app.requests[2].target == "/patient"
+
+
 @pytest.mark.parametrize("policy", [{"split": SPLIT}, {"affinity": "header:user"}], ids=["canary", "sessions"])
 async def test_restricted_calls_keep_succeeding_under_overload(harness: Harness, policy: dict[str, Any]) -> None:
     await start_orders(harness)
