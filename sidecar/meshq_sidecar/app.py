@@ -721,6 +721,7 @@ class Sidecar:
         if self._spool_forwarder is not None:
             await self._spool_forwarder.drain(max(0.0, deadline - loop.time()))
         await self._broker.wait_for_fallback(deadline)
+        await run_with_timeout(self._receiver.calls.holder.wait_for_probes(), max(0.0, deadline - loop.time()))
 
     async def stop(self) -> None:
         await run_with_timeout(self.registration.deregister(), DEREGISTER_TIMEOUT_SECONDS)

@@ -30,7 +30,7 @@ from meshq.core.protocol.topology import REPLIES_EXCHANGE, parse_reply_service
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.limits import MAX_BATCH_REPLIES
 from meshq.core.traffic.memory_budget import MemoryShare
-from meshq.interfaces import Publication, PublishOutcome
+from meshq.interfaces import BrokerState, Publication, PublishOutcome
 from meshq.messaging.calls.peers import PeerSender
 from meshq.messaging.calls.streams import Stream, StreamEndpoint
 from meshq.messaging.publisher import RetryWindow
@@ -49,6 +49,8 @@ MAX_KEPT_REPLIES = 10_000
 MAX_KEPT_BYTES = 8 * 2**20
 IN_TRANSIT_SECONDS = 2.0
 """How long a reply is not repeated to the same address. On a congested connection, each copy would delay the others."""
+RECOVERY_SECONDS = 5.0
+"""The time in which a sidecar whose broker node has shut down connects to another, and the caller probes its calls."""
 
 _TRANSIENT_FAILURES = (PublishOutcome.UNAVAILABLE, PublishOutcome.FULL, PublishOutcome.UNKNOWN, PublishOutcome.REJECTED)
 _CLAIM_RETRY_WINDOW = RetryWindow(seconds=dict.fromkeys(_TRANSIENT_FAILURES, 5.0))
@@ -138,6 +140,9 @@ class Holder:
         self._silent_caller_addresses: set[str] = set()
         """The reply addresses of callers that have not responded to a claim in time, or sent any frame since."""
         self._unconfirmed_claims_by_address: dict[str, _UnconfirmedClaims] = {}
+        self._interrupted_at = -math.inf
+        """The monotonic time of the latest change of the broker connection that may have lost a call or a reply."""
+        sender.broker.on_state_change(self._on_broker_state)
 
     # --- becoming the holder ------------------------------------------------------------------------------------------
 
@@ -294,6 +299,33 @@ class Holder:
                 if len(self._evicted_in_transit) > MAX_KEPT_REPLIES:
                     self._evicted_in_transit.popitem(last=False)
 
+    # --- exiting ------------------------------------------------------------------------------------------------------
+
+    async def wait_for_probes(self) -> None:
+        """Give the callers that may have missed a reply `RECOVERY_SECONDS` to ask again. No other instance has it."""
+        replies = sorted(self._kept_replies.values(), key=lambda kept: kept.sent_at)
+        last_sent_at = {kept.reply_to: kept.sent_at for kept in replies}
+        await asyncio.gather(*[self._wait_for_caller(reply_to, at) for reply_to, at in last_sent_at.items()])
+        await asyncio.sleep(self._get_recovery_seconds_left(self._interrupted_at))
+
+    async def _wait_for_caller(self, reply_to: str, replied_at: float) -> None:
+        """Return early if the reply queue still exists, which shows that the caller has kept its connection."""
+        seconds = self._get_recovery_seconds_left(replied_at)
+        if not seconds:
+            return
+        pong = frames.Pong(service=self._sender.service, inbox=self._sender.inbox)
+        outcome = self._sender.publisher.publish_once(_build_reply(reply_to, encode(pong)))
+        await asyncio.wait([outcome], timeout=seconds)
+        if not outcome.done() or outcome.result() is not PublishOutcome.CONFIRMED:
+            await asyncio.sleep(self._get_recovery_seconds_left(replied_at))
+
+    def _get_recovery_seconds_left(self, since: float) -> float:
+        return max(0.0, since + RECOVERY_SECONDS - self._clock.monotonic())
+
+    def _on_broker_state(self, _: BrokerState) -> None:
+        if self._holds or self._kept_replies:
+            self._interrupted_at = self._clock.monotonic()
+
     # --- frames from callers ------------------------------------------------------------------------------------------
 
     def on_ping(self, reply_to: str, *, is_full: bool) -> None:
@@ -375,8 +407,10 @@ class Holder:
 
     async def _publish_confirmed(self, reply_to: str, record: bytes) -> bool:
         """Return whether the record is in the caller's reply queue, or can never get there."""
-        publication = Publication(
-            exchange=REPLIES_EXCHANGE, routing_key=reply_to, body=record, message_id="", kind="reply"
-        )
+        publication = _build_reply(reply_to, record)
         outcomes = await self._sender.publisher.publish(publication, _CLAIM_RETRY_WINDOW)
         return outcomes[-1] not in _TRANSIENT_FAILURES
+
+
+def _build_reply(reply_to: str, record: bytes) -> Publication:
+    return Publication(exchange=REPLIES_EXCHANGE, routing_key=reply_to, body=record, message_id="", kind="reply")

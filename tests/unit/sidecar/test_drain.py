@@ -75,6 +75,34 @@ async def test_sigterm_requeues_messages_that_have_not_started(harness: Harness)
     assert first.app.requests == [running]
 
 
+@pytest.mark.parametrize("reconnecting", ["caller", "instance"])
+async def test_sigterm_waits_to_repeat_a_reply_that_a_reconnection_has_lost(
+    harness: Harness, reconnecting: str
+) -> None:
+    orders = await harness.start("orders")
+    checkout = await harness.start_client("checkout")
+    call = checkout.call("orders", "POST /")
+    request = await orders.app.next_request()
+    with harness.faults.lose_messages(orders):
+        request.respond(201)
+        await harness.settle()
+
+    with harness.faults.outage("broker", checkout if reconnecting == "caller" else orders):
+        orders.terminate()
+        await asyncio.sleep(2)
+
+    assert (await call).status == 201
+
+
+async def test_sigterm_does_not_wait_for_a_caller_that_has_kept_its_connection(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    orders.app.respond_with(200)
+    checkout = await harness.start_client("checkout")
+    await checkout.call("orders", "POST /")
+
+    await asyncio.wait_for(orders.terminate(), timeout=1)
+
+
 async def test_application_can_call_other_services_during_the_drain(harness: Harness) -> None:
     orders = await harness.start("orders")
     billing = await harness.start("billing")
