@@ -187,7 +187,7 @@ class Backlog:
             waited_seconds = now - call.started_at
             eligible = [owner] if owner else self._balancer.list_eligible(topic, call.restriction, now, waited_seconds)
             line.targets = [target for target in eligible if target.is_reachable(now)]
-            line.may_queue = self._balancer.may_share_queue(topic, call.restriction, eligible)
+            line.may_queue = self._balancer.may_share_queue(topic, call.restriction, eligible, now)
         if not line.targets:
             line.record_outage(now)
 

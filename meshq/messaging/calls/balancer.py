@@ -40,6 +40,8 @@ OVERDUE_SECONDS = 0.5
 """An instance that has been silent for this long gets no further calls until it responds."""
 SILENT_SECONDS = 3.0
 """After this long, a silent instance no longer holds its subset's share of the calls, although it is still registered."""
+LOST_SECONDS = 20.0
+"""After this long, an instance's silence is no longer explained by detecting a frozen broker node and leaving it."""
 CONGESTION_DELAY_SECONDS = 0.05
 """A round trip that exceeds the fastest by this much has queued for the CPU of the broker or of a sidecar."""
 CONGESTION_SECONDS = 1.0
@@ -158,6 +160,13 @@ class Target:
     def is_silent(self, now: float) -> bool:
         return now - self.owes_response_since >= SILENT_SECONDS
 
+    def is_lost(self, now: float) -> bool:
+        return now - self.owes_response_since >= LOST_SECONDS
+
+    def has_left_broker(self, now: float) -> bool:
+        """Return whether its queue is missing, and it has been silent for longer than a reconnection takes."""
+        return now < self.unreachable_until and self.is_silent(now)
+
     @property
     def is_down(self) -> bool:
         """Whether its registration has expired. If it has merely lost the registry, it still claims queued calls."""
@@ -248,15 +257,31 @@ class Balancer:
     ) -> list[Target]:
         """Return the ready instances that may take a call now. A session stays even with an ejected instance."""
         peers = self._list_peers(topic, restriction, now)
-        if restriction.session and peers:
-            if restriction.is_own_session:
-                return [self._assign_own_session(topic, restriction, peers)]
-            return [_hash_session(restriction.session, peers)]
-        return self._exclude_outliers(peers, now, waited_seconds) if self._ejected or self._stalled else peers
+        if not restriction.session and (self._ejected or self._stalled):
+            peers = self._exclude_outliers(peers, now, waited_seconds)
+        peers = self._exclude_absent(peers, restriction, now)
+        if not restriction.session or not peers:
+            return peers
+        if restriction.is_own_session:
+            return [self._assign_own_session(topic, restriction, peers)]
+        return [_hash_session(restriction.session, peers)]
+
+    def _exclude_absent(self, peers: list[Target], restriction: Restriction, now: float) -> list[Target]:
+        """Leave out the instances that the snapshot wrongly lists as ready, if the call would wait for them."""
+        if restriction is UNRESTRICTED:  # the queue leads to any other instance
+            return peers
+        # A stale snapshot still lists stopped instances, and no snapshot shows that an instance has lost the broker.
+        if self._snapshot.stale or restriction.may_pass_through:
+            return [target for target in peers if not target.is_silent(now)]
+        if restriction.session:  # an instance that could not deregister stays listed until its lease expires
+            return [target for target in peers if not target.has_left_broker(now)]
+        return peers
 
     def _exclude_outliers(self, peers: list[Target], now: float, waited_seconds: float) -> list[Target]:
-        """Leave out the ejected and the stalled instances, as long as a better one can be reached."""
-        healthy = [target for target in peers if target not in self._ejected and target.is_reachable(now)]
+        """Leave out the ejected and the stalled instances, as long as there is a better one to wait for."""
+        healthy = [target for target in peers if target not in self._ejected]
+        if not self._snapshot.stale:  # otherwise a lost instance may have a replacement, which claims queued calls
+            healthy = [target for target in healthy if not target.is_lost(now)]
         if not healthy:
             return peers
         eligible = [target for target in peers if target not in self._ejected or _is_probe_due(target, now)]
@@ -300,12 +325,13 @@ class Balancer:
         if restriction is UNRESTRICTED:
             return None
         peers = self._list_peers(topic, restriction, now) if restriction.session else []
-        return Assignment(self._snapshots.snapshot.get_policy(_get_service(topic)).split, peers)
+        split = self._snapshots.snapshot.get_policy(_get_service(topic)).split
+        return Assignment(split, self._exclude_absent(peers, restriction, now))
 
-    def may_share_queue(self, topic: str, restriction: Restriction, eligible: list[Target]) -> bool:
+    def may_share_queue(self, topic: str, restriction: Restriction, eligible: list[Target], now: float) -> bool:
         """Return whether a call can wait in its topic's queue, because every ready instance is `eligible` for it."""
-        if self._snapshot.stale and not eligible:  # only the queue leads to instances that have started since
-            return True
+        if self._snapshot.stale and all(target.is_silent(now) for target in eligible):
+            return True  # only the queue leads to instances that have started since
         overrides_weights = restriction.selector is not None or restriction.preview is not None
         if overrides_weights and self._snapshot.get_policy(_get_service(topic)).split:
             return False  # a subset with weight 0 does not consume the queue
@@ -351,10 +377,6 @@ class Balancer:
         peers = self._peers.get(key)
         if peers is None:
             eligibility = self._build_eligibility(topic, restriction, now)
-            # Silent instances are excluded where the snapshot is not enough: a stale snapshot still lists stopped
-            # instances, and no snapshot shows that an instance has lost the broker.
-            if self._snapshot.stale or restriction.may_pass_through:
-                ready = [target for target in ready if not target.is_silent(now)]
             peers = [
                 target
                 for target in ready
@@ -571,4 +593,4 @@ def _should_eject(target: Target, group: list[Target], now: float) -> bool:
 
 def _iterate_peer_health(target: Target, group: list[Target], now: float) -> Iterator[Health]:
     """A peer without outcomes counts as healthy: while it is busy, a failing instance takes all calls."""
-    return (each.health for each in group if each is not target and each.is_reachable(now))
+    return (each.health for each in group if each is not target and not each.is_lost(now))

@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from meshq.core.protocol import frames
 from meshq.core.registry.capture import ServicePort
-from meshq.messaging.calls.balancer import STALLED_SECONDS, Balancer, Restriction, Target
+from meshq.messaging.calls.balancer import LOST_SECONDS, STALLED_SECONDS, Balancer, Restriction, Target
 from meshq.messaging.calls.inbox import Inbox
 from meshq.messaging.calls.outbox import Outbox
 from meshq.messaging.calls.pending import DEADLINE_PASSED, PendingCall, Signal
@@ -53,7 +53,7 @@ class HolderTimeouts(NamedTuple):
 
 RETRY_TIMEOUTS = HolderTimeouts(unreachable=0.25, silent=3.0, reconnect=3.0)
 """For a call that can be retried, so that giving up too early costs little."""
-FAILURE_TIMEOUTS = HolderTimeouts(unreachable=7.0, silent=20.0, reconnect=10.0)
+FAILURE_TIMEOUTS = HolderTimeouts(unreachable=7.0, silent=LOST_SECONDS, reconnect=10.0)
 """For any other call: long enough to detect a frozen broker node and to connect to another."""
 
 

@@ -549,6 +549,28 @@ async def test_ejection_needs_one_healthy_peer(
     assert len(set(await get_instances(web, 50))) == len(statuses) - ejected_count
 
 
+@pytest.mark.parametrize("has_redis", [True, False])
+async def test_ejection_outlasts_a_broker_failover_of_the_healthy_instance(harness: Harness, has_redis: bool) -> None:
+    healthy = await start(harness)
+    broken = await start(harness)
+    broken.app.respond_with(500)
+    web = await harness.start_client("web")
+    await set_split(harness, 0)
+    if not has_redis:
+        harness.faults.outage("registry")
+        await asyncio.sleep(10)
+    await get_instances(web, 40)
+
+    calls = []
+    with harness.faults.lose_messages(healthy):
+        for _ in range(16):
+            calls.append(web.call("ocr", "POST /"))
+            await asyncio.sleep(0.5)
+
+    statuses = Counter(response.status for response in await asyncio.gather(*calls))
+    assert statuses == {200: 14, 500: 2}, "only the probes after 2 s and 6 s fail"
+
+
 async def test_burst_is_spread_evenly_and_open_streams_count_as_load(harness: Harness) -> None:
     pods = [await harness.start("ocr") for _ in range(4)]
     web = await harness.start_client("web")
@@ -675,6 +697,26 @@ async def test_client_waits_for_its_instance_while_others_are_idle(harness: Harn
     await send(web, "call", 10)
 
     assert sorted(count_requests(pods)) == [0, 0, 10]
+
+
+async def test_session_outlasts_a_reconnection_but_leaves_an_instance_that_could_not_deregister(
+    harness: Harness,
+) -> None:
+    first = await start(harness)
+    web = await harness.start_client("web")
+    await harness.set_route("ocr", affinity="client")
+    await web.call("ocr")
+    second = await start(harness)
+
+    with harness.faults.outage("broker", first):
+        call = web.call("ocr")
+        await asyncio.sleep(1)
+    await call
+    assert not second.app.requests
+
+    with harness.faults.outage("registry", first):
+        await first.terminate()
+    assert (await web.call("ocr", "POST /", headers={"Meshq-Timeout": "4s"})).status == 200
 
 
 async def test_session_that_waits_in_the_queue_reaches_its_instance(harness: Harness) -> None:
