@@ -18,7 +18,6 @@ from meshq.kube.generated_secrets import GENERATORS
 from tests.cluster import images, installations
 from tests.cluster.app import CALL_URL
 from tests.cluster.commands import (
-    SHORT_TIMEOUT_SECONDS,
     TIMEOUT_SECONDS,
     Object,
     apply,
@@ -692,7 +691,7 @@ def test_draining_every_node_fails_nothing_and_repeats_only_interrupted_jobs(
             report(history.drain(node))
         kubectl("scale", "-n", SHOP, "deployment/traffic", "--replicas=0")
         wait_for_rollouts(SHOP)
-        wait_until_empty(history.list_unfinished_jobs, "every accepted job to finish", SHORT_TIMEOUT_SECONDS)
+        wait_until_empty(history.list_unfinished_jobs, "every accepted job to finish", TIMEOUT_SECONDS / 2)
     finally:
         for line in history.summarize():
             report(line)
