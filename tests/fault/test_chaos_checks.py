@@ -6,7 +6,6 @@ import pytest
 
 from tests.fault.chaos.checks import Finding, check_failures, check_losses, check_repeats, check_waits
 from tests.fault.chaos.history import Attempt, Fault, History, Level, Request, Sender
-from tests.fault.chaos.known_defects import KNOWN_DEFECTS
 
 CALLER = Sender(name="call", kind="call", pod="shop-1", service="orders", path="/", interval=1)
 CALL = Request(id="a", sender=CALLER, sent_at=100, ended_at=101, error="bad-gateway")
@@ -64,8 +63,7 @@ def test_simultaneous_faults_excuse_one_detection_time_of_a_wait(started_at: flo
     assert list_verdicts(check_waits(History(faults, [JOB], [attempt]))) == [verdict]
 
 
-def test_neither_a_fault_nor_a_known_defect_excuses_a_loss() -> None:
+def test_no_fault_excuses_a_loss() -> None:
     history = History([make_fault("redis-kill", since=90, level="worse")], [JOB], attempts=[])
     (loss,) = check_losses(history)
     assert not loss.excuse
-    assert not any(defect(history, loss) for defect in KNOWN_DEFECTS)

@@ -1,8 +1,7 @@
-"""Simulate a mesh for each seed, and exit with 1 if any violates an invariant in an unexpected way."""
+"""Simulate a mesh for each seed, and exit with 1 if any violates an invariant."""
 
 import argparse
 import random
-from collections import defaultdict
 
 from tests.simulation.runner import Result, create_pool, format_failure, format_timeline, run, shrink
 from tests.simulation.scenario import Scenario
@@ -33,31 +32,26 @@ def main() -> int:
     print(f"Simulating seeds {seeds[0]} to {seeds[-1]}", flush=True)
     first_failures: dict[str, Result] = {}
     failure_count = 0
-    known_defects = defaultdict[str, list[int]](list)
     with create_pool(arguments.jobs) as pool:
         for done, result in enumerate(pool.map(run, scenarios), start=1):
-            for name in {each.known_defect for each in result.violations if each.known_defect}:
-                known_defects[name].append(result.scenario.seed)
             if arguments.timeline:
                 _print_timeline(result)
-            if result.unexpected:
+            if result.violations:
                 failure_count += 1
-                first_failures.setdefault(result.unexpected[0].check, result)
-                print(f"Seed {result.scenario.seed} violates {result.unexpected[0]}", flush=True)
+                first_failures.setdefault(result.violations[0].check, result)
+                print(f"Seed {result.scenario.seed} violates {result.violations[0]}", flush=True)
             if done % PROGRESS_INTERVAL == 0:
                 print(f"{done} seeds done", flush=True)
         if first_failures and not arguments.timeline:
             print("Shrinking the first failure of each check\n", flush=True)
             for result in pool.map(shrink, first_failures.values()):
                 print(format_failure(result), flush=True)
-    for name, affected in sorted(known_defects.items()):
-        print(f"Known defect {name}: {len(affected)} of {len(seeds)} seeds, such as {affected[0]}")
     print(f"{len(seeds) - failure_count} of {len(seeds)} seeds passed")
     return 1 if failure_count else 0
 
 
 def _print_timeline(result: Result) -> None:
-    violations = [(each.at, f"! {each} ({each.known_defect or 'unexpected'})") for each in result.violations]
+    violations = [(each.at, f"! {each}") for each in result.violations]
     print(f"Options: {', '.join(sorted(result.scenario.options))}")
     print(format_timeline(sorted(result.timeline + violations, key=lambda event: event[0])))
 

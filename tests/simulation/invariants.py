@@ -1,8 +1,7 @@
 """What users can rely on, checked against a run's history.
 
 A check excuses a violation only by a feature's definition, or by a fault that the run has injected, at the pods and in
-the time in which it was in effect. docs/internals/simulation.md has the fault levels. A defect is not an excuse: it
-belongs in `known_defects.py`.
+the time in which it was in effect. docs/internals/simulation.md has the fault levels. A defect is not an excuse.
 """
 
 import re

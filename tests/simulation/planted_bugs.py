@@ -1,4 +1,4 @@
-"""At least one deliberate bug for each invariant. Its checks must fail, and no known defect may hide that."""
+"""At least one deliberate bug for each invariant. Its checks must fail."""
 
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager

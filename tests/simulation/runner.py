@@ -14,7 +14,6 @@ from unittest.mock import patch
 
 from tests.simulation.history import History
 from tests.simulation.invariants import CHECKS
-from tests.simulation.known_defects import KNOWN_DEFECTS
 from tests.simulation.scenario import Scenario
 from tests.simulation.simulation import simulate
 from tests.support.harness import Harness
@@ -28,7 +27,6 @@ class Violation(NamedTuple):
     check: str
     at: float
     detail: str
-    known_defect: str = ""
 
     def __str__(self) -> str:
         return f"invariant {self.invariant}, {self.check}, at {self.at:.3f} s: {self.detail}"
@@ -39,10 +37,6 @@ class Result:
     scenario: Scenario
     timeline: list[tuple[float, str]]
     violations: list[Violation]
-
-    @property
-    def unexpected(self) -> list[Violation]:
-        return [violation for violation in self.violations if not violation.known_defect]
 
 
 @contextmanager
@@ -81,21 +75,20 @@ def find_violations(history: History) -> list[Violation]:
     violations = []
     for check, number in CHECKS.items():
         for finding in check(history):
-            defects = (each.name for each in KNOWN_DEFECTS if check in each.checks and each.explains(history, finding))
             detail = f"{finding.message.name} {finding.detail}" if finding.message else finding.detail
-            violations.append(Violation(number, check.__name__, finding.at, detail, next(defects, "")))
+            violations.append(Violation(number, check.__name__, finding.at, detail))
     return sorted(violations, key=lambda violation: violation.at)
 
 
 def shrink(result: Result) -> Result:
-    """Return a run that fails the same check as its first unexpected violation, and needs each of its options for that."""
-    check = result.unexpected[0].check
+    """Return a run that fails the same check as its first violation, and needs each of its options for that."""
+    check = result.violations[0].check
     needed = set[str]()
     tried = set[str]()
     while untried := sorted(result.scenario.options - needed, key=lambda option: (option in tried, option)):
         tried.add(untried[0])
         candidate = run(result.scenario.without(untried[0]))
-        candidate.violations = [violation for violation in candidate.unexpected if violation.check == check]
+        candidate.violations = [violation for violation in candidate.violations if violation.check == check]
         if candidate.violations:
             result = candidate
             needed.clear()  # an option may have been needed only together with this one
@@ -109,8 +102,8 @@ def format_timeline(timeline: list[tuple[float, str]]) -> str:
 
 
 def format_failure(result: Result) -> str:
-    """Describe the first unexpected violation, with the faults and with the messages that it names."""
-    violation = result.unexpected[0]
+    """Describe the first violation, with the faults and with the messages that it names."""
+    violation = result.violations[0]
     subjects = {"*", *re.findall(r"[\w.-]*\d", violation.detail)}
     events = [(at, text) for at, text in result.timeline if at <= violation.at and text.partition(" ")[0] in subjects]
     return (

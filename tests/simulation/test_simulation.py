@@ -6,7 +6,6 @@ from concurrent.futures import Executor
 import pytest
 
 from tests.simulation.invariants import CHECKS
-from tests.simulation.known_defects import KNOWN_DEFECTS, KnownDefect
 from tests.simulation.planted_bugs import PLANTED_BUGS, report_bug, run_with_bug
 from tests.simulation.runner import create_pool, format_failure, run, shrink
 from tests.simulation.scenario import FEATURES, Scenario
@@ -50,24 +49,12 @@ def pool() -> Iterator[Executor]:
 )
 def test_invariants_hold(pool: Executor, scenario: Scenario) -> None:
     result = pool.submit(run, scenario).result()
-    if result.unexpected:
+    if result.violations:
         pytest.fail(format_failure(pool.submit(shrink, result).result()), pytrace=False)
 
 
 def test_scenarios_use_every_option() -> None:
-    scenarios = SCENARIOS + [defect.scenario for defect in KNOWN_DEFECTS]
-    assert {option for scenario in scenarios for option in scenario.options} == PROBABILITIES.keys()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("defect", KNOWN_DEFECTS, ids=lambda defect: defect.name)
-def test_known_defect_still_occurs(pool: Executor, defect: KnownDefect) -> None:
-    result = pool.submit(run, defect.scenario).result()
-
-    assert not result.unexpected, format_failure(result)
-    assert defect.name in {violation.known_defect for violation in result.violations}, (
-        f"Try more seeds with `{defect.scenario.command} --count=50`. If none shows the defect, delete its entry."
-    )
+    assert {option for scenario in SCENARIOS for option in scenario.options} == PROBABILITIES.keys()
 
 
 @pytest.mark.slow
@@ -89,8 +76,8 @@ def test_each_invariant_has_a_planted_bug() -> None:
 def test_planted_bug_is_caught(pool: Executor, name: str) -> None:
     result = pool.submit(run_with_bug, name).result()
 
-    assert not pool.submit(run, result.scenario).result().unexpected, "the scenario fails without the bug too"
-    assert PLANTED_BUGS[name].check.__name__ in {violation.check for violation in result.unexpected}
+    assert not pool.submit(run, result.scenario).result().violations, "the scenario fails without the bug too"
+    assert PLANTED_BUGS[name].check.__name__ in {violation.check for violation in result.violations}
 
 
 @pytest.mark.long

@@ -7,13 +7,12 @@ from pathlib import Path
 
 from tests.fault.chaos.checks import Finding, check_history
 from tests.fault.chaos.history import History
-from tests.fault.chaos.known_defects import KNOWN_DEFECTS
 
 MAX_EXAMPLES = 5
 
 
 def report_violations(history: History) -> dict[str, int]:
-    """Print a summary, and return the number of violations that no known defect explains, by problem."""
+    """Print a summary, and return the number of violations, by problem."""
     for fault in sorted(history.faults, key=lambda fault: fault.since):
         print(f"chaos: fault: {fault.since:.1f} to {fault.until:.1f}: {fault.kind} ({fault.level})", *fault.pods)
     for kind in ("job", "event"):
@@ -25,20 +24,15 @@ def report_violations(history: History) -> dict[str, int]:
         print(f"chaos: {name}: {dict(counts)}")
 
     excuses = defaultdict[str, Counter[str]](Counter)
-    explained = {defect: Counter[str]() for defect in KNOWN_DEFECTS}
     violations = defaultdict[str, list[Finding]](list)
     for finding in check_history(history):
         if finding.excuse:
             excuses[finding.problem][finding.excuse] += 1
-        elif defects := [defect for defect in KNOWN_DEFECTS if defect(history, finding)]:
-            explained[defects[0]][finding.problem] += 1
         else:
             violations[finding.problem].append(finding)
 
     for problem, counts in excuses.items():
         print(f"chaos: excused: {problem}: {dict(counts)}")
-    for defect, counts in explained.items():
-        print(f"chaos: known defect: {defect.__name__}: {dict(counts) or 'not seen'}")
     for problem, findings in violations.items():
         print(f"chaos: VIOLATION: {problem}: {len(findings)}")
         for finding in findings[:MAX_EXAMPLES]:
