@@ -63,6 +63,7 @@ from meshq_sidecar.capture.listener import Capture
 from meshq_sidecar.drain import DrainController
 from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.app_client import AppClient
+from meshq_sidecar.inbound.checkpoints import CheckpointWriter
 from meshq_sidecar.inbound.child_jobs import AdoptChildren
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.idempotency import LEASE_MARGIN_SECONDS, IdempotencyGuard
@@ -274,6 +275,9 @@ class Sidecar:
             load_service=lambda service: self.caller.load_service(service),
             has_spool=self.spool is not None,
         )
+        self._outages = RecordOutages(
+            clock, tasks, probe_redis=lambda: self._store.get_job(settings.service, settings.service, job_id="")
+        )
         self.signing_keys = SigningKeys(self._broker.secret, settings.service, self._store, clock)
         self.requests_api = self._close_on_stop(
             RequestsApi(
@@ -285,6 +289,7 @@ class Sidecar:
                 result_ttl=settings.result_ttl,
                 get_parents=lambda: self._receiver.parents,
                 lost_outcomes=self._lost_outcomes,
+                outages=self._outages,
             )
         )
         self._spool_forwarder: SpoolForwarder | None = None
@@ -385,11 +390,8 @@ class Sidecar:
                 served_by=name,
                 lease_seconds=settings.app_timeout_seconds + LEASE_MARGIN_SECONDS,
             ),
-            outages=RecordOutages(
-                clock,
-                self._tasks,
-                probe_redis=lambda: self._store.get_job(settings.service, settings.service, job_id=""),
-            ),
+            checkpoints=CheckpointWriter(self._store),
+            outages=self._outages,
             settlement=Settlement(sender, name, self._spool_forwarder),
             telemetry=Telemetry(sender, self._counters, retry_reporter),
             counters=self._counters,

@@ -5,7 +5,7 @@ import json
 from msgspec.structs import astuple
 
 from meshq.core.job_limits import MAX_CONCURRENCY, PERMIT_LEASE_MS, RECHECK_MS
-from meshq.core.job_updates import CLOCK_TOLERANCE_MS, KEY_TTL_MS, MAX_MISSES, SUCCESSOR_GRACE_MS
+from meshq.core.job_updates import CLOCK_TOLERANCE_MS, KEY_TTL_MS, MAX_MISSES, MAX_OUTAGE_SECONDS, SUCCESSOR_GRACE_MS
 from meshq.core.jobs import CURSOR_TIME_DIGITS, FINISHED_STATES, NO_MAJOR, NO_PERCENT, RUN_DIGITS, JobRecord
 
 JOB_SCRIPTS = ("update_jobs", "scan_jobs")
@@ -16,7 +16,12 @@ _ARRAY_HEADER_BYTES = 3
 
 def build_limit_prelude() -> str:
     """Return the Lua that precedes use_allowances.lua: the constants that the sidecar needs too."""
-    constants = {"MAX_CONCURRENCY": MAX_CONCURRENCY, "PERMIT_LEASE_MS": PERMIT_LEASE_MS, "RECHECK_MS": RECHECK_MS}
+    constants = {
+        "MAX_CONCURRENCY": MAX_CONCURRENCY,
+        "PERMIT_LEASE_MS": PERMIT_LEASE_MS,
+        "RECHECK_MS": RECHECK_MS,
+        "MAX_OUTAGE_MS": round(MAX_OUTAGE_SECONDS * 1000),
+    }
     return "".join(f"local {name} = {value}\n" for name, value in constants.items())
 
 

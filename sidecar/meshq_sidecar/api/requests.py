@@ -44,6 +44,7 @@ from meshq.core.http import (
     method_not_allowed_response,
     problem_response,
 )
+from meshq.core.job_updates import LEASE_MS
 from meshq.core.jobs import CANCELLED_BY_CALLER, JobRecord, JobState
 from meshq.core.labels import split_labels
 from meshq.core.names import get_topic_service
@@ -69,6 +70,7 @@ from meshq.messaging.jobs import CancelOutcome, JobWrite, JobWriter, cancel_job
 from meshq.messaging.signing_keys import SigningKeys
 from meshq.runtime.streams import wait_writable
 from meshq.runtime.tasks import BackgroundTasks, wait_for_event
+from meshq_sidecar.inbound.outages import RecordOutages
 from meshq_sidecar.inbound.parents import Child, Parents, parent_requeued_response
 from meshq_sidecar.outbound.lost_outcomes import LostOutcomeDetector
 
@@ -132,6 +134,7 @@ class RequestsApi:
         result_ttl: The lifetime of a result, in seconds.
         get_parents: Returns the running jobs that may be waiting for the requested job.
         lost_outcomes: Decides when a job without a result stops being pending.
+        outages: Knows which jobs can have started without a record.
     """
 
     def __init__(
@@ -144,8 +147,10 @@ class RequestsApi:
         result_ttl: float,
         get_parents: Callable[[], Parents],
         lost_outcomes: LostOutcomeDetector,
+        outages: RecordOutages,
     ) -> None:
         self._lost_outcomes = lost_outcomes
+        self._outages = outages
         self._get_parents = get_parents
         self._result_ttl = result_ttl
         self._store = store
@@ -479,6 +484,8 @@ class RequestsApi:
         else:
             await self._job_writer.write_queued(callee, self._service, [job_id])  # it may reopen a failed job
             outcome = await cancel_job(self._store, callee, self._service, job_id, CANCELLED_BY_CALLER)
+            if outcome is CancelOutcome.CANCELLED and await self._may_have_started_unclaimed(job_id, callee):
+                outcome = CancelOutcome.REQUESTED
         if outcome is CancelOutcome.FINISHED:
             return conflict_response("the job has finished and cannot be cancelled")
         if outcome is CancelOutcome.REQUESTED:
@@ -487,6 +494,13 @@ class RequestsApi:
             blob_key = make_job_blob_key(self._service, self._signing_keys.own_key, callee, job_id)
             self._claim_check.delete_soon(str(blob_key))
         return HttpResponse(204, headers=[])
+
+    async def _may_have_started_unclaimed(self, job_id: str, callee: str) -> bool:
+        if not self._outages.may_hide_start(accepted_ms=self._clock.mesh_ms()):  # saves a read
+            return False
+        job = await self._read_callee_record(job_id, callee)
+        is_due = job.due_ms < self._clock.mesh_ms() + LEASE_MS
+        return is_due and not job.claimed_ms and self._outages.may_hide_start(job.created_ms)
 
     async def _flush(self) -> bool:
         """Write the accepted jobs to the store. Return False if the store is unavailable."""

@@ -250,8 +250,7 @@ class QueueConsumer:
     def _should_yield_partition(self) -> bool:
         peers = self._context.peers.get(self._source)
         oldest, _ = next(iter(self._held.values()))
-        lacks_record = not oldest.lease.is_active and self._context.outages.must_wait(oldest)
-        if self._is_handing_over or not peers.should_hand_over(oldest.selector, can_start=not lacks_record):
+        if self._is_handing_over or not (oldest.lease.lacks_store or peers.should_hand_over(oldest.selector)):
             return False
         if self._is_blocked_by_oldest():
             return True

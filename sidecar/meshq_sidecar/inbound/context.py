@@ -15,6 +15,7 @@ from meshq.messaging.signing_keys import SigningKeys
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.app_client import AppClient
+from meshq_sidecar.inbound.checkpoints import CheckpointWriter
 from meshq_sidecar.inbound.idempotency import IdempotencyGuard
 from meshq_sidecar.inbound.identity import InstanceIdentity, SenderIdentity, identify_sender
 from meshq_sidecar.inbound.load_counters import InboundCounters
@@ -49,6 +50,7 @@ class InboundContext:
     has_app_died: Callable[[], Awaitable[bool]]
     """Checks the app after it has dropped a connection."""
     idempotency_guard: IdempotencyGuard
+    checkpoints: CheckpointWriter
     outages: RecordOutages
     settlement: Settlement
     telemetry: Telemetry

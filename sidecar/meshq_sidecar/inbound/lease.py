@@ -90,6 +90,7 @@ class Lease:
         "fingerprint",
         "is_active",
         "is_unique",
+        "lacks_store",
         "may_have_checkpoint",
         "timeout",
         "was_active",
@@ -113,6 +114,8 @@ class Lease:
         self.is_active = False
         """Whether the message is in flight or being settled."""
         self.was_active = False
+        self.lacks_store = False
+        """Whether an ordered message is waiting for Redis, which another instance may be able to reach."""
         self.may_have_checkpoint = delivery.redelivered
         """Whether the message was redelivered or restarted since it last ran here (see `layers.ordering`)."""
         self.abort: Callable[[], object] = noop

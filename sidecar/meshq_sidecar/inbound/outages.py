@@ -1,7 +1,7 @@
 """Tracks since when this sidecar has been unable to read job records, and when it could again.
 
 An unreadable record is not an empty record: the job may be running elsewhere, or have been cancelled. `layers.jobs`
-therefore lets a job wait during an *outage*. The holders could not write either, so a *recovery* of one lease period
+therefore lets a job wait during an *outage*. The holders could not write either, so a *recovery*
 follows, in which no job is taken over. docs/internals/jobs.md#redis-outages has the rules.
 """
 
@@ -11,7 +11,7 @@ import math
 from collections.abc import Awaitable, Callable
 
 from meshq.core.job_updates import CLOCK_TOLERANCE_MS, LEASE_MS, MAX_OUTAGE_SECONDS
-from meshq.interfaces import Clock, StoreUnavailableError
+from meshq.interfaces import Clock
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.message import Message
 
@@ -20,6 +20,8 @@ logger = logging.getLogger(__name__)
 MAX_TRACKED_CALLERS = 1000
 """Bounds the memory that invented caller names can take. The jobs of further callers wait until Redis is back."""
 PROBE_INTERVAL_SECONDS = 0.5
+RECONNECTION_SECONDS = 3.0
+"""The time in which a holder notices that Redis is back, and repeats its writes. Each is tried once a second."""
 
 Probe = Callable[[], Awaitable[object]]
 
@@ -36,7 +38,9 @@ class RecordOutages:
         self._probe_redis = probe_redis
         self._started_at: dict[str, float] = {}
         self._redis_lost_at = math.inf
-        self._ended_at = -math.inf
+        self._recovered_at = -math.inf
+        self._latest_start = math.inf
+        """When the outage began whose recovery ends at `_recovered_at`."""
         self._created_at = clock.monotonic()
         self._is_snapshot_stale = False
         self._watcher: asyncio.Task[None] | None = None
@@ -52,11 +56,11 @@ class RecordOutages:
             if not await _succeeds(self._probe_redis):
                 self._redis_lost_at = min(self._redis_lost_at, self._clock.monotonic())
             elif self._redis_lost_at < math.inf:
+                self._begin_recovery(self._redis_lost_at)
                 self._redis_lost_at = math.inf
-                self._ended_at = self._clock.monotonic()
             await asyncio.sleep(PROBE_INTERVAL_SECONDS)
 
-    def on_failure(self, caller: str, error: StoreUnavailableError, probe: Probe) -> None:
+    def on_failure(self, caller: str, error: Exception, probe: Probe) -> None:
         """Begin an outage, which lasts until `probe` succeeds."""
         if self.is_unreadable(caller) or len(self._started_at) >= MAX_TRACKED_CALLERS:
             return
@@ -72,13 +76,11 @@ class RecordOutages:
         return caller in self._started_at
 
     def may_lack_reports(self, caller: str) -> bool:
-        """Like `is_recovering`, but also True in a new process, which cannot know whether Redis has just returned."""
-        return self.is_recovering(caller) or self._clock.monotonic() < self._created_at + LEASE_MS / 1000
-
-    def is_recovering(self, caller: str) -> bool:
-        """Return whether there has been an outage within the last lease period."""
+        """Return whether live holders may have yet to update their records after an outage."""
+        now = self._clock.monotonic()
         is_ongoing = self._redis_lost_at < math.inf or self.is_unreadable(caller)
-        return is_ongoing or self._clock.monotonic() < self._ended_at + LEASE_MS / 1000
+        is_new_process = now < self._created_at + LEASE_MS / 1000  # it cannot know whether Redis has just returned
+        return is_ongoing or is_new_process or now < self._recovered_at
 
     def may_proceed_without_record(self, message: Message) -> bool:
         """Return whether nobody can have started or cancelled a job, or its record has been awaited for too long."""
@@ -91,10 +93,17 @@ class RecordOutages:
         is_new = durable.accepted_in_outage and is_from_this_outage and message.is_first_delivery
         return is_new or seconds >= MAX_OUTAGE_SECONDS
 
-    def must_wait(self, message: Message) -> bool:
-        """Return whether a message is a job that cannot start here, although an instance with Redis could start it."""
-        is_affected = message.request.is_job and self.is_unreadable(message.sender.name)
-        return is_affected and (message.request.has_idempotency_key or not self.may_proceed_without_record(message))
+    def may_hide_start(self, accepted_ms: int) -> bool:
+        """Return whether a job was accepted during an outage that has only just ended, and so may start unclaimed."""
+        now = self._clock.monotonic()
+        started_at = min(self._redis_lost_at, self._latest_start if now < self._recovered_at else math.inf)
+        return self._clock.mesh_ms() - accepted_ms <= (now - started_at) * 1000 + CLOCK_TOLERANCE_MS
+
+    @property
+    def should_await_checkpoints(self) -> bool:
+        """Whether the retries of an ordered event may be unreadable or unwritten, and are still worth waiting for."""
+        now = self._clock.monotonic()
+        return self._redis_lost_at <= now < self._redis_lost_at + MAX_OUTAGE_SECONDS or now < self._recovered_at
 
     def _get_duration(self, caller: str) -> float:
         return self._clock.monotonic() - self._started_at[caller]
@@ -114,13 +123,19 @@ class RecordOutages:
                 await asyncio.sleep(PROBE_INTERVAL_SECONDS)
             logger.info("the records of jobs from %s are readable again", caller)
         finally:
-            del self._started_at[caller]
-            self._ended_at = self._clock.monotonic()
+            self._begin_recovery(self._started_at.pop(caller))
+
+    def _begin_recovery(self, started_at: float) -> None:
+        """Allow up to a lease period, but less after a brief outage, so that a flapping Redis does not stop takeovers."""
+        now = self._clock.monotonic()
+        seconds = min(LEASE_MS / 1000, RECONNECTION_SECONDS + now - started_at)
+        self._latest_start = min(self._latest_start, started_at) if now < self._recovered_at else started_at
+        self._recovered_at = max(self._recovered_at, now + seconds)
 
 
 async def _succeeds(probe: Probe) -> bool:
     try:
         await probe()
-    except StoreUnavailableError:
+    except Exception:  # noqa: BLE001 - whatever the error, the records are unreadable
         return False
     return True

@@ -76,15 +76,8 @@ class QueuePeers:
             return True
         return any(instance is self._own for instance in self._subscribers)
 
-    def should_hand_over(self, selector: Selector | None, *, can_start: bool) -> bool:
-        """Return whether another instance should consume the partition.
-
-        Args:
-            selector: The selector of the partition's oldest message.
-            can_start: False if that message waits for Redis, which another instance may be able to reach.
-        """
-        if not can_start:
-            return any(self.eligibility.may_take(peer, selector, HEAVIER) for peer in self._other_consumers)
+    def should_hand_over(self, selector: Selector | None) -> bool:
+        """Return whether another instance should consume the partition, given the selector of its oldest message."""
         if self.is_stale and self.may_take(selector, HEAVIER):
             return False
         for instance in self._subscribers:

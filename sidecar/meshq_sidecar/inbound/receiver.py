@@ -133,10 +133,15 @@ class Receiver:
             await self.calls.wait_until_idle()
 
     def list_unwritten(self) -> list[Write]:
-        return [*self.jobs.list_unwritten(), *self._context.idempotency_guard.unwritten.values()]
+        return [
+            *self.jobs.list_unwritten(),
+            *self._context.idempotency_guard.unwritten.values(),
+            *self._context.checkpoints.unwritten.values(),
+        ]
 
     async def close(self) -> None:
         await self.calls.close()
         await self.consumers.close()
         await self.jobs.close()
+        await self._context.checkpoints.close()
         await self._context.idempotency_guard.close()

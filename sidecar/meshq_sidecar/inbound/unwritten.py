@@ -18,6 +18,7 @@ from meshq.core.traffic.limits import split_into_batches
 from meshq.interfaces import Delivery, Publication, PublishOutcome, Store, StoreFullError, StoreUnavailableError
 from meshq.messaging.jobs import MAX_UPDATES_PER_WRITE, JobWrite
 from meshq.messaging.sender import Sender
+from meshq_sidecar.inbound.checkpoints import CheckpointWrite
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.idempotency import KeyWrite
 from meshq_sidecar.inbound.results import RETRY_INTERVAL_SECONDS
@@ -29,7 +30,7 @@ MESSAGE_ID = "unwritten-records"
 PUBLISH_TIMEOUT_SECONDS = 2.0
 """Time allowed at shutdown. It fits between the default MESHQ_DRAIN_TIMEOUT and a pod's default grace period."""
 
-Write = JobWrite | KeyWrite
+Write = JobWrite | KeyWrite | CheckpointWrite
 
 
 async def publish_unwritten(sender: Sender, writes: Sequence[Write]) -> None:

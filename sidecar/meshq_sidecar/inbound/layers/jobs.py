@@ -33,6 +33,7 @@ from meshq.core.delivery.decisions import (
     RetryAfterDelay,
     SendToDeadLetters,
 )
+from meshq.core.delivery.idempotency import should_deduplicate
 from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.job_updates import (
     LEASE_MS,
@@ -328,11 +329,11 @@ class JobTracker:
         try:
             await self._writer.write_queued(self._service, caller, [job_id])
             return await self._context.store.get_job(self._service, caller, job_id)
-        except StoreUnavailableError as error:
+        except Exception as error:  # as in `_execute_batch`
             self._on_store_failure(caller, [job_id], error)
-            raise
+            raise StoreUnavailableError(str(error)) from error
 
-    def _on_store_failure(self, caller: str, job_ids: list[str], error: StoreUnavailableError) -> None:
+    def _on_store_failure(self, caller: str, job_ids: list[str], error: Exception) -> None:
         reads = dict.fromkeys(job_ids, _READ)
         self._outages.on_failure(caller, error, probe=partial(self._writer.write_now, self._service, caller, reads))
 
@@ -442,8 +443,9 @@ class JobTracker:
             return False
         if record is not None and record.claimed_ms:
             return record.lease_until_ms > 0 and record.holder != self._holder_id
-        may_have_started_unclaimed = message.request.durable.accepted_in_outage and not message.request.replays
-        return may_have_started_unclaimed and not message.is_first_delivery
+        request = message.request
+        always_needs_store = request.replays > 0 or should_deduplicate(request)
+        return request.durable.accepted_in_outage and not (always_needs_store or message.is_first_delivery)
 
     def _decide_after_crash(self, request: Request, lost_holders: int) -> DurableDecision | None:
         """Dead-letter a job whose holder died in its last attempt, or retry it as a crash suspect.
@@ -543,10 +545,8 @@ class JobTracker:
             for updates in _split_at_repeated_jobs(batch):
                 records |= await self._writer.write_now(self._service, caller, updates)
             return records
-        except StoreUnavailableError as error:
+        except Exception as error:  # noqa: BLE001 - the jobs are not to blame, so any error counts as an outage
             self._on_store_failure(caller, [job_id for job_id, _ in batch], error)
-        except Exception:  # the jobs are not to blame, so they wait as during an outage
-            logger.exception("failed to read job records")
         return None
 
     # --- renewals and cancellations -----------------------------------------------------------------------------------

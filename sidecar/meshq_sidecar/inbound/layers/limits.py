@@ -102,10 +102,6 @@ class JobLimiter:
         turned_away = await self._jobs.try_turn_away(message)
         if turned_away is not None:  # a cancelled or duplicate job must not use up an allowance
             return turned_away
-        if self._context.outages.is_recovering(message.sender.name) and not all(
-            item.is_rate for item in permit.allowances
-        ):
-            raise StoreUnavailableError("running jobs may have yet to restore their permits")
         try:
             refusal = await self._write(permit)
         except (asyncio.CancelledError, StoreUnavailableError):  # the permit may have been granted

@@ -21,8 +21,10 @@ from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import Request
 from meshq.core.registry.codec import Count, decode_record, encode_record
 from meshq.interfaces import StoreUnavailableError
+from meshq_sidecar.inbound.checkpoints import CheckpointWrite
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.layers.purge import wait_for_backoff
+from meshq_sidecar.inbound.layers.store import STORE_RETRY_SECONDS
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
 RETENTION_SECONDS = 2 * 24 * 3600
@@ -60,7 +62,13 @@ class OrderedRetries:
         if message.backoff_seconds:
             await wait_for_backoff(self._context, message, message.backoff_seconds)
         is_from_other_major = message.request.durable.hops > 0 and not message.lease.was_active
-        checkpoint = await self._load(message) if message.lease.may_have_checkpoint or is_from_other_major else None
+        checkpoint = None
+        if message.lease.may_have_checkpoint or is_from_other_major:
+            # A job's record has its attempts too, and the job waits for that.
+            if message.request.event and self._context.outages.should_await_checkpoints:
+                message.lease.lacks_store = True
+                return Attempt(message.request, RetryAfterDelay(message.request, STORE_RETRY_SECONDS))
+            checkpoint = await self._load(message)
         if checkpoint is not None and checkpoint.attempt >= message.request.attempt:
             message = replace(message, request=checkpoint.apply(message.request))
             remaining_ms = max(0, checkpoint.due_ms - self._context.clock.mesh_ms())
@@ -124,11 +132,8 @@ class OrderedRetries:
         self._write(name, content=b"", ttl_seconds=1)
 
     def _write(self, name: str, content: bytes, ttl_seconds: float) -> asyncio.Task[None]:
-        async def write() -> None:
-            with suppress(StoreUnavailableError):  # another instance would undercount
-                await self._context.store.put_checkpoint(name, content, ttl_seconds)
-
-        return self._context.tasks.start(write(), "store a checkpoint")
+        checkpoint = CheckpointWrite(name=name, content=content, ttl_seconds=ttl_seconds)
+        return self._context.tasks.start(self._context.checkpoints.write(checkpoint), "store a checkpoint")
 
 
 def _is_repeated(message: Message) -> bool:

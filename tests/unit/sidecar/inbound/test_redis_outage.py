@@ -81,8 +81,8 @@ async def test_new_job_starts_once_although_its_publisher_has_sent_a_copy(harnes
 async def test_job_that_was_cancelled_between_two_outages_does_not_start(harness: Harness) -> None:
     ocr, shop = await start(harness)
     async with redis_outage(harness):
-        job_id = await shop.send("ocr", headers={"Meshq-Delay": "15s"})
-    await asyncio.sleep(5)
+        job_id = await shop.send("ocr", headers={"Meshq-Delay": "22s"})
+    await asyncio.sleep(12)
     assert (await shop.api(f"DELETE /v1/requests/{job_id}")).status == 204
     async with redis_outage(harness):
         await asyncio.sleep(10)
@@ -193,3 +193,63 @@ async def test_another_service_cannot_pose_as_a_stopped_instance(harness: Harnes
     await asyncio.sleep(1)
 
     assert (await shop.result(job_id)).json()["state"] == "scheduled"
+
+
+async def test_new_instance_does_not_take_a_permit_before_its_holder_has_reconnected(harness: Harness) -> None:
+    holder, shop = await start(harness)
+    await harness.set_route("ocr", limits=[{"concurrency": 1}])
+    await shop.send("ocr")
+    await holder.app.next_request()
+    with harness.faults.outage("store", holder):
+        async with redis_outage(harness):
+            await asyncio.sleep(10)
+        rival = await harness.start("ocr")
+        for _ in range(2):
+            await shop.send("ocr")
+        await asyncio.sleep(2)
+    await asyncio.sleep(12)
+
+    assert len(holder.app.requests + rival.app.requests) == 1
+
+
+async def test_flapping_redis_does_not_prevent_the_takeover_of_a_dead_holders_job(harness: Harness) -> None:
+    holder, shop = await start(harness)
+    await shop.send("ocr")
+    await holder.app.next_request()
+    successor = await harness.start("ocr")
+    await holder.kill()
+    for _ in range(3):
+        with harness.faults.outage("store"):
+            await asyncio.sleep(1.2)
+        await asyncio.sleep(8)
+
+    assert len(successor.app.requests) == 1
+
+
+async def test_cancellation_is_not_confirmed_while_a_start_may_be_unrecorded(harness: Harness) -> None:
+    ocr, shop = await start(harness)
+    with harness.faults.outage("store", ocr):
+        async with redis_outage(harness):
+            job_id = await shop.send("ocr")
+            await ocr.app.next_request()
+            cancellation = shop.api(f"DELETE /v1/requests/{job_id}")
+            await asyncio.sleep(2)
+        assert (await cancellation).status == 202
+    await asyncio.sleep(3)
+
+    assert (await shop.result(job_id)).status == 410
+
+
+async def test_ordered_event_keeps_its_retries_when_its_instance_stops_during_an_outage(harness: Harness) -> None:
+    subscription = '[{"name": "paid", "event": "paid@1", "path": "/", "mode": "ordered"}]'
+    first, shop = await start(harness, MESHQ_SUBSCRIBE=subscription)
+    second = await harness.start("ocr", MESHQ_SUBSCRIBE=subscription)
+    async with redis_outage(harness):
+        await shop.publish("paid", headers=ORDERED)
+        await asyncio.sleep(1)
+        owner, standby = (first, second) if first.app.requests else (second, first)
+        owner.app.requests[0].respond(500)
+        await owner.terminate()
+        await asyncio.sleep(3)
+
+    assert (await standby.app.next_request()).attempt == 2

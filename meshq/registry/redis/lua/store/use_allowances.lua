@@ -16,10 +16,12 @@ local WAS_BRIEF = 6 -- about the last permit
 local WAS_ORDERED = 7 -- about the last start
 local ORDERED_TURN_UNTIL = 8
 local ORDERED_TURN_DEPTH = 9
+local USED_AT = 10
 local STATE = 1 -- 'working', 'lent', or 'resuming', which no further job may borrow
 local DEPTH = 2
 local EXPIRES = 3
 local TAKEN = 4
+local WAS_EXTENDED = 5 -- since its last renewal
 local TOKEN = 1
 local RESERVED_UNTIL = 2
 
@@ -36,6 +38,9 @@ local BRIEF_PERMIT_MS = 100
 local ORDERED_TURN_MS = 2000
 -- How late the dispatcher can be without lowering the rate.
 local WAKE_CATCH_UP_MS = 100
+-- Live holders and the dispatcher use a bucket more often than this. After a longer gap, Redis may have been unreachable,
+-- so each permit is extended once, and its holder can renew it before another job takes it.
+local OUTAGE_GAP_MS = RECHECK_MS + 1500
 local MAX_REMOVALS = 100
 local now = now_ms()
 
@@ -49,15 +54,19 @@ end
 
 local function load(hash, allowance)
   local value = redis.call('HGET', hash, allowance[1])
-  local bucket = value and cmsgpack.unpack(value) or {0, 0, 0, {}, {}, false, false, 0, 0}
+  local bucket = value and cmsgpack.unpack(value) or {0, 0, 0, {}, {}, false, false, 0, 0, now}
   for name, permit in pairs(bucket[PERMITS]) do
-    if permit[EXPIRES] <= now then
+    if now - bucket[USED_AT] > OUTAGE_GAP_MS and not permit[WAS_EXTENDED] then
+      permit[EXPIRES] = now + RECHECK_MS
+      permit[WAS_EXTENDED] = true
+    elseif permit[EXPIRES] <= now then
       bucket[PERMITS][name] = nil
     end
   end
   while bucket[RESERVATIONS][1] and bucket[RESERVATIONS][1][RESERVED_UNTIL] <= now do
     table.remove(bucket[RESERVATIONS], 1)
   end
+  bucket[USED_AT] = now
   return {name = allowance[1], interval = allowance[2], concurrency = allowance[3], is_new = not value, bucket = bucket}
 end
 
@@ -68,7 +77,7 @@ local function save(hash, index, entry)
     idle_at = math.max(idle_at, reservation[RESERVED_UNTIL])
   end
   for _, permit in pairs(bucket[PERMITS]) do
-    idle_at = math.max(idle_at, permit[EXPIRES])
+    idle_at = math.max(idle_at, permit[EXPIRES] + MAX_OUTAGE_MS)
   end
   if idle_at > now or not entry.is_new then
     redis.call('HSET', hash, entry.name, cmsgpack.pack(bucket))
