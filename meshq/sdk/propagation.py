@@ -116,10 +116,12 @@ class NestedCalls:
         """Return the header that keeps a call's stored response until the handler's message has succeeded."""
         if "meshq-message-id" not in self._headers:  # a direct request, whose success no sidecar would see
             return []
-        from hashlib import blake2s  # imported late: it loads OpenSSL, which few apps need
+        if not self.origin_headers:
+            from hashlib import blake2s  # imported late: it loads OpenSSL, which few apps need
 
-        origin = blake2s(self._message_identity, digest_size=16).hexdigest()
-        self.origin_headers = [(b"meshq-idempotency-origin", origin.encode())]
+            digest = blake2s(self._message_identity, digest_size=16)
+            digest.update(self._request.body or b"")  # messages with one forwarded key can differ only in this
+            self.origin_headers = [(b"meshq-idempotency-origin", digest.hexdigest().encode())]
         return self.origin_headers
 
     @cached_property

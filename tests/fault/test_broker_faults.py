@@ -213,7 +213,7 @@ def test_no_message_is_lost_or_duplicated_during_resource_alarm(
             node.rabbitmqctl(*off)
         history.wait_for_more(50)
     deployment.assert_guarantees(history, duplicates=False)
-    assert {call.code for call in calls.failed()} <= {"unavailable"}
+    assert {call.code for call in calls.failed()} <= {"unavailable", "deadline"}  # the alarm outlasts their timeout
 
 
 def test_no_message_is_lost_when_broker_closes_channels(deployment: Deployment, fault_cluster: Cluster) -> None:

@@ -88,9 +88,9 @@ def pin_quota(size: int, max_bytes: int) -> int:
     """Return the part of `max_bytes` that is available to a pinned response of `size` bytes.
 
     Large responses must leave a quarter free. Otherwise a few dozen of them would keep all small responses and results
-    out of the store for a day.
+    out of the store for a day. Small ones leave an eighth, so that pins alone cannot keep results out.
     """
-    return max_bytes * 3 // 4 if size > LARGE_RESPONSE_BYTES else max_bytes
+    return max_bytes * 3 // 4 if size > LARGE_RESPONSE_BYTES else max_bytes * 7 // 8
 
 
 KEY_TTL_SECONDS = DAY_SECONDS
@@ -169,7 +169,8 @@ def build_key(request: Request, caller: str, topic: str, subscription_id: str = 
 def find_succeeded_origin(service: str, request: Request, response: HttpResponse) -> str:
     """Return the `IdempotencyKey.origin` whose responses `service` no longer needs after this response, or ""."""
     name = get_header(response.headers, b"meshq-idempotency-origin")
-    if not name or not is_completed(response.status, durable=request.is_durable):
+    can_be_repeated = request.is_durable or request.has_idempotency_key  # the retry of any other call has a new ID
+    if not name or (can_be_repeated and not is_completed(response.status, durable=request.is_durable)):
         return ""
     # A mirrored request's original may still fail, and an event from an event log can be replayed after its success.
     if request.mirrored or (request.is_durable and request.durable.replay_ms):

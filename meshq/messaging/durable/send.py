@@ -24,7 +24,7 @@ MAX_PENDING_BYTES = 128 * 2**20
 
 SPOOL_AFTER_SECONDS = 10.0
 RETRY_BEFORE_SPOOLING = RetryWindow({PublishOutcome.REJECTED: 5.0, PublishOutcome.UNKNOWN: SPOOL_AFTER_SECONDS})
-"""A queue leader election takes under 5 s, and under 10 s together with detecting a dead node."""
+"""A queue usually elects a leader within 5 s, or within 10 s if its node has stopped responding."""
 RETRY_WITHOUT_SPOOL = RetryWindow(
     dict.fromkeys([*RETRY_BEFORE_SPOOLING.seconds, PublishOutcome.UNAVAILABLE, PublishOutcome.FULL], math.inf)
 )

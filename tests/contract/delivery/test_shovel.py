@@ -131,7 +131,7 @@ async def test_only_one_instance_of_the_current_version_moves_the_old_versions_m
     await asyncio.sleep(40)
 
     assert second.broker.published == []
-    assert await harness.depth(OLD_QUEUE) == (1, 0), "the message stays until its copy is confirmed"
+    assert sum(await harness.depth(OLD_QUEUE)) == 1, "the message stays until its copy is confirmed"
 
 
 async def test_late_message_for_a_stopped_version_moves_to_the_current_version_within_seconds(

@@ -113,10 +113,8 @@ async def test_concurrent_duplicates_are_reprocessed_only_once_if_the_first_resp
 
 
 @pytest.mark.parametrize("kind", ["call", "job"])
-async def test_response_to_nested_call_is_pinned_until_its_message_succeeds(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch, kind: str
-) -> None:
-    monkeypatch.setattr("meshq.registry.redis.store.RetentionLimits", lambda: RetentionLimits(max_bytes=100_000))
+async def test_response_to_nested_call_is_pinned_until_its_message_succeeds(harness: Harness, kind: str) -> None:
+    harness.retention = RetentionLimits(max_bytes=100_000)
     orders = await harness.start("orders")
     orders.app.respond_with(200, bytes(40_000))  # a service can reserve space for only one
     shop = await harness.start_client("shop", MESHQ_RETRY="2:1s")
@@ -146,3 +144,24 @@ async def test_response_to_nested_call_is_pinned_until_its_message_succeeds(
 
     assert attempts == ["a", "a", "b", "b"]
     assert sum(request.method == "POST" for request in orders.app.requests) == 2
+
+
+async def test_failed_call_without_a_key_leaves_no_pins_that_displace_a_result(harness: Harness) -> None:
+    harness.retention = RetentionLimits(max_bytes=100_000)
+    orders = await harness.start("orders")
+    orders.app.respond_with(200, bytes(40_000))
+    shop = await harness.start_client("shop")
+    mesh = shop.sdk()
+    service = Service("shop", mesh=mesh)
+
+    @service.get("/item")
+    async def get_item() -> None:
+        await mesh.call("orders", "POST /search", returns=bytes)
+        raise Problem("no-such-item", status=404)
+
+    await shop.serve(service)
+    assert (await orders.call("shop", "GET /item")).status == 404
+    job_id = await orders.send("orders")
+    await asyncio.sleep(1)
+
+    assert (await orders.result(job_id)).status == 200

@@ -3,6 +3,7 @@
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -94,10 +95,12 @@ async def test_retry_that_is_too_large_fails_the_job(harness: Harness) -> None:
     assert await observe(harness, front, job_id) == ("failed", "failed", ["unsendable"])
 
 
-async def test_unexpected_exception_fails_the_job(harness: Harness) -> None:
+async def test_unexpected_exception_fails_the_job(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     ocr, front = await start(harness)
     ocr.app.respond_with(422)
-    harness.faults.raise_error("store", "get_job", RuntimeError("a bug")).remaining = 1
+    monkeypatch.setattr(
+        "meshq_sidecar.inbound.layers.decide.decide_after_durable", Mock(side_effect=RuntimeError("a bug"))
+    )
     job_id = await front.send("ocr", headers=CALLBACK)
     assert await observe(harness, front, job_id) == ("failed", "failed", ["undecodable"])
     assert str(harness.exceptions.pop()) == "a bug"

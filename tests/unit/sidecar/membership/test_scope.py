@@ -56,7 +56,7 @@ async def test_first_use_follows_the_route_policy_without_the_registry(harness: 
 
     assert (await web.call("orders")).status == 201
     assert await web.resolve("billing.mesh") == ("NOERROR", ["127.0.0.1"])
-    assert (await web.call("nobody")).error == "unavailable"
+    assert (await web.call("nobody", headers={"Meshq-Timeout": "5s"})).error == "unavailable"
     assert await web.resolve("nobody.mesh") == ("SERVFAIL", [])
 
 

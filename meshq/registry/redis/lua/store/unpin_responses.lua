@@ -3,13 +3,14 @@
 --   later responses from being pinned, such as those of jobs that the origin did not wait for.
 -- ARGS: the longest TTL of a response.
 -- Returns: whether pinned responses remain, so that the call must be repeated.
+local MARK_TTL_MS = 3600000 -- marks count against no quota. A job that starts later keeps its response pinned.
 local remaining_count = 1000 -- per call, because a script blocks Redis
 
 local replies = for_each_item(2, 1, function(key_offset, arg_offset)
   local pins_key, succeeded_key = unpack(KEYS, key_offset + 1, key_offset + 2)
   local ttl_ms = ARGS[arg_offset + 1]
-  if get_memory().fill <= KEYS_FILL then
-    redis.call('SET', succeeded_key, 1, 'PX', ttl_ms)
+  if get_memory().fill <= HISTORY_FILL then
+    redis.call('SET', succeeded_key, 1, 'PX', MARK_TTL_MS)
   end
   for _, pin in ipairs(redis.call('SPOP', pins_key, remaining_count)) do
     remaining_count = remaining_count - 1
