@@ -120,7 +120,8 @@ class NestedCalls:
             from hashlib import blake2s  # imported late: it loads OpenSSL, which few apps need
 
             digest = blake2s(self._message_identity, digest_size=16)
-            digest.update(self._request.body or b"")  # messages with one forwarded key can differ only in this
+            for _, job_id in self.get_parent_headers():  # several jobs can have one forwarded key
+                digest.update(job_id)
             self.origin_headers = [(b"meshq-idempotency-origin", digest.hexdigest().encode())]
         return self.origin_headers
 

@@ -175,6 +175,8 @@ def find_succeeded_origin(service: str, request: Request, response: HttpResponse
     # A mirrored request's original may still fail, and an event from an event log can be replayed after its success.
     if request.mirrored or (request.is_durable and request.durable.replay_ms):
         return ""
+    if request.key_forwarded and not request.is_job:  # a message with another body can have the same origin
+        return ""
     return _hash_origin(service, name)
 
 

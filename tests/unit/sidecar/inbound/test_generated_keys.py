@@ -165,3 +165,33 @@ async def test_failed_call_without_a_key_leaves_no_pins_that_displace_a_result(h
     await asyncio.sleep(1)
 
     assert (await orders.result(job_id)).status == 200
+
+
+async def test_success_of_one_job_does_not_unpin_another_with_the_same_forwarded_key(harness: Harness) -> None:
+    harness.retention = RetentionLimits(max_bytes=100_000)
+    orders = await harness.start("orders")
+    orders.app.respond_with(200, bytes(40_000))
+    front = await harness.start("front")
+    shop = await harness.start_client("shop", MESHQ_RETRY="2:1s")
+    mesh = shop.sdk()
+    service = Service("shop", mesh=mesh)
+
+    @service.post("/run")
+    async def run(ctx: Context) -> None:
+        await mesh.call("orders", f"POST /charge/{ctx.message_id}", returns=bytes)
+        if ctx.attempt == 1:
+            for number in range(3):  # replaces all cached responses
+                await mesh.call("orders", "PUT /", idempotency_key=f"{ctx.message_id}{number}", returns=bytes)
+            raise Problem("database-unavailable")
+
+    await shop.serve(service)
+    key = {"Idempotency-Key": "cart-7"}
+    call = orders.call("front", "POST /", headers=key)
+    request = await front.app.next_request()
+    for body in (b"a", b"b"):
+        await front.send("shop", "POST /run", headers=key, body=body)
+        await asyncio.sleep(3)
+    request.respond(200)
+    await call
+
+    assert sum(request.method == "POST" for request in orders.app.requests) == 2
