@@ -728,6 +728,7 @@ def listed_state_is_true(history: History) -> Iterator[Finding]:
         ):
             continue
         waits = analysis.list_waiting(history, since, until=at + 1)
+        waits = [wait for wait in waits if at < wait.message.cancel_confirmed_at]  # as in `list_counted_waits`
         expected = {wait.message: ("scheduled", "queued", "retrying") for wait in waits}
         expected |= {each.message: ("running",) for each in history.list_open(since) if each.is_open(at + 1)}
         if inspection is history.inspections[-1]:
@@ -743,8 +744,6 @@ def listed_state_is_true(history: History) -> Iterator[Finding]:
                 continue  # `job_runs_once` decides whether it may run again
             if state == "cancelled" and job.ignores_timeout and analysis.may_be_cancelled(history, job):
                 continue  # its handler cannot be stopped
-            if state == "running" and any(each.fault and at <= each.ended_at < at + 0.1 for each in history.attempts):
-                continue  # a circuit that opens during a job's claim requeues it
             if (
                 job.kind == "job"
                 and job.id

@@ -62,7 +62,9 @@ local function is_superseded(stored, report)
   if stored[STATE] == 'succeeded' then
     return true -- the report is about a duplicate delivery
   elseif stored[STATE] == 'cancelled' then
-    return not is_final
+    -- An attempt that has started without a claim, during an outage, can have failed before the cancellation.
+    local has_failed_unclaimed = report.state == 'failed' and report.attempt and stored[CLAIMED_MS] == 0
+    return not (is_final or has_failed_unclaimed)
   end
   if report.state == 'cancelled' and is_leased and report.submission ~= stored[SUBMISSION] then
     return true -- a purge has removed the message of a duplicate submission, and the running one remains
