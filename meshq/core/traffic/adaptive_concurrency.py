@@ -137,6 +137,8 @@ class AdaptiveConcurrencyLimit:
         seconds = now - request.started_at
         seconds_per_request = seconds / request.concurrency
         is_in_order = not self._is_overtaken(request, now)
+        # This must precede the update of the baseline, after which any slow request looks like one of a serial app.
+        may_have_queued = self._can_queueing_explain(request, seconds)
         self._silent_since = now
         self._latest_answered_start = max(self._latest_answered_start, request.started_at)
 
@@ -151,7 +153,7 @@ class AdaptiveConcurrencyLimit:
             self._last_contended_at = now
             # Nothing has failed, so rule out a slow dependency: the latency must be about that of a serial app.
             is_serial = UNCONTENDED_LATENCY_FACTOR * seconds_per_request >= self._baseline_seconds
-            if is_serial and seconds > timeout:
+            if may_have_queued and is_serial and seconds > timeout:
                 self._lower_parallelism(request, seconds / timeout)
         timeout_fraction = seconds / (min(timeout, self._call_timeout) if request.is_call else timeout)
         self._raise_parallelism(request, seconds, timeout_fraction)

@@ -90,6 +90,15 @@ def test_limit_rises_to_maximum_after_first_fast_response() -> None:
     assert limiter.job_limit == INITIAL_LIMIT, "the workload may differ after a pause"
 
 
+def test_job_that_takes_far_longer_than_queueing_explains_does_not_lower_the_limit() -> None:
+    limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY)
+    short_job = limiter.start(0, is_call=False)
+    long_job = limiter.start(0, is_call=False)
+    limiter.record_response(short_job, now=10, timeout=TIMEOUT)
+    limiter.record_response(long_job, now=130, timeout=TIMEOUT)
+    assert limiter.job_limit == INITIAL_LIMIT
+
+
 @given(
     st.integers(1, 100),
     st.floats(0.1, 3600),
