@@ -112,6 +112,8 @@ class ScalingHistory:
     """Multiplier of the stabilization window. It grows each time a scale-down is reversed."""
     last_busy_at: float | None = None
     """The last time at which the workload had messages or other work."""
+    stalled_since: float | None = None
+    """Since when the same messages have occupied every slot while others wait. None if that is not the case."""
     last_empty_at: float | None = None
     """The last time at which no message was waiting. Every waiting message was queued after it."""
     throughput: float | None = None

@@ -180,9 +180,25 @@ def _add_sample(history: ScalingHistory, sample: Sample) -> ScalingHistory:
         service_times=record_throughput(service_times, sample),
         last_sample=sample,
         last_busy_at=last_busy_at,
+        stalled_since=_find_stall_start(history, sample),
         last_empty_at=history.last_empty_at if sample.waiting else sample.at,
         first_sample_at=sample.at if history.first_sample_at is None else history.first_sample_at,
     )
+
+
+def _find_stall_start(history: ScalingHistory, sample: Sample) -> float | None:
+    """Return `ScalingHistory.stalled_since` after a new sample."""
+    if not sample.ready or not sample.slots or sample.dequeued is None:
+        return None
+    prefetched_count = sample.in_flight_without_streams - round(sample.slots * sample.ready)
+    has_free_slot = prefetched_count < 0
+    if has_free_slot or not (sample.waiting or prefetched_count):
+        return None
+    previous_sample = history.last_sample
+    if previous_sample is None or history.stalled_since is None:
+        return sample.at
+    has_moved = sample.dequeued != previous_sample.dequeued or sample.ready != previous_sample.ready
+    return sample.at if has_moved else history.stalled_since
 
 
 def _was_busy(previous_sample: Sample | None, sample: Sample) -> bool:
@@ -282,6 +298,12 @@ def _estimate_replicas(
     replicas_for_in_flight = 0
     if load.service_seconds >= LONG_SERVICE_SECONDS:
         replicas_for_in_flight = math.ceil(load.in_flight / load.slots)
+    stalled_seconds = 0.0 if history.stalled_since is None else sample.at - history.stalled_since
+    if stalled_seconds >= max(load.target_wait, load.startup_seconds):
+        # The mean service time predicts free slots that unusually long messages do not release. The app may also be
+        # hung, so add only one replica at a time. Its messages may be long too, so it gets the full stabilization window.
+        replicas_for_in_flight = int(load.ready_replicas) + 1
+        replicas_for_backlog = max(replicas_for_backlog, replicas_for_in_flight)
     if load.waiting > 0 or load.in_flight > 0 or sample.other_work:
         replicas_for_arrivals = max(1, replicas_for_arrivals)
     elif _is_idle(history, sample, policy, load.service_seconds):

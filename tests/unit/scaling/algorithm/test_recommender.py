@@ -212,6 +212,16 @@ def test_scale_up_within_tolerance_is_suppressed() -> None:
     assert int(decision.terms["replicasForArrivals"] or 0) in (41, 42, 43)
 
 
+@pytest.mark.parametrize(("waiting", "in_flight", "desired"), [(5, 3, 2), (0, 8, 2), (0, 3, 1), (5, 2, 1)])
+def test_backlog_adds_a_replica_if_long_messages_occupy_every_slot(waiting: int, in_flight: int, desired: int) -> None:
+    group = SimulatedGroup(ScalingPolicy(wait=30.0, lead=15.0), slots=3.0)
+    group.pass_time(STABILIZATION_SECONDS, dequeued=2)
+    assert group.pass_time(30, waiting=waiting, in_flight=in_flight).desired == 1
+    assert group.pass_time(60).desired == desired
+    assert group.pass_time(30, replicas=desired, ready=desired, in_flight=desired * in_flight).desired == desired
+    assert group.pass_time(2 * BACKLOG_STABILIZATION_SECONDS, waiting=0, in_flight=3).desired == desired
+
+
 def test_scale_up_stops_when_downstream_is_saturated() -> None:
     group = saturated_group()
     before = group.desired or 0
