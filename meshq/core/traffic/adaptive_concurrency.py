@@ -102,6 +102,11 @@ class AdaptiveConcurrencyLimit:
         self._overload_threshold = inf
         self._update_limits()
 
+    def assume_initial_parallelism(self) -> None:
+        """Allow as many jobs and events as a new instance would, unless the limit for all requests is lower."""
+        self._job_parallelism = min(max(self._job_parallelism, INITIAL_LIMIT), self._call_parallelism)
+        self._update_limits()
+
     def start(self, now: float, *, is_call: bool) -> RunningRequest:
         if not is_call:
             was_fast = self._cost is not None and self._is_fast(self._cost)

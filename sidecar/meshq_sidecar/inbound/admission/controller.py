@@ -167,6 +167,7 @@ class Admission:
         """A *suspect* is a message that was in flight during a crash. Suspects run one at a time, to isolate the cause."""
         self._running: dict[Slot, None] = {}
         self._overdue: set[Slot] = set()
+        self._has_had_overdue_job = False
         self._running_suspect: Slot | None = None
         self._trial: Slot | None = None
         """The one message that the half-open circuit has admitted."""
@@ -233,8 +234,8 @@ class Admission:
                 self._service_time.sample(has_long_jobs=bool(self._get_long_jobs()))
                 self.memory.tick()
                 self.adaptive_limit.find_idle_calls(self._clock.monotonic())
-                if self._is_concurrency_configured and not self.slots.in_flight:  # any overload is over
-                    self.adaptive_limit.assume_full_parallelism()
+                if not self.slots.in_flight:
+                    self._forget_overload()
                 if self._trial is not None:
                     self.circuit_breaker.on_trial_running(self._clock.monotonic() - self._trial.started_at)
                 is_app_slow = (self._service_time.seconds or 0.0) >= SLOW_JOB_SECONDS
@@ -242,6 +243,12 @@ class Admission:
                 self._update()
         finally:
             self.circuit_breaker.cancel_timers()
+
+    def _forget_overload(self) -> None:
+        if self._is_concurrency_configured:
+            self.adaptive_limit.assume_full_parallelism()
+        elif not self._has_had_overdue_job:  # latency alone cannot tell long jobs from ones that queue in the app
+            self.adaptive_limit.assume_initial_parallelism()
 
     # --- decisions ----------------------------------------------------------------------------------------------------
 
@@ -447,6 +454,7 @@ class Admission:
         for slot in self.list_running():
             if slot.message.lease is lease:
                 self._overdue.add(slot)
+                self._has_had_overdue_job = True
                 has_waited = slot.parked_seconds or slot in self.parked  # which says nothing about this app
                 if not has_waited:
                     self.circuit_breaker.record(slot.message, _TIMEOUT, self._clock.monotonic() - slot.started_at)

@@ -99,6 +99,17 @@ def test_job_that_takes_far_longer_than_queueing_explains_does_not_lower_the_lim
     assert limiter.job_limit == INITIAL_LIMIT
 
 
+def test_limit_that_long_jobs_have_lowered_can_be_restored() -> None:
+    limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY)
+    short_job = limiter.start(0, is_call=False)
+    long_job = limiter.start(0, is_call=False)
+    limiter.record_response(short_job, now=40, timeout=TIMEOUT)
+    limiter.record_response(long_job, now=130, timeout=TIMEOUT)
+    assert limiter.job_limit < INITIAL_LIMIT
+    limiter.assume_initial_parallelism()
+    assert limiter.job_limit == INITIAL_LIMIT
+
+
 @given(
     st.integers(1, 100),
     st.floats(0.1, 3600),
