@@ -1,5 +1,7 @@
 """The current major version of a service, and the versions that share its unversioned calls."""
 
+from dataclasses import replace
+
 import pytest
 
 from meshq.core.names import parse_version
@@ -10,7 +12,14 @@ from meshq.core.registry.current_version import (
     get_record_update,
     highest_major,
 )
-from meshq.core.registry.instances import CurrentVersionRecord, Instance, InstanceState, ServiceRecord, Snapshot
+from meshq.core.registry.instances import (
+    ConsumerStatus,
+    CurrentVersionRecord,
+    Instance,
+    InstanceState,
+    ServiceRecord,
+    Snapshot,
+)
 from meshq.core.selectors import parse_address
 from meshq.core.traffic.routing import Route, resolve_route
 
@@ -112,3 +121,11 @@ def test_call_fails_over_from_draining_current_version_and_requests_its_scale_up
     snapshot = Snapshot(1, {"orders": make_service("1:draining:a 2:ready:b", V1)})
 
     assert resolve_route(parse_address("orders"), snapshot) == Route("orders.v2", "", topic_to_activate="orders.v1")
+
+
+def test_blocked_instance_leads_only_if_no_other_is_ready() -> None:
+    service = make_service("1:ready:a 1:ready:a", V1)
+    first, second = service.instances
+    blocked = replace(first, consumer_status=ConsumerStatus(is_blocked=True))
+    assert replace(service, instances=(blocked, second)).first_ready_instance_id() == second.id
+    assert replace(service, instances=(blocked,)).first_ready_instance_id() == blocked.id
