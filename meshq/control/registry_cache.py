@@ -103,10 +103,10 @@ class RegistryCache:
                 await restorer.restore(recovery.lost_data)
                 for name in list_expired_names(recovery.snapshot, now_ms=recovery.snapshot.revision):
                     await registry.expire_tombstones(name)
-                await asyncio.sleep(MIN_POLL_INTERVAL_SECONDS)
-                revision = await registry.wait_for_change(
-                    recovery.snapshot.revision, POLL_INTERVAL_SECONDS - MIN_POLL_INTERVAL_SECONDS
-                )
+                # Lost versions are restored at the deadline. Until then, new sidecars reject calls to them.
+                poll_at = min(clock() + POLL_INTERVAL_SECONDS, recovery.recovery_deadline)
+                await asyncio.sleep(min(MIN_POLL_INTERVAL_SECONDS, poll_at - clock()))
+                revision = await registry.wait_for_change(recovery.snapshot.revision, max(0, poll_at - clock()))
             except RegistryUnavailableError:
                 if self.snapshot is not EMPTY_SNAPSHOT:
                     self.snapshot = replace(self.snapshot, stale=True)

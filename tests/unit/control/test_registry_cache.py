@@ -13,6 +13,7 @@ from meshq.control.registry_cache import RegistryCache
 from meshq.core.errors import Code, ProblemError
 from meshq.core.names import Version
 from meshq.core.registry.instances import Instance, InstanceState, Snapshot
+from meshq.core.registry.recovery import REREGISTRATION_WINDOW_SECONDS
 from meshq.core.registry.route_policy import Policy
 from meshq.registry.redis.registry import RedisRegistry
 from tests.support import control
@@ -154,6 +155,21 @@ async def test_complete_snapshot_is_unavailable_after_registry_data_loss_or_duri
         await cache.fetch_complete()
     with harness.faults.outage("registry"), pytest.raises(UnavailableError, match="registry is unavailable"):
         await cache.fetch_complete()
+    await cache.close()
+
+
+async def test_lost_version_is_restored_when_the_reregistration_window_ends(harness: Harness) -> None:
+    await control.register(harness, "billing", "host-a")
+    cache, _ = connect(harness)
+    cache.start_polling()
+    await harness.settle()
+    harness.faults.lose_registry_data()
+    await asyncio.sleep(4)
+    await change(harness)  # this shifts the later polls
+
+    await asyncio.sleep(REREGISTRATION_WINDOW_SECONDS - 2)
+
+    assert "billing" in (await harness.registry.snapshot()).services
     await cache.close()
 
 
