@@ -111,8 +111,13 @@ async def roll_out_major(cluster: Cluster, rng: Random) -> None:
             await asyncio.sleep(draw_duration(rng))
             if rng.random() < 0.3:
                 await work.roll_out(previous)
-            else:
+            elif _has_run(cluster, work.version):  # retiring the only known version would decommission the service
                 await _retire(cluster, f"{cluster.qualify('work')}@{major}")
+
+
+def _has_run(cluster: Cluster, version: str) -> bool:
+    history = cluster.history
+    return any(pod.version == version and pod.ready_at <= history.now for pod in history.list_pods("work"))
 
 
 async def _retire(cluster: Cluster, address: str) -> None:
@@ -173,8 +178,7 @@ async def pause(cluster: Cluster, rng: Random) -> None:
     path = f"/v1/services/{cluster.qualify('work')}"
     if not cluster.history.had({"pause"}, since=cluster.history.now):
         with cluster.record_period("pause"):
-            refusals = {404} if cluster.history.had({"retire"}) else set()  # its only version may be gone
-            if (await run_command(cluster, f"POST {path}/pause", refusals=refusals, json={})).status == 200:
+            if (await run_command(cluster, f"POST {path}/pause", json={})).status == 200:
                 with cluster.record_period("confirmed-pause"):
                     await asyncio.sleep(draw_duration(rng))
                     if "purge" in cluster.scenario.options:
