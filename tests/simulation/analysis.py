@@ -239,8 +239,8 @@ def is_avoidable(history: History, attempt: Attempt, failures_to_detect: int) ->
     for earlier in sorted((each for each in similar if each.ended_at < at - 1), key=lambda each: each.ended_at):
         if earlier.fault == attempt.fault and earlier.replica is attempt.replica:
             failure_count += 1
-        elif earlier.message.is_durable and earlier.replica is attempt.replica and earlier.status == 200:
-            failure_count = 0  # a long job from before the fault ends a streak that has not opened the circuit yet
+        elif earlier.replica is attempt.replica and earlier.status == 200:
+            failure_count = 0  # a long request from before the fault ends a streak that is still too short to detect
         if failure_count >= failures_to_detect:
             return bool(list_healthy(history, "work", at))
     return False
