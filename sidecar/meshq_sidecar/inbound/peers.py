@@ -47,8 +47,8 @@ class QueuePeers:
         ready = [instance for instance in instances if instance.state is InstanceState.READY]
         if (queue_id := get_queue_id(source)) is not None:  # a side that lacks the queue cannot take its share
             ready = [each for each in ready if each.id == own.id or queue_id in each.consumer_status.queue_ids]
-        others = [each for each in ready if each.id != own.id and each.inbox and not each.consumer_status.is_blocked]
-        self._other_consumers = others
+        self._others = [each for each in ready if each.id != own.id and each.inbox]
+        self._other_consumers = [each for each in self._others if not each.consumer_status.is_blocked]
         self.eligibility = Eligibility(snapshot.get_policy(own.service).split, ready)
         self.own_side = get_side(self.eligibility.split, own)
 
@@ -62,10 +62,11 @@ class QueuePeers:
             return False
         if self.is_stale:
             return None
-        return any(
-            not peer.consumer_status.is_failing and self.eligibility.may_take(peer, selector, self.own_side)
-            for peer in self._other_consumers
-        )
+        takers = [peer for peer in self._others if self.eligibility.may_take(peer, selector, self.own_side)]
+        healthy = [peer for peer in takers if not peer.consumer_status.is_failing]
+        if healthy and all(peer.consumer_status.is_blocked for peer in healthy):  # they may resume at any moment
+            return None
+        return bool(healthy)
 
     # --- partitions ---------------------------------------------------------------------------------------------------
 

@@ -33,7 +33,7 @@ RECOVERY_SUCCESSES = 3
 """The consecutive successes that end this time early. A single one is common even if most messages are invalid."""
 
 HealthyPeerCheck = Callable[[QueueSource, Selector | None], bool | None]
-"""Returns None while the registry snapshot is stale."""
+"""Returns None while the registry snapshot is stale, or while all healthy peers are blocked."""
 
 
 class CircuitState(Enum):

@@ -341,7 +341,7 @@ def test_replicas_recommended_for_a_backlog_expire_sooner_than_those_for_arrival
     decision = group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS, waiting=2500)
     drain, flow = round(decision.terms["replicasForBacklog"] or 0), round(decision.terms["replicasForArrivals"] or 0)
     assert drain > flow > 10
-    working_off = {"waiting": 0, "replicas": decision.desired, "ready": decision.desired}
+    working_off: dict[str, Any] = {"waiting": 0, "replicas": decision.desired, "ready": decision.desired}
     decision = group.take_sample(dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS + 2500, **working_off)
     assert desired_and_limit(
         group.pass_time(
