@@ -406,16 +406,7 @@ def list_startable_seconds(history: History, wait: Wait) -> list[float]:
 def list_idle_seconds(history: History, wait: Wait) -> list[float]:
     """Return the times, a second apart, at which it had a free slot too. The gap between two requests does not count."""
     free = [at for at in list_startable_seconds(history, wait) if has_free_slot(history, wait.message, at)]
-    return [
-        at
-        for previous, at in pairwise(free)
-        if round(at - previous) == 1 and not _was_last_slot_taken(history, wait.message, previous, at)
-    ]
-
-
-def _was_last_slot_taken(history: History, message: Message, since: float, until: float) -> bool:
-    starts = (attempt.started_at for attempt in history.attempts if since < attempt.started_at < until)
-    return any(not has_free_slot(history, message, at) for at in starts)
+    return [at for previous, at in pairwise(free) if round(at - previous) == 1]
 
 
 def list_failed_trials(history: History, replica: Replica, at: float) -> list[Attempt] | None:
