@@ -23,6 +23,11 @@ LONG_STREAK_FAILURES = 20
 Their last five calls have then succeeded, but their windows may still be full of a shared outage. Between two instances
 with the same failure rate p, this happens by chance with probability p^20 * (1 - p)^5, at most 4 in a million.
 """
+OUTDATED_SECONDS = 20.0
+"""A peer's failures stop counting once its latest call has succeeded this long ago.
+
+A busy peer gets few calls while others fail quickly, so its window would otherwise never show its recovery.
+"""
 MIN_EJECTION_SECONDS = 2.0
 """Short, because one crash or stall fails all calls in flight, and so ejects an instance that is soon healthy again."""
 MAX_EJECTION_SECONDS = 300.0
@@ -59,6 +64,10 @@ class OutcomeWindow:
     @property
     def has_recovered(self) -> bool:
         return not self._bits & _CONSECUTIVE_MASK
+
+    @property
+    def is_latest_good(self) -> bool:
+        return not self._bits & 1
 
     @property
     def pessimistic_rate(self) -> float:

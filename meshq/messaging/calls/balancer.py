@@ -28,7 +28,7 @@ from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.route_policy import PreviewCondition, Subset
 from meshq.core.selectors import Selector
 from meshq.core.traffic.eligibility import HEAVIER, Eligibility, hash_key, pick_side, selects_one_side
-from meshq.core.traffic.outliers import HUNG_LATENCY_FACTOR, Health, get_median_latency
+from meshq.core.traffic.outliers import HUNG_LATENCY_FACTOR, OUTDATED_SECONDS, Health, get_median_latency
 from meshq.interfaces import Metrics
 from meshq.messaging.directory import SnapshotSource
 
@@ -593,4 +593,11 @@ def _should_eject(target: Target, group: list[Target], now: float) -> bool:
 
 def _iterate_peer_health(target: Target, group: list[Target], now: float) -> Iterator[Health]:
     """A peer without outcomes counts as healthy: while it is busy, a failing instance takes all calls."""
-    return (each.health for each in group if each is not target and not each.is_lost(now))
+    for peer in group:
+        if peer is target or peer.is_lost(now):
+            continue
+        failures = peer.health.failures
+        is_outdated = (
+            failures.is_latest_good and not failures.has_recovered and now - peer.replied_at > OUTDATED_SECONDS
+        )
+        yield Health() if is_outdated else peer.health
