@@ -68,6 +68,7 @@ class Sender:
     """Adds a service to the snapshot's scope, if the registry is available. None if the scope is the whole mesh."""
     has_app: Callable[[], bool] = lambda: False
     """Returns whether an app is connected that can receive callbacks."""
+    lacks_redis: Callable[[], bool] = lambda: False
     has_durable_queues: Callable[[], bool] = lambda: True
     publisher: Publisher = field(init=False)
     denials: DenialCache = field(init=False)

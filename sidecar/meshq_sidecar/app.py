@@ -256,6 +256,7 @@ class Sidecar:
             claim_check=self._close_on_stop(claim_check),
             activate=Activator(self._registry, clock, tasks).activate,
             has_app=self.app.serving.is_set,
+            lacks_redis=lambda: self._outages.lacks_redis,
             has_durable_queues=lambda: self._service_queues.has_durable_queues,
         )
         self.watcher.on_change(self._activate_dependencies)
@@ -276,8 +277,9 @@ class Sidecar:
             has_spool=self.spool is not None,
         )
         self._outages = RecordOutages(
-            clock, tasks, probe_redis=lambda: self._store.get_job(settings.service, settings.service, job_id="")
+            clock, probe_redis=lambda: self._store.get_job(settings.service, settings.service, job_id="")
         )
+        self._close_on_stop(self._outages)
         self.signing_keys = SigningKeys(self._broker.secret, settings.service, self._store, clock)
         self.requests_api = self._close_on_stop(
             RequestsApi(

@@ -155,6 +155,8 @@ class DurableOptions(WireStruct, frozen=True, kw_only=True, tag="d"):
     first_deferred_ms: MeshTime = field(name="dt", default=0)
     hops: Count = field(name="hp", default=0)
     """How often the message was republished for the same attempt, which distinguishes it from a copy."""
+    unstarted_hops: Count = field(name="uh", default=0)
+    """Equals `hops` if a job that was accepted in an outage has only been passed on, and so cannot have started."""
     replays: Count = field(name="j", default=0)
     """How often the message was replayed from the dead-letter queue."""
 

@@ -522,6 +522,7 @@ class RequestsApi:
                 return False
             except StoreUnavailableError as store_error:
                 logger.debug("failed to record accepted calls in the store: %s", store_error)
+                self._outages.on_redis_lost()
                 return False
             self._remove_from_unwritten(batch)
         return True

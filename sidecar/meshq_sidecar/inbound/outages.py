@@ -32,9 +32,9 @@ class RecordOutages:
     Times are monotonic, in seconds. A *probe* is a store request that raises `StoreUnavailableError` during an outage.
     """
 
-    def __init__(self, clock: Clock, tasks: BackgroundTasks, probe_redis: Probe) -> None:
+    def __init__(self, clock: Clock, probe_redis: Probe) -> None:
         self._clock = clock
-        self._tasks = tasks
+        self._tasks = BackgroundTasks()
         self._probe_redis = probe_redis
         self._started_at: dict[str, float] = {}
         self._redis_lost_at = math.inf
@@ -45,17 +45,33 @@ class RecordOutages:
         self._is_snapshot_stale = False
         self._watcher: asyncio.Task[None] | None = None
 
+    async def close(self) -> None:
+        await self._tasks.close()
+
     def on_snapshot(self, *, is_stale: bool) -> None:
         """Watch Redis while the registry snapshot is stale. An idle sidecar reads no records, and would miss the outage."""
         self._is_snapshot_stale = is_stale
-        if is_stale and (self._watcher is None or self._watcher.done()):
+        if is_stale:
+            self._start_watching()
+
+    def on_redis_lost(self) -> None:
+        """Report a failed write. If Redis's node is lost, that is noticed several seconds before the registry is."""
+        self._redis_lost_at = min(self._redis_lost_at, self._clock.monotonic())
+        self._start_watching()
+
+    @property
+    def lacks_redis(self) -> bool:
+        return self._redis_lost_at < math.inf
+
+    def _start_watching(self) -> None:
+        if self._watcher is None or self._watcher.done():
             self._watcher = self._tasks.start(self._watch_redis(), "watch for a Redis outage")
 
     async def _watch_redis(self) -> None:
-        while self._is_snapshot_stale or self._redis_lost_at < math.inf:
+        while self._is_snapshot_stale or self.lacks_redis:
             if not await _succeeds(self._probe_redis):
                 self._redis_lost_at = min(self._redis_lost_at, self._clock.monotonic())
-            elif self._redis_lost_at < math.inf:
+            elif self.lacks_redis:
                 self._begin_recovery(self._redis_lost_at)
                 self._redis_lost_at = math.inf
             await asyncio.sleep(PROBE_INTERVAL_SECONDS)
@@ -78,7 +94,7 @@ class RecordOutages:
     def may_lack_reports(self, caller: str) -> bool:
         """Return whether live holders may have yet to update their records after an outage."""
         now = self._clock.monotonic()
-        is_ongoing = self._redis_lost_at < math.inf or self.is_unreadable(caller)
+        is_ongoing = self.lacks_redis or self.is_unreadable(caller)
         is_new_process = now < self._created_at + LEASE_MS / 1000  # it cannot know whether Redis has just returned
         return is_ongoing or is_new_process or now < self._recovered_at
 

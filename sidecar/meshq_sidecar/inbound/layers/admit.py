@@ -56,6 +56,7 @@ async def _stays_behind_other_suspect(context: InboundContext, waiter: asyncio.F
 def commit(inner: Serve, message: Message) -> Awaitable[Attempt]:
     """Mark the message as active: a pause or a drain now waits for the attempt instead of requeueing the message."""
     message.lease.activate()
+    message.lease.has_started = True
     return inner(message)
 
 

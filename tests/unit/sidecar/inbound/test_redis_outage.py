@@ -253,3 +253,15 @@ async def test_ordered_event_keeps_its_retries_when_its_instance_stops_during_an
         await asyncio.sleep(3)
 
     assert (await standby.app.next_request()).attempt == 2
+
+
+async def test_new_jobs_start_although_another_release_has_passed_them_on(harness: Harness) -> None:
+    _, shop = await start(harness)
+    canary = await harness.start("ocr", "1.1.0")
+    canary.app.respond_with(200)
+    async with redis_outage(harness):
+        for _ in range(4):
+            await shop.send("ocr@1.1.0")
+        await asyncio.sleep(10)
+
+        assert len(canary.app.requests) == 4
