@@ -744,6 +744,8 @@ def listed_state_is_true(history: History) -> Iterator[Finding]:
                 continue  # `job_runs_once` decides whether it may run again
             if state == "cancelled" and job.ignores_timeout and analysis.may_be_cancelled(history, job):
                 continue  # its handler cannot be stopped
+            if state == "running" and any(each.fault and at <= each.ended_at < at + 0.1 for each in history.attempts):
+                continue  # a circuit that opens during a job's claim requeues it
             if (
                 job.kind == "job"
                 and job.id

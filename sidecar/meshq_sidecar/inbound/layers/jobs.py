@@ -266,14 +266,11 @@ class JobTracker:
             return Attempt(request, RetryAfterDelay(request, DEFERRAL_SECONDS))
         claim = self._build_claim(job, request)
         running = claim.to_report()
-        message.lease.is_active = True  # the claim records the job as running, so it must not be requeued meanwhile
         try:
             records = await self._updates.submit(caller, (request.id, claim))
         except asyncio.CancelledError:
             self._withdraw_claim(job, running)
             raise
-        finally:
-            message.lease.is_active = False
         if records is None and not self._outages.may_proceed_without_record(message):
             if self._writer.get(self._service, caller, request.id) is None:
                 self._withdraw_claim(job, running)

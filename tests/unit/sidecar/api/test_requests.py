@@ -295,7 +295,7 @@ async def test_call_that_has_not_started_can_be_cancelled(harness: Harness, reco
     outage = harness.faults.outage("store", checkout, method="record_accepted")
     if recorded:
         outage.end()
-    call_id = await checkout.send("orders", headers={"Meshq-Delay": "5s"})
+    call_id = await checkout.send("orders", headers={"Meshq-Delay": "11s"})
     await harness.settle()
 
     assert await cancel(checkout, call_id) == 204
@@ -304,7 +304,7 @@ async def test_call_that_has_not_started_can_be_cancelled(harness: Harness, reco
     for _ in ("before its delivery", "afterwards"):
         assert status_and_reason(await checkout.result(call_id)) == (410, "failed", "cancelled")
         assert await cancel(checkout, call_id) == 204
-        await asyncio.sleep(6)
+        await asyncio.sleep(12)
     assert (orders.app.requests, await harness.depth("meshq.orders.v1.work")) == ([], (0, 0))
 
 
