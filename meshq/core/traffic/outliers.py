@@ -46,16 +46,24 @@ _LONG_STREAK_MASK = (1 << LONG_STREAK_FAILURES) - 1
 class OutcomeWindow:
     """Records which of an instance's last `WINDOW_CALLS` calls had a bad outcome."""
 
-    __slots__ = ("_bits", "call_count")
+    __slots__ = ("_bits", "_streak_length", "_streak_started_at", "call_count")
 
     def __init__(self) -> None:
         self.call_count = 0
         self._bits = 0
         """One bit for each call, set if its outcome was bad. The lowest bit is the latest call."""
+        self._streak_length = 0
+        self._streak_started_at = -inf
 
-    def record(self, is_bad: bool) -> None:
+    def record(self, is_bad: bool, sent_at: float) -> None:
         self.call_count += 1
         self._bits = (self._bits << 1 | is_bad) & _WINDOW_MASK
+        if is_bad:
+            if not self._streak_length:
+                self._streak_started_at = sent_at
+            self._streak_length += 1
+        elif sent_at >= self._streak_started_at:  # a slow call from before the fault does not show a recovery
+            self._streak_length = 0
 
     @property
     def rate(self) -> float:
@@ -77,8 +85,7 @@ class OutcomeWindow:
     @property
     def is_suspicious(self) -> bool:
         """Whether there are enough bad outcomes for an ejection, depending on the peers."""
-        is_consecutive = (self._bits & _CONSECUTIVE_MASK) == _CONSECUTIVE_MASK
-        return is_consecutive or self._bits.bit_count() >= MIN_FAILURES_IN_WINDOW
+        return self._streak_length >= MIN_CONSECUTIVE_FAILURES or self._bits.bit_count() >= MIN_FAILURES_IN_WINDOW
 
     def is_outlier(self, peers: Iterable["OutcomeWindow"]) -> bool:
         """Compare with the median peer, and with the best one, in case most instances are broken."""
@@ -110,9 +117,9 @@ class Health:
         self.next_probe_at = -inf
         self._ejection_seconds = 0.0
 
-    def record_response(self, status: int, seconds: float) -> None:
-        self.failures.record(status >= 500)
-        self.errors.record(status >= 400)
+    def record_response(self, status: int, sent_at: float, seconds: float) -> None:
+        self.failures.record(status >= 500, sent_at)
+        self.errors.record(status >= 400, sent_at)
         if status < 400:
             average = seconds if self.latency_seconds is None else self.latency_seconds
             self.latency_seconds = average + (seconds - average) / LATENCY_SMOOTHING_CALLS

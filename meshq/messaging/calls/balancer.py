@@ -422,13 +422,13 @@ class Balancer:
                 return  # a slow call that started before the failures is no probe
             del self._ejected[target]
             health.recover(status)
-        health.record_response(status, seconds)
+        health.record_response(status, sent_at, seconds)
         if status >= 400:
             self._update_ejections(target, topic, restriction, now, is_failure=status >= 500)
 
-    def record_failure(self, target: Target, topic: str, restriction: Restriction, now: float) -> None:
+    def record_failure(self, target: Target, topic: str, restriction: Restriction, sent_at: float, now: float) -> None:
         """Record a call to which the instance has not responded."""
-        target.health.failures.record(is_bad=True)
+        target.health.failures.record(is_bad=True, sent_at=sent_at)
         self._update_ejections(target, topic, restriction, now, is_failure=True)
 
     def has_hung(self, target: Target, topic: str, restriction: Restriction, seconds: float, now: float) -> bool:

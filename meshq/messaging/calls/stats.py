@@ -124,7 +124,9 @@ class CallStats:
     def record_holder_failure(self, call: PendingCall) -> None:
         """Count a missing response against the call's holder, if it has one."""
         if call.holder is not None:
-            self._balancer.record_failure(call.holder, call.route.topic, call.restriction, self._clock.monotonic())
+            sent_at = call.started_at + call.waited_seconds
+            now = self._clock.monotonic()
+            self._balancer.record_failure(call.holder, call.route.topic, call.restriction, sent_at, now)
 
     def record_failure(self, call: PendingCall, code: Code) -> None:
         """Count a call that got no reply in the golden metrics, under its holder's version if it has a holder.

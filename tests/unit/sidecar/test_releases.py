@@ -500,6 +500,20 @@ async def test_success_of_a_call_from_before_the_ejection_readmits_no_instance(h
     assert (await get_instances(web, 30)).count(broken.instance) == 1  # the probe
 
 
+async def test_success_of_a_call_from_before_the_fault_does_not_delay_the_ejection(harness: Harness) -> None:
+    broken = await start(harness, seconds=5)
+    web = await harness.start_client("web")
+    slow_call = web.call("ocr")
+    await harness.settle()
+    broken.app.respond_with(500)
+    await asyncio.sleep(1)
+    await get_instances(web, 4)
+    assert (await slow_call).status == 200
+    await start(harness)
+
+    assert (await get_instances(web, 30)).count(broken.instance) == 1
+
+
 async def test_ejected_instance_is_probed_ever_less_often_and_returns_when_it_recovers(harness: Harness) -> None:
     failing, _, web = await start(harness), await start(harness), await harness.start_client("web")
     failing.app.respond_with(500)
