@@ -49,6 +49,8 @@ class Publication(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """Whether a confirm that arrives after its timeout is reported as a second outcome, following UNKNOWN."""
     copy_body: bytes | None = None
     """Replaces `body` once the broker may already have the message, if receivers must be able to recognize a copy."""
+    needs_broker: bool = False
+    """Whether the message must not take a peer connection, because nothing would repeat it if that lost it."""
 
     def as_copy(self) -> "Publication":
         """Return the message to send if an earlier attempt may have reached the broker."""

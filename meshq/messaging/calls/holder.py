@@ -49,7 +49,7 @@ MAX_KEPT_REPLIES = 10_000
 MAX_KEPT_BYTES = 8 * 2**20
 IN_TRANSIT_SECONDS = 2.0
 """How long a reply is not repeated to the same address. On a congested connection, each copy would delay the others."""
-RECOVERY_SECONDS = 5.0
+RECONNECTION_SECONDS = 5.0
 """The time in which a sidecar whose broker node has shut down connects to another, and the caller probes its calls."""
 
 _TRANSIENT_FAILURES = (PublishOutcome.UNAVAILABLE, PublishOutcome.FULL, PublishOutcome.UNKNOWN, PublishOutcome.REJECTED)
@@ -302,25 +302,25 @@ class Holder:
     # --- exiting ------------------------------------------------------------------------------------------------------
 
     async def wait_for_probes(self) -> None:
-        """Give the callers that may have missed a reply `RECOVERY_SECONDS` to ask again. No other instance has it."""
+        """Give the callers that may have missed a reply `RECONNECTION_SECONDS` to ask again. No other instance has it."""
         replies = sorted(self._kept_replies.values(), key=lambda kept: kept.sent_at)
         last_sent_at = {kept.reply_to: kept.sent_at for kept in replies}
         await asyncio.gather(*[self._wait_for_caller(reply_to, at) for reply_to, at in last_sent_at.items()])
-        await asyncio.sleep(self._get_recovery_seconds_left(self._interrupted_at))
+        await asyncio.sleep(self._get_reconnection_seconds_left(self._interrupted_at))
 
     async def _wait_for_caller(self, reply_to: str, replied_at: float) -> None:
         """Return early if the reply queue still exists, which shows that the caller has kept its connection."""
-        seconds = self._get_recovery_seconds_left(replied_at)
+        seconds = self._get_reconnection_seconds_left(replied_at)
         if not seconds:
             return
         pong = frames.Pong(service=self._sender.service, inbox=self._sender.inbox)
         outcome = self._sender.publisher.publish_once(_build_reply(reply_to, encode(pong)))
         await asyncio.wait([outcome], timeout=seconds)
         if not outcome.done() or outcome.result() is not PublishOutcome.CONFIRMED:
-            await asyncio.sleep(self._get_recovery_seconds_left(replied_at))
+            await asyncio.sleep(self._get_reconnection_seconds_left(replied_at))
 
-    def _get_recovery_seconds_left(self, since: float) -> float:
-        return max(0.0, since + RECOVERY_SECONDS - self._clock.monotonic())
+    def _get_reconnection_seconds_left(self, since: float) -> float:
+        return max(0.0, since + RECONNECTION_SECONDS - self._clock.monotonic())
 
     def _on_broker_state(self, _: BrokerState) -> None:
         if self._holds or self._kept_replies:

@@ -161,7 +161,8 @@ class Inbox:
     def send_frame(self, to: Target | CallAddress, frame: frames.Frame) -> None:
         routing_key = inbox_routing_key(to.service, to.inbox)
         return_id = format_return_id(to.service, to.inbox)
-        self.peers.send(PeerAddress(CALLS_EXCHANGE, routing_key, return_id), encode(frame))
+        needs_broker = isinstance(frame, frames.Reset)  # no probe follows a cancellation
+        self.peers.send(PeerAddress(CALLS_EXCHANGE, routing_key, return_id, needs_broker), encode(frame))
 
     def send_reset(self, call_id: str, address: CallAddress) -> None:
         """Make an instance drop or cancel a call."""

@@ -26,6 +26,7 @@ class PeerAddress(Struct, frozen=True):
     routing_key: str
     return_id: str = ""
     """The message ID with which the broker is to return an unroutable message. Without one, it drops the message."""
+    needs_broker: bool = False
 
 
 _OwnedRecord = tuple[bytes, object]
@@ -114,5 +115,6 @@ class PeerSender:
             message_id=address.return_id,
             kind=FAST_PATH_KIND if address.return_id else "reply",
             reply_to=self._broker.reply_to if self._is_caller else "",
+            needs_broker=address.needs_broker,
         )
         return self._broker.send(publication)

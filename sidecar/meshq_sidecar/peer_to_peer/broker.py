@@ -1,7 +1,7 @@
 """A wrapper around the broker that sends messages between two sidecars' reply queues over a peer connection.
 
 A connection is only a shortcut. Without one, the same message crosses the broker. Nothing is retried here, because the
-call protocol already recovers from the loss of any message.
+call protocol already recovers from the loss of any message except a cancellation, which therefore crosses the broker.
 """
 
 import asyncio
@@ -150,7 +150,7 @@ class PeerBroker:
         self._broker.open_reply_queue(service, instance, self, call_keys)
 
     def send(self, publication: Publication) -> bool:
-        if self._connector.enabled_services and publication.native_properties is None:
+        if self._connector.enabled_services and publication.native_properties is None and not publication.needs_broker:
             session = self._select_session(publication)
             if session is not None and session.try_send(publication):
                 self._message_counts["sent"] += 1

@@ -207,6 +207,19 @@ async def test_post_runs_once_if_its_connection_stalls(
     assert await count_connections(shop, orders) == [1, 1]
 
 
+async def test_cancellation_arrives_although_the_connection_stalls(harness: Harness) -> None:
+    shop, orders = await start_connected(harness)
+    orders.app.respond_with(after=60)
+    call = shop.call("orders", "POST /")
+    await harness.settle()
+    assert (await orders.status())["inFlight"] == 1
+
+    with harness.network.stall(orders.peer_port, inbound=True, outbound=True):
+        call.cancel()
+        await asyncio.sleep(1)
+        assert (await orders.status())["inFlight"] == 0
+
+
 async def test_blocked_port_delays_no_call_and_is_logged_once(harness: Harness) -> None:
     shop, orders = await start_mesh(harness)
     started_at = harness.now
