@@ -199,7 +199,7 @@ class ChannelConsumer:
     def _on_raw_delivery(self, message: RawDelivery) -> None:
         if self._is_stop_requested and (self._stops_by_closing or self._is_stream):
             return  # it is requeued when the channel closes
-        if self._placeholder is not None:
+        if self._placeholder is not None and self._placeholder.has_registered:  # before that, it was in transit
             self._placeholder.requeue_unwanted(message.tag)
             return
         delivery = AmqpDelivery(message, self._queue, self)

@@ -43,6 +43,8 @@ class PlaceholderConsumer:
         self._ack_batcher = ack_batcher
         self._is_needed = is_needed
         self.is_registered = False
+        self.has_registered = False
+        """Whether the placeholder has ever been registered."""
         self._failed_registration_count = 0
         self._unwanted_tags: list[int] = []
         self._waiting_settlements: list[Callable[[], None]] = []
@@ -100,4 +102,5 @@ class PlaceholderConsumer:
             asyncio.get_running_loop().call_later(delay, self._register)
             return
         self.is_registered = True
+        self.has_registered = True
         self._channel.basic_consume(self._queue, on_message_callback=noop, consumer_tag=CONSUMER_TAG)
