@@ -44,6 +44,8 @@ PROPAGATION_SECONDS = 3.0
 """The time for an operator's command or a cancellation to reach the sidecars."""
 CIRCUIT_SECONDS = 30.0
 """The longest pause of the circuit breaker."""
+SLOW_CLAIM_SECONDS = 0.8
+"""Two writes to a slow Redis, each of which can wait for an earlier batch."""
 MAX_JITTER = 1.2
 
 # --- messages ---------------------------------------------------------------------------------------------------------
@@ -216,6 +218,9 @@ def list_working(history: History, at: float) -> list[Attempt]:
 def is_full(history: History, replica: Replica, message: Message, at: float) -> bool:
     scenario = history.scenario
     working = [attempt for attempt in list_working(history, at) if attempt.replica is replica]
+    if history.had({"slow-redis"}, at, at):  # a job has its slot while it takes its allowances and its lease
+        starting = [each for each in history.attempts if at < each.started_at <= at + SLOW_CLAIM_SECONDS]
+        working += [each for each in starting if each.replica is replica and each.message.kind == "job"]
     if message.is_durable and sum(attempt.message.is_durable for attempt in working) >= scenario.job_slots:
         return True
     return scenario.limits_calls and len(working) >= scenario.slots
@@ -239,8 +244,8 @@ def is_avoidable(history: History, attempt: Attempt, failures_to_detect: int) ->
     for earlier in sorted((each for each in similar if each.ended_at < at - 1), key=lambda each: each.ended_at):
         if earlier.fault == attempt.fault and earlier.replica is attempt.replica:
             failure_count += 1
-        elif earlier.replica is attempt.replica and earlier.status == 200:
-            failure_count = 0  # a long request from before the fault ends a streak that is still too short to detect
+        elif earlier.message.is_durable and earlier.replica is attempt.replica and earlier.status == 200:
+            failure_count = 0  # a long job from before the fault ends a streak that has not opened the circuit yet
         if failure_count >= failures_to_detect:
             return bool(list_healthy(history, "work", at))
     return False

@@ -175,7 +175,7 @@ class QueueConsumer:
                 return
             self._unsubscribe()
             to_requeue = waiting
-        elif prefetch != self._prefetch and not self._source.ordered:
+        elif (prefetch != self._prefetch or not prefetch.limit) and not self._source.ordered:
             self._unsubscribe()
             to_requeue = self._select_surplus(waiting, prefetch)
         else:
@@ -210,6 +210,9 @@ class QueueConsumer:
 
     def _select_surplus(self, waiting: list[Message], new_prefetch: Prefetch) -> list[Message]:
         """Return the waiting messages for which a new prefetch has no room."""
+        if self._should_consume():  # a message that has its slot is only waiting for Redis, and is about to start
+            starting = self._context.admission.list_admitted()
+            waiting = [message for message in waiting if message.lease not in starting]
         if new_prefetch.generation != self._prefetch.generation:  # they might wait behind slow or parked jobs
             return waiting
         active_count = len(self._held) - len(waiting)

@@ -128,6 +128,8 @@ def _list_admission_layers(
         partial(wait_for_store, context),
         # This can wait, and the message must not occupy a slot meanwhile.
         partial(deduplicate, context),
+        # Above `admit`, so that the app's slot is not idle during this read.
+        limiter.check_record if source.holds_jobs else None,
         partial(admit, context),
         # After the waits, so that it covers prefetched messages, and before a purged message could be dead-lettered.
         partial(drop_purged, context, jobs),

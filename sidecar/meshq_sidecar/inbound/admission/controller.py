@@ -389,6 +389,10 @@ class Admission:
     def list_running(self) -> list[Slot]:
         return list(self._running)
 
+    def list_admitted(self) -> set[Lease]:
+        """Return the messages that have a slot, unless the app has stopped taking messages since they got it."""
+        return {slot.message.lease for slot in self._running} if self._is_taking_messages() else set()
+
     def _is_taking_messages(self) -> bool:
         return (
             not self.stop_reason

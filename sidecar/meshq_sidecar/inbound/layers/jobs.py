@@ -190,8 +190,7 @@ class JobTracker:
                 await self._reconsider_dead_letter(job, attempt)
             elif attempt.waits_for:
                 assert isinstance(attempt.decision, RetryAfterDelay | Forward)
-                due_ms = self._clock.mesh_ms() + attempt.decision.delay_seconds * 1000
-                await self.record_limit(message, attempt.waits_for, due_ms)
+                await self._record_limit(message, attempt.waits_for, attempt.decision.delay_seconds)
         except asyncio.CancelledError:
             # Absorb only the interruption's own cancellation. Any other comes from the message's consumer.
             if not job.is_interrupted or job.task.uncancel() > 0:
@@ -357,11 +356,12 @@ class JobTracker:
                 turned_away = await self.try_turn_away(message)
         return turned_away or await inner(message)
 
-    async def record_limit(self, message: Message, limit: str, due_ms: int) -> None:
+    async def _record_limit(self, message: Message, limit: str, delay_seconds: int) -> None:
         """Record which limit a job is waiting for, unless the store is unavailable."""
-        if message.lease in self._jobs:
-            update = replace(build_deferral(message.request, message.lease.delivery.queue, limit), due_ms=due_ms)
-            await self._updates.submit(message.sender.name, (message.request.id, update))
+        update = build_deferral(message.request, message.lease.delivery.queue, limit)
+        enters_delay_queue = delay_seconds > 0 and not message.source.ordered
+        due_ms = self._clock.mesh_ms() + delay_seconds * 1000 if enters_delay_queue else 0
+        await self._updates.submit(message.sender.name, (message.request.id, replace(update, due_ms=due_ms)))
 
     def reset_misses(self, message: Message) -> None:
         """Record in the background that a job's message exists, so that its caller does not consider it lost."""

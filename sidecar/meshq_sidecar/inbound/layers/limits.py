@@ -46,7 +46,7 @@ class _Permit:
 
 
 class JobLimiter:
-    """The layers `return_reservation` and `enforce`."""
+    """The layers `return_reservation`, `check_record` and `enforce`."""
 
     def __init__(self, context: InboundContext, jobs: JobTracker, dispatcher: DispatcherElection) -> None:
         self._context = context
@@ -74,6 +74,16 @@ class JobLimiter:
             self._write_in_background(self._build_permit(message, AllowanceAction.UNRESERVE))
         return attempt
 
+    def check_record(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
+        """Turn away a cancelled or duplicate job before it can use up an allowance. Raises `StoreUnavailableError`."""
+        request = message.request
+        limits = self._context.policy.limits
+        is_limited = limits and find_allowances(limits, request.target, request.durable.labels)
+        return self._run_unless_turned_away(inner, message) if is_limited else inner(message)
+
+    async def _run_unless_turned_away(self, inner: Serve, message: Message) -> Attempt:
+        return await self._jobs.try_turn_away(_end_wake(message)) or await inner(message)
+
     def enforce(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         request = message.request
         if self._context.admission.is_parking_full(request):
@@ -99,9 +109,6 @@ class JobLimiter:
     async def _run_or_hold(self, inner: Serve, message: Message, permit: _Permit) -> Attempt:
         """Take the job's allowances and run it, or hold it if they are refused. Raises `StoreUnavailableError`."""
         message = _end_wake(message)
-        turned_away = await self._jobs.try_turn_away(message)
-        if turned_away is not None:  # a cancelled or duplicate job must not use up an allowance
-            return turned_away
         try:
             refusal = await self._write(permit)
         except (asyncio.CancelledError, StoreUnavailableError):  # the permit may have been granted
@@ -129,12 +136,12 @@ class JobLimiter:
         delivery = message.lease.delivery
         if not message.source.ordered and not await self._dispatcher.try_declare_queue():
             return await self._back_off(message, reason)
-        await self._jobs.record_limit(message, reason, due_ms=0)
         if message.source.ordered:
-            return Attempt(request, RetryAfterDelay(request, ORDERED_POLL_SECONDS, is_throttled=True))
+            return Attempt(request, RetryAfterDelay(request, ORDERED_POLL_SECONDS, is_throttled=True), waits_for=reason)
         earlier = request.durable.held
         held = Held(queue=delivery.queue, priority=delivery.priority if earlier is None else earlier.priority)
-        return Attempt(request.with_delivery(held=held), Forward(self._dispatcher.queue, is_throttled=True))
+        forward = Forward(self._dispatcher.queue, is_throttled=True)
+        return Attempt(request.with_delivery(held=held), forward, waits_for=reason)
 
     async def _back_off(self, message: Message, reason: str) -> Attempt:
         request = _end_wake(message).request
