@@ -63,6 +63,20 @@ def test_simultaneous_faults_excuse_one_detection_time_of_a_wait(started_at: flo
     assert list_verdicts(check_waits(History(faults, [JOB], [attempt]))) == [verdict]
 
 
+@pytest.mark.parametrize(
+    ("fault", "verdict"),
+    [
+        (make_fault("redis-stop", since=101), "excused"),
+        (make_fault("redis-stop", since=95), "violation"),
+        (make_fault("redis-power-loss", since=95), "excused"),
+        (make_fault("redis-power-loss", since=75), "violation"),
+    ],
+)
+def test_job_may_wait_for_redis_only_if_it_may_have_a_record_or_a_copy(fault: Fault, verdict: str) -> None:
+    attempt = SUCCESS._replace(started_at=fault.until + 1, ended_at=fault.until + 2)
+    assert list_verdicts(check_waits(History([fault], [JOB], [attempt]))) == [verdict]
+
+
 def test_no_fault_excuses_a_loss() -> None:
     history = History([make_fault("redis-kill", since=90, level="worse")], [JOB], attempts=[])
     (loss,) = check_losses(history)

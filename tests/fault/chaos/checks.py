@@ -37,6 +37,9 @@ MAX_WAIT_SECONDS = 15
 SETTLE_SECONDS = 2
 """The time that a request takes from a sidecar to its app, or an outcome from the app to the servers."""
 REDIS_RECONNECT_SECONDS = 5
+FAILOVER_SECONDS = 20
+"""The documented time within which the queues of a lost broker node work again."""
+LEASE_SECONDS = 10
 MIN_PROBE_INTERVAL_SECONDS = 8
 """An ejection lasts 2 s and doubles after each failed probe, so it is at least this long after the detection time."""
 
@@ -310,14 +313,24 @@ def _get_delay_end(fault: Fault, request: Request, attempts: tuple[Attempt, ...]
     if fault.level == "worse":
         return fault.until + RECOVERY_SECONDS
     if fault.kind in REDIS_OUTAGES:
-        may_have_record = request.sent_at < fault.since + SETTLE_SECONDS or len(attempts) > 1
-        needs_redis = sender.has_idempotency_key or sender.concurrency or (sender.kind == "job" and may_have_record)
-        return fault.until if needs_redis else -inf
+        return _get_record_delay_end(fault, request, attempts)
     if fault.kind in APP_FAULTS and CANARY_POD in fault.pods and attempts and attempts[-1].pod == CANARY_POD:
         return fault.until + DETECTION_SECONDS  # it keeps its share, and only a trial closes its circuit
     if fault.level == "one fault" and (fault.kind in BROKER_LOSSES or fault.affects(sender.service)):
         return fault.since + DETECTION_SECONDS
     return -inf
+
+
+def _get_record_delay_end(outage: Fault, request: Request, attempts: tuple[Attempt, ...]) -> float:
+    """Work that may have been started or cancelled waits for Redis, and then for a holder to renew its lease."""
+    sender = request.sender
+    has_record = sender.kind == "job" or sender.is_ordered
+    # A lost node takes a broker with it. A message from that failover may be a copy, whose original has started.
+    may_be_copy = outage.kind == "redis-power-loss" and request.sent_at < outage.since + FAILOVER_SECONDS
+    if has_record and (may_be_copy or len(attempts) > 1):
+        return outage.until + LEASE_SECONDS
+    is_from_before = has_record and request.sent_at < outage.since + SETTLE_SECONDS
+    return outage.until if is_from_before or sender.has_idempotency_key or sender.concurrency else -inf
 
 
 # --- limits hold as the app sees them ---
