@@ -365,7 +365,9 @@ class Admission:
         return Prefetch(fixed_limit)
 
     def _get_shared_prefetch(self) -> int:
-        limit = 1 if self.circuit_breaker.state is CircuitState.HALF_OPEN else self._durable_prefetch
+        limit = self._durable_prefetch
+        if self.circuit_breaker.state is CircuitState.HALF_OPEN:
+            limit = 0 if self._trial in self._slow_jobs else 1
         if self.limit_during_slow_jobs is not None:
             # No message should wait behind a slow job while another instance is idle.
             limit = min(limit, max(0, self.limit_during_slow_jobs - len(self._slow_jobs)))
@@ -619,8 +621,7 @@ class Admission:
         limit = None
         # The limit also holds between two slow jobs, so that the same messages are not fetched and requeued each time.
         if slow_jobs or (self.limit_during_slow_jobs is not None and not may_lift_limit):
-            is_trial = self.circuit_breaker.state is CircuitState.HALF_OPEN
-            limit = 1 if is_trial else max(1, min(self.adaptive_limit.job_limit, self.slots.limit))
+            limit = max(1, min(self.adaptive_limit.job_limit, self.slots.limit))
         if (slow_jobs, limit) != (self._slow_jobs, self.limit_during_slow_jobs):
             self._slow_jobs = slow_jobs
             self.limit_during_slow_jobs = limit

@@ -101,6 +101,20 @@ async def test_long_trial_holds_up_other_jobs_only_if_the_failures_were_slow_too
     assert len(orders.app.in_flight) == running_count
 
 
+async def test_long_job_from_before_the_failures_does_not_prevent_a_trial(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="4", MESHQ_APP_TIMEOUT="1h")
+    await checkout.send("orders")
+    long_job = await orders.app.next_request()
+    await fail_calls(orders, checkout, 10)
+    await asyncio.sleep(20)
+
+    await checkout.send("orders")
+    await harness.settle()
+
+    assert orders.app.in_flight[0] is long_job
+    assert len(orders.app.in_flight) == 2
+
+
 async def test_crash_during_a_long_job_does_not_prolong_the_trial(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="4")
     await fail_calls(orders, checkout, 9)
