@@ -352,8 +352,15 @@ def is_limit_reached(history: History, job: Message, at: float) -> bool:
 def _is_behind_its_key(history: History, message: Message, at: float) -> bool:
     same_key = [each for each in history.messages.values() if each.ordering_key == message.ordering_key]
     return bool(message.ordering_key) and any(
-        each.sent_at < message.sent_at and each.last_seen_at > at for each in same_key
+        each.sent_at < message.sent_at and _is_unfinished(history, each, at) for each in same_key
     )
+
+
+def _is_unfinished(history: History, message: Message, at: float) -> bool:
+    """A message that is purged during its backoff has no later attempt to show that it was still waiting."""
+    if message.last_seen_at > at or not message.id:
+        return message.last_seen_at > at
+    return any(wait.started_at <= at < wait.ended_at for wait in _list_durable_waits(history, message))
 
 
 def _is_in_quarantine(history: History, message: Message, at: float) -> bool:
