@@ -178,7 +178,7 @@ class AdaptiveConcurrencyLimit:
         self.discard(request)
         seconds = now - request.started_at
         # A request that has spent most of its timeout in the queue says little about the app.
-        had_time = seconds > (self._baseline_seconds or timeout / 2)
+        had_time = seconds > max(self._baseline_seconds or 0.0, timeout / 2)
         if self._is_overtaken(request, now) or (not had_time and now - self._silent_since < timeout):
             return
         if request.is_call:  # a job's timeout is rare and costly, so it needs less evidence

@@ -99,6 +99,15 @@ def test_job_that_takes_far_longer_than_queueing_explains_does_not_lower_the_lim
     assert limiter.job_limit == INITIAL_LIMIT
 
 
+def test_calls_that_started_just_before_their_timeout_do_not_lower_the_limit() -> None:
+    limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY)
+    fast_call, *late_calls = [limiter.start(0, is_call=True) for _ in range(MAX_CONCURRENCY)]
+    limiter.record_response(fast_call, now=0.2, timeout=TIMEOUT)
+    for call in late_calls:
+        limiter.record_timeout(call, now=2, timeout=10)
+    assert limiter.total_limit == MAX_CONCURRENCY
+
+
 def test_limit_that_long_jobs_have_lowered_can_be_restored() -> None:
     limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY)
     short_job = limiter.start(0, is_call=False)
