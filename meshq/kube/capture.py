@@ -12,6 +12,7 @@ Terms in this module:
   `strict`, calls fail instead of bypassing the mesh.
 - port spec: one item of a Service's `spec.ports`.
 - meshed: a pod that has a sidecar.
+- endpoint: a pod that a Service selects, that is not terminating, and that declares the target port if that is a name.
 """
 
 import re
@@ -19,7 +20,6 @@ import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from functools import cache, partial
 from operator import itemgetter
 from types import MappingProxyType
 from typing import NamedTuple
@@ -27,14 +27,13 @@ from typing import NamedTuple
 from msgspec.structs import astuple, replace
 
 from meshq.core.names import SERVICE_PATTERN, sanitize_instance_id, split_namespace
-from meshq.core.registry.capture import CaptureCaller, CaptureTable, Labels, ServicePort
+from meshq.core.registry.capture import CaptureCaller, CaptureTable, Labels, OpenPorts, PodPort, ServicePort, is_open
 from meshq.core.registry.instance_updates import MAX_METADATA_BYTES, MAX_METADATA_ENTRIES
 from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.capture import find_policy_reason
 from meshq.kube.admission import REVISION_LABELS
 from meshq.kube.detect import PER_POD_LABELS
-from meshq.kube.label_selector import matches_selector
-from meshq.kube.network_policy import is_managed
+from meshq.kube.open_ports import ALL_PORTS, NetworkRules, find_common_ports
 from meshq.kube.pod import SIDECAR_CONTAINER, get_previous_injection, get_sidecar_environment, is_disabled
 from meshq.kube.ports import (
     DATA_STORE_PORTS,
@@ -44,6 +43,7 @@ from meshq.kube.ports import (
     MAX_EXAMINED_ITEMS,
     Port,
     describe_port,
+    list_endpoint_ports,
     list_known_ports,
 )
 from meshq.kube.quota import MIB, measure
@@ -55,6 +55,8 @@ MAX_ROWS = 1000
 """The limit for the ports of one namespace's table, and for its callers."""
 MAX_TABLE_BYTES = MIB
 """The size limit for one namespace's table, which every sidecar holds."""
+MAX_CALLER_PORTS = 16
+"""The limit for a caller's `open_ports`, which keeps `MAX_ROWS` callers at about the size of the table's ports."""
 MAX_COMPARISONS = 500_000
 """Limits the time that one namespace takes, to about a second. Pods with the same labels count once."""
 MAX_STARTUP_MS = 600_000
@@ -79,6 +81,8 @@ class Template(NamedTuple):
     admin_port: str = ""
     requires_mesh: bool = False
     """Whether the sidecar enforces a concurrency limit or sends an app token, which a direct call would lack."""
+    named_ports: tuple[PodPort, ...] = ()
+    """The ports to which a Service or a NetworkPolicy can refer by name."""
 
 
 class Pod(NamedTuple):
@@ -122,7 +126,7 @@ class Namespace(NamedTuple):
 
 
 def to_pod(pod: KubeObject) -> Pod | None:
-    """Return None for a pod that has finished. Without `spec`, the pod counts as having no sidecar."""
+    """Return None for a pod that has finished."""
     metadata = pod["metadata"]
     status = pod.get("status") or {}
     if status.get("phase") in ("Succeeded", "Failed"):
@@ -140,14 +144,28 @@ def to_pod(pod: KubeObject) -> Pod | None:
     return Pod(template, instance, starting_since_ms=_find_start_ms(pod, condition))
 
 
+def to_unmeshed_pod(pod: KubeObject) -> Pod:
+    """Convert an unfinished pod that the injector has not labelled. A sidecar that was added by hand does not count."""
+    return Pod(_to_unmeshed_template(pod), is_terminating="deletionTimestamp" in pod["metadata"])
+
+
+def _to_unmeshed_template(pod: KubeObject) -> Template:
+    metadata = pod["metadata"]
+    is_excluded = is_disabled(dict(pod)) or SKIPPED_ANNOTATION in (metadata.get("annotations") or {})
+    return Template(
+        labels=tuple(sorted((metadata.get("labels") or {}).items())),
+        capture_choice="disabled" if is_excluded else get_capture_choice(metadata),
+        named_ports=tuple(list_endpoint_ports(pod["spec"]).items()),
+    )
+
+
 def _to_template(pod: KubeObject) -> Template:
     metadata = pod["metadata"]
-    labels = tuple(sorted((metadata.get("labels") or {}).items()))
     annotations = metadata.get("annotations") or {}
+    template = _to_unmeshed_template(pod)
     injection = get_previous_injection(dict(pod))
     if injection is None or not re.fullmatch(SERVICE_PATTERN, injection.service):
-        is_excluded = is_disabled(dict(pod)) or SKIPPED_ANNOTATION in annotations
-        return Template(labels, capture_choice="disabled" if is_excluded else get_capture_choice(metadata))
+        return template
     containers = [each for each in pod["spec"]["containers"] if each["name"] != SIDECAR_CONTAINER][:MAX_EXAMINED_ITEMS]
     ports = {port.number: port for port in list_known_ports(containers)}
     if injection.port:
@@ -158,8 +176,7 @@ def _to_template(pod: KubeObject) -> Template:
         port = describe_port(containers, injection.grpc_port, service_port={})
         ports[injection.grpc_port] = port._replace(protocol=GRPC)
     environment = get_sidecar_environment(pod)
-    return Template(
-        labels,
+    return template._replace(
         service=f"{injection.service}_{metadata['namespace']}",
         capture_choice=get_capture_choice(metadata),
         workload=environment.get("MESHQ_WORKLOAD", ""),
@@ -220,6 +237,14 @@ def find_exposed_ports(template: Template, services: Iterable[KubeObject]) -> se
 
 def _get_target_port(port_spec: KubeObject) -> str:
     return str(port_spec.get("targetPort") or port_spec["port"])
+
+
+def _resolve_target_port(template: Template, target: str) -> PodPort | None:
+    """Return the pod's port for a Service's `targetPort`, or None if Kubernetes makes the pod no endpoint of it."""
+    if target.isdecimal():
+        number = int(target)
+        return next((port for port in template.named_ports if port[1] == number), ("", number))
+    return next((port for port in template.named_ports if port[0] == target), None)
 
 
 def _find_pod_port(template: Template, port_spec: KubeObject) -> Port:
@@ -304,6 +329,10 @@ def _group_by_template(pods: Iterable[Pod]) -> list[_Replicas]:
     return list(groups.values())
 
 
+def _list_endpoint_templates(groups: Iterable[_Replicas], target: str) -> list[Template]:
+    return [group.template for group in groups if group.has_endpoints and _resolve_target_port(group.template, target)]
+
+
 class _TableBuilder:
     """The steps of `build_table`. Each `_check` method returns a key of `capture.REASONS`, or ""."""
 
@@ -314,8 +343,8 @@ class _TableBuilder:
         self._previous_rows = {(port.name, port.port): port for port in previous.ports if port.service}
         policy_services = namespace.access.policy_services
         self._policy_services = previous.policy_services if policy_services is None else policy_services
-        self._network_policies = [policy["spec"] for policy in namespace.policies if not is_managed(policy)]
-        self._find_policy_types = cache(partial(_find_policy_types, self._network_policies))
+        self._ingress = NetworkRules(namespace.policies, direction="Ingress")
+        self._egress = NetworkRules(namespace.policies, direction="Egress")
         self._groups = _group_by_template(namespace.pods)
 
     def build(self) -> CaptureTable:
@@ -332,8 +361,7 @@ class _TableBuilder:
         """
         services = self._namespace.services
         port_count = sum(max(1, len(service.get("ports") or ())) for service in services)
-        selectors = [policy.get("podSelector") or {} for policy in self._network_policies]
-        term_count = len(selectors) + sum(len(terms) for selector in selectors for terms in selector.values())
+        term_count = self._ingress.count_terms() + self._egress.count_terms()
         return (len(self._groups) + len(services)) * (port_count + term_count)
 
     def _list_callers(self, reason: str) -> tuple[CaptureCaller, ...]:
@@ -344,27 +372,29 @@ class _TableBuilder:
         for group in self._groups:
             if group.template.service:
                 templates.setdefault(group.template.service, []).append(group.template)
-        return tuple(
-            CaptureCaller(
+        # The next pod of a service that has none may have any labels.
+        default_ports = self._egress.find_always_open_ports()
+        rows = []
+        for service in sorted(templates)[:MAX_ROWS]:
+            choices = {template.capture_choice for template in templates[service]}
+            row = CaptureCaller(
                 service=service,
-                reason=reason or self._check_caller(templates[service]),
-                is_strict=self._namespace.is_strict
-                or any(each.capture_choice == "strict" for each in templates[service]),
+                reason=reason or ("opted-out" if choices == {"disabled"} else ""),
+                is_strict=self._namespace.is_strict or "strict" in choices,
                 callees=callees.get(service, callees.get("")),
             )
-            for service in sorted(templates)[:MAX_ROWS]
-        )
+            if not row.reason:
+                open_ports = self._find_egress_ports(templates[service]) if templates[service] else default_ports
+                if open_ports != ALL_PORTS:
+                    row = replace(row, reason="egress-policy", open_ports=open_ports[:MAX_CALLER_PORTS])
+            rows.append(row)
+        return tuple(rows)
 
-    def _check_caller(self, templates: Sequence[Template]) -> str:
-        """Return the reason why the outgoing calls of a service with these pods are not captured."""
-        if not templates:  # its next pod may have any labels
-            has_egress_policy = any("Egress" in policy["policyTypes"] for policy in self._network_policies)
-            return "egress-policy" if has_egress_policy else ""
-        if all(template.capture_choice == "disabled" for template in templates):
-            return "opted-out"
+    def _find_egress_ports(self, templates: Sequence[Template]) -> OpenPorts:
+        """Return the ports to which all these pods may send captured calls."""
         # A captured call would bypass an egress NetworkPolicy. A pod accepts that with the choice `enabled`.
         undecided = [template for template in templates if template.capture_choice not in ("enabled", "disabled")]
-        return "egress-policy" if any("Egress" in self._find_policy_types(each.labels) for each in undecided) else ""
+        return find_common_ports(self._egress.find_open_ports(template.labels) for template in undecided)
 
     def _list_port_rows(self) -> tuple[ServicePort, ...]:
         rows: list[ServicePort] = []
@@ -386,7 +416,7 @@ class _TableBuilder:
         if row.reason:
             return row
         previous_row = self._previous_rows.get((row.name, row.port), row)
-        templates = [group.template for group in selected if group.has_endpoints]
+        templates = _list_endpoint_templates(selected, _get_target_port(port_spec))
         if not templates:
             templates = _build_stand_in_templates(previous_row, service, port_spec)
         if not templates:
@@ -425,23 +455,29 @@ class _TableBuilder:
         is_http_route_parent = has_route and split_namespace(route_policy.service)[0] == row.name
         if is_http_route_parent:
             selected = [group for group in self._groups if group.template.service == target.service]
-            templates = templates + [group.template for group in selected if group.has_endpoints]
-        pods = [pod for group in selected if group.template.service for pod in group.pods]
+            templates = templates + _list_endpoint_templates(selected, row.target_port)
+        with_port = [group for group in selected if _resolve_target_port(group.template, row.target_port)]
+        pods = [pod for group in with_port if group.template.service for pod in group.pods]
         ready = frozenset(pod.instance for pod in pods if pod.is_ready)
-        has_allow = route_policy.allow is not None
+        # This includes the pods that lack the port, which callers would otherwise take for newer than the table.
+        instances = frozenset(pod.instance for group in selected if group.template.service for pod in group.pods)
+        ports = {each: port for each in templates if (port := _resolve_target_port(each, row.target_port))}
+        admits_all = all(is_open(port, self._ingress.find_open_ports(each.labels)) for each, port in ports.items())
+        needs_allow = not admits_all and route_policy.allow is None
         return replace(
             row,
-            reason=self._namespace.reason or self._check_pods(service, templates, has_allow=has_allow),
+            reason=self._namespace.reason or self._check_pods(service, templates, needs_allow=needs_allow),
             service=target.service,
             selector=() if is_http_route_parent else tuple(sorted(service["selector"].items())),
             mesh_only=self._find_mesh_only_reason(target.service, meshed),
             policy_mesh_only=find_policy_reason(self._snapshot, target.service),
             ready=ready,
-            unready=frozenset(pod.instance for pod in pods) - ready,
+            unready=instances - ready,
             terminating=frozenset(pod.instance for pod in pods if pod.is_terminating) - ready,
             is_pod_coming=not ready and self._is_pod_coming(target, pods),
             pod_labels=_get_stable_labels(target.labels),
             workload=target.workload,
+            pod_ports=tuple(sorted(set(ports.values()))),
         )
 
     def _is_strict(self, service: KubeObject) -> bool:
@@ -453,15 +489,14 @@ class _TableBuilder:
             return 0
         return self._now_ms if previous_row.ready else previous_row.last_ready_ms
 
-    def _check_pods(self, service: KubeObject, templates: Sequence[Template], *, has_allow: bool) -> str:
+    def _check_pods(self, service: KubeObject, templates: Sequence[Template], *, needs_allow: bool) -> str:
         meshed = [template for template in templates if template.service]
-        is_restricted = any("Ingress" in self._find_policy_types(template.labels) for template in templates)
         checks = {
             "opted-out": "disabled" in (service["choice"], *(template.capture_choice for template in meshed)),
             "special-routing": _has_special_routing(service),
             "several-services": len({template.service for template in meshed}) > 1,
             "too-large": any(_has_many_labels(template.labels) for template in meshed),
-            "ingress-policy": is_restricted and not has_allow,
+            "ingress-policy": needs_allow,
             "unmeshed-pods": len(meshed) < len(templates),  # last, because calls that fail closed still use the mesh
         }
         return next((reason for reason, applies in checks.items() if applies), "")
@@ -492,7 +527,7 @@ def _check_pod_ports(service: KubeObject, port_spec: KubeObject, templates: Sequ
     meshed = sorted(template for template in templates if template.service)
     if not meshed and all(template.capture_choice == "disabled" for template in templates):
         return "opted-out"
-    # Only the labels of a pod without a sidecar are known, so the others decide about the protocol.
+    # The protocols of a pod without a sidecar are not known, so the other pods decide.
     for template in meshed or templates:
         if reason := _check_pod_port(template, port_spec):
             return _refine_reason(service, reason)
@@ -509,7 +544,7 @@ def _refine_reason(service: KubeObject, reason: str) -> str:
 
 
 def _build_stand_in_templates(previous_row: ServicePort, service: KubeObject, port_spec: KubeObject) -> list[Template]:
-    """Return a stand-in for the pods that a Service had, unless its selector or its target port has changed since."""
+    """Return stand-ins for the pods that a Service had, unless its selector or its target port has changed since."""
     is_selected = set(_get_stable_labels(service["selector"].items())) <= set(previous_row.pod_labels)
     if not (previous_row.service and is_selected and previous_row.target_port == _get_target_port(port_spec)):
         return []
@@ -522,14 +557,7 @@ def _build_stand_in_templates(previous_row: ServicePort, service: KubeObject, po
         app_ports=(port.number,),
         requires_mesh=previous_row.mesh_only == "app-settings",
     )
-    return [template]
-
-
-def _find_policy_types(policies: Sequence[KubeObject], labels: Labels) -> frozenset[str]:
-    """Return the `policyTypes` of the NetworkPolicies that select a pod."""
-    by_name = dict(labels)
-    selecting = (policy for policy in policies if matches_selector(policy.get("podSelector") or {}, by_name))
-    return frozenset(direction for policy in selecting for direction in policy["policyTypes"])
+    return [template._replace(named_ports=(pod_port,)) for pod_port in previous_row.pod_ports]
 
 
 def _has_many_labels(labels: Labels) -> bool:

@@ -90,6 +90,20 @@ def list_named_ports(containers: Sequence[Mapping[str, Any]]) -> dict[str, int]:
     return {str(entry["name"]): entry["containerPort"] for entry in entries if entry.get("name")}
 
 
+def list_endpoint_ports(spec: Mapping[str, Any]) -> dict[str, int]:
+    """Return the number of each named TCP port in a pod's spec, as Kubernetes resolves a Service's `targetPort`.
+
+    `MAX_EXAMINED_ITEMS` does not apply, because an overlooked port would hide an endpoint.
+    """
+    sidecars = [each for each in spec.get("initContainers") or () if each.get("restartPolicy") == "Always"]
+    numbers: dict[str, int] = {}
+    for container in (*spec["containers"], *sidecars):
+        for entry in container.get("ports") or ():
+            if entry.get("name") and entry.get("protocol", "TCP") == "TCP":
+                numbers.setdefault(entry["name"], entry["containerPort"])
+    return numbers
+
+
 def list_known_ports(containers: Sequence[Mapping[str, Any]]) -> list[Port]:
     """Return the ports that the containers declare or probe."""
     numbers = {entry["containerPort"] for entry in _iter_port_entries(containers)}

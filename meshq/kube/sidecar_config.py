@@ -46,7 +46,7 @@ OPTION_ANNOTATIONS = {
     ),
     "capture": (
         "`disabled` turns off transparent capture, as on a namespace or a Service. `enabled` captures the pod's "
-        "calls although an egress NetworkPolicy selects it. `strict` makes them fail instead of passing through."
+        "calls although an egress NetworkPolicy restricts them. `strict` makes them fail instead of passing through."
     ),
     "secret": "The Secret that holds the sidecar's settings. Default: `meshq-<service>`.",
     "blob-secret": (

@@ -112,10 +112,10 @@ def test_capture_resumes_after_the_sidecar_restarts() -> None:
 
 
 def test_network_policy_stops_capture_until_the_service_sets_allow(undo: ExitStack) -> None:
-    spec = {"podSelector": {"matchLabels": {"app": "orders"}}, "ingress": [{}]}
-    add(undo, make_object("networking.k8s.io/v1", "NetworkPolicy", "open", SHOP, spec=spec))
+    spec = {"podSelector": {"matchLabels": {"app": "orders"}}, "ingress": [{"from": [{"podSelector": {}}]}]}
+    add(undo, make_object("networking.k8s.io/v1", "NetworkPolicy", "local", SHOP, spec=spec))
     wait_for(lambda: shop.send(URL), "a direct call", is_direct)
-    assert "a NetworkPolicy selects its pods" in " ".join(meshq("check").split())
+    assert "a NetworkPolicy restricts it" in " ".join(meshq("check").split())
 
     add(undo, make_object("meshq.io/v1alpha1", "MeshService", "orders", SHOP, spec={"route": {"allow": ["shop"]}}))
 

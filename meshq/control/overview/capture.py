@@ -104,6 +104,8 @@ def _describe_port(snapshot: Snapshot, port: ServicePort, *, has_passthrough: bo
 def _describe_caller(caller: CaptureCaller, problem: str) -> Record:
     """Return a calling service's state. `problem` is why one of its pods cannot intercept connections, if any."""
     fail_closed_reason = "strict" if caller.is_strict and caller.reason != "opted-out" else ""
+    if caller.open_ports and not (fail_closed_reason or problem):
+        return _describe_state("partly captured", caller.reason, fail_closed_reason)
     if caller.reason:
         return _describe_state("failing" if fail_closed_reason else "not captured", caller.reason, fail_closed_reason)
     if problem:  # the sidecar does not see these connections, so they cannot fail closed

@@ -22,6 +22,11 @@ TABLE_PREFIX = "meshq-capture-"
 Endpoint = tuple[str, int]
 """A cluster IP and a port."""
 Labels = tuple[tuple[str, str], ...]
+PodPort = tuple[str, int]
+"""The name of a pod's TCP port, or "", and its number."""
+OpenPort = str | tuple[int, int]
+"""The name of a pod's port that a NetworkPolicy admits, or the first and the last number of a range."""
+OpenPorts = tuple[OpenPort, ...]
 
 REASONS = {
     "opted-out": "it, its namespace or one of its pods has meshq.io/capture: disabled, or its pods get no sidecar",
@@ -29,7 +34,7 @@ REASONS = {
     "no-selector": "it has no selector",
     "not-tcp": "it does not use TCP",
     "special-routing": "meshq cannot honour its internalTrafficPolicy or publishNotReadyAddresses",
-    "no-pods": "it selects no pod",
+    "no-pods": "it selects no pod that has its target port",
     "unmeshed-pods": "it selects pods without a sidecar: if they should have one, restart them",
     "several-services": "its pods belong to several mesh services: give them the same meshq.io/service annotation",
     "other-port": "it targets a port for metrics, debugging or peers, or one that the app does not have",
@@ -37,11 +42,11 @@ REASONS = {
     "opaque": "its name starts with tcp: if it carries HTTP or gRPC, set its appProtocol to http or grpc",
     "not-http": "its protocol is unknown: if it carries HTTP or gRPC, set its appProtocol to http or grpc",
     "unsupported-protocol": "it carries TLS, a database protocol or another protocol that is not HTTP or gRPC",
-    "ingress-policy": "a NetworkPolicy selects its pods: to capture it, list its callers in the MeshService's route.allow",
+    "ingress-policy": "a NetworkPolicy restricts it: to capture it, list its callers in the MeshService's route.allow",
     "unregistered": "none of its pods has registered with the mesh yet",
     "passthrough": "calls to it have bypassed the mesh in the last minute",
     "too-large": "its namespace or its pods' labels exceed meshq's size limits",
-    "egress-policy": "an egress NetworkPolicy selects it: to capture anyway, annotate it meshq.io/capture: enabled",
+    "egress-policy": "an egress NetworkPolicy restricts it: to capture anyway, annotate it meshq.io/capture: enabled",
     "no-rules": "a pod has no capture rules: see its meshq.io/warnings annotation and the log of meshq-init",
     "bypassed": "a socket-level load balancer bypasses the capture rules: with Cilium, set socketLB.hostNamespaceOnly=true",
     "early-connections": "a pod has connections that it opened before they could be captured: restart it",
@@ -75,7 +80,7 @@ FAILURE_REASONS = {
 MESH_ONLY_REASONS = {
     "strict": "the Service, the caller or one of their namespaces has meshq.io/capture: strict",
     "allow": "its route policy has an allow list",
-    "split": "its route policy splits its traffic",
+    "split": "its route policy splits its traffic, and a pod could get more than its share",
     "app-settings": "it sets MESHQ_APP_CONCURRENCY or MESHQ_APP_TOKEN",
     "access": "the access policy may deny the call",
     "policy-unknown": "its route policy is unknown",
@@ -107,7 +112,7 @@ class ServicePort(Struct, frozen=True, kw_only=True, array_like=True):
     ready: frozenset[str] = frozenset()
     """The instance IDs of its Ready pods that have a sidecar."""
     unready: frozenset[str] = frozenset()
-    """The instance IDs of its pods that are not Ready. An instance that is in neither set is newer than the table."""
+    """The instance IDs of its pods that are not Ready, or lack the port. One in neither set is newer than the table."""
     terminating: frozenset[str] = frozenset()
     """Those of `unready` that are being deleted."""
     is_pod_coming: bool = False
@@ -119,6 +124,8 @@ class ServicePort(Struct, frozen=True, kw_only=True, array_like=True):
     workload: str = ""
     policy_mesh_only: str = ""
     """A key of `MESH_ONLY_REASONS` that follows from its route policy, for the sidecars that have not read that."""
+    pod_ports: tuple[PodPort, ...] = ()
+    """The distinct ports to which `target_port` leads on its pods, or on the last pods that it had."""
 
     @property
     def may_use_mesh(self) -> bool:
@@ -177,6 +184,14 @@ class CaptureCaller(Struct, frozen=True, kw_only=True, array_like=True):
     is_strict: bool = False
     callees: tuple[str, ...] | None = None
     """The services that the access policy is known to let it call; None for all."""
+    open_ports: OpenPorts = ()
+    """The exceptions to the reason `egress-policy`: the ports that its NetworkPolicies let it reach on every pod."""
+
+    def get_reason(self, port: ServicePort) -> str:
+        """Return `reason` if that applies to its calls to this port, or else ""."""
+        if self.reason != "egress-policy" or not port.pod_ports:
+            return self.reason
+        return "" if all(is_open(each, self.open_ports) for each in port.pod_ports) else self.reason
 
 
 class CaptureTable(Struct, frozen=True, kw_only=True, array_like=True):
@@ -211,6 +226,11 @@ class CaptureTable(Struct, frozen=True, kw_only=True, array_like=True):
             if has_endpoints and port.service and not keep(port.service):
                 endpoints.setdefault(port.service, []).append(PortEndpoints(name=port.name, port=port.port))
         return self.with_endpoints(endpoints) if endpoints else self
+
+
+def is_open(port: PodPort, open_ports: OpenPorts) -> bool:
+    name, number = port
+    return any(each == name if isinstance(each, str) else each[0] <= number <= each[1] for each in open_ports)
 
 
 def get_table_prefix(cluster: str) -> str:

@@ -68,7 +68,7 @@ class Destination(NamedTuple):
 
 def describe_destination(snapshot: Snapshot, port: ServicePort, caller: CaptureCaller) -> Destination:
     mesh_only = find_mesh_only_reason(snapshot, port, caller)
-    obstacle = caller.reason or port.reason
+    obstacle = caller.get_reason(port) or port.reason
     if obstacle == "unmeshed-pods" and mesh_only and port.service:
         obstacle = ""  # the pods that have a sidecar take all calls
     return Destination(port, obstacle, mesh_only)
@@ -87,7 +87,7 @@ def find_mesh_only_reason(snapshot: Snapshot, port: ServicePort, caller: Capture
     # A port behind a NetworkPolicy is captured only if its service has an allow list. If the registry has lost that
     # list, the port is marked `ingress-policy`, but must still fail closed.
     is_captured = port.may_use_mesh or (port.reason == "ingress-policy" and has_allow_list)
-    if caller.reason or not is_captured or not port.service:
+    if caller.get_reason(port) or not is_captured or not port.service:
         return ""  # the mesh's rules do not apply
     if has_allow_list:
         return "allow"

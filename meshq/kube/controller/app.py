@@ -144,7 +144,6 @@ class Controller:
         network_policies = NetworkPolicyReconciler(cluster, shared_snapshot, on_network_change)
         capture = CaptureReconciler(
             cluster=cluster,
-            metadata_source=metadata_api,
             network_policies=network_policies,
             provisioner=provisioner,
             shared_snapshot=shared_snapshot,

@@ -13,7 +13,7 @@ from urllib.parse import quote
 from meshq.core.names import get_namespace
 from meshq.core.registry.capture import CaptureTable, get_table_prefix
 from meshq.interfaces import Clock, RegistryUnavailableError
-from meshq.kube.capture import MAX_STARTUP_MS, Access, Namespace, Pod, build_table, get_woken_workload, to_pod
+from meshq.kube.capture import MAX_STARTUP_MS, Access, Namespace, Pod, build_table, get_woken_workload, to_unmeshed_pod
 from meshq.kube.controller.cluster import (
     RETRY_INTERVAL_SECONDS,
     Cluster,
@@ -27,7 +27,7 @@ from meshq.kube.controller.provisioner import Provisioner
 from meshq.kube.controller.shared_snapshot import SharedSnapshot
 from meshq.kube.network_policy import restricts_callers
 from meshq.kube.sidecar_config import SERVICE_METADATA_KEY
-from meshq.kube.watch import ObjectCache, ObjectSource
+from meshq.kube.watch import ObjectCache
 
 SECRET_UPDATE_SECONDS = 180.0
 """Time in which a new leader rewrites all Secrets, and the kubelets notice."""
@@ -44,7 +44,6 @@ class CaptureReconciler:
 
     Args:
         cluster: The watched objects.
-        metadata_source: A client that returns only the metadata of objects.
         network_policies: Provides the Services, the NetworkPolicies, and the pods that have a sidecar.
         provisioner: Provides the access rules.
         shared_snapshot: The mesh's registry.
@@ -55,7 +54,6 @@ class CaptureReconciler:
     def __init__(
         self,
         cluster: Cluster,
-        metadata_source: ObjectSource,
         network_policies: NetworkPolicyReconciler,
         provisioner: Provisioner,
         shared_snapshot: SharedSnapshot,
@@ -72,7 +70,7 @@ class CaptureReconciler:
         self._autoscalers = ObjectCache(
             cluster.api, AUTOSCALERS_PATH, on_change, lambda autoscaler: {"workload": get_woken_workload(autoscaler)}
         )
-        other_pods = ObjectCache(metadata_source, OTHER_PODS_PATH, on_change, lambda pod: {"capture": to_pod(pod)})
+        other_pods = ObjectCache(cluster.api, OTHER_PODS_PATH, on_change, lambda pod: {"capture": to_unmeshed_pod(pod)})
         self._pod_caches = (network_policies.pods, other_pods)
         self._network_policies = network_policies.policies
         self.caches = (self._autoscalers, other_pods)

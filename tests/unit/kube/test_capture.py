@@ -10,6 +10,7 @@ from meshq.core.registry.capture import CaptureCaller, CaptureTable
 from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.route_policy import Owner, Policy
 from meshq.core.scaling.model import ScalingPolicies
+from meshq.core.traffic.capture import describe_destination
 from meshq.kube.capture import (
     MAX_ROWS,
     Access,
@@ -28,6 +29,7 @@ TERMINATING = {"deletionTimestamp": "2026-01-01T00:00:00Z"}
 READY = {"status": {"conditions": [{"type": "Ready", "status": "True"}]}}
 NOW_MS = 3_600_000
 ALLOW = Policy("orders_shop", allow=frozenset())
+WEB_PORT = {"name": "web", "containerPort": 9898}
 
 
 def pod(service: str = "orders", port: int = 9898, metadata: Mapping[str, Any] = {}, **container: Any) -> Object:
@@ -52,6 +54,17 @@ def service(port: Mapping[str, Any] = {}, metadata: Mapping[str, Any] = {}, **sp
 def network_policy(direction: str, tier: str = "back", **metadata: Any) -> Object:
     spec = {"podSelector": {"matchLabels": {"tier": tier}}, "policyTypes": [direction]}
     return {"metadata": {"name": "deny"} | metadata, "spec": spec}
+
+
+def admitting(direction: str, ports: Sequence[Object] = (), peers: Sequence[Object] = (), tier: str = "back") -> Object:
+    policy = network_policy(direction, tier)
+    policy["spec"][direction.lower()] = [{"ports": ports, "from" if direction == "Ingress" else "to": peers}]
+    return policy
+
+
+def find_obstacles(table: CaptureTable) -> set[str]:
+    """Return what keeps the table's callers from using the mesh for its port."""
+    return {describe_destination(Snapshot(0, {}), table.ports[0], caller).obstacle for caller in table.callers}
 
 
 def build(
@@ -90,7 +103,7 @@ def build(
         (service({"targetPort": 9797}), [pod()], ""),
         (service({"name": "http-metrics", "targetPort": 9797}), [pod()], "other-port"),
         (service({"targetPort": 3601}), [pod()], "other-port"),
-        (service({"targetPort": "missing"}), [pod()], "other-port"),
+        (service({"targetPort": "missing"}), [pod()], "no-pods"),
         (service(), [pod(port=0)], "no-app-port"),
         (service({"name": "redis"}), [pod("")], "unsupported-protocol"),
         (service(), [pod("", metadata={"annotations": {"meshq.io/inject": "disabled"}})], "opted-out"),
@@ -154,6 +167,74 @@ def test_egress_policy_prevents_capture_until_the_caller_opts_in(choice: str, re
     caller = pod(metadata={"annotations": {"meshq.io/capture": choice}} if choice else {})
     callers = build(service(), [caller], [network_policy("Egress")]).callers
     assert {each.service: each.reason for each in callers} == {"": "egress-policy", "orders_shop": reason}
+
+
+@pytest.mark.parametrize("direction", ["Ingress", "Egress"])
+@pytest.mark.parametrize(
+    ("ports", "peers", "is_open"),
+    [
+        ([], [], True),
+        ([{"port": 9898}], [], True),
+        ([{"port": "web"}], [], True),
+        ([{"protocol": "TCP"}], [], True),
+        ([{"port": 53}, {"port": 9000, "endPort": 9898}], [], True),
+        ([{"port": 9000, "endPort": 9897}], [], False),
+        ([{"port": 80}, {"port": "http"}], [], False),  # the Service's port, not the pod's
+        ([{"port": 9898, "protocol": "UDP"}, {"protocol": "SCTP"}], [], False),
+        ([], [{"podSelector": {}}, {"namespaceSelector": {}, "podSelector": {}}], True),
+        ([], [{"podSelector": {}}], False),
+        ([], [{"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "web"}}}], False),
+        ([], [{"namespaceSelector": {"matchLabels": {"team": "a"}}}], False),
+        ([], [{"namespaceSelector": {"matchExpressions": [{"key": "team", "operator": "Exists"}]}}], False),
+        ([], [{"ipBlock": {"cidr": "0.0.0.0/0"}}], False),
+    ],
+)
+def test_network_policy_counts_unless_it_opens_the_port_to_every_pod(
+    direction: str, ports: list[Object], peers: list[Object], is_open: bool
+) -> None:
+    policies = [admitting(direction, ports, peers)]
+    for target in (9898, "web"):
+        kube_service = service({"port": 80, "targetPort": target})
+        table = build(kube_service, [pod(ports=[WEB_PORT])], policies)
+        without_pods = build(kube_service, [], policies, previous=table)
+        assert find_obstacles(table) | find_obstacles(without_pods) == {
+            "" if is_open else f"{direction.lower()}-policy"
+        }
+
+
+@pytest.mark.parametrize("direction", ["Ingress", "Egress"])
+def test_network_policies_add_up_and_must_open_the_port_for_each_pod(direction: str) -> None:
+    deny_all = {"metadata": {"name": "deny"}, "spec": {"podSelector": {}, "policyTypes": [direction]}}
+    policies = [deny_all, admitting(direction, [{"port": 9898}])]
+    named = service({"targetPort": "web"})
+    admitted = pod(ports=[WEB_PORT])
+    assert "" in find_obstacles(build(named, [admitted], policies))
+
+    other_labels = pod(metadata={"labels": {"app": "orders"}}, ports=[WEB_PORT])
+    other_number = pod(ports=[WEB_PORT | {"containerPort": 9899}])
+    for other in (other_labels, other_number):
+        assert "" not in find_obstacles(build(named, [admitted, other], policies))
+
+
+@pytest.mark.parametrize("job_service", ["orders", "migrate", ""])
+def test_pod_without_the_named_port_is_no_endpoint(job_service: str) -> None:
+    named = service({"targetPort": "web"}, STRICT)
+    metadata = {"name": "job", "labels": {"app": "orders", "tier": "job"}}
+    job = pod(job_service, port=0, metadata=metadata, ports=[WEB_PORT | {"protocol": "UDP"}]) | READY
+    table = build(named, [pod(ports=[WEB_PORT]) | READY, job], [network_policy("Ingress", "job")])
+    [port] = table.ports
+    assert (port.reason, port.ready, "job" in port.unready) == ("", {"orders-1"}, bool(job_service))
+
+    [scaled_to_zero] = build(named, [job], previous=table, autoscaled={"orders-v1"}).ports
+    assert (scaled_to_zero.reason, scaled_to_zero.is_pod_coming) == ("", True)
+    assert build(named, [job]).ports[0].is_strict
+
+
+@pytest.mark.parametrize(("restart_policy", "reason"), [("Always", "unmeshed-pods"), (None, "")])
+def test_port_of_an_init_container_counts_if_that_keeps_running(restart_policy: str | None, reason: str) -> None:
+    other = pod("")
+    other["spec"]["initContainers"] = [{"name": "proxy", "restartPolicy": restart_policy, "ports": [WEB_PORT]}]
+    assert build(service({"targetPort": "web"}), [pod(ports=[WEB_PORT]), other]).ports[0].reason == reason
 
 
 def test_terminating_pod_still_captures_its_calls() -> None:
