@@ -9,6 +9,7 @@ Services from the registry's capture tables, which describe the ports and caller
 """
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 from meshq import backends
 from meshq.cli.restore_workloads import restore_workloads
@@ -49,7 +50,7 @@ async def run(environment: Mapping[str, str], report: Callable[[str], None]) -> 
             if instance.commands.drain and instance.state is InstanceState.DRAINING:
                 command = f"kubectl delete pod -n {get_namespace(service)} {instance.id}"
                 report(f"warning: a pod of {format_service(service)} has been drained, and stays unready: {command}")
-    lines = describe_fail_closed_ports(snapshot)
+    lines = describe_fail_closed_ports(replace(snapshot, stale=True))  # as sidecars will see it without Redis
     if not lines:
         report("no Service fails closed: captured calls will pass through")
         return

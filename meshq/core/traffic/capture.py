@@ -17,6 +17,8 @@ from typing import NamedTuple
 from meshq.core.registry.capture import CaptureCaller, ServicePort
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, LIVE_STATES, Instance, InstanceState, Snapshot
 from meshq.core.registry.route_policy import WhenAbsent
+from meshq.core.traffic.eligibility import get_side, order_by_weight, selects_one_side
+from meshq.core.traffic.routing import TERMINATING_STATES, get_captured_weights
 
 REPLACEMENT_WAIT_MS = 30_000
 """How long calls wait for a replacement after a Service has lost its last Ready pod, even if none is starting."""
@@ -81,6 +83,8 @@ def find_mesh_only_reason(snapshot: Snapshot, port: ServicePort, caller: Capture
     if port.is_strict or caller.is_strict:
         return "strict"
     policy_reason = find_policy_reason(snapshot, port.service)
+    if policy_reason == "split" and not _could_break_split(snapshot, port):
+        policy_reason = ""
     if port.service not in snapshot.policy_updated_ms:  # a route policy may be unread, or lost
         policy_reason = port.policy_mesh_only or policy_reason
     has_allow_list = "allow" in (policy_reason, port.mesh_only)
@@ -101,13 +105,50 @@ def find_mesh_only_reason(snapshot: Snapshot, port: ServicePort, caller: Capture
 
 
 def find_policy_reason(snapshot: Snapshot, service: str) -> str:
-    """Return why a service's route policy makes requests fail closed, as a key of `MESH_ONLY_REASONS`, or ""."""
+    """Return why a service's route policy can make requests fail closed, as a key of `MESH_ONLY_REASONS`, or ""."""
     policy = snapshot.get_policy(service)
     if policy.allow is not None:
         return "allow"
     if policy.split or policy.weights:
         return "split"
     return "policy-unknown" if snapshot.is_policy_unknown(service) else ""
+
+
+def _could_break_split(snapshot: Snapshot, port: ServicePort) -> bool:
+    """Return whether Kubernetes could give a pod more than its share under the route policy's `split` and `weights`."""
+    instances = snapshot.get_instances(port.service)
+    are_registered = port.ready <= {instance.id for instance in instances}
+    # Without a Ready pod, a request that passes through could reach only a pod that the table does not show.
+    if snapshot.stale or port.reason or not port.ready or not are_registered:
+        return True
+    policy = snapshot.get_policy(port.service)
+    endpoints = [instance for instance in instances if _may_be_ready_endpoint(port, instance)]
+    if policy.weights:
+        majors = get_captured_weights(snapshot.services[port.service], policy, port).keys()
+        if len(majors) != 1 or not all(majors <= set(instance.majors) for instance in endpoints):
+            return True
+    if not policy.split:
+        return False
+    sides = {get_side(policy.split, instance) for instance in endpoints}
+    if len(sides) > 1:
+        return True
+    # The mesh too sends everything to the only side that is ready, unless its weight is 0 and the split applies.
+    if order_by_weight(policy.split)[sides.pop()].weight:
+        return False
+    return not all(
+        selects_one_side(port, policy.split, [each for each in instances if major in each.majors])
+        for major in {instance.version.major for instance in endpoints}
+    )
+
+
+def _may_be_ready_endpoint(port: ServicePort, instance: Instance) -> bool:
+    """Return whether the table lists the instance's pod as Ready, or may lag behind its becoming so."""
+    if instance.id in port.ready:
+        return True
+    is_ending = instance.id in port.terminating or instance.state in TERMINATING_STATES
+    if is_ending or not instance.majors or not port.selects(instance.id, instance.metadata):
+        return False
+    return instance.id not in port.unready or instance.state in LIVE_STATES
 
 
 def find_reach(snapshot: Snapshot, port: ServicePort, is_silent: Callable[[Instance], bool]) -> Reach:

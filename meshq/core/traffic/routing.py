@@ -279,13 +279,13 @@ def _resolve(address: Address, snapshot: Snapshot) -> Route | Problem | Weighted
 
 def _route_captured(service: ServiceRecord, policy: Policy, port: ServicePort) -> Route | Problem | WeightedRoutes:
     """Spread calls over the pods that a Service selects, of any major version, unless the route policy chooses."""
-    weights = _get_captured_weights(service, policy, port)
+    weights = get_captured_weights(service, policy, port)
     if port.has_affinity:
         policy = replace(policy, affinity=policy.affinity or CLIENT_AFFINITY)
     return _route_by_weight(service, policy, weights) if weights else _route_unversioned(service, policy)
 
 
-def _get_captured_weights(service: ServiceRecord, policy: Policy, port: ServicePort) -> Mapping[int, int]:
+def get_captured_weights(service: ServiceRecord, policy: Policy, port: ServicePort) -> Mapping[int, int]:
     """Return the weight of each major version behind a Service, or nothing if the service's default applies."""
     running = [pod for pod in service.instances if pod.majors and pod.state not in TERMINATING_STATES]
     selected = [pod for pod in running if port.selects(pod.id, pod.metadata)]

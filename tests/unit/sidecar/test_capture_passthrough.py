@@ -27,6 +27,10 @@ UPGRADE = b"Connection: Upgrade\r\nUpgrade: SPDY/3.1\r\n"
 TLS = b"\x16\x03\x01\x02\x00"
 
 
+def split(**weights: int) -> list[dict[str, Any]]:
+    return [{"match": {"labels": {"slot": slot}}, "weight": weight} for slot, weight in weights.items()]
+
+
 async def get_status(shop: Shop, operation: str = "POST /", **options: Any) -> int:
     return (await shop.call(operation, **options)).status
 
@@ -493,8 +497,8 @@ async def open_connection() -> AsyncIterator[tuple[Stream, "asyncio.Queue[Stream
     [
         {"route": {"allow": ["web"]}},
         {"route": {"allow": []}},
-        {"route": {"weights": {"1": 1}}},
-        {"route": {"split": [{"match": {"labels": {"slot": slot}}, "weight": 1} for slot in ("blue", "green")]}},
+        {"route": {"weights": {"1": 1}}, "port": {"reason": "unmeshed-pods"}},
+        {"route": {"split": split(blue=0, green=1)}},
         {"settings": {"MESHQ_APP_CONCURRENCY": "4"}},
         {"settings": {"MESHQ_APP_TOKEN": "secret"}},
         {"port": {"is_strict": True}},
