@@ -138,7 +138,7 @@ class ClientContext(NamedTuple):
     """Whether the body of an idempotent request waits until it fits into memory, so that the call can be retried."""
     diversion: Diversion | None = None
     is_lenient: bool = False
-    """Whether to accept harmless deviations from the HTTP grammar; see `RequestReader`."""
+    """Whether to accept harmless deviations from the HTTP grammar; see `RequestReader` and `parse_http2_headers`."""
     on_http1_close: Callable[[], None] = noop
 
     def must_wait_for_memory(self, head: RequestHead) -> bool:

@@ -358,7 +358,7 @@ class Http2Connection(HttpConnection):
                 event.headers,
                 has_body=event.stream_ended is None,
                 limits=self._limits,
-                allows_non_ascii=self._context.is_lenient,
+                is_lenient=self._context.is_lenient,
             )
             stream.head_awaiting_body = head
         except MalformedRequestError as error:

@@ -226,9 +226,7 @@ def _parse_header_lines(lines: bytes, *, is_chunked: bool) -> Headers:
     return collector.headers
 
 
-def parse_http2_headers(
-    headers: Headers, has_body: bool, limits: Limits, *, allows_non_ascii: bool = False
-) -> RequestHead:
+def parse_http2_headers(headers: Headers, has_body: bool, limits: Limits, *, is_lenient: bool = False) -> RequestHead:
     """Validate the headers of an HTTP/2 request, and convert them to an HTTP/1.1 head.
 
     The rules of RFC 9113 section 8.3 apply, in addition to those of `parse_head`.
@@ -237,12 +235,13 @@ def parse_http2_headers(
         headers: The decoded headers, including pseudo-headers.
         has_body: Whether the stream remains open after the headers.
         limits: The server's limits.
-        allows_non_ascii: Whether the target may contain unencoded non-ASCII bytes.
+        is_lenient: Whether to accept unencoded non-ASCII bytes in the target, and whitespace around header values,
+            which gRPC clients send. Neither makes the framing ambiguous.
 
     Raises:
         MalformedRequestError: The headers are invalid or exceed `limits`.
     """
-    parts = _partition_headers(headers)
+    parts = _partition_headers(headers, allows_padding=is_lenient)
     pseudo_headers = parts.pseudo
     regular_headers = parts.regular
     interpreted_headers = parts.interpreted
@@ -258,7 +257,7 @@ def parse_http2_headers(
     if not has_required_pseudo_headers:
         raise MalformedRequestError(400, "a request needs :method, :scheme and :path, or, for CONNECT, only :authority")
     _check_http2_head_size(method, target, parts, limits)
-    target_pattern = _LENIENT_TARGET_PATTERN if allows_non_ascii else _TARGET_PATTERN
+    target_pattern = _LENIENT_TARGET_PATTERN if is_lenient else _TARGET_PATTERN
     if not _TOKEN.fullmatch(method) or not target_pattern.fullmatch(target):
         raise MalformedRequestError(
             400, f"the method {_format_value(method)} or the target {_format_value(target)} is malformed"
@@ -313,8 +312,11 @@ def _check_http2_head_size(method: bytes, target: bytes, headers: _Http2Headers,
         )
 
 
-def _partition_headers(headers: Headers) -> _Http2Headers:
+def _partition_headers(headers: Headers, *, allows_padding: bool) -> _Http2Headers:
     """Validate HTTP/2 headers and split them by kind.
+
+    With `allows_padding`, a value keeps its surrounding whitespace until `HeaderEncoder` forwards it. Removing it here
+    would copy each repetition of an HPACK table entry.
 
     Raises:
         MalformedRequestError: A header is invalid.
@@ -338,7 +340,8 @@ def _partition_headers(headers: Headers) -> _Http2Headers:
             raise MalformedRequestError(
                 400, f"the connection-specific header {_format_value(name)} is not allowed in HTTP/2"
             )
-        if value and (value[0] in _WHITESPACE_BYTES or value[-1] in _WHITESPACE_BYTES):
+        is_padded = value and (value[0] in _WHITESPACE_BYTES or value[-1] in _WHITESPACE_BYTES)
+        if is_padded and (not allows_padding or name in _INTERPRETED_HEADERS):
             raise MalformedRequestError(400, f"the header {_format_value(name)} has whitespace around its value")
         if name in _INTERPRETED_HEADERS:
             interpreted_headers.setdefault(name, []).append(value.lower())

@@ -3,7 +3,7 @@
 import pytest
 
 from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
-from meshq.http.request import Limits, MalformedRequestError
+from meshq.http.request import Limits, MalformedRequestError, parse_http2_headers
 from meshq.http.request_reader import RequestReader
 from meshq.http.request_writer import restore_signed_framing
 from meshq.http.response_reader import ResponseReader
@@ -108,3 +108,11 @@ def test_framing_is_restored_only_if_it_is_signed() -> None:
     assert restored.stream is not None
     assert restored.stream.length is None
     assert restored.stream.read() == b"ok"
+
+
+def test_http2_value_may_have_surrounding_spaces_unless_it_affects_framing() -> None:
+    start = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/"), (b":authority", b"orders")]
+    metadata = (b"authorization", b" Bearer ")
+    assert metadata in parse_http2_headers([*start, metadata], has_body=True, limits=Limits(), is_lenient=True).headers
+    with pytest.raises(MalformedRequestError):
+        parse_http2_headers([*start, (b"content-length", b"2 ")], has_body=True, limits=Limits(), is_lenient=True)
