@@ -1,4 +1,4 @@
-"""Sends the gateway's calls: through the mesh, or directly to pods without sidecars.
+"""Sends the gateway's calls: through the mesh, or directly to the pods and ports that the mesh does not serve.
 
 A backend is either an `Address` (a mesh service) or a `ServicePort` (a port of a Kubernetes Service). The proxy calls
 `resolve` for each request, and passes the resulting destination to `call`. That reaches an `Address` through the broker
@@ -18,7 +18,7 @@ from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailu
 from meshq.core.names import get_namespace
 from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call, CaptureOptions
 from meshq.core.registry.capture import CaptureCaller
-from meshq.core.registry.instances import Instance
+from meshq.core.registry.instances import Instance, Snapshot
 from meshq.core.selectors import Address
 from meshq.core.traffic.capture import find_mesh_only_reason, find_policy_reason
 from meshq.core.traffic.routing import TERMINATING_STATES
@@ -43,6 +43,8 @@ class ReadyEndpoints(NamedTuple):
     """The endpoints that have no sidecar, as far as Kubernetes objects show."""
     meshed: Sequence[Address | None]
     """The mesh address of each endpoint that has one; None if its service name is invalid."""
+    secondary: Sequence[Endpoint]
+    """The meshed endpoints that are not an app port; empty if Kubernetes objects show an access rule for them."""
     known_sidecars: Mapping[str, Collection[str]]
     """For each mesh service to which the endpoints may belong, the instance IDs of the pods that show its sidecar."""
     cluster_address: Endpoint
@@ -100,6 +102,8 @@ class BackendClient:
                 return None
             # A Service without a selector becomes valid when its service registers.
             return address if self._is_mesh_only(address.service, has_known_sidecars=False) else None
+        if self._may_bypass_sidecars(endpoints):
+            return backend
         address = random.choice(endpoints.meshed) if endpoints.meshed else backend.mesh_address
         if any(self._is_mesh_only(service, bool(ids)) for service, ids in endpoints.known_sidecars.items()):
             return address
@@ -107,6 +111,17 @@ class BackendClient:
             return address if backend.is_meshed else backend
         has_sidecar = random.randrange(len(endpoints.meshed) + len(endpoints.direct)) < len(endpoints.meshed)
         return address if has_sidecar else backend
+
+    def _may_bypass_sidecars(self, endpoints: ReadyEndpoints) -> bool:
+        """Return whether the sidecars would refuse the port because it is not captured, and no access rule applies."""
+        if not endpoints.secondary:
+            return False
+        snapshot = self.sender.snapshots.snapshot
+        own_row = snapshot.captured_ports.get(endpoints.cluster_address)
+        if own_row is not None and own_row.may_use_mesh:
+            return False
+        numbers = {number for _, number in endpoints.secondary}
+        return not any(_is_captured_or_restricted(snapshot, service, numbers) for service in endpoints.known_sidecars)
 
     def _fails_closed(self, cluster_address: Endpoint) -> bool:
         """Return whether captured calls to a Service port must not pass through, as in strict mode."""
@@ -138,11 +153,15 @@ class BackendClient:
         """Send a call to a destination from `resolve`, and return a function that cancels the call."""
         if isinstance(destination, Address):
             return self._caller.call(self._address_call(call, destination), on_response)
+        endpoints = self.endpoints[destination]
+        direct_endpoints = endpoints.direct
+        if self._may_bypass_sidecars(endpoints):
+            direct_endpoints = [*endpoints.direct, *endpoints.secondary]
         direct_call = _DirectCall(
             pool=self._pool,
             sender=self.sender,
             backend=destination,
-            endpoints=self.endpoints[destination].direct,
+            endpoints=direct_endpoints,
             call=call,
             on_response=on_response,
         )
@@ -180,6 +199,22 @@ class BackendClient:
         self._direct_mirrors_in_flight -= 1
         if response.stream is not None:
             response.stream.cancel()
+
+
+def _is_captured_or_restricted(snapshot: Snapshot, service: str, numbers: Collection[int]) -> bool:
+    """Return whether a mesh service may have an access rule, or any captured Service leads to these ports of its pods."""
+    if not snapshot.scope.covers(service) or find_policy_reason(snapshot, service) in ("allow", "policy-unknown"):
+        return True
+    namespace = get_namespace(service)
+    tables = [table for name, table in snapshot.capture_tables.items() if get_namespace(name) == namespace]
+    for table in tables:
+        denies_by_default = any(not caller.service and caller.callees is not None for caller in table.callers)
+        if denies_by_default or service in table.policy_services:
+            return True
+    rows = [row for table in tables for row in table.ports if row.service == service]
+    if any(row.is_strict or row.policy_mesh_only in ("allow", "policy-unknown") for row in rows):
+        return True
+    return any(number in numbers for row in rows if row.may_use_mesh for _, number in row.pod_ports)
 
 
 class _DirectCall:

@@ -1,8 +1,8 @@
 """Resolves backend references to mesh addresses and endpoints.
 
 A reference to a Kubernetes Service leads to that port of the pods that it selects: through the mesh if a pod has a
-sidecar, and directly if it has none. The gateway must never connect to a pod that has one, because that would bypass
-the service's `allow` list of callers.
+sidecar, and directly if it has none. A direct connection to a pod that has one would bypass the mesh's access rules. So
+the gateway opens one only to a port that the mesh does not carry, and only if there are no such rules.
 
 `group: meshq.io, kind: Service` refers to a mesh service directly, with an optional selector (`orders@2`), and needs no
 Kubernetes Service.
@@ -16,6 +16,7 @@ from itertools import product
 
 from meshq.core.ip import is_forbidden_backend_address, parse_ip_address
 from meshq.core.names import (
+    GATEWAY_NAME,
     SERVICE_PATTERN,
     format_service,
     get_namespace,
@@ -50,6 +51,7 @@ from meshq.gateway.kube.sidecars import (
 )
 from meshq.http.client_pool import Endpoint
 from meshq.kube.gateway_api import Condition, unresolved_condition
+from meshq.kube.sidecar_config import get_capture_choice
 from meshq.kube.watch import KubeObject, get_namespaced_name
 
 _SERVICE_NAME_LABEL = "kubernetes.io/service-name"
@@ -273,11 +275,16 @@ class BackendResolver:
             else:
                 endpoints.add(endpoint)
                 services.update(meshed_endpoints.get(endpoint, ()))
+        secondary_endpoints = _list_secondary_endpoints(sidecar_endpoints, pods)
         if self._may_have_allow_list(backend.namespace, services):
             endpoints.clear()
+            secondary_endpoints.clear()
+        if secondary_endpoints and (self._may_be_strict(service) or self._may_have_own_access_rules()):
+            secondary_endpoints.clear()
         self.endpoints[backend] = ReadyEndpoints(
             direct=sorted(endpoints),
             meshed=list(sidecar_endpoints.values()),
+            secondary=secondary_endpoints,
             known_sidecars={each: self._find_known_sidecars(backend.namespace, each) for each in services},
             cluster_address=(service["spec"].get("clusterIP", ""), port["port"]),
         )
@@ -296,6 +303,18 @@ class BackendResolver:
             return True
         objects = [self._objects.get(Kind.MESH_SERVICE, namespace, split_namespace(each)[0]) for each in services]
         return any(obj is not None and obj.get("has_allow") for obj in objects)
+
+    def _may_be_strict(self, service: KubeObject) -> bool:
+        namespace = self._objects.get(Kind.NAMESPACE, namespace="", name=service["metadata"]["namespace"])
+        return namespace is None or any(get_capture_choice(obj["metadata"]) == "strict" for obj in (service, namespace))
+
+    def _may_have_own_access_rules(self) -> bool:
+        """Return whether the gateway's MeshService may limit its calls, which only the broker enforces."""
+        namespace, _, _ = self._settings.service.partition("/")
+        if self._objects.describe_rejected_object(namespace, Kind.MESH_SERVICE):
+            return True
+        mesh_service = self._objects.get(Kind.MESH_SERVICE, namespace, GATEWAY_NAME)
+        return mesh_service is not None and bool(mesh_service["has_access"])
 
     def _find_known_sidecars(self, namespace: str, service: str) -> set[str]:
         """Return the instance IDs of the pods that show a sidecar of `service`. Injection uses the pod's name."""
@@ -385,6 +404,21 @@ class BackendResolver:
     @cached_property
     def _cluster_ips(self) -> set[str]:
         return {ip for service in self._objects.find(Kind.SERVICE, namespace=None) for ip in _get_cluster_ips(service)}
+
+
+def _list_secondary_endpoints(endpoints: Iterable[Endpoint], pods: Iterable[KubeObject]) -> list[Endpoint]:
+    """Return the endpoints that are known to be neither the app port nor the admin port of their pod's sidecar."""
+    own_ports = {
+        ip: (pod["app_port"], pod["admin_port"])
+        for pod in pods
+        if pod["service"] and pod["app_port"]
+        for ip in pod["ips"]
+    }
+    return sorted(
+        (ip, port)
+        for ip, port in endpoints
+        if ip in own_ports and str(port) not in own_ports[ip] and not is_forbidden_backend_address(ip)
+    )
 
 
 def _list_tcp_ports(service: KubeObject) -> list[KubeObject]:

@@ -25,11 +25,10 @@ from meshq.gateway.backend_client import EndpointTable
 from meshq.gateway.config.model import Certificate, LoadedConfig
 from meshq.gateway.kube.objects import OBJECT_TYPES, SECRET_TYPES, WORKLOAD_KINDS, Kind, ObjectSnapshot, ObjectWarning
 from meshq.gateway.kube.services import DIGEST_ANNOTATION
-from meshq.gateway.kube.sidecars import summarize_pod
+from meshq.gateway.kube.sidecars import summarize_mesh_service, summarize_pod
 from meshq.gateway.kube.translate import Translation, translate_objects
 from meshq.interfaces import Clock
 from meshq.kube.errors import KubernetesApiError
-from meshq.kube.network_policy import restricts_callers
 from meshq.kube.watch import (
     RETRY_DELAY_SECONDS,
     KubeObject,
@@ -56,7 +55,7 @@ TMPFS_DIR = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 """In-memory directory for private keys; None selects the default temporary directory."""
 _REDUCERS_BY_KIND: dict[Kind, Callable[[KubeObject], KubeObject]] = {
     **dict.fromkeys((Kind.POD, *WORKLOAD_KINDS), summarize_pod),
-    Kind.MESH_SERVICE: lambda mesh_service: {"has_allow": restricts_callers(mesh_service)},
+    Kind.MESH_SERVICE: summarize_mesh_service,
 }
 """Reduce the objects of some kinds to the parts that the gateway needs."""
 

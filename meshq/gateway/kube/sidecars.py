@@ -4,6 +4,7 @@ from enum import Enum, auto
 
 from meshq.gateway.kube.objects import WORKLOAD_KINDS, Kind, ObjectSnapshot, get_annotations, get_labels
 from meshq.kube.detect import DetectionContext, Workload, detect_app
+from meshq.kube.network_policy import restricts_callers
 from meshq.kube.pod import SIDECAR_CONTAINER, is_disabled, is_injected
 from meshq.kube.ports import describe_port, list_target_ports, select_app_ports
 from meshq.kube.sidecar_config import (
@@ -13,8 +14,10 @@ from meshq.kube.sidecar_config import (
     SERVICE_METADATA_KEY,
     SKIPPED_ANNOTATION,
     asks_for_mesh,
+    get_mapping,
 )
 from meshq.kube.watch import KubeObject, get_namespaced_name
+from meshq.settings.model import DEFAULT_ADMIN_PORT
 
 _PROBES = ("readinessProbe", "livenessProbe", "startupProbe")
 
@@ -56,7 +59,16 @@ def summarize_pod(obj: KubeObject) -> KubeObject:
         "has_sidecar": is_injected(pod) or bool(sidecars),
         "service": environment.get("MESHQ_SERVICE") or annotations.get(SERVICE_METADATA_KEY, ""),
         "app_port": environment.get("MESHQ_APP_PORT") or annotations.get(f"{ANNOTATION_PREFIX}app-port", ""),
+        "admin_port": environment.get("MESHQ_ADMIN_PORT", str(DEFAULT_ADMIN_PORT)),
     }
+
+
+def summarize_mesh_service(obj: KubeObject) -> KubeObject:
+    """Reduce a MeshService to whether it restricts the service's callers, and may restrict its own calls."""
+    # The controller takes an unknown key for a misspelled `access`, and keeps the accepted one while a spec is invalid.
+    has_other_keys = not get_mapping(obj, "spec").keys() <= {"route", "scale", "share"}
+    has_accepted_access = '"access"' in get_mapping(obj, "status").get("acceptedAccess", "")
+    return {"has_allow": restricts_callers(obj), "has_access": has_other_keys or has_accepted_access}
 
 
 def _list_sidecars(pod: dict[str, KubeObject]) -> list[KubeObject]:

@@ -5,8 +5,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from meshq.core.registry.capture import CaptureTable, ServicePort
+from meshq.core.registry.capture import CaptureCaller, CaptureTable, ServicePort
 from meshq.gateway.kube.objects import Kind
 from tests.support.gateway import poll_until
 from tests.support.gateway_cluster import ClusterGateway, RecordingApp
@@ -16,6 +17,7 @@ OLD_POD = "{metadata: {labels: {app: web}}, status: {podIP: 127.0.0.1}}"
 OLD_ENDPOINT = "{addresses: [127.0.0.1], targetRef: {kind: Pod, name: old}}"
 NEW_ENDPOINT = "{addresses: [127.0.0.2], targetRef: {kind: Pod, name: new}}"
 LABEL = "metadata: {labels: {meshq.io/inject: enabled}}"
+OTHER_ROW = ServicePort(name="other", port=80, service="web_shop", addresses=("10.0.0.2",))
 ASYNC_POLICY = "spec: {targetRefs: [{kind: HTTPRoute, name: web}], mode: async}"
 
 
@@ -221,6 +223,42 @@ async def test_second_service_reaches_only_its_own_pods_through_the_mesh(tmp_pat
         gateway.put_route("web", "{backendRefs: [{name: web-public, port: 80}]}")
         await gateway.wait_for_report("httproutes/web", "ResolvedRefs")
         assert {(await gateway.request("GET /")).body for _ in range(20)} == {b"new"}
+
+
+@pytest.mark.slow
+async def test_uncaptured_port_is_reached_directly_unless_an_access_rule_applies(tmp_path: Path) -> None:
+    async with ClusterGateway(tmp_path, namespace="infra") as gateway:
+        metrics_port = await gateway.start_outside("web", RecordingApp())
+        # The pod's sidecar has not registered, so a request through the mesh gets 503.
+        put_new_pod(gateway, app_port=2, ip="127.0.0.1")
+        put_service(gateway, "web", metrics_port)
+        gateway.put(Kind.NAMESPACE, "/shop", LABEL)
+        gateway.put_route("web", "{backendRefs: [{name: web, port: 80}]}")
+        await gateway.wait_for_status(200)
+
+        for kind, name, text in (
+            (Kind.MESH_SERVICE, "web", "spec: {route: {allow: [billing]}}"),
+            (Kind.MESH_SERVICE, "infra/gateway", "spec: {access: {calls: [billing.shop]}}"),
+            (Kind.NAMESPACE, "/shop", "metadata: {labels: {meshq.io/capture: strict}}"),
+        ):
+            gateway.put(kind, name, text)
+            await gateway.wait_for_status(503)
+            gateway.put(kind, name)
+            await gateway.wait_for_status(200)
+
+        registry = gateway.connect_registry()
+        unrestricted = CaptureTable(ports=(OTHER_ROW,), callers=(CaptureCaller(),))
+        for table in (
+            replace(unrestricted, callers=(CaptureCaller(callees=()),)),
+            replace(unrestricted, policy_services=("web_shop",)),
+            replace(unrestricted, ports=(replace(OTHER_ROW, is_strict=True),)),
+            replace(unrestricted, ports=(replace(OTHER_ROW, policy_mesh_only="allow"),)),
+            replace(unrestricted, ports=(replace(OTHER_ROW, pod_ports=(("", metrics_port),)),)),
+        ):
+            await registry.put_capture_table("meshq-capture-a_shop", table)
+            await gateway.wait_for_status(503)
+            await registry.put_capture_table("meshq-capture-a_shop", unrestricted)
+            await gateway.wait_for_status(200)
 
 
 async def test_async_route_accepts_jobs_while_a_rollout_changes_the_app_port(tmp_path: Path) -> None:
