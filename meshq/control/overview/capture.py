@@ -53,7 +53,7 @@ def build_capture_records(snapshot: Snapshot, metrics: CaptureMetrics) -> dict[s
                 **names.namespace_as_field(service),
                 "port": None,
                 "service": name,
-                **_describe_caller(caller, problem),
+                **_describe_caller(snapshot, caller, problem),
             }
     return records
 
@@ -101,10 +101,12 @@ def _describe_port(snapshot: Snapshot, port: ServicePort, *, has_passthrough: bo
     return _describe_state(state, reason, fail_closed_reason)
 
 
-def _describe_caller(caller: CaptureCaller, problem: str) -> Record:
+def _describe_caller(snapshot: Snapshot, caller: CaptureCaller, problem: str) -> Record:
     """Return a calling service's state. `problem` is why one of its pods cannot intercept connections, if any."""
     fail_closed_reason = "strict" if caller.is_strict and caller.reason != "opted-out" else ""
-    if caller.open_ports and not (fail_closed_reason or problem):
+    ports = snapshot.captured_ports.values()
+    has_open_port = bool(caller.open_ports) and any(port.may_use_mesh and not caller.get_reason(port) for port in ports)
+    if has_open_port and not (fail_closed_reason or problem):
         return _describe_state("partly captured", caller.reason, fail_closed_reason)
     if caller.reason:
         return _describe_state("failing" if fail_closed_reason else "not captured", caller.reason, fail_closed_reason)

@@ -20,6 +20,7 @@ from meshq.kube.capture import (
     get_woken_workload,
     select_service,
     to_pod,
+    to_unmeshed_pod,
 )
 
 Object = dict[str, Any]
@@ -235,6 +236,10 @@ def test_port_of_an_init_container_counts_if_that_keeps_running(restart_policy: 
     other = pod("")
     other["spec"]["initContainers"] = [{"name": "proxy", "restartPolicy": restart_policy, "ports": [WEB_PORT]}]
     assert build(service({"targetPort": "web"}), [pod(ports=[WEB_PORT]), other]).ports[0].reason == reason
+
+
+def test_pod_that_the_injector_has_not_labelled_keeps_its_ports_but_not_its_sidecar() -> None:
+    assert to_unmeshed_pod(pod(ports=[WEB_PORT])) == to_pod(pod("", ports=[WEB_PORT]))
 
 
 def test_terminating_pod_still_captures_its_calls() -> None:

@@ -166,6 +166,11 @@ async def test_check_lists_each_port_and_each_pod_that_cannot_capture(harness: H
         ),
         (replace(ORDERS, is_strict=True, reason="opted-out"), WEB, "√ orders.shop:8080 is not captured:"),
         (ORDERS, replace(WEB, is_strict=True), "√ the calls from web.shop are captured, and fail closed"),
+        (
+            replace(ORDERS, pod_ports=(("http", 8080),)),
+            replace(WEB, reason="egress-policy", open_ports=((53, 53), "http")),
+            "‼ the calls from web.shop are partly captured",
+        ),
         (ORDERS, replace(WEB, is_strict=True, reason="egress-policy"), "× the captured calls from web.shop fail"),
     ],
 )
