@@ -27,7 +27,16 @@ from typing import NamedTuple
 from msgspec.structs import astuple, replace
 
 from meshq.core.names import SERVICE_PATTERN, sanitize_instance_id, split_namespace
-from meshq.core.registry.capture import CaptureCaller, CaptureTable, Labels, OpenPorts, PodPort, ServicePort, is_open
+from meshq.core.registry.capture import (
+    CaptureCaller,
+    CaptureTable,
+    Labels,
+    OpenPorts,
+    PodPort,
+    Selection,
+    ServicePort,
+    is_open,
+)
 from meshq.core.registry.instance_updates import MAX_METADATA_BYTES, MAX_METADATA_ENTRIES
 from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.capture import find_policy_reason
@@ -52,7 +61,7 @@ from meshq.kube.watch import KubeObject
 from meshq.settings.model import DEFAULT_ADMIN_PORT
 
 MAX_ROWS = 1000
-"""The limit for the ports of one namespace's table, and for its callers."""
+"""The limit for the ports of one namespace's table, for its callers, and for its selections."""
 MAX_TABLE_BYTES = MIB
 """The size limit for one namespace's table, which every sidecar holds."""
 MAX_CALLER_PORTS = 16
@@ -341,6 +350,7 @@ class _TableBuilder:
         self._snapshot = snapshot
         self._now_ms = now_ms
         self._previous_rows = {(port.name, port.port): port for port in previous.ports if port.service}
+        self._previous_selections = previous.selections
         policy_services = namespace.access.policy_services
         self._policy_services = previous.policy_services if policy_services is None else policy_services
         self._ingress = NetworkRules(namespace.policies, direction="Ingress")
@@ -350,9 +360,15 @@ class _TableBuilder:
     def build(self) -> CaptureTable:
         if self._estimate_comparisons() > MAX_COMPARISONS:
             callers = self._list_callers(reason="too-large")
-            return CaptureTable(ports=(), callers=callers, policy_services=self._policy_services)
+            selections = self._list_unknown_selections()
+            return CaptureTable(ports=(), callers=callers, policy_services=self._policy_services, selections=selections)
         callers = self._list_callers(self._namespace.reason)
-        return CaptureTable(ports=self._list_port_rows(), callers=callers, policy_services=self._policy_services)
+        return CaptureTable(
+            ports=self._list_port_rows(),
+            callers=callers,
+            policy_services=self._policy_services,
+            selections=self._list_selections(),
+        )
 
     def _estimate_comparisons(self) -> int:
         """Return the cost of matching each template with each port and NetworkPolicy term.
@@ -395,6 +411,28 @@ class _TableBuilder:
         # A captured call would bypass an egress NetworkPolicy. A pod accepts that with the choice `enabled`.
         undecided = [template for template in templates if template.capture_choice not in ("enabled", "disabled")]
         return find_common_ports(self._egress.find_open_ports(template.labels) for template in undecided)
+
+    def _list_selections(self) -> tuple[Selection, ...]:
+        """Match the Services with the mesh services. One without pods keeps its Services for as long as they exist."""
+        selectors = {each["name"]: each["selector"] for each in self._namespace.services if each.get("selector")}
+        meshed = [group for group in self._groups if group.template.service]
+        current = {
+            Selection(name=name, service=group.template.service)
+            for name, selector in selectors.items()
+            for group in meshed
+            if selector.items() <= group.labels.items()
+        }
+        if len(current) > MAX_ROWS:
+            return self._list_unknown_selections()
+        running = {group.template.service for group in meshed}
+        retained = [
+            each for each in self._previous_selections if each.name in selectors and each.service not in running
+        ]
+        return tuple(sorted([*current, *retained][:MAX_ROWS]))
+
+    def _list_unknown_selections(self) -> tuple[Selection, ...]:
+        services = sorted({group.template.service for group in self._groups} - {""})
+        return tuple(Selection(name="", service=service) for service in services[:MAX_ROWS])
 
     def _list_port_rows(self) -> tuple[ServicePort, ...]:
         rows: list[ServicePort] = []
@@ -440,7 +478,6 @@ class _TableBuilder:
             addresses=_get_addresses(service),
             target_port=_get_target_port(port_spec),
             has_affinity=service.get("sessionAffinity") == "ClientIP",
-            is_public=service.get("type") in ("NodePort", "LoadBalancer") or bool(service.get("externalIPs")),
             is_strict=self._is_strict(service),
         )
 

@@ -25,7 +25,7 @@ class ScalingTargets(StrictModel):
     max: Annotated[int, integer(1, MAX_REPLICAS)] | None = None
     """The maximum number of replicas. Default: 20."""
     min: Annotated[int, integer(0, MAX_REPLICAS)] | None = None
-    """The minimum number of replicas, at most `max`. Default: 0, or 1 while it has clients outside the mesh."""
+    """The minimum number of replicas, at most `max`. Default: 0, or 1 if a Kubernetes Service selects the pods."""
     lead: _DurationUpToOneDay | None = None
     """The startup time of a replica, from the scale-up to its first message. Default: measured."""
     idle: _DurationUpToOneDay | None = None

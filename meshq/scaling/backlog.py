@@ -30,7 +30,7 @@ from meshq.core.protocol.topology import (
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState, Snapshot
 from meshq.core.registry.load_reports import InboundStats, LoadReport, OutboundStats
 from meshq.core.registry.overflows import Overflow, select_allowed
-from meshq.core.scaling.model import NO_OTHER_WORK, ScalingPolicies
+from meshq.core.scaling.model import NO_OTHER_WORK
 from meshq.interfaces import QueueStats
 from meshq.scaling.subscriptions import AttributedStats
 from meshq.scaling.workloads import Workload
@@ -136,7 +136,7 @@ class MeshStats:
         queues: Statistics of all broker queues; None if the broker did not respond.
         reports: The instances' load reports; None if the registry did not respond.
         subscription_stats: Statistics of the durable subscription queues, attributed to topics.
-        snapshot: Provides the route policies, and the Kubernetes Service ports (capture tables).
+        snapshot: Provides the route policies.
         overflows: The reports of calls that wait at their callers.
     """
 
@@ -152,10 +152,6 @@ class MeshStats:
         self.queues = QueueIndex(queues or (), subscription_stats)
         self.reports = reports
         self.report_index = ReportIndex(reports or {}, snapshot)
-        self.snapshot = snapshot
-        ports = [port for table in snapshot.capture_tables.values() for port in table.ports]
-        self.public_services = {port.service for port in ports if port.is_public}
-        """The services that clients outside the cluster can reach."""
         self._overflows_by_topic: dict[str, list[Overflow]] = defaultdict(list)
         for overflow in select_allowed(overflows, snapshot):
             self._overflows_by_topic[overflow.topic].append(overflow)
@@ -249,8 +245,8 @@ def describe_other_work(workload: Workload, mesh_stats: MeshStats, external_queu
         return "its instances have spooled messages to send"
     if any(any(report.retrying_counts.values()) for report in reports):
         return "messages are waiting for a retry"
-    if _must_serve_external_clients(workload, mesh_stats, reports):
-        return "it has clients outside the mesh, which cannot wake it (scale.min: 0 overrides this)"
+    if any(report.has_direct_traffic for report in reports):
+        return "its app has traffic that meshq cannot count"
     return next((f"it consumes the external queue {name}" for name in external_queues), NO_OTHER_WORK)
 
 
@@ -278,15 +274,6 @@ def _describe_queued_work(workload: Workload, mesh_stats: MeshStats) -> str | No
         if log is not None and log.ready != copied_count:
             return None if log.ready is None else f"{log_queue} has events that were not replayed"
     return NO_OTHER_WORK
-
-
-def _must_serve_external_clients(workload: Workload, mesh_stats: MeshStats, reports: Iterable[LoadReport]) -> bool:
-    """Return whether to keep a replica for clients that bypass the queues. An explicit `scale.min` turns this off."""
-    policies = mesh_stats.snapshot.get_policy(workload.service).scale or ScalingPolicies()
-    if policies.get_policy(workload.major).is_min_set:
-        return False
-    is_public = workload.is_primary and workload.service in mesh_stats.public_services
-    return is_public or any(report.has_direct_traffic for report in reports)
 
 
 def _iter_replay_progress(workload: Workload, mesh_stats: MeshStats) -> Iterable[tuple[str, int]]:

@@ -202,7 +202,7 @@ class DirectScaler:
         signal = self._signals.get_signal(target.topic)
         if signal is not None and signal.decision.desired is not None:
             desired_replicas = round_up(signal.decision.desired * target.share)
-            may_only_scale_up = signal.decision.stale
+            may_only_scale_up = signal.may_only_scale_up
         elif signal is None and needs_first_start(self._signals, target.topic, only_from_zero=True):
             desired_replicas = 1
             may_only_scale_up = True

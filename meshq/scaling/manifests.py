@@ -163,7 +163,8 @@ def _validate(options: ManifestOptions, kind: str) -> None:
 
 def _policy_hint(options: ManifestOptions) -> str:
     return (
-        f"meshq requests between `min` and `max` replicas (default: 0 and {DEFAULT_MAX_REPLICAS}). Set them and the "
+        f"meshq requests between `min` (default: 0, or 1 if a Service selects the pods) and `max` replicas "
+        f"(default: {DEFAULT_MAX_REPLICAS}). Set them and the "
         f"target `wait` under `scale` in the service's MeshService or, without one, in its route policy: "
         f"`meshq route set {options.service} --file FILE`."
     )

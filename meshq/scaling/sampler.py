@@ -338,7 +338,11 @@ class Sampler:
         return False
 
     def _get_policy(self, workload: Workload) -> ScalingPolicy:
-        policy = self.snapshot.get_policy(workload.service)
-        if policy.scale is not None:
-            return policy.scale.get_policy(workload.major)
-        return self.fallback_policy(workload) or ScalingPolicy()
+        policies = self.snapshot.get_policy(workload.service).scale
+        if policies is None:
+            policy = self.fallback_policy(workload) or ScalingPolicy()
+        else:
+            policy = policies.get_policy(workload.major)
+        if not policy.is_min_set and workload.service in self.snapshot.selected_services:
+            return replace(policy, min=1)  # a Service's clients may be outside the mesh, and then cannot activate it
+        return policy

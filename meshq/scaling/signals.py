@@ -44,6 +44,16 @@ class ScalingSignal:
     past_decisions: Sequence[DecisionRecord] = ()
     """Recent decisions in which a replica count changed, oldest first."""
 
+    @property
+    def may_only_scale_up(self) -> bool:
+        """Whether the load may be higher than measured, so that applying the decision must not remove a replica.
+
+        Uncounted traffic keeps a decision from falling, but more replicas can be running, as after a manual scale-up.
+        The decision cannot adopt that count, which includes a rollout's surge replicas.
+        """
+        would_remove_replicas = (self.decision.desired or 0) < (self.sample.replicas or 0)
+        return self.decision.stale or (self.sample.has_direct_traffic and would_remove_replicas)
+
 
 class SignalSource(Protocol):
     """Read access to the scaling signals, for the KEDA, HTTP and direct-mode front ends."""
@@ -141,8 +151,8 @@ def get_gauge_values(signal: ScalingSignal) -> dict[str, float]:
 
 
 def get_desired_replicas(signal: ScalingSignal) -> int | None:
-    """Return the desired replica count, or None if the decision is stale or unknown."""
-    return None if signal.decision.stale else signal.decision.desired
+    """Return the desired replica count, or None if it is unknown or may be too low."""
+    return None if signal.may_only_scale_up else signal.decision.desired
 
 
 def describe_unknown_value(signals: SignalSource, signal: ScalingSignal) -> str:

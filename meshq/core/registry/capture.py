@@ -103,8 +103,6 @@ class ServicePort(Struct, frozen=True, kw_only=True, array_like=True):
     target_port: str = ""
     """The number or the name of the pods' port."""
     has_affinity: bool = False
-    is_public: bool = False
-    """Whether clients outside the cluster can reach it."""
     is_strict: bool = False
     """Whether the Service or its namespace has `meshq.io/capture: strict`."""
     mesh_only: str = ""
@@ -194,6 +192,14 @@ class CaptureCaller(Struct, frozen=True, kw_only=True, array_like=True):
         return "" if all(is_open(each, self.open_ports) for each in port.pod_ports) else self.reason
 
 
+class Selection(Struct, frozen=True, kw_only=True, array_like=True, order=True):
+    """Records that a Kubernetes Service selects pods of a mesh service, whether or not it has a captured port."""
+
+    name: str
+    """The Kubernetes Service; "" if the namespace is too large to examine, so that any Service may select them."""
+    service: str
+
+
 class CaptureTable(Struct, frozen=True, kw_only=True, array_like=True):
     """What is captured in one namespace."""
 
@@ -201,6 +207,7 @@ class CaptureTable(Struct, frozen=True, kw_only=True, array_like=True):
     callers: tuple[CaptureCaller, ...]
     policy_services: tuple[str, ...] = ()
     """The services whose permissions `meshq policy` manages, so that only the broker knows them."""
+    selections: tuple[Selection, ...] = ()
 
     def get_endpoints(self) -> dict[str, list[PortEndpoints]]:
         """Return the endpoints of the ports, by mesh service."""

@@ -47,7 +47,7 @@ class ScalingPolicy:
         lead: Startup time of a replica; overrides the measured value.
         idle: Time without work before scaling to zero.
         stabilization: Length of the scale-down stabilization window.
-        is_min_set: Whether `min` is explicit. If not, a service with clients outside the mesh keeps one replica.
+        is_min_set: Whether `min` is explicit. If not, it is 1 for a workload that a Kubernetes Service selects.
     """
 
     wait: float = 10.0
@@ -70,6 +70,11 @@ class ScalingPolicies:
 
     def get_policy(self, major: int) -> ScalingPolicy:
         return self.versions.get(major, self.default)
+
+    @property
+    def has_explicit_zero(self) -> bool:
+        """Whether `min: 0` is set for any version."""
+        return any(policy.is_min_set and policy.min == 0 for policy in (self.default, *self.versions.values()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +148,8 @@ class Sample:
     """Why ready instances take fewer messages than configured. It only explains a decision, and does not affect it."""
     outlier_count: int = 0
     """The ready instances that take no jobs or events, because they keep failing while their peers do not."""
+    has_direct_traffic: bool = False
+    """Whether an app has traffic that its sidecar cannot count, so that the load is higher than this sample shows."""
 
     @property
     def in_flight_without_streams(self) -> int:
@@ -166,8 +173,8 @@ class Decision:
     limited_by: str = ""
     """The rule that overrode the computed replica count, or empty if none did.
 
-    One of `stale`, `failing`, `saturated`, `stabilization`, `burst-memory`, `not-idle`, `max`, `min`, `single` and
-    `paused`.
+    One of `stale`, `failing`, `saturated`, `stabilization`, `burst-memory`, `not-idle`, `max`, `min`, `single`,
+    `uncounted-traffic` and `paused`.
     """
     stale: bool = False
     """Whether statistics are missing or too old, which prevents scaling down."""

@@ -125,6 +125,7 @@ def _sample_terms(sample: Sample) -> Mapping[str, float | None]:
 
 _LIMIT_DESCRIPTIONS = {
     "stale": "statistics are missing or stale, so no replica is removed",
+    "uncounted-traffic": "no replica is removed while clients bypass the sidecar",
     "failing": "too many messages fail for more replicas to help",
     "saturated": "the last scale-up did not raise throughput, so no more replicas are added",
     "stabilization": "stabilizing: a change must be sustained and large enough",

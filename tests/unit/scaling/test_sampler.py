@@ -4,9 +4,12 @@ import asyncio
 
 import pytest
 
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, Selection
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
 from meshq.interfaces import BroadcastChannel
 from meshq.scaling.sampler import Sampler
+from meshq.scaling.signals import get_desired_replicas
+from meshq_sidecar.capture.direct_traffic import DirectTraffic
 from tests.support.harness import Harness, Pod
 
 TOPIC = "orders.v2"
@@ -223,3 +226,43 @@ async def test_starting_instance_is_not_scaled_down_under_the_default_policy(har
     sampler, _ = await run_sampler(harness)
 
     assert (sampler.list_signals()[0].policy, desired(sampler)) == (ScalingPolicy(), 1)
+
+
+@pytest.mark.parametrize(
+    ("selected", "scale", "replicas"), [("orders", {}, 1), ("orders", {"min": 0}, 0), ("billing", {}, 0)]
+)
+async def test_minimum_defaults_to_one_if_a_service_selects_the_workload(
+    harness: Harness, selected: str, scale: dict[str, int], replicas: int
+) -> None:
+    await (await start_orders(harness)).terminate()
+    await harness.set_route("orders", scale=scale)
+    table = CaptureTable(ports=(), callers=(), selections=(Selection(name="site", service=selected),))
+    await harness.registry.put_capture_table(f"{TABLE_PREFIX}a_shop", table)
+    sampler = harness.sampler()
+
+    await sampler.evaluate()
+
+    assert desired(sampler) == replicas
+
+
+async def test_no_replica_is_removed_during_uncounted_traffic(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(DirectTraffic, "check", lambda *_: True)
+    for _ in range(2):
+        await harness.start("orders", "2.1.0", MESHQ_NAMESPACE="shop")
+    await harness.set_route("orders.shop", scale={"min": 0, "idle": "5s", "stabilization": "5s"})
+    sampler, _ = await run_sampler(harness)
+    await asyncio.sleep(4 * SAMPLE_INTERVAL_SECONDS)
+    for name in ("orders_shop.v2", "orders_shop"):
+        signal = sampler.get_signal(name)
+        assert signal is not None
+        assert (get_desired_replicas(signal), signal.decision.limited_by) == (2, "uncounted-traffic")
+
+    await harness.start("orders", "2.1.0", MESHQ_NAMESPACE="shop")
+    await asyncio.sleep(SAMPLE_INTERVAL_SECONDS)
+    assert get_desired_replicas(sampler.list_signals()[0]) is None, "a replica that an operator has added stays too"
+
+    monkeypatch.setattr(DirectTraffic, "check", lambda *_: False)
+    await asyncio.sleep(4 * SAMPLE_INTERVAL_SECONDS)
+    assert get_desired_replicas(sampler.list_signals()[0]) == 0

@@ -234,22 +234,6 @@ async def test_stopping_sidecar_releases_its_destinations(harness: Harness, monk
     assert not shop.captured
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("minimum", "replicas"), [({}, 1), ({"min": 0}, 0)])
-async def test_public_service_keeps_a_replica_unless_its_minimum_is_explicit(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch, minimum: dict[str, int], replicas: int
-) -> None:
-    shop, _ = await start_shop(harness, monkeypatch)
-    await shop.set_table(replace(ORDERS, is_public=True))
-    await harness.set_route("orders.shop", scale={"idle": "10s", "stabilization": "10s", **minimum})
-    sampler = harness.sampler()
-    harness.spawn(sampler.run())
-
-    await asyncio.sleep(60)
-
-    assert [signal.decision.desired for signal in sampler.list_service_signals("orders_shop")] == [replicas]
-
-
 # --- delivery ---------------------------------------------------------------------------------------------------------
 
 

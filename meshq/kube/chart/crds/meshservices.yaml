@@ -379,7 +379,7 @@ spec:
                     maximum: 10000
                     nullable: true
                     description: 'The minimum number of replicas, at most `max`. Default:
-                      0, or 1 while it has clients outside the mesh.'
+                      0, or 1 if a Kubernetes Service selects the pods.'
                   lead:
                     type: string
                     nullable: true
@@ -427,7 +427,7 @@ spec:
                           maximum: 10000
                           nullable: true
                           description: 'The minimum number of replicas, at most `max`.
-                            Default: 0, or 1 while it has clients outside the mesh.'
+                            Default: 0, or 1 if a Kubernetes Service selects the pods.'
                         lead:
                           type: string
                           nullable: true
