@@ -95,7 +95,7 @@ def _run_checks(
 
     if not pre:
         try:
-            mesh_findings, mesh_size = _check_mesh(control)
+            mesh_findings, mesh_size = _check_mesh(control, context)
             findings_by_group |= mesh_findings
         except client.MeshUnreachableError as error:
             if not findings_by_group:
@@ -152,8 +152,8 @@ def _get_context_to_check(control: str | None) -> str:
     return "" if is_dev_mesh else get_current_context()
 
 
-def _check_mesh(control: str | None) -> "tuple[dict[str, list[Finding]], MeshSize]":
-    """Return the running mesh's findings by heading, and its size.
+def _check_mesh(control: str | None, context: str) -> "tuple[dict[str, list[Finding]], MeshSize]":
+    """Return the running mesh's findings by heading, and its size. `context` is that of its cluster, or "".
 
     Capture is the transparent redirection of a pod's outgoing connections to its sidecar.
     """
@@ -171,6 +171,11 @@ def _check_mesh(control: str | None) -> "tuple[dict[str, list[Finding]], MeshSiz
         "Capture": list(check_capture(overview)),
         "Peer connections": list(check_peer_connections(overview)),
     }
+    if context:
+        from meshq.cli.ingress_checks import check_ingresses
+        from meshq.cli.kubectl import Kubectl
+
+        findings["Scale to zero"] = list(check_ingresses(Kubectl(context).list_items, overview["capture"]))
     mesh_size = MeshSize(max(1, services), max(1, instances))
     return {group: items for group, items in findings.items() if items}, mesh_size
 

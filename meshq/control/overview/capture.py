@@ -31,8 +31,10 @@ Record = dict[str, Any]
 def build_capture_records(snapshot: Snapshot, metrics: CaptureMetrics) -> dict[str, Record]:
     """Return a record for each Service port, and one without `port` for each caller that is strict or has a problem.
 
-    The `state` of a record is `captured`, `partly captured`, `not captured` or `failing`.
+    The `state` of a record is `captured`, `partly captured`, `not captured` or `failing`. A port has `scalesToZero`
+    if its Service selects a mesh service with `min: 0`.
     """
+    zero_services = set(_iter_services_that_scale_to_zero(snapshot))
     passthrough_ports = {key.destination for key in metrics.totals if key.is_passthrough}
     records: dict[str, Record] = {}
     for namespace, port in _iter_ports(snapshot):
@@ -43,6 +45,8 @@ def build_capture_records(snapshot: Snapshot, metrics: CaptureMetrics) -> dict[s
             "service": names.format_service(port.service) if port.service else None,
             **_describe_port(snapshot, port, has_passthrough=name in passthrough_ports),
         }
+        if (namespace, port.name) in zero_services:
+            records[name]["scalesToZero"] = True
     running_services = [service for service in snapshot.services if snapshot.get_instances(service)]
     for service in running_services:
         caller = snapshot.get_capture_caller(service)
@@ -76,6 +80,15 @@ def _iter_ports(snapshot: Snapshot) -> Iterator[tuple[str, ServicePort]]:
     for name, table in snapshot.capture_tables.items():
         for port in table.ports:
             yield names.get_namespace(name), port
+
+
+def _iter_services_that_scale_to_zero(snapshot: Snapshot) -> Iterator[tuple[str, str]]:
+    """Yield the namespace and name of each Kubernetes Service that selects a mesh service with `min: 0`."""
+    for name, table in snapshot.capture_tables.items():
+        for selection in table.selections:
+            policies = snapshot.get_policy(selection.service).scale
+            if policies is not None and policies.has_explicit_zero:
+                yield names.get_namespace(name), selection.name
 
 
 def _describe_port(snapshot: Snapshot, port: ServicePort, *, has_passthrough: bool) -> Record:

@@ -427,6 +427,13 @@ def _find_instance_problems(service: Record, version: Record) -> Iterator[MeshPr
         summary = f"The app's process died or was stopped on {pluralize(count, 'instance')} of {label}."
         detail = "Check the app's log and exit code for a crash or an out-of-memory kill."
         yield MeshProblem(f"exited:{subject}", WARNING, summary, detail, service=name, topic=topic)
+    if version.get("scaleDownBlocked"):
+        summary = f"{label} has traffic that meshq cannot count, so it is not scaled down."
+        detail = _join_sentences(
+            "Clients reach its app without passing through its sidecar, and their load adds no replicas",
+            "Send their requests through the gateway, or from a pod with a sidecar to a captured port",
+        )
+        yield MeshProblem(f"uncounted-traffic:{subject}", WARNING, summary, detail, service=name, topic=topic)
     if topic and not any(other["topic"] == topic and "ready" in other["states"] for other in service["versions"]):
         return  # `_find_unavailable` reports it
     is_startup_overdue = bool(topic) and version.get("notReadySeconds", 0) >= STARTUP_GRACE_SECONDS

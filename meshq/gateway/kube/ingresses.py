@@ -21,6 +21,7 @@ from meshq.gateway.kube.gateways import (
 )
 from meshq.gateway.kube.httproutes import REGEX_MATCH_TYPE, build_rejecting_rule, parse_rules
 from meshq.gateway.kube.objects import (
+    CLASS_ANNOTATION,
     CONTROLLER_NAME,
     INGRESS_CLASS_NAME,
     Kind,
@@ -28,6 +29,7 @@ from meshq.gateway.kube.objects import (
     ObjectWarning,
     StatusUpdate,
     get_annotations,
+    get_ingress_class_name,
 )
 from meshq.gateway.kube.policies import PolicyIndex
 from meshq.kube.gateway_api import check_unknown_fields
@@ -37,8 +39,6 @@ HTTP_PORT = 80
 HTTPS_PORT = 443
 INGRESS_OWNER = "ingress"
 """The name under which all Ingresses jointly claim ports and hostnames in `PortOwners`."""
-CLASS_ANNOTATION = "kubernetes.io/ingress.class"
-"""The legacy annotation that selects an ingress class; `ingressClassName` replaced it."""
 _HOST_WIDE_ANNOTATION = re.compile(r"auth-tls|client-ca|mtls|mutual|tls\.options|passthrough|server-snippet|mergeable")
 """Annotations that other ingress controllers apply to all Ingresses with the same hostname."""
 _PATTERN_SYNTAX = re.compile(r"[*?+|^$\\()\[\]{}]")
@@ -49,11 +49,7 @@ def list_managed_ingresses(objects: ObjectSnapshot) -> Sequence[KubeObject]:
     classes = objects.list_objects(Kind.INGRESS_CLASS)
     class_names = {obj["metadata"]["name"] for obj in classes if obj["spec"].get("controller") == CONTROLLER_NAME}
     class_names.add(INGRESS_CLASS_NAME)
-    return [obj for obj in objects.list_objects(Kind.INGRESS) if _get_class_name(obj) in class_names]
-
-
-def _get_class_name(ingress: KubeObject) -> str:
-    return ingress["spec"].get("ingressClassName") or get_annotations(ingress).get(CLASS_ANNOTATION, "")
+    return [obj for obj in objects.list_objects(Kind.INGRESS) if get_ingress_class_name(obj) in class_names]
 
 
 class IngressTranslator:
@@ -135,12 +131,12 @@ class IngressTranslator:
 
     def _review_annotations(self, ingress: KubeObject) -> AnnotationReview:
         annotations = dict(get_annotations(ingress))
-        if annotations.get(CLASS_ANNOTATION) == _get_class_name(ingress):
+        if annotations.get(CLASS_ANNOTATION) == get_ingress_class_name(ingress):
             del annotations[CLASS_ANNOTATION]
         return review_annotations(annotations, self._backend_resolver.ignored_annotations)
 
     def _check_ingress_class(self, ingress: KubeObject) -> Iterator[str]:
-        name = _get_class_name(ingress)
+        name = get_ingress_class_name(ingress)
         ingress_class = self._objects.get(Kind.INGRESS_CLASS, namespace="", name=name)
         if ingress_class is not None and ingress_class["spec"].get("parameters"):
             yield "requests are rejected: " + NO_PARAMETERS_MESSAGE.format(f"the parameters of IngressClass {name}")

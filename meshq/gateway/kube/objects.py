@@ -12,6 +12,8 @@ CONTROLLER_NAME = "meshq.io/gateway"
 """The `controllerName` of the GatewayClasses that meshq manages."""
 INGRESS_CLASS_NAME = "meshq"
 """The `ingressClassName` of the Ingresses that meshq manages."""
+CLASS_ANNOTATION = "kubernetes.io/ingress.class"
+"""The legacy annotation that selects an ingress class; `ingressClassName` replaced it."""
 GATEWAY_API_GROUP = "gateway.networking.k8s.io"
 MESH_API_GROUP = "meshq.io"
 POLICY_SECRET_TYPE = "meshq.io/gateway"
@@ -74,6 +76,10 @@ _ROUTING_KINDS = (
     Kind.INGRESS_CLASS,
     Kind.POLICY,
 )
+
+
+def get_ingress_class_name(ingress: KubeObject) -> str:
+    return ingress["spec"].get("ingressClassName") or get_annotations(ingress).get(CLASS_ANNOTATION, "")
 
 
 def get_annotations(obj: KubeObject) -> Mapping[str, str]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -13,10 +14,13 @@ from meshq.control.overview.state import build_overview, build_topic_records, di
 from meshq.control.overview.stats import GoldenMetrics
 from meshq.core.names import Version
 from meshq.core.protocol import topology
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, Selection, ServicePort
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, InstanceLoad, InstanceState, ServiceRecord, Snapshot
 from meshq.core.registry.load_reports import InstanceReport, LoadReport, NotReadyStatus
 from meshq.core.registry.request_stats import InboundKey, RequestStats, StatsWindow, encode_window
+from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.views import format_unix_ms
+from meshq.core.scaling.model import ScalingPolicies, ScalingPolicy
 from tests.support.control import (
     register,
 )
@@ -157,6 +161,33 @@ def test_cause_takes_the_severity_of_its_worst_effect() -> None:
     (found,) = problems.find_problems(overview)
     assert (found.summary, found.severity) == ("shop@1 is falling behind.", problems.CRITICAL)
     assert "50 % of the calls from web to shop@1 timed out" in found.detail
+
+
+@pytest.mark.parametrize(
+    ("scale", "kinds", "scales_to_zero"),
+    [
+        (None, [], False),
+        (ScalingPolicies(), ["uncounted-traffic"], False),
+        (ScalingPolicies(ScalingPolicy(is_min_set=True)), ["uncounted-traffic"], True),
+    ],
+)
+def test_outside_clients_matter_only_with_a_scaling_policy(
+    scale: ScalingPolicies | None, kinds: list[str], scales_to_zero: bool
+) -> None:
+    port = ServicePort(name="site", port=80, reason="not-http")
+    table = CaptureTable(ports=(port,), callers=(), selections=(Selection(name="site", service="shop"),))
+    snapshot = replace(
+        _shop_snapshot(Instance("shop", "s-1", Version(1, 0, 0), (1,), InstanceState.READY)),
+        policies={"shop": Policy("shop", scale=scale)},
+        capture_tables={f"{TABLE_PREFIX}a_web": table},
+    )
+    report = InstanceReport(service="shop", instance="s-1", at_ms=0, report=LoadReport(has_direct_traffic=True))
+    stats = GoldenMetrics(snapshot, [report], 0, StatsWindow(seconds=0, series={}))
+
+    overview = build_overview(_overview([])["mesh"]["mesh"], snapshot, [], stats, [])
+
+    assert [problem.kind for problem in problems.find_problems(overview)] == kinds
+    assert ("scalesToZero" in overview["capture"]["site.web:80"]) == scales_to_zero
 
 
 def test_error_reported_by_a_gateway_is_listed_as_a_problem() -> None:
