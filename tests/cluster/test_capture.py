@@ -33,7 +33,7 @@ from tests.cluster.workloads import SHOP, Client, Load, Report, Response, make_a
 from tests.support import ROOT
 
 URL = "http://orders/work"
-QUICK_SCALING = {"idle": "10s", "stabilization": "10s"}
+QUICK_SCALING = {"min": 0, "idle": "10s", "stabilization": "10s"}
 CNI_VALUES = {
     "capture.mode": "cni",
     "capture.cniBinDir": os.environ.get("CNI_BIN_DIR", "/opt/cni/bin"),
@@ -180,16 +180,68 @@ def test_service_scales_to_zero_only_without_clients_outside_the_mesh(undo: Exit
     assert is_meshed(shop.send("http://idle/work"))
 
 
-@pytest.mark.skipif(not shutil.which("traefik"), reason="needs the program traefik")
-def test_client_behind_traefik_reaches_the_mesh_but_cannot_control_it(undo: ExitStack, tmp_path: Path) -> None:
-    shutil.copy(str(shutil.which("traefik")), tmp_path)
-    build_image("traefik:v3", tmp_path, "COPY traefik /usr/local/bin/")
+needs_traefik = pytest.mark.skipif(not shutil.which("traefik"), reason="needs the program traefik")
+
+
+def add_traefik(undo: ExitStack, folder: Path, service: str, *, has_sidecar: bool) -> None:
+    """Deploy the example's Traefik, and an Ingress for `service`. Without a sidecar, it has its default balancing."""
+    shutil.copy(str(shutil.which("traefik")), folder)
+    build_image("traefik:v3", folder, "COPY traefik /usr/local/bin/")
     objects = list(yaml.safe_load_all((ROOT / "examples/kubernetes/traefik.yaml").read_text()))
-    backend = {"service": {"name": "orders", "port": {"number": 80}}}
-    objects.append(make_object("networking.k8s.io/v1", "Ingress", "orders", spec={"defaultBackend": backend}))
+    if not has_sidecar:
+        template = objects[-1]["spec"]["template"]
+        template["metadata"]["labels"]["meshq.io/inject"] = "disabled"
+        template["spec"]["containers"][0]["args"].remove("--providers.kubernetesingress.nativeLBByDefault=true")
+    backend = {"service": {"name": service, "port": {"number": 80}}}
+    objects.append(make_object("networking.k8s.io/v1", "Ingress", service, spec={"defaultBackend": backend}))
     for item in objects:
         item["metadata"]["namespace"] = SHOP
     add(undo, *objects)
+
+
+@needs_traefik
+def test_single_slot_service_scales_up_and_down_behind_stock_traefik(
+    undo: ExitStack, tmp_path: Path, report: Report
+) -> None:
+    def set_scale(**overrides: int) -> None:
+        scale = {"max": 3, "wait": "300ms", "idle": "10s", "stabilization": "10s", **overrides}
+        add(undo, make_object("meshq.io/v1alpha1", "MeshService", "site", SHOP, spec={"scale": scale}))
+
+    def saturate() -> set[str]:
+        """Send slow requests from six concurrent clients, and return the pods that served them."""
+        with ThreadPoolExecutor(6) as pool:
+            batches = [pool.submit(outside.send_many, 10, f"{url}/work", method="POST") for _ in range(6)]
+        responses = [response for batch in batches for response in batch.result()]
+        assert [response for response in responses if response.status != 200] == []
+        return {response.json()["pod"] for response in responses}
+
+    url = f"http://traefik.{SHOP}"
+    service, deployment = make_app("site")
+    template = deployment["spec"]["template"]
+    template["metadata"]["annotations"] = {"meshq.io/app-concurrency": "1"}
+    # With or without the mesh, Traefik learns of a pod's end with a delay, and this app exits on SIGTERM.
+    template["spec"]["containers"][0]["lifecycle"] = {"preStop": {"exec": {"command": ["sleep", "5"]}}}
+    add(undo, service, deployment)
+    set_scale()
+    add_traefik(undo, tmp_path, "site", has_sidecar=False)
+    wait_for_rollouts(SHOP)
+    outside.wait_for_status(200, f"{url}/instant")
+    load = Load(outside, f"{url}/instant", kinds=("GET", "POST"))  # one replica is enough for these
+    undo.callback(load.stop)
+
+    wait_for(saturate, "three pods to serve requests", lambda pods: len(pods) == 3, TIMEOUT_SECONDS)
+    report(f"three replicas after {load.elapsed:.0f} s")
+    wait_for(lambda: len(list_pods(SHOP, "app=site")), "one replica", lambda count: count == 1, TIMEOUT_SECONDS)
+    report(f"one replica after {load.elapsed:.0f} s")
+
+    load.assert_no_failures(report)
+    set_scale(min=0)
+    wait_for(lambda: meshq("check"), "a warning about the Ingress", lambda output: f"Ingress {SHOP}/site" in output)
+
+
+@needs_traefik
+def test_client_behind_traefik_reaches_the_mesh_but_cannot_control_it(undo: ExitStack, tmp_path: Path) -> None:
+    add_traefik(undo, tmp_path, "orders", has_sidecar=True)
     wait_for_capture(f"http://traefik.{SHOP}/work", outside)
     headers = {"Prefer": "respond-async", "Meshq-Async": "1", "Meshq-Delay": "1h", "Meshq-Callback": "/fail-probes"}
 
