@@ -20,6 +20,7 @@ from meshq import __version__
 from meshq.core.blobs import parse_blob_url
 from meshq.core.names import Version
 from meshq.kube.detect import JOB_KINDS, NO_CONTEXT, DetectionContext, PreviousInjection, Workload
+from meshq.kube.resources import DEFAULT_RESOURCES, Resources, build_resources_field
 from meshq.kube.sidecar_config import (
     INJECT_METADATA_KEY,
     INJECTED_ANNOTATION,
@@ -70,8 +71,6 @@ PROBE_TIMEOUT_SECONDS = 5
 """The timeout of the sidecar's own probes. With the default of 1 s, a busy sidecar would make its pod unready."""
 SIDECAR_UID = 65532
 """The user and group of the sidecar's image."""
-DEFAULT_RESOURCES = {"sidecar-cpu-request": "50m", "sidecar-memory-request": "64Mi", "sidecar-memory-limit": "256Mi"}
-"""The CPU request covers 20 calls a second with a margin (docs/operate/index.md#size-the-sidecars)."""
 
 
 class SidecarDefaults(NamedTuple):
@@ -86,6 +85,8 @@ class SidecarDefaults(NamedTuple):
     """Whether an init container installs the rules of transparent capture, for which it needs NET_ADMIN."""
     is_strict: bool = False
     """Whether the namespace has `meshq.io/capture: strict`."""
+    resources: Resources = DEFAULT_RESOURCES
+    """The requests and limits of each injected container, unless the pod's annotations override them."""
 
 
 class InjectedPod(NamedTuple):
@@ -180,7 +181,7 @@ def inject(
     _validate_structure(template)
     _check_injectable(get_mapping(template, "spec"), workload, defaults)
     original_grace_seconds = _get_grace_seconds(template["spec"])
-    sidecar_config = resolve_sidecar_config(template, workload, original_grace_seconds, context)
+    sidecar_config = resolve_sidecar_config(template, workload, original_grace_seconds, context, defaults.resources)
     grace_seconds = sidecar_config.grace_seconds
     new_template, warnings = _with_sidecar(template, sidecar_config, defaults)
     warnings += [*sidecar_config.warnings, *find_ignored_config(template, sidecar_config)]
@@ -449,7 +450,7 @@ def _build_sidecar_container(
         "readinessProbe": _build_probe("/readyz/pod", period_seconds=5),
         "lifecycle": _build_lifecycle(spec, defaults),
         "securityContext": _build_security_context(spec),
-        "resources": _build_resources(options),
+        "resources": build_resources_field(sidecar_config.resources),
         "volumeMounts": [],
     }
 
@@ -488,15 +489,6 @@ def _build_security_context(spec: dict[str, Any]) -> dict[str, Any]:
     if get_mapping(spec, "securityContext").get("runAsUser") == 0:
         context |= {"runAsUser": SIDECAR_UID, "runAsGroup": SIDECAR_UID}
     return context
-
-
-def _build_resources(options: dict[str, str]) -> dict[str, dict[str, str]]:
-    amounts = DEFAULT_RESOURCES | options
-    requests = {"cpu": amounts["sidecar-cpu-request"], "memory": amounts["sidecar-memory-request"]}
-    limits = {"memory": amounts["sidecar-memory-limit"]}
-    if "sidecar-cpu-limit" in amounts:
-        limits["cpu"] = amounts["sidecar-cpu-limit"]
-    return {"requests": requests, "limits": limits}
 
 
 def _build_capture_container(sidecar: dict[str, Any]) -> dict[str, Any]:

@@ -5,7 +5,6 @@ same name (`MESHQ_APP_PORT`), and overrides the value detected from the pod and 
 """
 
 import math
-import re
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from typing import Any, NamedTuple
@@ -13,9 +12,9 @@ from urllib.parse import quote
 
 from meshq.core.grpc import HEALTH_PATH
 from meshq.core.registry.capture import CAPTURE_PORT
-from meshq.core.units import parse_size
 from meshq.kube import detect, ports
 from meshq.kube.detect import DetectionContext, Workload
+from meshq.kube.resources import DEFAULT_RESOURCES, Resources, override_resources, parse_quantity
 from meshq.settings import InvalidSettingsError, SettingError, Settings, load_settings
 from meshq.settings.ignored import find_ineffective_settings, find_misplaced_variables
 from meshq.settings.loader import SETTING_RULES
@@ -53,10 +52,12 @@ OPTION_ANNOTATIONS = {
         "A Secret whose keys become environment variables of the sidecar: the `AWS_*` credentials for `MESHQ_BLOB_URL`."
     ),
     "sidecar-image": "The sidecar's image. Default: `--image` of `meshq inject`, or the Helm value `sidecarImage`.",
-    "sidecar-cpu-request": "The sidecar's CPU request. Default: `50m`.",
-    "sidecar-cpu-limit": "The sidecar's CPU limit. Default: none, because throttling delays calls.",
-    "sidecar-memory-request": "The sidecar's memory request. Default: `64Mi`.",
-    "sidecar-memory-limit": "The sidecar's memory limit. Default: `256Mi`. `MESHQ_MAX_MEMORY` is set to half of it.",
+    "sidecar-cpu-request": "The sidecar's CPU request. Default: `50m`, or as in the Helm value `sidecarResources`.",
+    "sidecar-cpu-limit": "The sidecar's CPU limit. Default: none, or as in `sidecarResources`.",
+    "sidecar-memory-request": "The sidecar's memory request. Default: `64Mi`, or as in `sidecarResources`.",
+    "sidecar-memory-limit": (
+        "The sidecar's memory limit. Default: `256Mi`, or as in `sidecarResources`. `MESHQ_MAX_MEMORY` is half of it."
+    ),
 }
 """The annotations that configure injection itself instead of a sidecar setting, with their descriptions."""
 
@@ -84,6 +85,7 @@ class SidecarConfig(NamedTuple):
     settings: Settings
     injection_options: dict[str, str]
     """The values of the annotations in `OPTION_ANNOTATIONS`."""
+    resources: Resources
     warnings: list[str]
     """Warnings about the detected service name and port."""
     lacks_kubernetes_service: bool
@@ -122,7 +124,11 @@ def get_capture_choice(metadata: Mapping[str, Any]) -> str:
 
 
 def resolve_sidecar_config(
-    template: dict[str, Any], workload: Workload, grace_seconds: int, context: DetectionContext
+    template: dict[str, Any],
+    workload: Workload,
+    grace_seconds: int,
+    context: DetectionContext,
+    default_resources: Resources,
 ) -> SidecarConfig:
     """Combine the pod's annotations with the detected values, and validate them.
 
@@ -134,6 +140,7 @@ def resolve_sidecar_config(
     spec = template["spec"]
     labels = get_mapping(metadata, "labels")
     annotated_settings, options = _parse_annotations(get_mapping(metadata, "annotations"))
+    resources = override_resources(default_resources, options)
     app = detect.detect_app(template, workload, context)
     if not asks_for_mesh(template) and context.previous is None:
         _check_suitable(labels, app)
@@ -153,7 +160,7 @@ def resolve_sidecar_config(
         raw_settings |= _derive_port_settings(spec["containers"], port, grpc_port or port)
     if "app_port" in annotated_settings or "app_grpc_port" in annotated_settings:
         raw_settings["app_loopback"] = "true"
-    raw_settings |= _derive_pod_settings(spec, options, grace_seconds)
+    raw_settings |= _derive_pod_settings(spec, resources, grace_seconds)
     raw_settings |= annotated_settings
     is_drain_annotated = "drain_timeout" in annotated_settings
     settings, grace_seconds = _fit_shutdown_timeouts(raw_settings, grace_seconds, is_drain_annotated)
@@ -171,6 +178,7 @@ def resolve_sidecar_config(
         raw_settings=raw_settings,
         settings=settings,
         injection_options=options,
+        resources=resources,
         warnings=service_warnings + port_warnings + grpc_warnings,
         lacks_kubernetes_service=serves_calls and is_name_detected and not app.has_kubernetes_service,
         grace_seconds=grace_seconds,
@@ -207,11 +215,12 @@ def _derive_port_settings(containers: list[dict[str, Any]], port: ports.Port, gr
     return raw_settings
 
 
-def _derive_pod_settings(spec: dict[str, Any], options: dict[str, str], grace_seconds: int) -> dict[str, str]:
+def _derive_pod_settings(spec: dict[str, Any], resources: Resources, grace_seconds: int) -> dict[str, str]:
     """Return the settings that follow from the pod's grace period, memory limit and DNS configuration."""
     raw_settings = {"drain_timeout": f"{_get_drain_seconds(grace_seconds)}s"}
-    if "sidecar-memory-limit" in options:
-        raw_settings["max_memory"] = str(_parse_quantity(options["sidecar-memory-limit"]) // 2)
+    memory_limit = resources.get("limits.memory")
+    if memory_limit is not None and memory_limit != DEFAULT_RESOURCES["limits.memory"]:
+        raw_settings["max_memory"] = str(_parse_memory_limit(memory_limit) // 2)
     nameservers = get_mapping(spec, "dnsConfig").get("nameservers") or ()
     if "127.0.0.1" in nameservers:
         raw_settings["dns_port"] = "53"  # resolv.conf cannot specify a port
@@ -462,11 +471,12 @@ def env_var_name(name: str) -> str:
     return name.upper() if name.startswith("otel_") else f"MESHQ_{name.upper()}"
 
 
-def _parse_quantity(quantity: str) -> int:
-    """Parse a Kubernetes memory quantity such as `256Mi` into bytes."""
-    if not re.fullmatch(r"[0-9]{1,12}([KMG]i|[kMG])?", quantity):
-        raise InjectionError(f"annotation {ANNOTATION_PREFIX}sidecar-memory-limit: use a whole number such as 256Mi")
-    return parse_size(f"{quantity}B")
+def _parse_memory_limit(quantity: str) -> int:
+    """Return the limit in bytes. Only an annotation can be invalid, because the webhook validates its default."""
+    try:
+        return int(parse_quantity(quantity))
+    except ValueError as error:
+        raise InjectionError(f"annotation {ANNOTATION_PREFIX}sidecar-memory-limit: {error}") from error
 
 
 def get_mapping(parent: Mapping[str, Any], name: str, *nested_names: str) -> dict[str, Any]:

@@ -111,10 +111,7 @@ def uninstall(
     Without --prepare, the command does not access the cluster. With it, the command exits with 1 and prints no
     resources if the hook cannot run.
     """
-    from ruamel.yaml import YAML
-
-    documents = YAML(typ="safe").load_all(_render_manifests(namespace, profile, files, settings))
-    resources = [resource for resource in documents if resource and not _outlives_release(resource)]
+    resources = [item for item in render_objects(namespace, profile, files, settings) if not _outlives_release(item)]
     hook = next(resource for resource in resources if resource["metadata"]["name"] == UNINSTALL_HOOK)
     if prepare:
         _run_uninstall_hook(hook)
@@ -219,6 +216,16 @@ def generate_secrets(names: Annotated[list[str], typer.Argument(metavar="SECRET"
         typer.echo(f"Secret {name} {'created' if name in created_names else 'already exists'}")
 
 
+def render_objects(
+    namespace: str, profile: Profile | None, files: list[str] | None, settings: list[str] | None
+) -> list[dict[str, Any]]:
+    """Return the chart's objects, without the CRDs. Exit if Helm is missing or rejects the values."""
+    from ruamel.yaml import YAML
+
+    documents = YAML(typ="safe").load_all(_render_manifests(namespace, profile, files, settings))
+    return [document for document in documents if document]
+
+
 def _render_manifests(
     namespace: str,
     profile: Profile | None,
@@ -244,6 +251,9 @@ def webhook(
     port: Annotated[int, port_option()] = 9443,
     listen: Annotated[str, listen_option("Address to listen on.")] = "0.0.0.0",
     sidecar_image: ImageOption = None,
+    sidecar_resources: Annotated[
+        str | None, typer.Option(metavar="JSON", help="The `resources` field of the injected containers.")
+    ] = None,
     classic: ClassicOption = False,
     capture: CaptureOption = False,
     tls_cert: Annotated[
@@ -257,6 +267,14 @@ def webhook(
     if the pod or its namespace has the label meshq.io/inject=enabled. It makes the same changes as `meshq inject`. The
     server stops on SIGTERM.
     """
+    from meshq.kube.resources import parse_resources
+
+    defaults = _build_sidecar_options(sidecar_image, classic, capture)
+    if sidecar_resources is not None:
+        try:
+            defaults = defaults._replace(resources=parse_resources(sidecar_resources))
+        except ValueError as error:
+            raise typer.BadParameter(str(error), param_hint="--sidecar-resources") from error
     if (tls_cert is None) != (tls_key is None):
         raise typer.BadParameter("pass both --tls-cert and --tls-key, or neither", param_hint="--tls-cert")
     try:
@@ -264,7 +282,7 @@ def webhook(
 
         files = None if tls_cert is None or tls_key is None else serving_certificate.CertificateFiles(tls_cert, tls_key)
         with exit_on_invalid_settings():
-            webhook.run(listen, port, _build_sidecar_options(sidecar_image, classic, capture), files)
+            webhook.run(listen, port, defaults, files)
     except ModuleNotFoundError as error:
         exit_with_error(EXIT_INVALID_SETTINGS, describe_missing_package(error))
 

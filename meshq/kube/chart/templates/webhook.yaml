@@ -11,6 +11,7 @@ kind: ServiceAccount
           command: [meshq, webhook]
           args:
             - --sidecar-image={{ include "meshq.image" (dict "root" . "name" "meshq-sidecar" "override" .Values.sidecarImage) }}
+            - {{ .Values.sidecarResources | default dict | toJson | printf "--sidecar-resources=%s" | quote }}
             {{- if eq .Values.capture.mode "init" }}
             - --capture
             {{- end }}

@@ -1,0 +1,113 @@
+"""The requests and limits of the injected containers, and how to fit them to a namespace's LimitRanges."""
+
+import math
+import re
+from collections.abc import Mapping, Sequence
+from fractions import Fraction
+from typing import Any, Literal
+
+from pydantic import TypeAdapter
+
+Resources = Mapping[str, str]
+"""A container's quantities by their path in its `resources` field, such as `{"requests.cpu": "50m"}`."""
+
+DEFAULT_RESOURCES: Resources = {"requests.cpu": "50m", "requests.memory": "64Mi", "limits.memory": "256Mi"}
+"""The chart's `sidecarResources`. The CPU covers 20 calls a second (docs/operate/index.md#size-the-sidecars)."""
+MIN_MEMORY_LIMIT = "32Mi"
+"""Twice the minimum of `MESHQ_MAX_MEMORY`. With a lower default, the injection of every pod would fail."""
+RESOURCE_OPTIONS = {
+    "requests.cpu": "sidecar-cpu-request",
+    "requests.memory": "sidecar-memory-request",
+    "limits.cpu": "sidecar-cpu-limit",
+    "limits.memory": "sidecar-memory-limit",
+}
+"""The pod annotation that overrides each quantity, without its prefix."""
+
+_ResourcesField = dict[Literal["requests", "limits"], dict[str, str | int | float | None] | None]
+_DECIMAL_EXPONENTS = {"n": -9, "u": -6, "m": -3, "": 0, "k": 3, "M": 6, "G": 9, "T": 12, "P": 15, "E": 18}
+_BINARY_EXPONENTS = {"Ki": 10, "Mi": 20, "Gi": 30, "Ti": 40, "Pi": 50, "Ei": 60}
+_QUANTITY = re.compile(r"([0-9]{0,20}\.?[0-9]{1,20}(?:[eE][+-]?[0-9]{1,2})?)([KMGTPE]i|[numkMGTPE]?)")
+
+
+def parse_quantity(text: str) -> Fraction:
+    """Parse a Kubernetes quantity such as `50m` or `256Mi` into cores or bytes. Raises ValueError."""
+    match = _QUANTITY.fullmatch(text)
+    if not match:
+        raise ValueError(f"{text[:40]!r} is not a quantity such as 100m or 256Mi")
+    number, suffix = match.groups()
+    if suffix in _BINARY_EXPONENTS:
+        return Fraction(number) * Fraction(2) ** _BINARY_EXPONENTS[suffix]
+    return Fraction(number) * Fraction(10) ** _DECIMAL_EXPONENTS[suffix]
+
+
+def parse_resources(text: str) -> Resources:
+    """Parse a container's `resources` field from JSON, and omit its null values. Raises ValueError."""
+    field = TypeAdapter(_ResourcesField).validate_json(text)
+    resources = {}
+    for section, quantities in field.items():
+        for name, quantity in (quantities or {}).items():
+            if quantity is not None:
+                parse_quantity(str(quantity))
+                resources[f"{section}.{name}"] = str(quantity)
+    memory_limit = resources.get("limits.memory", MIN_MEMORY_LIMIT)
+    if parse_quantity(memory_limit) < parse_quantity(MIN_MEMORY_LIMIT):
+        raise ValueError(
+            f"the sidecar cannot run with a memory limit of {memory_limit}: raise sidecarResources.limits.memory"
+        )
+    return resources
+
+
+def build_resources_field(resources: Resources) -> dict[str, dict[str, str]]:
+    field: dict[str, dict[str, str]] = {}
+    for path, quantity in resources.items():
+        section, _, name = path.partition(".")
+        field.setdefault(section, {})[name] = quantity
+    return field
+
+
+def override_resources(resources: Resources, options: Mapping[str, str]) -> Resources:
+    """Apply a pod's annotations, given without their prefix."""
+    overrides = {path: options[option] for path, option in RESOURCE_OPTIONS.items() if option in options}
+    return {**resources, **overrides}
+
+
+def fit_resources(resources: Resources, rules: Sequence[Mapping[str, Any]]) -> Resources:
+    """Return the CPU and memory quantities that must change to satisfy `rules`, the `limits` of LimitRanges.
+
+    A ratio raises the request, because a lower limit would throttle or kill the container.
+
+    Raises:
+        ValueError: A quantity is invalid.
+    """
+    return _fit_resource(resources, rules, "cpu", unit="m") | _fit_resource(resources, rules, "memory", unit="Mi")
+
+
+def _fit_resource(resources: Resources, rules: Sequence[Mapping[str, Any]], name: str, unit: str) -> dict[str, str]:
+    def read(field: str) -> list[Fraction]:
+        return [parse_quantity(rule[field][name]) for rule in rules if name in rule.get(field, ())]
+
+    request_path = f"requests.{name}"
+    limit_path = f"limits.{name}"
+    limits = [parse_quantity(resources[limit_path])] if limit_path in resources else read("default")
+    old_request = parse_quantity(resources.get(request_path) or resources.get(limit_path) or "0")
+    request = max([old_request, *read("min")])
+    request = min([request, *read("max")])
+    changes = {}
+    if limits:
+        limit = max(limits[0], request)
+        limit = min([limit, *read("max")])
+        for ratio in read("maxLimitRequestRatio"):
+            request = max(request, limit / ratio)
+        if limit != limits[0]:
+            changes[limit_path] = _format_quantity(limit, unit)
+    if request != old_request:
+        changes[request_path] = _format_quantity(request, unit)
+    return changes
+
+
+def _format_quantity(amount: Fraction, unit: str) -> str:
+    count = amount / parse_quantity(f"1{unit}")
+    # A bound such as 200M is no whole number of MiB, and rounding it would violate its rule.
+    if count.denominator != 1 and amount % 10**6 == 0:
+        return f"{amount // 10**6}M"
+    return f"{math.ceil(count)}{unit}"
