@@ -13,8 +13,10 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
+from meshq.cli.injection_check import InjectionPlan, check_injection
 from meshq.cli.kubectl import (
     DEFAULT_NAMESPACE,
+    MAX_CONCURRENT_REQUESTS,
     REQUEST_TIMEOUT_SECONDS,
     WEBHOOK_PATH,
     Kubectl,
@@ -24,11 +26,10 @@ from meshq.cli.kubectl import (
 from meshq.core.diagnostics.findings import Finding
 from meshq.core.nested_json import parse_json
 from meshq.kube import checks
-from meshq.kube.checks import ClusterFacts, DryRunResult, KubeResource, PodQuery
+from meshq.kube.checks import DRY_RUN_POD, ClusterFacts, DryRunResult, KubeResource, PodQuery
 from meshq.kube.network_policy import NETWORK_POLICIES_PATH, check_app_ports
 from meshq.kube.sidecar_config import INJECT_METADATA_KEY, INJECTED_ANNOTATION, SERVICE_METADATA_KEY, get_mapping
 
-MAX_CONCURRENT_REQUESTS = 4
 MAX_READINESS_BYTES = 2**16
 API_SERVICE_PATH = "/apis/apiregistration.k8s.io/v1/apiservices/v1beta1.external.metrics.k8s.io"
 ACCESS_REVIEWS_PATH = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
@@ -44,25 +45,9 @@ PRIVILEGED_RESOURCES = (
     "mutatingwebhookconfigurations.admissionregistration.k8s.io",
 )
 """The resource types that `meshq install` creates and that an ordinary Kubernetes user may not be allowed to create."""
-DRY_RUN_POD = {
-    "apiVersion": "v1",
-    "kind": "Pod",
-    "metadata": {"generateName": "meshq-check-", "labels": {INJECT_METADATA_KEY: "enabled", "app": "meshq-check"}},
-    "spec": {
-        "securityContext": {"runAsNonRoot": True, "runAsUser": 65532, "seccompProfile": {"type": "RuntimeDefault"}},
-        "containers": [
-            {
-                "name": "app",
-                "image": "app",
-                "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
-            }
-        ],
-    },
-}
-"""The pod that `meshq check` creates in a dry run to test sidecar injection. It passes every Pod Security level."""
 
 
-def run_pre_install_checks(kubectl: Kubectl) -> Iterable[Finding]:
+def run_pre_install_checks(kubectl: Kubectl, plan: InjectionPlan) -> Iterable[Finding]:
     """Check whether meshq can be installed in the cluster.
 
     Raises:
@@ -87,6 +72,7 @@ def run_pre_install_checks(kubectl: Kubectl) -> Iterable[Finding]:
         findings += checks.check_api_service(api_service.result(), datetime.now(UTC))
     with suppress(KubectlError):
         findings += checks.check_dns(dns.result())
+    findings += check_injection(kubectl, plan)
     return findings
 
 
@@ -146,6 +132,7 @@ def run_post_install_checks(kubectl: Kubectl) -> Iterable[Finding]:
     findings = list(checks.check_cluster(facts, datetime.now(UTC)))
     network_policies = _get_result_if_allowed(network_policies_future)
     findings += check_app_ports(facts.mesh_services or (), facts.injected_pods, network_policies)
+    findings += check_injection(kubectl, plan=None)
     return findings
 
 

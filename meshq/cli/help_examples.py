@@ -15,7 +15,7 @@ EXAMPLES = {
         "call documents /convert -d @scan.pdf",
     ),
     "publish": ("publish payments.settled -d '{\"order\": 7}'", "publish -n shop payments.settled"),
-    "check": ("check", "check --pre"),
+    "check": ("check", "check --pre", "check --pre -n shop --set capture.mode=cni"),
     "dashboard": ("dashboard", "dashboard --port 8084 --no-open"),
     "services": ("services --watch", "services -n shop"),
     "instances": ("instances orders -o json", "instances orders.shop", "instances orders -A"),

@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 from meshq.core.nested_json import parse_json
 
+MAX_CONCURRENT_REQUESTS = 4
 REQUEST_TIMEOUT_SECONDS = 5
 """Timeout for one kubectl request."""
 PORT_FORWARD_TIMEOUT_SECONDS = 10
@@ -37,6 +38,12 @@ class KubectlError(OSError):
     @property
     def is_forbidden(self) -> bool:
         return "(Forbidden)" in str(self)
+
+    @property
+    def missing_permissions(self) -> list[str]:
+        """The operations that authorization denied, such as `create pods`. Admission also responds with Forbidden."""
+        denials = re.findall(r'cannot (\w+) resource "([^"]+)"', str(self))
+        return [f"{verb} {resource}" for verb, resource in denials]
 
 
 def get_current_context() -> str:
@@ -78,11 +85,19 @@ class Kubectl:
         command = ["kubectl", f"--context={self.context}", f"--request-timeout={REQUEST_TIMEOUT_SECONDS}s", *args]
         process = subprocess.run(command, check=False, input=stdin, capture_output=True, text=True)
         if process.returncode:
-            error_lines = process.stderr.strip().removeprefix("Error from server ").splitlines()
-            raise KubectlError(
-                error_lines[-1] if error_lines else f"kubectl exited with code {process.returncode} and no message"
-            )
+            message = _extract_error(process.stderr)
+            raise KubectlError(message or f"kubectl exited with code {process.returncode} and no message")
         return process.stdout
+
+
+def _extract_error(stderr: str) -> str:
+    """Return kubectl's error as one line, without the preceding warnings. A server's message can have several lines."""
+    server_error = re.search(
+        r"^(?:Error from server:? |(?=The [^\n]* is invalid))(.*)", stderr, re.MULTILINE | re.DOTALL
+    )
+    if server_error:
+        return " ".join(server_error[1].split())
+    return stderr.strip().rpartition("\n")[2]
 
 
 class PortForward:

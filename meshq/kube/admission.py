@@ -177,10 +177,14 @@ async def _choose_capture(
         warning = f"its calls are not captured, because the lookup of its namespace failed: {error!r:.200}"
         return without_rules, [warning]
 
-    metadata = namespaces[0] if namespaces else {}
+    return apply_namespace_labels(defaults, namespaces[0] if namespaces else {})
+
+
+def apply_namespace_labels(defaults: SidecarDefaults, metadata: dict[str, Any]) -> tuple[SidecarDefaults, list[str]]:
+    """Return `defaults` for the namespace with this metadata, and a warning if Pod Security prevents capture."""
     choice = get_capture_choice(metadata)
     if choice == "disabled":
-        return without_rules, []
+        return defaults._replace(installs_capture_rules=False), []
     defaults = defaults._replace(is_strict=choice == "strict")
     level = get_mapping(metadata, "labels").get(POD_SECURITY_LABEL, "privileged")
     if level == "privileged" or not defaults.installs_capture_rules:

@@ -40,6 +40,24 @@ SERVER_PORT_NAMES = {BROKER_NAME: "amqp", REDIS_NAME: "redis"}
 BROKER_REPLICAS = 3
 """The chart's default for `rabbitmq.replicas`."""
 CRASH_LOOP_REASON = "CrashLoopBackOff"
+WEBHOOK_NAME_SUFFIX = ".inject.meshq.io"
+"""The API server names the webhook in each error that the webhook causes."""
+DRY_RUN_POD: dict[str, Any] = {
+    "apiVersion": "v1",
+    "kind": "Pod",
+    "metadata": {"generateName": "meshq-check-", "labels": {INJECT_METADATA_KEY: "enabled", "app": "meshq-check"}},
+    "spec": {
+        "securityContext": {"runAsNonRoot": True, "runAsUser": 65532, "seccompProfile": {"type": "RuntimeDefault"}},
+        "containers": [
+            {
+                "name": "app",
+                "image": "app",
+                "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+            }
+        ],
+    },
+}
+"""The pod that `meshq check` creates in a dry run to test sidecar injection. It passes every Pod Security level."""
 
 KubeResource = Mapping[str, Any]
 """A Kubernetes resource, as JSON from the API server."""
@@ -313,6 +331,9 @@ def _check_webhook(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
     logs_command = f"kubectl -n {namespace} logs deployment/{name}"
     if facts.dry_run.sidecar_version:
         yield ok_finding(f"the webhook injects sidecar version {facts.dry_run.sidecar_version}")
+    elif facts.dry_run.error and WEBHOOK_NAME_SUFFIX not in facts.dry_run.error:
+        hint = f"the dry run of a pod in the namespace default failed: {facts.dry_run.error}"
+        yield Finding(CheckStatus.WARNING, "cannot check whether the webhook injects sidecars", hint)
     else:
         cause = facts.dry_run.error or "it does not respond"
         yield Finding(CheckStatus.FAILED, "the webhook does not inject sidecars", f"{cause}: {logs_command}")

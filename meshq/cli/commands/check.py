@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from meshq.cli import client
-from meshq.cli.commands.install import Profile
+from meshq.cli.commands.install import Profile, render_objects
 from meshq.cli.connect import CLUSTER_PREFIX, build_request, create_client, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_UNREACHABLE, exit_with_error
 from meshq.cli.options import reject_ineffective_options
@@ -19,6 +19,7 @@ from meshq.core.diagnostics.findings import CheckStatus, Finding
 from meshq.core.job_updates import WAITING_WITHOUT_REDIS
 
 if TYPE_CHECKING:
+    from meshq.cli.injection_check import InjectionPlan
     from meshq.control.checks import MeshSize
 
 SERVER_URL_VARIABLES = ("MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL")
@@ -37,6 +38,27 @@ def check(
     profile: Annotated[
         Profile | None, typer.Option(help="With --pre: the planned profile, which sizes the bundled RabbitMQ.")
     ] = None,
+    namespaces: Annotated[
+        list[str] | None,
+        typer.Option(
+            "-n",
+            "--namespace",
+            metavar="NAME",
+            help="With --pre: a namespace that you plan to label. Can be repeated. Default: all.",
+        ),
+    ] = None,
+    files: Annotated[
+        list[str] | None,
+        typer.Option(
+            "-f", "--values", metavar="FILE", help="With --pre: chart values for the injected pods. Can be repeated."
+        ),
+    ] = None,
+    settings: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--set", metavar="NAME=VALUE", help="With --pre: a chart value for the injected pods. Can be repeated."
+        ),
+    ] = None,
     output: FormatOption = OutputFormat.TABLE,
     control: ControlOption = None,
 ) -> None:
@@ -50,16 +72,25 @@ def check(
     MESHQ_BLOB_URL is. Each operation that meshq needs is tested on temporary queues, keys and objects, which is safe on
     a running mesh.
 
+    Server-side dry runs find the quotas, LimitRanges and admission rules that would reject injected pods: in the
+    labelled namespaces or, with --pre, in all. They use the installed chart values, or the defaults if meshq is not
+    installed. --values and --set replace the installed values, and need Helm.
+
     Exits with 1 if a check fails (×). Warnings (‼) do not affect the exit code.
     """
+    from meshq.cli.injection_check import InjectionPlan
+    from meshq.cli.kubectl import DEFAULT_NAMESPACE
     from meshq.control.checks import MeshSize
 
     if not pre:
         reject_ineffective_options("without --pre", {"--services": services, "--pods": pods, "--profile": profile})
+        reject_ineffective_options("without --pre", {"--namespace": namespaces, "--values": files, "--set": settings})
     if _has_server_urls():
         reject_ineffective_options("with your own servers", {"--profile": profile})
     planned_size = MeshSize(services or DEFAULT_PLANNED_SERVICES, pods or DEFAULT_PLANNED_PODS)
-    findings_by_group = _run_checks(control, planned_size, profile, pre=pre)
+    manifests = render_objects(DEFAULT_NAMESPACE, profile, files, settings) if files or settings else []
+    plan = InjectionPlan(namespaces or (), manifests)
+    findings_by_group = _run_checks(control, planned_size, profile, plan, pre=pre)
 
     statuses = {finding.status for findings in findings_by_group.values() for finding in findings}
     result = CheckStatus.FAILED if CheckStatus.FAILED in statuses else CheckStatus.OK
@@ -86,12 +117,12 @@ def _has_server_urls() -> bool:
 
 
 def _run_checks(
-    control: str | None, mesh_size: "MeshSize", profile: Profile | None, *, pre: bool
+    control: str | None, mesh_size: "MeshSize", profile: Profile | None, plan: "InjectionPlan", *, pre: bool
 ) -> dict[str, list[Finding]]:
     """Run the checks that apply, and return their findings by heading. A running mesh's size replaces `mesh_size`."""
     findings_by_group: dict[str, list[Finding]] = {}
     if context := _get_context_to_check(control):
-        findings_by_group["Kubernetes"] = _check_cluster(context, pre=pre)
+        findings_by_group["Kubernetes"] = _check_cluster(context, plan, pre=pre)
 
     if not pre:
         try:
@@ -132,12 +163,13 @@ def _check_bundled_broker(mesh_size: "MeshSize", profile: Profile | None) -> Fin
     return check_broker_memory(mesh_size, node_count=len(watermarks), watermark_bytes=min(watermarks))
 
 
-def _check_cluster(context: str, *, pre: bool) -> list[Finding]:
+def _check_cluster(context: str, plan: "InjectionPlan", *, pre: bool) -> list[Finding]:
     from meshq.cli import cluster_checks
     from meshq.cli.kubectl import Kubectl
 
-    run_checks = cluster_checks.run_pre_install_checks if pre else cluster_checks.run_post_install_checks
-    return _collect_findings(lambda: run_checks(Kubectl(context)))
+    if pre:
+        return _collect_findings(lambda: cluster_checks.run_pre_install_checks(Kubectl(context), plan))
+    return _collect_findings(lambda: cluster_checks.run_post_install_checks(Kubectl(context)))
 
 
 def _get_context_to_check(control: str | None) -> str:
@@ -227,7 +259,8 @@ def print_findings(group: str, findings: Iterable[Finding]) -> None:
     for finding in findings:
         typer.echo(fit_text(sanitize_text(finding.message), f"{finding.status.value} "))
         if finding.hint and finding.status is not CheckStatus.OK:
-            typer.echo(fit_text(sanitize_text(finding.hint), "    "))
+            for line in sanitize_text(finding.hint).splitlines():
+                typer.echo(fit_text(line, "    "))
         if finding.command:
             typer.echo(f"    {sanitize_text(finding.command)}")
     typer.echo()

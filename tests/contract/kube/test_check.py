@@ -1,7 +1,6 @@
 """`meshq check` on a real Kubernetes API server."""
 
 import json
-import os
 from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,13 +8,12 @@ from typing import Any
 
 import pytest
 import trustme
-from typer.testing import CliRunner
 
-from meshq.cli.main import app
 from meshq.kube.inject import inject
 from meshq.kube.pod import SidecarDefaults
+from tests.support.cluster_check import check
 from tests.support.servers import kubernetes
-from tests.support.servers.kubernetes import KubernetesCluster, require_executable
+from tests.support.servers.kubernetes import KubernetesCluster
 from tests.support.servers.processes import wait_for
 
 pytestmark = pytest.mark.kubernetes
@@ -37,22 +35,12 @@ def no_dev_mesh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name, raising=False)
 
 
-def check(kubeconfig: Path, *arguments: str) -> tuple[int, dict[str, str]]:
-    """Return the exit code and the Kubernetes findings, as a map from "status: message" to hint."""
-    path = f"{Path(str(require_executable('kubectl'))).parent}{os.pathsep}{os.environ['PATH']}"
-    result = CliRunner(env={"KUBECONFIG": str(kubeconfig), "PATH": path}).invoke(
-        app, ["check", *arguments, "-o", "json"]
-    )
-    rows = [row for row in json.loads(result.stdout) if row["group"] == "Kubernetes"]
-    return result.exit_code, {f"{row['status']}: {row['message']}": row["hint"] for row in rows}
-
-
 def test_pre_install_check_reports_version_permissions_dns_and_unreachable_cluster(
     dedicated_cluster: KubernetesCluster, tmp_path: Path
 ) -> None:
     version = json.loads(dedicated_cluster.kubectl("get", "--raw", "/version"))["gitVersion"]
     findings = check(dedicated_cluster.kubeconfig, "--pre")[1]
-    assert list(findings)[-2:] == [
+    assert list(findings)[-3:-1] == [
         "warning: the cluster has no default StorageClass",
         "warning: no DNS Service found in kube-system",
     ]
@@ -71,6 +59,7 @@ def test_pre_install_check_reports_version_permissions_dns_and_unreachable_clust
             "warning: the cluster has 0 schedulable nodes, but the bundled RabbitMQ needs 3",
             "good: the default StorageClass is disks",
             "good: the cluster's DNS is in kube-system",
+            "good: injected pods are admitted in default",
         ],
     )
 

@@ -100,6 +100,7 @@ def test_healthy_cluster_passes_every_check() -> None:
             "kubectl -n shop delete pod meshq-rabbitmq-1",
         ),
         ({"component_pods": [replica("x", "a")] * 2}, CheckStatus.WARNING, "2 of 2 x pods are on node a", "delete pod"),
+        ({"dry_run": DryRunResult("", "failed quota")}, CheckStatus.WARNING, "cannot check whether", "failed quota"),
         ({"api_service": with_conditions(Available="False")}, CheckStatus.FAILED, "APIService", "delete apiservice"),
         ({"mesh_services": [with_conditions(Ready="False")]}, CheckStatus.FAILED, "shop/orders is not", "the cause"),
         (
@@ -166,6 +167,15 @@ def test_killed_kubectl_raises_error_with_exit_code(tmp_path: Path, monkeypatch:
     program.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(KubectlError, match="kubectl exited with code -9"):
+        Kubectl("test").get("/version")
+
+
+def test_kubectl_error_has_every_line_of_a_rejection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    program = tmp_path / "kubectl"
+    program.write_text("#!/bin/sh\necho 'Warning: old\nError from server: denied:\n\nrule:\n  no root' >&2; exit 1\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(KubectlError, match=r"^denied: rule: no root$"):
         Kubectl("test").get("/version")
 
 

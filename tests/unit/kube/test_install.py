@@ -151,7 +151,7 @@ def test_only_the_production_profile_passes_the_memory_check_for_5000_pods(
 ) -> None:
     assert f"watermark.relative = {BROKER_MEMORY_WATERMARK}\n" in (CHART_DIR / "files" / "rabbitmq.conf").read_text()
     monkeypatch.setattr("meshq.cli.kubectl.get_current_context", lambda: "cluster")
-    monkeypatch.setattr("meshq.cli.cluster_checks.run_pre_install_checks", lambda _: [])
+    monkeypatch.setattr("meshq.cli.cluster_checks.run_pre_install_checks", lambda *_: [])
     result = CliRunner().invoke(app, f"check --pre --services=300 --pods=5000 {options}")
     assert "MB for 300 services" in result.stdout
     assert result.exit_code == exit_code
