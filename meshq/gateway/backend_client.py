@@ -207,6 +207,8 @@ def _is_captured_or_restricted(snapshot: Snapshot, service: str, numbers: Collec
         return True
     namespace = get_namespace(service)
     tables = [table for name, table in snapshot.capture_tables.items() if get_namespace(name) == namespace]
+    if not tables:  # only a table shows `defaultAccess` and `meshq policy`
+        return True
     for table in tables:
         denies_by_default = any(not caller.service and caller.callees is not None for caller in table.callers)
         if denies_by_default or service in table.policy_services:
