@@ -70,6 +70,7 @@ nav:
       - Mesh an existing app: mesh/index.md
       - Inject sidecars: mesh/inject-sidecars.md
       - Capture calls: mesh/capture-calls.md
+      - Ingress controllers: mesh/ingress-controllers.md
       - Request-reply calls: mesh/request-reply.md
       - Streams, WebSockets and gRPC: mesh/streaming.md
       - Versions and canaries: mesh/versions.md

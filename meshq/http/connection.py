@@ -92,7 +92,9 @@ class ConnectionOwner(Protocol):
 
     limits: Limits
     closing: bool
-    """Whether the server is shutting down, so that connections close after their next response."""
+    """Whether the server is shutting down."""
+    allows_keep_alive: bool
+    """If False, HTTP/1 connections close after their next response."""
 
     memory: MemoryBudget
     http2_factory: "Http2Factory | None"

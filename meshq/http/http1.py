@@ -665,10 +665,8 @@ class Http1Connection(HttpConnection):
             # The last pending response announces the close if no further request can follow: the server is shutting
             # down, the request body is unfinished, or the client has ended its input.
             if exchange.keep_alive and len(self._exchanges) == 1 and self._deferred_exchange is None:
-                exchange.keep_alive = not (
-                    self._server.closing
-                    or self._reader.stream is not None
-                    or (self._has_received_eof and not self._reader.buffered_bytes)
+                exchange.keep_alive = self._server.allows_keep_alive and not (
+                    self._reader.stream is not None or (self._has_received_eof and not self._reader.buffered_bytes)
                 )
             if response.stream is None:
                 if exchange.response_reservation is not None:

@@ -85,6 +85,7 @@ class Server:
         self._is_memory_check_scheduled = False
         self.http2_factory = http2_factory
         self.closing = False
+        self.allows_keep_alive = True
         self._listeners: list[PlainListener | Acceptor] = []
         self._max_connections = min(self.limits.max_connections, _get_open_file_limit() // 2)
         self._own_connections: dict[ManagedConnection | UpgradedConnection, None] = {}
@@ -194,6 +195,7 @@ class Server:
                 response with `Connection: close`; one that is still in transit afterwards is lost.
         """
         self.closing = True
+        self.allows_keep_alive = False
         self.stop_listening()
         for listener in self._listeners:
             await listener.close()
@@ -203,8 +205,7 @@ class Server:
                 if not isinstance(connection, Http1Connection):  # other protocols can announce the shutdown
                     connection.drain()
             await self._wait_all_closed(min(idle_grace, timeout))
-        for connection in list(self._own_connections):
-            connection.drain()
+        self.drain_connections()
         if not await self._wait_all_closed(deadline - self.now()):
             for connection in list(self._own_connections):
                 connection.abort()
@@ -212,6 +213,11 @@ class Server:
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
             self._sweep_timer = None
+
+    def drain_connections(self) -> None:
+        """Close the idle connections, and send GOAWAY on those with HTTP/2."""
+        for connection in list(self._own_connections):
+            connection.drain()
 
     async def _wait_all_closed(self, timeout: float) -> bool:
         self._all_closed_event.clear()

@@ -108,10 +108,16 @@ def _is_peer_local(sock: Any) -> bool:
 
 def get_original_destination(sock: Any) -> tuple[str, int] | None:
     """Return the address to which the client connected, or None if the connection was not redirected to loopback."""
+    with suppress(OSError):
+        if sock.getsockname()[0] in ("127.0.0.1", "::1"):
+            return read_original_destination(sock)
+    return None
+
+
+def read_original_destination(sock: Any) -> tuple[str, int] | None:
+    """Return the address to which the client connected, even without a redirect. None if it is unknown or loopback."""
     is_ipv6 = sock.family == socket.AF_INET6
     try:
-        if sock.getsockname()[0] not in ("127.0.0.1", "::1"):
-            return None
         raw = sock.getsockopt(
             socket.IPPROTO_IPV6 if is_ipv6 else socket.IPPROTO_IP, SO_ORIGINAL_DST, _SOCKADDR_IN6_BYTES
         )

@@ -244,6 +244,25 @@ def find_exposed_ports(template: Template, services: Iterable[KubeObject]) -> se
     return numbers
 
 
+def _find_direct_ports(templates: Iterable[Template], services: Sequence[KubeObject]) -> tuple[int, ...]:
+    """Return the HTTP and gRPC ports that Services expose, including headless ones, unless any of them objects."""
+    exposed = set[int]()
+    excluded = set[int]()
+    for template in templates:
+        labels = dict(template.labels)
+        for service in services:
+            if not service.get("selector") or not service["selector"].items() <= labels.items():
+                continue
+            # The users of `externalTrafficPolicy: Local` want the app to see each client's address.
+            is_excluded = service["choice"] in ("disabled", "strict") or service.get("externalTrafficPolicy") == "Local"
+            for port_spec in service.get("ports") or ():
+                if is_excluded:
+                    excluded.add(_find_pod_port(template, port_spec).number)
+                elif port_spec.get("protocol", "TCP") == "TCP" and not _check_pod_port(template, port_spec):
+                    exposed.add(_find_pod_port(template, port_spec).number)
+    return tuple(sorted(exposed - excluded)[:MAX_EXAMINED_ITEMS])
+
+
 def _get_target_port(port_spec: KubeObject) -> str:
     return str(port_spec.get("targetPort") or port_spec["port"])
 
@@ -398,6 +417,7 @@ class _TableBuilder:
                 reason=reason or ("opted-out" if choices == {"disabled"} else ""),
                 is_strict=self._namespace.is_strict or "strict" in choices,
                 callees=callees.get(service, callees.get("")),
+                direct_ports=() if reason else self._list_direct_ports(service, templates[service]),
             )
             if not row.reason:
                 open_ports = self._find_egress_ports(templates[service]) if templates[service] else default_ports
@@ -405,6 +425,10 @@ class _TableBuilder:
                     row = replace(row, reason="egress-policy", open_ports=open_ports[:MAX_CALLER_PORTS])
             rows.append(row)
         return tuple(rows)
+
+    def _list_direct_ports(self, service: str, templates: Sequence[Template]) -> tuple[int, ...]:
+        has_allow = service in self._namespace.access.restricted
+        return () if has_allow else _find_direct_ports(templates, self._namespace.services)
 
     def _find_egress_ports(self, templates: Sequence[Template]) -> OpenPorts:
         """Return the ports to which all these pods may send captured calls."""

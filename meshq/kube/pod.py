@@ -390,7 +390,7 @@ def _check_injectable(spec: dict[str, Any], workload: Workload, defaults: Sideca
 
 
 def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, kept_entries: list[str]) -> list[str]:
-    """Add preStop hooks that keep the app containers running until the sidecar has drained. Return any warnings."""
+    """Add preStop hooks that keep the app containers running until their jobs have ended. Return any warnings."""
     path = f"{DRAINED_PATH_PREFIX}{settings.drain_timeout:g}s"
     port = settings.admin_port
     warnings = []

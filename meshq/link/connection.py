@@ -247,6 +247,7 @@ class Link(asyncio.Protocol):
         self._max_body = max_body
         self._max_stream_body = max_stream_body
         self._streams = StreamMultiplexer(self._write, self._close_if_drained)
+        self._response_streams: set[BodyStream] = set()
         self._get_health = get_health
         self._memory = memory
         self._stream_filter = stream_filter
@@ -356,6 +357,12 @@ class Link(asyncio.Protocol):
     def pending_count(self) -> int:
         """The number of outbound requests that are queued or in flight, plus the number of open streams."""
         return len(self._in_flight_requests) + len(self._queued_requests) + len(self._streams)
+
+    @property
+    def has_open_requests(self) -> bool:
+        """Whether the peer has yet to complete its response to one of this endpoint's requests."""
+        is_streaming = any(not stream.is_closed for stream in self._response_streams)
+        return is_streaming or bool(self._in_flight_requests or self._queued_requests)
 
     def request(self, request: HttpRequest, timeout: float | None, on_done: ResponseCallback) -> Callable[[], None]:
         """Send a request like `interfaces.HttpClient`, and return a function that cancels it.
@@ -599,6 +606,8 @@ class Link(asyncio.Protocol):
             if response.stream is not None:
                 _check_stream_is_accepted(pending_request.request, response.stream)
                 self._streams.receive(frames.get_stream_id(frame), response.stream)
+                self._response_streams.add(response.stream)
+                response.stream.add_done_callback(self._response_streams.discard)
             elif len(response.body) > self._max_body:
                 detail = f"the response is over the limit of {self._max_body} bytes"
                 outcome = RequestFailure(FailureKind.TOO_LARGE, detail, response.status)

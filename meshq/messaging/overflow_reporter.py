@@ -23,6 +23,8 @@ class OverflowReporter:
     registry: Registry
     tasks: BackgroundTasks
     on_report: Callable[[], None] = noop
+    list_inbound_overflows: Callable[[], list[Overflow]] = list
+    """Returns the direct requests that wait for this sidecar's own app."""
     is_reporting: bool = field(default=False, init=False)
 
     def on_overflow(self) -> None:
@@ -32,7 +34,7 @@ class OverflowReporter:
 
     async def _report_until_empty(self) -> None:
         try:
-            while overflows := self.client.stats.list_overflows():
+            while overflows := self.client.stats.list_overflows() + self.list_inbound_overflows():
                 await self._report(overflows)
                 await asyncio.sleep(OVERFLOW_REPORT_SECONDS)
         finally:  # also at shutdown, which cancels this task

@@ -245,7 +245,7 @@ def describe_other_work(workload: Workload, mesh_stats: MeshStats, external_queu
         return "its instances have spooled messages to send"
     if any(any(report.retrying_counts.values()) for report in reports):
         return "messages are waiting for a retry"
-    if any(report.has_direct_traffic for report in reports):
+    if any(report.has_uncounted_traffic for report in reports):
         return "its app has traffic that meshq cannot count"
     return next((f"it consumes the external queue {name}" for name in external_queues), NO_OTHER_WORK)
 

@@ -234,7 +234,7 @@ class SampleBuilder:
             max_open=_mean_of_known([report.max_open for report in reports]),
             admission_reasons=frozenset(limit.reason for limit in admission_limits if limit),
             outlier_count=sum(limit.reason == AdmissionReason.OUTLIER for limit in admission_limits if limit),
-            has_direct_traffic=any(report.has_direct_traffic for report in reports),
+            has_uncounted_traffic=any(report.has_uncounted_traffic for report in reports),
         )
 
     def _add_queue_counts(

@@ -52,7 +52,7 @@ class ScalingSignal:
         The decision cannot adopt that count, which includes a rollout's surge replicas.
         """
         would_remove_replicas = (self.decision.desired or 0) < (self.sample.replicas or 0)
-        return self.decision.stale or (self.sample.has_direct_traffic and would_remove_replicas)
+        return self.decision.stale or (self.sample.has_uncounted_traffic and would_remove_replicas)
 
 
 class SignalSource(Protocol):

@@ -225,7 +225,7 @@ def _merge_samples(version_samples: Sequence[Sample], counters: Mapping[str, Any
         max_open=min((sample.max_open for sample in version_samples if sample.max_open), default=None),
         admission_reasons=frozenset(reason for sample in version_samples for reason in sample.admission_reasons),
         outlier_count=sum(sample.outlier_count for sample in version_samples),
-        has_direct_traffic=any(sample.has_direct_traffic for sample in version_samples),
+        has_uncounted_traffic=any(sample.has_uncounted_traffic for sample in version_samples),
     )
 
 

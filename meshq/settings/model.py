@@ -13,6 +13,7 @@ from meshq.core.delivery.timeouts import (
     DEFAULT_IDLE_TIMEOUT_SECONDS,
 )
 from meshq.core.names import EventAddress, Version
+from meshq.core.registry.capture import CAPTURE_PORT
 from meshq.core.registry.route_policy import RetryPolicy
 from meshq.core.selectors import Address
 from meshq.core.subscriptions.model import Subscription
@@ -309,6 +310,10 @@ class Settings:
     @property
     def max_concurrency(self) -> int:
         return min(self.app_concurrency or DEFAULT_APP_CONCURRENCY, self.max_open)
+
+    @property
+    def sidecar_ports(self) -> set[int]:
+        return {self.port, self.admin_port, self.dns_port, CAPTURE_PORT, *self.intercept, *self.host_ports}
 
     @property
     def max_open(self) -> int:

@@ -59,6 +59,7 @@ from meshq_sidecar.api.routes import AdminApi, ApiRouter
 from meshq_sidecar.api.services import ServicesApi
 from meshq_sidecar.api.status import SelfApi, SidecarStatus
 from meshq_sidecar.api.subscriptions import SubscriptionsApi
+from meshq_sidecar.capture.inbound import InboundCapture
 from meshq_sidecar.capture.listener import Capture
 from meshq_sidecar.drain import DrainController
 from meshq_sidecar.inbound.admission.controller import Admission
@@ -204,8 +205,8 @@ class Sidecar:
         self._exit_stack.push_async_callback(self._publish_unwritten)  # runs after the later components have closed
         self._init_outbound()
         self._init_dns()
-        self._init_backlog_tracking()
         self._init_inbound(rng)
+        self._init_backlog_tracking()
         self._init_subscriptions(rng)
         self._init_status()
         self._init_api(listeners)
@@ -333,8 +334,13 @@ class Sidecar:
     def _init_backlog_tracking(self) -> None:
         sender = self._sender
         client = self.caller.request_reply_client
+        direct = self._receiver.direct
         # The extra heartbeats keep the load report's count of expired calls as current as the overflow.
-        reporter = OverflowReporter(sender, client, self._registry, self._tasks, self.registration.request_sync)
+        reporter = OverflowReporter(
+            sender, client, self._registry, self._tasks, self.registration.request_sync, direct.list_overflows
+        )
+        direct.on_waiting = reporter.on_overflow
+        client.inbox.on_purged = direct.on_purged
         client.backlogs.on_overflow = reporter.on_overflow
         self._backlog_limiter = BacklogLimiter(sender, self._queue_depths.get, self._registry, reporter)
         sender.check_backlog = self._backlog_limiter
@@ -432,12 +438,13 @@ class Sidecar:
             has_durable_queues=settings.durable,
             has_ordered_queues=settings.ordered,
         )
+        self._inbound_capture = InboundCapture(settings, receiver.direct, self._memory, self.watcher, self._clock)
 
         def on_drain() -> None:
             self._broker.begin_drain()
             self._membership.state_machine.update(draining=True)
 
-        self._drain_controller = DrainController(receiver, self._tasks, on_drain, lambda: app.health.is_healthy)
+        self._drain_controller = DrainController(receiver, app, self._inbound_capture, self._tasks, on_drain)
 
     def _init_subscriptions(self, rng: Callable[[], float]) -> None:
         broker = self._broker
@@ -495,6 +502,7 @@ class Sidecar:
             clock=self._clock,
             peer_broker=self._broker,
             get_capture=lambda: self._capture,
+            inbound_capture=self._inbound_capture,
         )
 
     def _init_api(self, listeners: SidecarPorts | None) -> None:
@@ -601,6 +609,7 @@ class Sidecar:
             )
         if settings.namespace and isinstance(self._listeners, SidecarListeners):
             await self._capture.open()
+            await self._inbound_capture.open()
 
     async def _connect(self) -> None:
         """Connect to the store, the registry and the broker."""
@@ -717,6 +726,8 @@ class Sidecar:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self.settings.drain_timeout
         await self.drain_inbound()
+        await self._drain_controller.wait_for_hooks(max(0.0, deadline - loop.time()))
+        await self._inbound_capture.close(max(0.0, deadline - loop.time()))
         self._services_api.close()  # not earlier: a client that long-polls in a loop would start to spin
         self.requests_api.abort_event_streams()
         self._capture.release()
@@ -730,6 +741,7 @@ class Sidecar:
     async def stop(self) -> None:
         await run_with_timeout(self.registration.deregister(), DEREGISTER_TIMEOUT_SECONDS)
         self._capture.release()
+        await self._inbound_capture.close(timeout=0.0)
         has_calls = len(self.caller.request_reply_client) > 0
         await self._listeners.close(MIN_SHUTDOWN_GRACE_SECONDS if has_calls else IDLE_SHUTDOWN_GRACE_SECONDS)
         await self._capture.close()

@@ -2,11 +2,14 @@
 
 A drain is started by the app, an operator, a preStop hook or SIGTERM, and lasts until the process exits. The app can
 still make outbound calls, which it may need in order to finish.
+
+The app's preStop hook uses up its grace period, so it waits only for what the app cannot drain itself. The sidecar
+carries the remaining calls and streams until the app has ended them.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 from urllib.parse import parse_qsl
 
@@ -15,8 +18,11 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, SplitHeaders, json_response
 from meshq.core.units import parse_duration_ms
 from meshq.interfaces import HttpExchange
-from meshq.runtime.tasks import BackgroundTasks, wait_for_event
+from meshq.runtime.tasks import BackgroundTasks, run_with_timeout, wait_for_event
+from meshq_sidecar.capture.inbound import InboundCapture
+from meshq_sidecar.inbound.calls.call import InboundCall
 from meshq_sidecar.inbound.receiver import Receiver
+from meshq_sidecar.local_app import LocalApp
 
 logger = logging.getLogger(__name__)
 
@@ -28,11 +34,16 @@ PRESTOP_BEGIN_TIMEOUT_SECONDS = 8.0
 
 When a pod is deleted, the sidecar's own hook begins the drain at the same time. The margin is for a saturated node.
 """
+NEW_CALL_SECONDS = 2.0
+"""How long the hook waits for a call that has just started. The app may not have accepted or read it yet."""
+POLL_SECONDS = 0.05
 MAX_WAITING_PRESTOP_HOOKS = 16
 """Maximum number of concurrent `/drained` requests.
 
 Any pod can reach the admin port, and these requests must not use up the connections that health probes need.
 """
+
+Wait = Callable[[], Awaitable[object]]
 
 
 class DrainController:
@@ -40,26 +51,33 @@ class DrainController:
 
     Args:
         receiver: Holds the messages.
+        app: Provides the links and the app's health. An unhealthy app receives no messages.
+        inbound_capture: Holds the connections of clients outside the mesh.
         tasks: Runs the requests that wait for the drain.
         on_begin: Stops admission.
-        is_app_healthy: Returns whether the app passes its health probe. An unhealthy app receives no messages.
     """
 
     def __init__(
         self,
         receiver: Receiver,
+        app: LocalApp,
+        inbound_capture: InboundCapture,
         tasks: BackgroundTasks,
         on_begin: Callable[[], None],
-        is_app_healthy: Callable[[], bool],
     ) -> None:
         self._receiver = receiver
         self._on_begin = on_begin
-        self._is_app_healthy = is_app_healthy
+        self._app = app
+        self._inbound_capture = inbound_capture
+        self._begun_event = asyncio.Event()
         self._drained_event = asyncio.Event()
         self._tasks = tasks
         self._prestop_hook_tasks: dict[HttpExchange, asyncio.Task[Any]] = {}
         """Pending `/drained` requests, in arrival order."""
-        self.is_draining = False
+
+    @property
+    def is_draining(self) -> bool:
+        return self._begun_event.is_set()
 
     @property
     def in_flight(self) -> int:
@@ -68,9 +86,10 @@ class DrainController:
     def begin(self) -> None:
         if self.is_draining:
             return
-        self.is_draining = True
+        self._begun_event.set()
         logger.info("draining: stopped consuming, %d messages are in flight", self.in_flight)
         self._on_begin()
+        self._inbound_capture.begin_drain()
         if self._receiver.is_idle:
             self._drained_event.set()
         else:
@@ -79,6 +98,27 @@ class DrainController:
     async def _mark_drained_when_idle(self) -> None:
         await self._receiver.wait_until_idle()
         self._drained_event.set()
+
+    async def _wait_until_app_may_stop(self) -> None:
+        """Each hook waits anew, because the autoscaler drains a pod well before it deletes it."""
+        await self._inbound_capture.wait_for_endpoint_removal()
+        # Only the present calls count, so that direct requests that keep arriving cannot use up the grace period.
+        calls = {call for call, _ in self._receiver.list_calls()}
+        while self._needs_app(calls):  # noqa: ASYNC110 - events for these conditions would cost every request time
+            await asyncio.sleep(POLL_SECONDS)
+
+    def _needs_app(self, calls: set[InboundCall]) -> bool:
+        has_jobs_or_events = bool(self._receiver.admission.list_running())
+        return (
+            has_jobs_or_events
+            or self._app.links.has_open_requests
+            or self._receiver.is_any_new(calls, NEW_CALL_SECONDS)
+        )
+
+    async def wait_for_hooks(self, timeout_seconds: float) -> None:
+        """Keep a classic sidecar, which gets SIGTERM before its app, from ending the app's preStop hook early."""
+        if self._prestop_hook_tasks:
+            await asyncio.wait(self._prestop_hook_tasks.values(), timeout=timeout_seconds)
 
     async def run(self, timeout_seconds: float) -> None:
         """Begin the drain, and wait up to `timeout_seconds` for it."""
@@ -104,7 +144,7 @@ class DrainController:
 
     def handle_wait(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         """Respond once a drain has finished, without beginning one."""
-        self._respond_when_drained(exchange, begin_timeout_seconds=MAX_WAIT_SECONDS)
+        self._respond_after(exchange, self._drained_event.wait, begin_timeout_seconds=MAX_WAIT_SECONDS)
 
     def handle_prestop_hook(self, exchange: HttpExchange) -> None:
         """Handle `GET /drained` on the admin port, for the app container's preStop hook.
@@ -114,8 +154,9 @@ class DrainController:
 
         If too many requests are waiting, the oldest is rejected, so that other clients cannot lock out the hook.
         """
-        is_app_in_use = self.in_flight or self._is_app_healthy()
-        wait_task = self._respond_when_drained(exchange, PRESTOP_BEGIN_TIMEOUT_SECONDS if is_app_in_use else 0.0)
+        is_app_in_use = self.in_flight or self._app.health.is_healthy
+        begin_timeout_seconds = PRESTOP_BEGIN_TIMEOUT_SECONDS if is_app_in_use else 0.0
+        wait_task = self._respond_after(exchange, self._wait_until_app_may_stop, begin_timeout_seconds)
         if wait_task is None:
             return
         self._prestop_hook_tasks[exchange] = wait_task
@@ -129,8 +170,10 @@ class DrainController:
             )
             oldest_exchange.respond(Problem(Code.UNAVAILABLE, detail).as_response())
 
-    def _respond_when_drained(self, exchange: HttpExchange, begin_timeout_seconds: float) -> asyncio.Task[Any] | None:
-        """Respond with 200 once drained, or with 504 after the time in `?timeout=`.
+    def _respond_after(
+        self, exchange: HttpExchange, wait: Wait, begin_timeout_seconds: float
+    ) -> asyncio.Task[Any] | None:
+        """Respond with 200 once a drain has begun and `wait` has returned, or with 504 after the time in `?timeout=`.
 
         If no drain has begun after `begin_timeout_seconds`, the 504 is sent then.
 
@@ -145,20 +188,22 @@ class DrainController:
             exchange.respond(Problem(Code.BAD_REQUEST, f"timeout: {error}").as_response())
             return None
         wait_task = self._tasks.start(
-            self._wait_and_respond(exchange, min(timeout_seconds, MAX_WAIT_SECONDS), begin_timeout_seconds),
+            self._wait_and_respond(exchange, wait, min(timeout_seconds, MAX_WAIT_SECONDS), begin_timeout_seconds),
             "wait until drained",
         )
         exchange.on_disconnect(wait_task.cancel)
         return wait_task
 
     async def _wait_and_respond(
-        self, exchange: HttpExchange, timeout_seconds: float, begin_timeout_seconds: float
+        self, exchange: HttpExchange, wait: Wait, timeout_seconds: float, begin_timeout_seconds: float
     ) -> None:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_seconds
         first_wait_seconds = min(begin_timeout_seconds, timeout_seconds)
-        await self.wait(first_wait_seconds)
-        total_wait_seconds = timeout_seconds if self.is_draining else first_wait_seconds
-        if await self.wait(total_wait_seconds - first_wait_seconds):
-            exchange.respond(drain_response(200, in_flight=0, drained=True))
+        has_begun = await wait_for_event(self._begun_event, first_wait_seconds)
+        total_wait_seconds = timeout_seconds if has_begun else first_wait_seconds
+        if has_begun and await run_with_timeout(wait(), max(0.0, deadline - loop.time())):
+            exchange.respond(drain_response(200, self.in_flight, drained=self._drained_event.is_set()))
         else:
             detail = f"{self._describe_remaining_work()} after {total_wait_seconds:g} s"
             exchange.respond(Problem(Code.DEADLINE, detail, retryable=True).as_response())

@@ -4,6 +4,7 @@ The autoscaler takes RabbitMQ's count of unacknowledged messages as the work in 
 report includes two corrections (see `_add_broker_corrections`).
 """
 
+import math
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -14,10 +15,14 @@ from meshq.core.registry.load_reports import InboundStats, LoadReport, NotReadyS
 from meshq.core.registry.request_stats import StatsRecorder, encode_window
 from meshq.interfaces import Clock
 from meshq_sidecar.api.status import SidecarStatus
-from meshq_sidecar.capture.direct_traffic import DirectTraffic
+from meshq_sidecar.capture.inbound import InboundCapture
 from meshq_sidecar.capture.listener import Capture
+from meshq_sidecar.capture.uncounted_traffic import UncountedTraffic
 from meshq_sidecar.inbound.load_counters import InboundCounters
 from meshq_sidecar.peer_to_peer.broker import PeerBroker
+
+TRAFFIC_CHECK_SECONDS = 4.0
+"""Reading the socket tables takes milliseconds, which is too long for the extra heartbeats during an overload."""
 
 
 @dataclass
@@ -30,10 +35,15 @@ class LoadReporter:
     clock: Clock
     peer_broker: PeerBroker
     get_capture: Callable[[], Capture]
+    inbound_capture: InboundCapture
 
     def __post_init__(self) -> None:
         settings = self.status.settings
-        self._direct_traffic = DirectTraffic(settings.admin_port) if settings.app_port and settings.namespace else None
+        self._uncounted_traffic = (
+            UncountedTraffic(settings.admin_port) if settings.app_port and settings.namespace else None
+        )
+        self._has_direct_clients = False
+        self._next_traffic_check_at = -math.inf
 
     def build_report(self) -> LoadReport:
         status = self.status
@@ -60,8 +70,7 @@ class LoadReporter:
             peer_listener_problem=self.peer_broker.listener_problem or "",
             peer_caller_problems=self.peer_broker.caller_problems,
             has_app_exited=status.app.health.has_exited_recently,
-            # Reading the socket tables takes milliseconds, and matters only while the mesh has no work for the app.
-            has_direct_traffic=not load.in_flight and self._has_direct_traffic(),
+            has_uncounted_traffic=self._has_uncounted_traffic(),
         )
         return truncate_report(report)
 
@@ -84,7 +93,7 @@ class LoadReporter:
         for topic, stats in stats_by_topic.items():
             corrected = _add_broker_corrections(
                 stats,
-                pending_calls=receiver.calls.count_pending_calls(topic),
+                pending_calls=receiver.count_pending_calls(topic),
                 delayed_acks=receiver.calls.count_delayed_acks(topic),
                 parked_jobs=parked_counts[topic],
             )
@@ -92,9 +101,12 @@ class LoadReporter:
             stats_by_topic[topic] = replace(corrected, fast_path_rate=fast_path_rate)
         return {topic: stats for topic, stats in stats_by_topic.items() if stats != InboundStats()}
 
-    def _has_direct_traffic(self) -> bool:
-        """Return whether clients reach the app without the mesh."""
-        return self._direct_traffic is not None and self._direct_traffic.check(self.status.app.list_ports())
+    def _has_uncounted_traffic(self) -> bool:
+        now = self.clock.monotonic()
+        if self._uncounted_traffic is not None and now >= self._next_traffic_check_at:
+            self._next_traffic_check_at = now + TRAFFIC_CHECK_SECONDS
+            self._has_direct_clients = self._uncounted_traffic.check(self.status.app.list_ports())
+        return self._has_direct_clients or self.inbound_capture.has_uncounted_traffic
 
     def _get_not_ready_status(self) -> NotReadyStatus | None:
         checks = self.status.run_readiness_checks()

@@ -17,7 +17,6 @@ from urllib.parse import unquote
 from meshq.core.grpc import GRPC, HEALTH_PATH
 from meshq.core.names import format_host_port
 from meshq.core.protocol.message import Request
-from meshq.core.registry.capture import CAPTURE_PORT
 from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.http.address import LOCALHOST, Connect, HttpAddress, connect_to_first
@@ -122,7 +121,8 @@ class LocalApp:
         if uses_http2:
             return self._get_http2_client(listener)
         is_for_link = self._is_link_only and self.links.is_serving and listener.port == self._settings.app_port
-        return self.links if is_for_link else self._get_http1_client(listener)
+        # The handlers on a link have no port, so a client outside the mesh must not reach them.
+        return self.links if is_for_link and not request.is_direct else self._get_http1_client(listener)
 
     def on_connection_refused(self, request: Request) -> float:
         """Update the app's health after a refused connection, and return the seconds to wait before the requeue.
@@ -157,15 +157,8 @@ class LocalApp:
             for port in snapshot.captured_ports.values()
             if port.service == settings.service and port.may_use_mesh and port.selects(settings.instance, labels)
         }
-        sidecar_ports = {
-            settings.port,
-            settings.admin_port,
-            settings.dns_port,
-            *settings.intercept,
-            *settings.host_ports,
-        }
         # A remote caller must never reach the sidecar's own ports.
-        self._exposed_ports = target_ports - sidecar_ports - {_NO_PORT, CAPTURE_PORT}
+        self._exposed_ports = target_ports - settings.sidecar_ports - {_NO_PORT}
 
     def _find_listener(self, request: Request) -> _Listener:
         if not request.is_durable and request.call.target_port:

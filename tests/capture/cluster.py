@@ -1,8 +1,9 @@
-"""Runs a scenario against one server from three client pods, and compares the results.
+"""Runs a scenario against one server from four client pods, and compares the results.
 
 The sidecars are real processes without capabilities, with the environment that injection writes and the real nftables
-rules. `Cluster` stands in for the kubelet, and publishes the capture table as the controller does. Inbound connections
-are never redirected, so a client without a sidecar meets no sidecar at all, and is the control.
+rules. `Cluster` stands in for the kubelet, and publishes the capture table as the controller does. The servers have a
+scaling policy, so their sidecars admit the requests of `ingress_client`. `plain_client` uses their admin ports, as a
+monitoring host does. It therefore meets no sidecar at all, and is the control.
 """
 
 import asyncio
@@ -19,6 +20,8 @@ import yaml
 
 from meshq.backends import create_registry
 from meshq.core.registry.instances import InstanceState
+from meshq.core.registry.route_policy import Policy
+from meshq.core.scaling.model import ScalingPolicies
 from meshq.kube.capture import Namespace, build_table, select_service, to_pod
 from meshq.kube.inject import inject
 from meshq.kube.pod import SIDECAR_CONTAINER, SidecarDefaults
@@ -87,8 +90,8 @@ class Pod(Host):
         lines = self.run("curl", "-sSf", f"http://127.0.0.1:{DEFAULT_ADMIN_PORT}/metrics").splitlines()
         return sum(float(line.split()[-1]) for line in lines if line.startswith(DELIVERED_METRIC))
 
-    def wait_for_redirect(self, cluster_ip: str, port: int) -> None:
-        entry = f"{cluster_ip} . {port}"
+    def wait_for_redirect(self, ip: str, port: int) -> None:
+        entry = f"{ip} . {port}"
         wait_for(lambda: entry in self.run("nft", "-n", "list", "ruleset"), TIMEOUT_SECONDS, f"{self.name} has {entry}")
 
 
@@ -106,7 +109,12 @@ class Service(NamedTuple):
             scenario: Calls this Service from the given pod.
             uses_mesh: Whether the mesh must carry all its requests. Otherwise some must pass through.
         """
+        self.cluster.plain_client.curl(f"http://{self.pod.ip}:{DEFAULT_ADMIN_PORT}/livez")
         expected = scenario(self.cluster.plain_client)
+        delivered = self.pod.count_deliveries()
+        assert scenario(self.cluster.ingress_client) == expected
+        if uses_mesh:
+            wait_for(lambda: self.pod.count_deliveries() > delivered, TIMEOUT_SECONDS, "an admitted request")
         assert self._run(scenario, self.cluster.meshed_client, uses_mesh=uses_mesh) == expected
         assert self._run(scenario, self.cluster.brokerless_client, uses_mesh=False) == expected
         return expected
@@ -124,7 +132,7 @@ class Service(NamedTuple):
 
 
 class Cluster:
-    """One node with the three client pods. Closing `stack` stops everything."""
+    """One node with the four client pods. Closing `stack` stops everything."""
 
     def __init__(self, stack: ExitStack, folder: Path, broker_url: str, registry_url: str) -> None:
         self._stack = stack
@@ -139,6 +147,7 @@ class Cluster:
         self._node.expose(BROKER_PORT, _get_address(broker_url))
         self._node.expose(REGISTRY_PORT, _get_address(registry_url))
         self.plain_client = self._add_pod("plain")
+        self.ingress_client = self._add_pod("ingress")
         self.meshed_client = self._add_pod("meshed")
         self.brokerless_client = self._add_pod("brokerless")
         self._start_sidecar(self.meshed_client, BROKER_PORT)
@@ -164,6 +173,7 @@ class Cluster:
         wait_for(lambda: asyncio.run(self._publish_table(pod)), TIMEOUT_SECONDS, f"{pod.folder} is ready")
         for port in ports.values():
             pod.wait_for_port(port)
+            pod.wait_for_redirect(pod.ip, port)
             for client in (self.meshed_client, self.brokerless_client, pod):
                 client.wait_for_redirect(cluster_ip, port)
         return Service(self, cluster_ip, pod)
@@ -212,6 +222,8 @@ class Cluster:
             instances = snapshot.get_instances(f"{new_pod.name}_{NAMESPACE}")
             if not any(instance.state is InstanceState.READY for instance in instances):
                 return False
+            service = instances[0].service
+            await registry.put_policy(service, Policy(service=service, scale=ScalingPolicies()))
             services = [select_service(service) for service in self._service_objects]
             pods = [to_pod(pod) for pod in self._pod_objects]
             previous = snapshot.capture_tables.get(TABLE_NAME)

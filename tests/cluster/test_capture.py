@@ -219,8 +219,6 @@ def test_single_slot_service_scales_up_and_down_behind_stock_traefik(
     service, deployment = make_app("site")
     template = deployment["spec"]["template"]
     template["metadata"]["annotations"] = {"meshq.io/app-concurrency": "1"}
-    # With or without the mesh, Traefik learns of a pod's end with a delay, and this app exits on SIGTERM.
-    template["spec"]["containers"][0]["lifecycle"] = {"preStop": {"exec": {"command": ["sleep", "5"]}}}
     add(undo, service, deployment)
     set_scale()
     add_traefik(undo, tmp_path, "site", has_sidecar=False)

@@ -431,7 +431,8 @@ def _find_instance_problems(service: Record, version: Record) -> Iterator[MeshPr
         summary = f"{label} has traffic that meshq cannot count, so it is not scaled down."
         detail = _join_sentences(
             "Clients reach its app without passing through its sidecar, and their load adds no replicas",
-            "Send their requests through the gateway, or from a pod with a sidecar to a captured port",
+            "Restart its pods if those connections are older than its scaling policy",
+            "Otherwise, send the requests as plain HTTP or gRPC to a captured port, or through the gateway",
         )
         yield MeshProblem(f"uncounted-traffic:{subject}", WARNING, summary, detail, service=name, topic=topic)
     if topic and not any(other["topic"] == topic and "ready" in other["states"] for other in service["versions"]):

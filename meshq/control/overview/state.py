@@ -105,7 +105,7 @@ def _service_record(service: ServiceRecord, snapshot: Snapshot, stats: GoldenMet
             version["ejected"] = health.ejected_count
         if health.exited_count:
             version["exited"] = health.exited_count
-        if health.has_direct_traffic and snapshot.get_policy(service.name).scale is not None:
+        if health.has_uncounted_traffic and snapshot.get_policy(service.name).scale is not None:
             version["scaleDownBlocked"] = True
         if health.admission_reasons:
             version["admissionReasons"] = dict(health.admission_reasons)

@@ -136,7 +136,7 @@ class VersionHealth:
     """The number of instances that a caller has ejected as outliers."""
     exited_count: int = 0
     """The number of instances whose app's process has exited, and has not been back for a minute."""
-    has_direct_traffic: bool = False
+    has_uncounted_traffic: bool = False
     """Whether an app has traffic that its sidecar cannot count."""
     not_ready_statuses: set[NotReadyStatus] = field(default_factory=set)
     admission_reasons: Counter[str] = field(default_factory=Counter)
@@ -151,8 +151,8 @@ class VersionHealth:
             self.not_ready_statuses.add(report.not_ready_status)
         if report.has_app_exited and instance.state is not InstanceState.DRAINING:
             self.exited_count += 1
-        if report.has_direct_traffic and instance.state is not InstanceState.DRAINING:
-            self.has_direct_traffic = True
+        if report.has_uncounted_traffic and instance.state is not InstanceState.DRAINING:
+            self.has_uncounted_traffic = True
         if admission := get_admission_limit(instance.state, report):
             self.admission_reasons[admission.reason.value] += 1
         for topic, stats in report.inbound_stats.items():

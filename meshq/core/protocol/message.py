@@ -276,6 +276,11 @@ class Request(WireStruct, frozen=True, kw_only=True, tag="q"):
         return self.delivery.target_port != "" or self.delivery.protocol == GRPC
 
     @property
+    def is_direct(self) -> bool:
+        """Whether a client outside the mesh has sent the request to one of the pod's ports."""
+        return not self.caller and isinstance(self.delivery, CallOptions) and self.delivery.target_port != ""
+
+    @property
     def has_idempotency_key(self) -> bool:
         """Whether the request has an `Idempotency-Key` for the mesh. That of a captured call is for the app."""
         is_captured = isinstance(self.delivery, CallOptions) and self.delivery.target_port != ""

@@ -173,7 +173,7 @@ class PortEndpoints(Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class CaptureCaller(Struct, frozen=True, kw_only=True, array_like=True):
-    """How a mesh service captures its own calls."""
+    """How a mesh service captures its own calls, and the direct requests to its pods."""
 
     service: str = ""
     """Its identifier. "" stands for each service of the namespace that the table does not list."""
@@ -184,6 +184,8 @@ class CaptureCaller(Struct, frozen=True, kw_only=True, array_like=True):
     """The services that the access policy is known to let it call; None for all."""
     open_ports: OpenPorts = ()
     """The exceptions to the reason `egress-policy`: the ports that its NetworkPolicies let it reach on every pod."""
+    direct_ports: tuple[int, ...] = ()
+    """Its pods' HTTP and gRPC ports whose Services let the sidecar admit direct requests."""
 
     def get_reason(self, port: ServicePort) -> str:
         """Return `reason` if that applies to its calls to this port, or else ""."""

@@ -122,8 +122,8 @@ class LoadReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The instances that this caller has ejected as outliers, each as `<service identifier>/<instance id>`."""
     capture_problem: str = ""
     """Why its pod cannot capture calls: a key of `capture.REASONS`, or ""."""
-    has_direct_traffic: bool = False
-    """Whether clients reach its app without the mesh."""
+    has_uncounted_traffic: bool = False
+    """Whether clients reach its app without the sidecar counting their requests."""
     capture_stats: bytes = b""
     """Like `request_stats`, for the captured calls that did not use the mesh. Each series has a `CaptureKey`."""
     peer_listener_problem: str = ""

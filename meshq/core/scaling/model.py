@@ -148,7 +148,7 @@ class Sample:
     """Why ready instances take fewer messages than configured. It only explains a decision, and does not affect it."""
     outlier_count: int = 0
     """The ready instances that take no jobs or events, because they keep failing while their peers do not."""
-    has_direct_traffic: bool = False
+    has_uncounted_traffic: bool = False
     """Whether an app has traffic that its sidecar cannot count, so that the load is higher than this sample shows."""
 
     @property

@@ -151,6 +151,15 @@ def _may_be_ready_endpoint(port: ServicePort, instance: Instance) -> bool:
     return instance.id not in port.unready or instance.state in LIVE_STATES
 
 
+def list_direct_ports(snapshot: Snapshot, service: str, *, has_limit: bool) -> tuple[int, ...]:
+    """Return the ports on which a pod admits direct requests. `has_limit` is whether it sets MESHQ_APP_CONCURRENCY."""
+    row = snapshot.get_capture_caller(service)
+    policy = snapshot.get_policy(service)
+    if row is None or row.is_strict or policy.allow is not None:
+        return ()
+    return row.direct_ports if has_limit or policy.scale is not None else ()
+
+
 def find_reach(snapshot: Snapshot, port: ServicePort, is_silent: Callable[[Instance], bool]) -> Reach:
     """Compare the pods that Kubernetes reports with the instances that respond through the broker.
 

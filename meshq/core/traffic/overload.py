@@ -28,6 +28,11 @@ def has_started_late(waited_seconds: float, total_seconds: float) -> bool:
     return waited_seconds > LATE_FRACTION * total_seconds
 
 
+def is_patient(waited_seconds: float, timeout_seconds: float) -> bool:
+    """Return whether a call has outlasted the timeout of an overload, and so deserves its turn."""
+    return waited_seconds > (1 + TIMEOUT_TOLERANCE) * timeout_seconds
+
+
 class OverloadDetector:
     """The state of one waiting line. Times are monotonic, in seconds."""
 

@@ -86,6 +86,7 @@ class Inbox:
     def __init__(self, sender: Sender, calls: CallTable[PendingCall], balancer: Balancer) -> None:
         self.on_room: Callable[[Target, frames.Room], None] = noop
         """Receives an instance's offer of *room*: free capacity for a number of calls."""
+        self.on_purged: Callable[[str], None] = noop
         self.on_lookup: Callable[[Delivery], None] | None = None
         """Replies to route lookups: for this service, or for all in the control plane. It must be set before `open`."""
         self.external_calls: CallTable[AwaitedCall] = CallTable(sender.clock, sender.memory.outbound)
@@ -265,6 +266,7 @@ class Inbox:
         for call in self._calls:
             if call.holder is None and call.destination.queue == queue:
                 call.post(problems.PURGED)
+        self.on_purged(queue)
 
     def _on_call_frame(self, frame: frames.CallFrame) -> None:
         """Pass a frame to its call's stream, or else to the call itself.

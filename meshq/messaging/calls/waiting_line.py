@@ -11,7 +11,7 @@ from meshq.core.protocol.call import NORMAL_PRIORITY
 from meshq.core.protocol.frames import SPARE_PRIORITY
 from meshq.core.registry.route_policy import PreviewCondition
 from meshq.core.selectors import Selector
-from meshq.core.traffic.overload import TIMEOUT_TOLERANCE, OverloadDetector, has_started_late
+from meshq.core.traffic.overload import OverloadDetector, has_started_late, is_patient
 from meshq.messaging.calls.balancer import Assignment, Target
 from meshq.messaging.calls.pending import PendingCall
 
@@ -169,10 +169,9 @@ class WaitingLine:
 
 
 def _is_patient(call: PendingCall, timeout_seconds: float, now: float) -> bool:
-    """Return whether a call has outlasted the timeout of an overload, and so deserves its turn."""
     # A busy process removes expired calls late, which does not make them patient.
     waited_seconds = min(now - call.started_at, call.timeout_ms / 1000)
-    return waited_seconds > (1 + TIMEOUT_TOLERANCE) * timeout_seconds
+    return is_patient(waited_seconds, timeout_seconds)
 
 
 def _count_newer(calls: list[PendingCall], call: PendingCall) -> int:

@@ -528,7 +528,7 @@ def _scale_down(
     required_replicas: int,
     window: float,
 ) -> _NextCount:
-    if sample.has_direct_traffic:
+    if sample.has_uncounted_traffic:
         return _NextCount(current_replicas, limited_by="uncounted-traffic")
     if _is_idle(history, sample, policy, 0.0 if load is None else load.service_seconds):
         return _NextCount(required_replicas)

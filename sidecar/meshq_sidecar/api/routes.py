@@ -141,7 +141,7 @@ class AdminApi:
         run_startup_checks: Runs the checks of `/startupz`.
         run_pod_checks: Runs the checks of `/readyz/pod`.
         render_metrics: Renders the body of `/metrics`.
-        drained_handler: Handles `/drained`, which responds once the sidecar has drained. The app container's preStop hook
+        drained_handler: Handles `/drained`, which responds once the app may stop. The app container's preStop hook
             waits for it with an HTTP GET, because the app's image may have no suitable command.
         trace_handler: Handles `/trace/<id>`.
         tap_handler: Handles `/tap`.

@@ -12,10 +12,9 @@ The last two *pass through*: they bypass the mesh and its access rules. A `mesh_
 connections are always served as HTTP.
 """
 
-import asyncio
 import logging
 from collections.abc import Coroutine, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, cast
 
@@ -27,13 +26,14 @@ from meshq.http.connection import ClientContext, Diversion
 from meshq.http.pipe import Pipe, relay
 from meshq.http.request import RequestHead
 from meshq.http.server import Server
-from meshq.http.verbatim import forward_requests, is_http_response, needs_own_connection, starts_with_http
+from meshq.http.verbatim import forward_requests, needs_own_connection, starts_with_http
 from meshq.interfaces import HttpExchange
 from meshq.messaging.caller import Caller
-from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
+from meshq.runtime.tasks import BackgroundTasks
 from meshq.settings import Settings
 from meshq_sidecar.api.listeners import has_ipv6_loopback
 from meshq_sidecar.capture import rules
+from meshq_sidecar.capture.greeting import wait_for_greeting
 from meshq_sidecar.capture.redirects import Redirects
 from meshq_sidecar.capture.requests import CapturedRequests
 from meshq_sidecar.capture.stats import CaptureStats
@@ -43,10 +43,6 @@ logger = logging.getLogger(__name__)
 
 IDLE_TIMEOUT_SECONDS = 24 * 3600.0
 """The app's HTTP client does not know of the sidecar, so it must be the one that closes an idle connection."""
-GREETING_DELAY_SECONDS = 0.25
-"""How long a new connection is silent before the sidecar checks whether its server speaks first."""
-GREETING_TIMEOUT_SECONDS = 10.0
-"""How long it then waits for that server. An idle HTTP connection must not occupy a pod for longer."""
 TABLE_WAIT_SECONDS = 5.0
 """How long the app's start waits for the controller to list its service."""
 
@@ -137,7 +133,7 @@ class Capture:
             self._redirects.on_connection(endpoint)
             if not self._may_pass_through(endpoint):
                 self._serve_http(client, endpoint)
-            elif upstream := await self._wait_for_greeting(client, endpoint):
+            elif upstream := await wait_for_greeting(client, partial(self._requests.connect, endpoint), self._tasks):
                 await self._relay(client, upstream, endpoint)
             elif await starts_with_http(client) or not self._may_pass_through(endpoint):
                 self._serve_http(client, endpoint)
@@ -204,29 +200,6 @@ class Capture:
         self._requests.activate(self._requests.get_destination(endpoint).port)
         _, upstream = await self._requests.connect(endpoint, Pipe)
         return cast(Pipe, upstream)
-
-    async def _wait_for_greeting(self, client: Pipe, endpoint: Endpoint) -> Pipe | None:
-        """Return a connection to the destination if that speaks before the client does, as MySQL and SSH do."""
-        if await run_with_timeout(client.wait_readable(), GREETING_DELAY_SECONDS):
-            return None
-        greeting = self._tasks.start(self._read_greeting(endpoint), "wait for a greeting")
-        request = self._tasks.start(client.wait_readable(), "wait for a request")
-        try:
-            await asyncio.wait((greeting, request), return_when=asyncio.FIRST_COMPLETED)
-            return greeting.result() if greeting.done() else None
-        finally:
-            greeting.cancel()
-            request.cancel()
-
-    async def _read_greeting(self, endpoint: Endpoint) -> Pipe | None:
-        with suppress(OSError), ExitStack() as stack:
-            _, upstream = await self._requests.connect(endpoint, Pipe)
-            stack.callback(upstream.close)
-            await run_with_timeout(upstream.wait_readable(), GREETING_TIMEOUT_SECONDS)
-            if upstream.buffer and not is_http_response(upstream.buffer):
-                stack.pop_all()  # keeps the connection open
-                return cast(Pipe, upstream)
-        return None
 
     async def _relay(self, client: Pipe, upstream: Pipe, endpoint: Endpoint) -> None:
         self.stats.record_connection(endpoint, reason="other-protocol")

@@ -46,7 +46,8 @@ class Redirects:
         self._is_strict = is_strict
         self._has_snapshot = False
         self._destinations: dict[Endpoint, Destination] = {}
-        self._endpoints_in_rules: set[Endpoint] = set()
+        self._endpoints_in_rules: dict[Endpoint, bytes] = {}
+        """Each has the command that added it."""
         self._first_redirect_event = asyncio.Event()
         self._early_connections: set[rules.TcpSocket] = set()
         """The connections that were already open when their destination was added."""
@@ -115,20 +116,22 @@ class Redirects:
             if self._endpoints_in_rules:
                 await self._check_bypass(min(self._endpoints_in_rules))
             if self._early_connections:
-                self._early_connections &= _list_connections(self._endpoints_in_rules)
+                self._early_connections &= _list_connections(set(self._endpoints_in_rules))
             await asyncio.sleep(CHECK_INTERVAL_SECONDS)
 
     def _update_rules(self, endpoints: set[Endpoint]) -> None:
-        removed = self._endpoints_in_rules - endpoints
-        for endpoint in removed:
+        previous = set(self._endpoints_in_rules)
+        for endpoint in previous - endpoints:
             rules.send_to_rules(rules.REMOVE, endpoint)
-        missing = endpoints - self._endpoints_in_rules
-        if missing:
+            del self._endpoints_in_rules[endpoint]
+        if missing := endpoints - previous:
             self._early_connections |= _list_connections(missing)
-        # A destination cannot be added if the pod has no route to it. The next snapshot tries again.
-        added = {endpoint for endpoint in missing if rules.send_to_rules(rules.ADD, endpoint)}
-        self._endpoints_in_rules = (self._endpoints_in_rules - removed) | added
-        if added or removed:
+        for endpoint in endpoints:
+            command = rules.ADD_CLOSED if self.get_destination(endpoint).mesh_only else rules.ADD
+            # A destination cannot be added if the pod has no route to it. The next snapshot tries again.
+            if self._endpoints_in_rules.get(endpoint) != command and rules.send_to_rules(command, endpoint):
+                self._endpoints_in_rules[endpoint] = command
+        if self._endpoints_in_rules.keys() != previous:
             logger.info("capturing the calls to %d Service ports", len(self._endpoints_in_rules))
             self._first_redirect_event.set()
 

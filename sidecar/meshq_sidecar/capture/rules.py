@@ -24,12 +24,17 @@ from typing import Any, NamedTuple
 
 from meshq.core.registry.capture import CAPTURE_PORT, Endpoint
 from meshq.http.sockets import get_original_destination as get_original_destination  # noqa: PLC0414
+from meshq.http.sockets import read_original_destination as read_original_destination  # noqa: PLC0414
 from meshq.runtime.tasks import run_with_timeout
 
 ADD = b"meshq:+\n"
 """The command that starts to redirect new connections to the datagram's destination. `REMOVE` stops that."""
+ADD_CLOSED = b"meshq:!\n"
+"""Like `ADD`, but the connections are refused while the sidecar is down, instead of passing through."""
+ADD_INBOUND = b"meshq:i\n"
+"""Like `ADD`, for other hosts' connections to one of this pod's ports."""
 REMOVE = b"meshq:-\n"
-_IGNORE_HOST = b"meshq:m\n"
+_SET_ADMIN_PORT = b"meshq:m\n"
 _QUERY_RECENT_CONNECTION = b"meshq:?\n"
 SO_PRIORITY = 12
 """From asm-generic/socket.h."""
@@ -72,10 +77,9 @@ def had_recent_connection(local_port: int) -> bool:
     return send_to_rules(_QUERY_RECENT_CONNECTION, ("127.0.0.1", local_port))
 
 
-def ignore_connections_from(address: str) -> None:
-    """Exclude a host's future connections from `had_recent_connection`."""
-    unused_port = 1
-    send_to_rules(_IGNORE_HOST, (address, unused_port))
+def set_admin_port(port: int) -> bool:
+    """Exempt the hosts that use this port from `ADD_INBOUND` and `had_recent_connection`. False without the rules."""
+    return send_to_rules(_SET_ADMIN_PORT, ("127.0.0.1", port))
 
 
 async def connect_directly(

@@ -254,7 +254,7 @@ class AppClient:
         # The sender's sidecar already filtered the headers, but any client with publish permission can craft a message.
         parsed_headers = split_headers(request.headers)
         headers = parsed_headers.headers
-        if self._host_override:
+        if self._host_override and not request.is_direct:
             headers = _without_header(headers, b"host")
             mesh_headers.append((b"Host", self._host_override))
         if request.prefix:

@@ -73,6 +73,10 @@ class LinkPool:
             return False
         return any(link.peer_hello is not None and link.peer_hello.port for link in self._serving_links)
 
+    @property
+    def has_open_requests(self) -> bool:
+        return any(link.has_open_requests for link in self._links)
+
     def __len__(self) -> int:
         return len(self._links)
 

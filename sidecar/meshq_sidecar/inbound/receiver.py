@@ -1,19 +1,23 @@
 """The inbound side as the rest of the sidecar sees it.
 
-It combines two paths to the app: `CallReceiver` for request-reply calls, and `DurableConsumers` for jobs, events and
-job results. `Admission` divides the app's capacity between them.
+It combines three paths to the app: `CallReceiver` for request-reply calls, `DirectRequests` for clients outside the
+mesh, and `DurableConsumers` for jobs, events and job results. `Admission` divides the app's capacity between them.
 """
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 from meshq.core.jobs import Progress
+from meshq.core.names import topic_name
 from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import Instance, Snapshot
 from meshq.messaging.calls.holder import Holder
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.settings import Settings
+from meshq_sidecar.inbound.calls.call import InboundCall
+from meshq_sidecar.inbound.calls.direct import DirectRequests
 from meshq_sidecar.inbound.calls.receiver import CallReceiver
 from meshq_sidecar.inbound.consumers import DurableConsumers
 from meshq_sidecar.inbound.context import InboundContext
@@ -21,6 +25,7 @@ from meshq_sidecar.inbound.held.election import DispatcherElection
 from meshq_sidecar.inbound.layers.bodies import StoredBodies
 from meshq_sidecar.inbound.layers.jobs import JobTracker
 from meshq_sidecar.inbound.layers.limits import JobLimiter
+from meshq_sidecar.inbound.message import Message
 from meshq_sidecar.inbound.parents import Parents
 from meshq_sidecar.inbound.results import ResultWriter
 from meshq_sidecar.inbound.stacks import build_call_stack, build_stack
@@ -59,6 +64,7 @@ class Receiver:
         self._limiter = JobLimiter(context, self.jobs, self.dispatcher)
         self.parents = Parents(context, self.jobs, self._limiter, settings.result_ttl)
         self.calls = CallReceiver(context, holder, topics, build_call_stack(context, self._list_running_calls))
+        self.direct = DirectRequests(context, topic_name(settings.service, settings.service_version.major))
         bodies = StoredBodies(context, claim_check, settings.max_stream_body)
         results = ResultWriter(context, claim_check, settings.result_ttl)
         build_queue_stack = partial(build_stack, context, self.jobs, self._limiter, bodies)
@@ -95,8 +101,20 @@ class Receiver:
     def list_running_requests(self) -> list[Request]:
         return self._list_running_calls() + [slot.message.request for slot in self.admission.list_running()]
 
+    def list_calls(self) -> Iterator[tuple[InboundCall, Message]]:
+        return chain(self.calls.list_calls(), self.direct.list_calls())
+
+    def count_pending_calls(self, topic: str) -> int:
+        return self.calls.count_pending_calls(topic) + self.direct.count_pending_calls(topic)
+
+    def is_any_new(self, calls: Container[InboundCall], seconds: float) -> bool:
+        """Return whether one of these calls has not started, or has awaited its response for less than `seconds`."""
+        cutoff = self._context.clock.monotonic() - seconds
+        starts = [call.started_at for call, _ in self.list_calls() if call in calls and call.response_stream is None]
+        return any(started_at is None or started_at > cutoff for started_at in starts)
+
     def _list_running_calls(self) -> list[Request]:
-        return [message.request for call, message in self.calls.list_calls() if call.started_at is not None]
+        return [message.request for call, message in self.list_calls() if call.started_at is not None]
 
     def awaits_response(self, message_id: str) -> bool:
         """Return whether the app is processing a message with this ID that has not been cancelled."""
@@ -106,7 +124,7 @@ class Receiver:
     def on_progress(self, message_id: str, progress: Progress) -> None:
         """Record a running message's progress, and restart its timeout unless a user has configured that."""
         self.jobs.on_progress(message_id, progress)
-        attempts = [(message, call.started_at) for call, message in self.calls.list_calls()]
+        attempts = [(message, call.started_at) for call, message in self.list_calls()]
         attempts += [(slot.message, slot.started_at) for slot in self.admission.list_running()]
         for message, started_at in attempts:
             if message.request.id != message_id or started_at is None:
@@ -115,7 +133,7 @@ class Receiver:
                 self.admission.get_attempt_timeout(message, started_at).restart(self._context.clock.monotonic())
 
     def list_messages(self) -> Iterator[LocalMessage]:
-        for call, message in self.calls.list_calls():
+        for call, message in self.list_calls():
             since = call.started_at or message.received_at
             is_running = call.started_at is not None
             is_uploading = message.body_stream is not None and message.body_stream.is_started
@@ -141,6 +159,7 @@ class Receiver:
 
     async def close(self) -> None:
         await self.calls.close()
+        await self.direct.close()
         await self.consumers.close()
         await self.jobs.close()
         await self._context.checkpoints.close()

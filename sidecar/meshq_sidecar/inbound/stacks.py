@@ -61,6 +61,18 @@ def build_call_stack(context: InboundContext, list_running: Callable[[], list[Re
     )
 
 
+def build_direct_stack(context: InboundContext, wait_for_slot: Layer[Message, Attempt]) -> Serve:
+    """Return the stack for requests from outside the mesh. They have no identity, and are never retried."""
+    return stack(
+        partial(observe, context),
+        wait_for_slot,
+        partial(calls.admit, context),
+        partial(calls.measure, context),
+        partial(trace, context.tracer) if context.tracer else None,
+        to=context.app_client.deliver,
+    )
+
+
 def build_stack(
     context: InboundContext, jobs: JobTracker, limiter: JobLimiter, bodies: StoredBodies, source: QueueSource
 ) -> Serve:

@@ -188,7 +188,7 @@ class Telemetry:
             failure = _describe_outcome_or_decision(outcome, result)
         series = InboundKey(topic=record.source.topic, caller=record.sender.name, event=request.event)
         stats = self._stats.get_series(series, now)
-        if has_waiting_caller:
+        if has_waiting_caller and not request.is_direct:
             _count_call_path(stats, record)
         if outcome is not None:
             add_sample(stats.processing, record.duration_seconds)

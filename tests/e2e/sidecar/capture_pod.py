@@ -11,6 +11,7 @@ import sys
 import threading
 import urllib.error
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -18,7 +19,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from meshq.core.registry.capture import CaptureCaller, CaptureTable, ServicePort
-from meshq_sidecar.capture.direct_traffic import DirectTraffic
+from meshq_sidecar.capture.uncounted_traffic import UncountedTraffic
 from tests.support import ROOT
 from tests.support.processes import embedded_mesh
 from tests.support.processes.pods import WAIT_TIMEOUT_SECONDS, environment
@@ -36,11 +37,13 @@ ORDERS = ServicePort(
     ready=frozenset(["orders-1"]),
 )
 UNREACHABLE = replace(ORDERS, port=7070, service="billing_shop")
+STRICT = replace(ORDERS, port=6060, is_strict=True)
 URLS = {
     "IPv4": f"http://{V4}:8080/",
     "IPv6": f"http://[{V6}]:8080/",
     "IPv4-mapped": f"http://[::ffff:{V4}]:8080/",
     "passthrough": f"http://[{V6}]:7070/",
+    "strict": f"http://{V4}:6060/",
     "other port": f"http://{V4}:9090/",
     "other address": f"http://{OTHER}:8080/",
 }
@@ -52,7 +55,7 @@ def serve(port):
             with server.accept()[0] as client:
                 client.recv(4096)
                 client.sendall(b"HTTP/1.0 200 OK\\r\\n\\r\\n")
-for port in (7070, 8080, 9090):
+for port in (6060, 7070, 8080, 9090):
     threading.Thread(target=serve, args=(port,)).start()
 """
 
@@ -97,9 +100,9 @@ def start_cluster_network(stack: ExitStack) -> list[str]:
     return enter
 
 
-def detect_direct_traffic(enter: list[str]) -> list[bool]:
+def detect_uncounted_traffic(enter: list[str]) -> list[bool]:
     """Return what is detected after the sidecar's calls, a host's probes of both containers, and another's connection."""
-    traffic = DirectTraffic(3701)
+    traffic = UncountedTraffic(3701)
 
     def connect(source: str, port: int, then: str) -> bool:
         code = f"import socket; s = socket.create_connection(('{POD_IP}', {port}), None, ('{source}', 0)); {then}"
@@ -124,7 +127,7 @@ def main(folder: Path) -> None:
         command = embedded_mesh.command(
             {"MESHQ_SERVICE": "app", "MESHQ_NAMESPACE": "shop"},
             {"MESHQ_SERVICE": "orders", "MESHQ_NAMESPACE": "shop", "MESHQ_INSTANCE": "orders-1", **ports},
-            capture=CaptureTable(ports=(ORDERS, UNREACHABLE), callers=(CaptureCaller(service="app_shop"),)),
+            capture=CaptureTable(ports=(ORDERS, UNREACHABLE, STRICT), callers=(CaptureCaller(service="app_shop"),)),
         )
         sidecars = ServerProcess(["setpriv", "--bounding-set=-all", *command], folder / "log", environment({}))
         results: dict[str, object] = {"before": wait_for_route("direct")}
@@ -132,9 +135,10 @@ def main(folder: Path) -> None:
         stack.callback(sidecars.stop)
         results["running"] = wait_for_route("mesh")
         results["own port"] = get("http://127.0.0.1:3603/")
-        results["direct traffic"] = detect_direct_traffic(enter)
+        results["direct traffic"] = detect_uncounted_traffic(enter)
         sidecars.kill()
-        results["killed"] = wait_for_route("ConnectionRefusedError")
+        with ThreadPoolExecutor(len(URLS)) as pool:  # all of them meet the closed port
+            results["killed"] = dict(zip(URLS, pool.map(get, URLS.values()), strict=True))
         sidecars.start()
         results["restarted"] = wait_for_route("mesh")
         sidecars.stop()

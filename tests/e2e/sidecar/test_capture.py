@@ -24,12 +24,13 @@ def test_only_the_services_port_is_captured_and_only_while_the_sidecar_runs(tmp_
     process = in_namespaces(sys.executable, "-m", "tests.e2e.sidecar.capture_pod", str(tmp_path))
     assert process.returncode == 0, process.stderr + (tmp_path / "log").read_text()
 
-    def expect(route: str) -> dict[str, str]:
+    def expect(route: str, strict: str = "") -> dict[str, str]:
         return {
             "IPv4": route,
             "IPv6": route,
             "IPv4-mapped": route,
             "passthrough": route.replace("mesh", "direct"),
+            "strict": strict or route,
             "other port": "direct",
             "other address": "direct",
         }
@@ -39,9 +40,9 @@ def test_only_the_services_port_is_captured_and_only_while_the_sidecar_runs(tmp_
         "running": expect("mesh"),
         "own port": "misdirected",
         "direct traffic": [False, False, False, True],
-        "killed": expect("ConnectionRefusedError"),
+        "killed": expect("direct", strict="ConnectionRefusedError"),
         "restarted": expect("mesh"),
-        "stopped": expect("direct"),
+        "stopped": expect("direct", strict="ConnectionRefusedError"),
     }
 
 

@@ -15,6 +15,8 @@ from tests.support.harness import App, Harness, Pod
 from tests.support.harness.http import Response, fetch
 
 CLUSTER_IP = "10.96.0.7"
+FROM_OUTSIDE = "outside-"
+"""Before a pod's IP, it makes a connection arrive from another host."""
 ORDERS = ServicePort(
     name="orders",
     port=8080,
@@ -39,6 +41,7 @@ class CaptureRules:
         self, monkeypatch: pytest.MonkeyPatch, resolve: Callable[[Endpoint], Endpoint] = lambda endpoint: endpoint
     ) -> None:
         self.captured: set[Endpoint] = set()
+        self.inbound: set[Endpoint] = set()
         self.has_rules = False
         self.is_bypassed = False
         destinations = deque[Endpoint]()
@@ -46,24 +49,34 @@ class CaptureRules:
         connect = loop.create_connection
 
         async def redirect(make_protocol: Any, host: Any = None, port: Any = None, **options: Any) -> Any:
-            if (host, port) not in self.captured or self.is_bypassed:
+            is_inbound = str(host).startswith(FROM_OUTSIDE)
+            if is_inbound:
+                host = host.removeprefix(FROM_OUTSIDE)
+            if (host, port) not in (self.inbound if is_inbound else self.captured) or self.is_bypassed:
                 return await connect(make_protocol, *resolve((host, port)), **options)
 
             def make_redirected_protocol() -> Any:
                 destinations.append((host, port))
                 return make_protocol()
 
-            return await connect(make_redirected_protocol, "127.0.0.1", CAPTURE_PORT, **options)
+            return await connect(make_redirected_protocol, host if is_inbound else "127.0.0.1", CAPTURE_PORT, **options)
 
         monkeypatch.setattr(loop, "create_connection", redirect)
         monkeypatch.setattr(rules, "send_to_rules", self._send_to_rules)
         monkeypatch.setattr(rules, "get_original_destination", lambda _: destinations.popleft())
+        monkeypatch.setattr(rules, "read_original_destination", lambda _: destinations.popleft())
         monkeypatch.setattr(
             rules, "connect_directly", lambda endpoint, _, factory: connect(factory, *resolve(endpoint))
         )
 
     def _send_to_rules(self, command: bytes, endpoint: Endpoint) -> bool:
-        (self.captured.add if command == rules.ADD else self.captured.discard)(endpoint)
+        if command in (rules.ADD, rules.ADD_CLOSED):
+            self.captured.add(endpoint)
+        elif command == rules.ADD_INBOUND:
+            self.inbound.add(endpoint)
+        elif command == rules.REMOVE:
+            self.captured.discard(endpoint)
+            self.inbound.discard(endpoint)
         return self.has_rules
 
 

@@ -388,7 +388,6 @@ class Harness:
                 patch.setattr(random, "_urandom", os.urandom)  # the source of the module `secrets`
                 patch.setattr(rules, "SOCKET_TABLES", ())  # the machine's sockets are not the pod's
                 patch.setattr(rules, "had_recent_connection", lambda _: False)
-                patch.setattr(rules, "ignore_connections_from", lambda _: None)
             patch.setattr(meshq_sidecar.app, "read_nameservers", tuple)
             replace_missing_tls(patch)
             recorder = logging.Handler()

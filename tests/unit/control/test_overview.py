@@ -181,7 +181,7 @@ def test_outside_clients_matter_only_with_a_scaling_policy(
         policies={"shop": Policy("shop", scale=scale)},
         capture_tables={f"{TABLE_PREFIX}a_web": table},
     )
-    report = InstanceReport(service="shop", instance="s-1", at_ms=0, report=LoadReport(has_direct_traffic=True))
+    report = InstanceReport(service="shop", instance="s-1", at_ms=0, report=LoadReport(has_uncounted_traffic=True))
     stats = GoldenMetrics(snapshot, [report], 0, StatsWindow(seconds=0, series={}))
 
     overview = build_overview(_overview([])["mesh"]["mesh"], snapshot, [], stats, [])

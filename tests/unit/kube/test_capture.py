@@ -356,3 +356,24 @@ def test_namespace_that_would_stall_the_controller_is_not_captured() -> None:
 def test_unknown_port_of_a_data_store_counts_as_unsupported() -> None:
     rabbitmq = service(ports=[{"name": "epmd", "port": 4369}, {"name": "amqp", "port": 5672}])
     assert {port.reason for port in build(rabbitmq, [pod("")]).ports} == {"unsupported-protocol"}
+
+
+@pytest.mark.parametrize(
+    ("kube_service", "options", "ports"),
+    [
+        (service(), {}, (9898,)),
+        (service(clusterIP="None"), {}, (9898,)),
+        (service(), {"policies": [network_policy("Ingress"), network_policy("Egress")]}, (9898,)),
+        (service(externalTrafficPolicy="Local"), {}, ()),
+        (service(metadata=STRICT), {}, ()),
+        (service(metadata=DISABLED), {}, ()),
+        (service({"name": "https"}), {}, ()),
+        (service(selector={"app": "other"}), {}, ()),
+        (service(), {"reason": "opted-out"}, ()),
+        (service(), {"access": Access(restricted=["orders_shop"])}, ()),
+    ],
+)
+def test_direct_requests_are_admitted_on_unrestricted_http_ports(
+    kube_service: Object, options: Object, ports: tuple[int, ...]
+) -> None:
+    assert build(kube_service, [pod()], **options).callers[-1].direct_ports == ports

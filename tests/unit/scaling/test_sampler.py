@@ -9,7 +9,7 @@ from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
 from meshq.interfaces import BroadcastChannel
 from meshq.scaling.sampler import Sampler
 from meshq.scaling.signals import get_desired_replicas
-from meshq_sidecar.capture.direct_traffic import DirectTraffic
+from meshq_sidecar.capture.uncounted_traffic import UncountedTraffic
 from tests.support.harness import Harness, Pod
 
 TOPIC = "orders.v2"
@@ -248,7 +248,7 @@ async def test_minimum_defaults_to_one_if_a_service_selects_the_workload(
 async def test_no_replica_is_removed_during_uncounted_traffic(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(DirectTraffic, "check", lambda *_: True)
+    monkeypatch.setattr(UncountedTraffic, "check", lambda *_: True)
     for _ in range(2):
         await harness.start("orders", "2.1.0", MESHQ_NAMESPACE="shop")
     await harness.set_route("orders.shop", scale={"min": 0, "idle": "5s", "stabilization": "5s"})
@@ -263,6 +263,6 @@ async def test_no_replica_is_removed_during_uncounted_traffic(
     await asyncio.sleep(SAMPLE_INTERVAL_SECONDS)
     assert get_desired_replicas(sampler.list_signals()[0]) is None, "a replica that an operator has added stays too"
 
-    monkeypatch.setattr(DirectTraffic, "check", lambda *_: False)
+    monkeypatch.setattr(UncountedTraffic, "check", lambda *_: False)
     await asyncio.sleep(4 * SAMPLE_INTERVAL_SECONDS)
     assert get_desired_replicas(sampler.list_signals()[0]) == 0

@@ -190,6 +190,7 @@ async def test_drain_wait_endpoint_responds_once_no_message_is_in_flight(harness
     assert (await send(f"GET {path}?timeout=1s")).error == "deadline"  # idle, but not draining
 
     checkout.call("orders")
+    await harness.settle()
     await checkout.send("orders")
     requests = await orders.app.next_requests(2)
     started = await orders.api("POST /v1/self/drain")
@@ -242,6 +243,27 @@ async def test_prestop_hook_waits_for_durable_work_if_the_drain_begins_after_it(
 
     request.respond(204)
     assert (await hook).status == 200
+
+
+@pytest.mark.parametrize(("has_begun", "seconds"), [(True, 0), (False, 2)], ids=["stream", "long poll"])
+async def test_prestop_hook_leaves_an_open_call_to_the_app(harness: Harness, has_begun: bool, seconds: int) -> None:
+    orders = await harness.start("orders")
+    checkout = await harness.start_client("checkout")
+    call = checkout.call("orders")
+    request = await orders.app.next_request()
+    head = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n"
+    if has_begun:
+        request.transport.write(head)
+    await harness.settle()
+
+    await orders.api("POST /v1/self/drain")
+    started_at = harness.now
+    assert (await orders.admin("GET /drained?timeout=25s")).status == 200
+    assert harness.now - started_at == pytest.approx(seconds, abs=0.2)
+
+    await asyncio.sleep(27)
+    request.respond_raw(b"goodbye" if has_begun else head + b"goodbye")
+    assert (await call).body == b"goodbye"
 
 
 async def test_oldest_prestop_hook_request_is_rejected_if_too_many_are_waiting(harness: Harness) -> None:

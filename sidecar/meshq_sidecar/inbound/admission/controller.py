@@ -453,7 +453,8 @@ class Admission:
     def _get_max_attempt_seconds(self, message: Message) -> float:
         if message.call is None:
             return self.consumer_timeouts.get_max_attempt_seconds(message.source)
-        return MAX_APP_TIMEOUT_SECONDS if message.request.call.needs_grant else MAX_CALL_TIMEOUT_SECONDS
+        can_be_cancelled = message.request.call.needs_grant or message.request.is_direct
+        return MAX_APP_TIMEOUT_SECONDS if can_be_cancelled else MAX_CALL_TIMEOUT_SECONDS
 
     def mark_overdue(self, lease: Lease) -> None:
         """Count a running message's timeout now, because the app may never end the attempt."""

@@ -1,4 +1,4 @@
-"""Detects clients that reach the app without the mesh. Their requests cannot wake it from zero replicas.
+"""Detects clients that reach the app without the sidecar. The autoscaler cannot count their requests.
 
 Open connections are read from /proc/net/tcp. Short connections between two checks are detected by the pod's nftables
 rules (sidecar/capture.nft), which remember for a minute each port that another host has connected to. Without those
@@ -15,7 +15,7 @@ from meshq_sidecar.capture import rules
 MAX_MONITORING_HOSTS = 64
 
 
-class DirectTraffic:
+class UncountedTraffic:
     """Checks the app's ports for connections from other hosts, except for monitoring hosts."""
 
     def __init__(self, admin_port: int) -> None:
@@ -35,7 +35,6 @@ class DirectTraffic:
         for address in addresses - self._monitoring_hosts:
             if len(self._monitoring_hosts) < MAX_MONITORING_HOSTS:
                 self._monitoring_hosts.add(address)
-                rules.ignore_connections_from(address)
 
     def _read_peers(self, app_ports: Collection[int]) -> tuple[set[str], set[str]]:
         """Return the IP addresses of the other hosts that are connected to the app, and of those on the admin port."""

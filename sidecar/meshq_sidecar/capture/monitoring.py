@@ -1,0 +1,29 @@
+"""Recognises health checks and metrics scrapes, which must neither wait for a slot nor count as load."""
+
+from meshq.core.grpc import HEALTH_PATH
+from meshq.core.http import HttpRequest, get_header
+
+METRICS_PATH = b"/metrics"
+MONITORING_AGENTS = (b"kube-probe/", b"ELB-HealthChecker/", b"GoogleHC/", b"Envoy/HC", b"Load Balancer Agent")
+"""The `User-Agent` prefixes of the kubelet's health checks, and those of AWS, Google Cloud, Envoy and Azure."""
+SCRAPE_HEADER = b"x-prometheus-scrape-timeout-seconds"
+"""Prometheus and compatible agents send it with each scrape."""
+PROXY_HEADERS = (b"forwarded", b"x-forwarded-for", b"x-forwarded-proto", b"x-real-ip")
+
+_GRPC_HEALTH_PREFIX = HEALTH_PATH.removesuffix("Check").encode()
+
+
+def is_monitoring(request: HttpRequest, app_health: str) -> bool:
+    """Return whether a direct request only monitors the app. `app_health` is MESHQ_APP_HEALTH."""
+    path, _, _ = request.target.partition(b"?")
+    if path in (_GRPC_HEALTH_PREFIX + b"Check", _GRPC_HEALTH_PREFIX + b"Watch"):
+        return True
+    if request.method not in (b"GET", b"HEAD"):
+        return False
+    # A probe's path may be a real page, and an ingress controller passes on whatever headers its clients choose.
+    if any(name.lower() in PROXY_HEADERS for name, _ in request.headers):
+        return False
+    if path == METRICS_PATH or (path != b"/" and request.target == app_health.encode()):
+        return True
+    agent = get_header(request.headers, b"user-agent") or b""
+    return agent.startswith(MONITORING_AGENTS) or get_header(request.headers, SCRAPE_HEADER) is not None

@@ -1,0 +1,246 @@
+"""Requests that a client outside the mesh, such as an ingress controller, sends to a pod's own address."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from meshq import Service
+from meshq.core.registry.capture import CaptureCaller
+from meshq.core.registry.load_reports import LoadReport
+from tests.support.harness import Harness, Pod, Response, grpc
+from tests.support.harness.capture import FROM_OUTSIDE, Shop
+from tests.support.harness.http import fetch
+
+POD_IP = "10.244.1.7"
+HOST = FROM_OUTSIDE + POD_IP
+HTTP_PORT = 8080
+GRPC_PORT = 9090
+ONE_SLOT = {"MESHQ_APP_CONCURRENCY": "1"}
+
+
+async def start(harness: Harness, monkeypatch: pytest.MonkeyPatch, **settings: str) -> Pod:
+    shop = Shop(harness, monkeypatch)
+    shop.has_rules = True
+    settings |= {"MESHQ_NAMESPACE": "shop", "MESHQ_POD_IPS": POD_IP, "MESHQ_APP_PORT": str(HTTP_PORT)}
+    pod = harness.create("orders", "1.0.0", app=True, **settings)
+    pod.app.port = HTTP_PORT
+    await pod.app.start(POD_IP)
+    await pod.start()
+    await harness.until(pod.is_ready)
+    await shop.set_table(caller=CaptureCaller(service="orders_shop", direct_ports=(HTTP_PORT, GRPC_PORT)))
+    return pod
+
+
+def send(harness: Harness, operation: str = "POST /work", **options: Any) -> "asyncio.Task[Response]":
+    return harness.spawn(fetch(HTTP_PORT, operation, host=HOST, **options))
+
+
+async def get_report(harness: Harness) -> LoadReport:
+    await asyncio.sleep(6)  # a heartbeat
+    (stored,) = await harness.registry.get_reports()
+    return stored.report
+
+
+async def test_requests_share_the_slot_with_jobs_and_need_no_server(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders = await start(harness, monkeypatch, **ONE_SLOT)
+    await orders.send("orders")
+    job = await orders.app.next_request()
+
+    with harness.faults.outage("broker"), harness.faults.outage("registry"):
+        responses = [send(harness, f"POST /{number}") for number in range(3)]
+        await asyncio.sleep(60)
+        assert orders.app.in_flight == [job]
+        job.respond()
+        for number, response in enumerate(responses):
+            request = await orders.app.next_request()
+            await harness.settle()
+            assert (request.target, orders.app.in_flight) == (f"/{number}", [request])
+            request.respond(201)
+            assert (await response).status == 201
+
+
+async def test_client_cannot_send_mesh_headers(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    orders = await start(harness, monkeypatch, MESHQ_APP_HOST="localhost", **ONE_SLOT)
+    own = {"Host": "shop.example", "Prefer": "respond-async", "Idempotency-Key": "a"}
+
+    send(harness, "POST /v1/self/drain", headers={"Meshq-Caller": "admin", "Meshq-Timeout": "forged", **own})
+
+    request = await orders.app.next_request()
+    assert {name: request.headers[name] for name in own} == own
+    assert not {"admin", "forged"} & set(request.headers.values())
+
+
+@pytest.mark.parametrize(
+    ("settings", "route", "is_admitted"),
+    [
+        ({}, {}, False),
+        ({}, {"scale": {"max": 3}}, True),
+        (ONE_SLOT, {"allow": ["web"]}, False),
+        (ONE_SLOT | {"MESHQ_CAPTURE": "strict"}, {}, False),
+        (ONE_SLOT | {"MESHQ_CAPTURE": "disabled"}, {}, False),
+        (ONE_SLOT | {"MESHQ_APP_TOKEN": "a" * 32}, {}, False),
+    ],
+)
+async def test_only_an_unrestricted_pod_with_a_limit_or_a_scaling_policy_is_redirected(
+    harness: Harness,
+    monkeypatch: pytest.MonkeyPatch,
+    settings: dict[str, str],
+    route: dict[str, Any],
+    is_admitted: bool,
+) -> None:
+    orders = await start(harness, monkeypatch, **settings)
+    await harness.set_route("orders.shop", **route)
+
+    send(harness)
+
+    assert ("Meshq-Message-Id" in (await orders.app.next_request()).headers) == is_admitted
+
+
+@pytest.mark.parametrize(
+    ("operation", "headers", "is_exempt"),
+    [
+        ("GET /healthz", {}, True),
+        ("GET /metrics", {}, True),
+        ("GET /actuator/prometheus", {"X-Prometheus-Scrape-Timeout-Seconds": "10"}, True),
+        ("GET /", {"User-Agent": "ELB-HealthChecker/2.0"}, True),
+        ("GET /", {"User-Agent": "ELB-HealthChecker/2.0", "X-Forwarded-For": "192.0.2.1"}, False),
+        ("POST /metrics", {}, False),
+    ],
+)
+async def test_probes_and_scrapes_neither_wait_nor_count(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, operation: str, headers: dict[str, str], is_exempt: bool
+) -> None:
+    orders = await start(harness, monkeypatch, MESHQ_APP_HEALTH="/healthz", **ONE_SLOT)
+    send(harness)
+    running = await orders.app.next_request()
+    orders.app.respond_with(200)
+
+    response = send(harness, operation, headers=headers)
+    await asyncio.sleep(1)
+    assert response.done() == is_exempt
+
+    running.respond()
+    report = await get_report(harness)
+    assert [stats.handled for stats in report.inbound_stats.values()] == [1 if is_exempt else 2]
+    assert not report.has_uncounted_traffic
+
+
+async def test_other_protocol_is_relayed_and_reported_as_uncounted(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await start(harness, monkeypatch, **ONE_SLOT)
+
+    async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(await reader.read(100))
+        writer.close()
+
+    await asyncio.start_server(echo, POD_IP, GRPC_PORT)
+    reader, writer = await asyncio.open_connection(HOST, GRPC_PORT)
+    writer.write(b"\x16\x03\x01")
+    assert await reader.read() == b"\x16\x03\x01"
+    writer.close()
+
+    assert (await get_report(harness)).has_uncounted_traffic
+    await asyncio.sleep(60)
+    assert not (await get_report(harness)).has_uncounted_traffic
+
+
+async def test_stream_frees_its_slot_for_a_grpc_call(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    orders = await start(harness, monkeypatch, **ONE_SLOT)
+    grpc_app = await grpc.GrpcApp.start(harness, GRPC_PORT, POD_IP)
+    grpc_app.handler = grpc.respond
+    stream = send(harness, "GET /events")
+    request = await orders.app.next_request()
+    call = grpc.call(orders, address=(HOST, GRPC_PORT))
+    await asyncio.sleep(1)
+    assert not grpc_app.requests
+
+    request.transport.write(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n")
+    assert (b"grpc-status", b"0") in (await grpc.finish(call)).trailers
+    request.respond_raw(b"data: end\n\n")
+    assert (await stream).body == b"data: end\n\n"
+
+
+async def test_waiting_requests_add_replicas_and_can_be_purged(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders = await start(harness, monkeypatch, **ONE_SLOT)
+    await harness.set_route("orders.shop", scale={"max": 3, "wait": "5s"})
+    orders.app.respond_with(200, after=1)
+    responses = [send(harness) for _ in range(100)]
+
+    async def get_desired() -> int:
+        await asyncio.sleep(10)
+        return int((await harness.control("GET /v1/scale/orders.shop")).json()[0]["desired"])
+
+    assert [await get_desired() for _ in range(3)][-1] == 3
+    assert (await harness.control("POST /v1/purge/orders.shop")).status == 200
+    assert (await responses[-1]).error == "unavailable"
+
+
+async def test_overloaded_pod_stays_useful(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    orders = await start(harness, monkeypatch, **ONE_SLOT)
+    orders.app.respond_with(200, after=1)
+    clients = []
+    for _ in range(120):  # three times the capacity, for 40 s
+        clients.append(harness.spawn(asyncio.wait_for(send(harness), timeout=4)))
+        await asyncio.sleep(0.333)
+
+    outcomes = await asyncio.gather(*clients, return_exceptions=True)
+    assert sum(isinstance(outcome, Response) for outcome in outcomes[30:]) >= 0.95 * 30
+
+
+async def test_waiting_requests_are_limited_by_memory(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    orders = await start(harness, monkeypatch, MESHQ_MAX_MEMORY="16MiB", MESHQ_MAX_BODY="1MiB", **ONE_SLOT)
+    orders.app.respond_with(200, after=0.1)
+
+    responses = await asyncio.gather(*[send(harness, body=bytes(60_000)) for _ in range(150)])
+
+    assert {response.status for response in responses} == {200, 429}
+    assert (await send(harness)).status == 200
+
+
+async def test_hook_waits_for_the_ingress_controller_and_for_waiting_requests(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders = await start(harness, monkeypatch, **ONE_SLOT)
+    orders.app.respond_with(200, after=1.5)
+    await send(harness)
+    await orders.api("POST /v1/self/drain")
+    await asyncio.sleep(10)  # the autoscaler deletes a pod only after its drain
+    hook = orders.admin("GET /drained?timeout=25s")
+    await asyncio.sleep(3)
+    late_requests = [send(harness) for _ in range(5)]
+
+    assert (await hook).status == 200
+    orders.app.stop()
+
+    responses = await asyncio.gather(*late_requests)
+    assert {(response.status, response.headers["Connection"]) for response in responses} == {(200, "close")}
+    with pytest.raises(ConnectionError):
+        await send(harness)
+
+
+async def test_app_that_outlives_its_sidecar_gets_requests(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    orders = await start(harness, monkeypatch, **ONE_SLOT)
+    orders.app.respond_with(200, after=15)
+    running = send(harness)
+    await harness.settle()
+
+    await orders.terminate()
+
+    assert [(await running).status, (await send(harness)).status] == [200, 200]
+
+
+async def test_handlers_on_a_link_stay_unreachable(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    orders = await start(harness, monkeypatch, **ONE_SLOT)
+    orders.app.stop()
+    service = Service("orders", mesh=orders.sdk())
+    service.post("/work")(lambda: "secret")
+    await orders.serve(service)
+
+    with pytest.raises(ConnectionError):
+        await send(harness)
