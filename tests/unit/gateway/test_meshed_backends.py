@@ -234,6 +234,12 @@ async def test_uncaptured_port_is_reached_directly_unless_an_access_rule_applies
         put_service(gateway, "web", metrics_port)
         gateway.put(Kind.NAMESPACE, "/shop", LABEL)
         gateway.put_route("web", "{backendRefs: [{name: web, port: 80}]}")
+        await gateway.wait_for_report("httproutes/web", "ResolvedRefs")
+        assert (await gateway.request("GET /")).status == 503, "without a table, the access rules are unknown"
+
+        registry = gateway.connect_registry()
+        unrestricted = CaptureTable(ports=(OTHER_ROW,), callers=(CaptureCaller(),))
+        await registry.put_capture_table("meshq-capture-a_shop", unrestricted)
         await gateway.wait_for_status(200)
 
         for kind, name, text in (
@@ -246,9 +252,8 @@ async def test_uncaptured_port_is_reached_directly_unless_an_access_rule_applies
             gateway.put(kind, name)
             await gateway.wait_for_status(200)
 
-        registry = gateway.connect_registry()
-        unrestricted = CaptureTable(ports=(OTHER_ROW,), callers=(CaptureCaller(),))
         for table in (
+            None,
             replace(unrestricted, callers=(CaptureCaller(callees=()),)),
             replace(unrestricted, policy_services=("web_shop",)),
             replace(unrestricted, ports=(replace(OTHER_ROW, is_strict=True),)),
