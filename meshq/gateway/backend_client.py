@@ -211,7 +211,8 @@ def _is_captured_or_restricted(snapshot: Snapshot, service: str, numbers: Collec
         return True
     for table in tables:
         denies_by_default = any(not caller.service and caller.callees is not None for caller in table.callers)
-        if denies_by_default or service in table.policy_services:
+        may_lack_rows = any(row.reason == "too-large" for row in table.ports[-1:]) or not table.ports
+        if denies_by_default or may_lack_rows or service in table.policy_services:
             return True
     rows = [row for table in tables for row in table.ports if row.service == service]
     if any(row.is_strict or row.policy_mesh_only in ("allow", "policy-unknown") for row in rows):

@@ -254,6 +254,8 @@ async def test_uncaptured_port_is_reached_directly_unless_an_access_rule_applies
 
         for table in (
             None,
+            CaptureTable(ports=(), callers=(CaptureCaller(reason="too-large"),)),
+            replace(unrestricted, ports=(OTHER_ROW, ServicePort(name="rest", port=80, reason="too-large"))),
             replace(unrestricted, callers=(CaptureCaller(callees=()),)),
             replace(unrestricted, policy_services=("web_shop",)),
             replace(unrestricted, ports=(replace(OTHER_ROW, is_strict=True),)),
