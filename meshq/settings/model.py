@@ -19,11 +19,17 @@ from meshq.core.selectors import Address
 from meshq.core.subscriptions.model import Subscription
 from meshq.core.traffic.sinks import EventSink, ExternalWorker
 
+DEFAULT_PORT = 3600
+"""The default of MESHQ_PORT."""
+
 DEFAULT_ADMIN_PORT = 3601
 DEFAULT_APP_CONCURRENCY = 16
 DEFAULT_APP_MAX_OPEN = 1024
 DEFAULT_DNS_PORT = 3602
 """The default of MESHQ_DNS_PORT."""
+
+DEFAULT_PEER_PORT = 3604
+"""The default of MESHQ_PEER_PORT."""
 
 
 class SettingError(NamedTuple):
@@ -165,7 +171,7 @@ class Settings:
     """The name of the mesh, used as the prefix of its registry keys. On the broker, a mesh is the virtual host in the
     broker URL.
     """
-    port: int = 3600
+    port: int = DEFAULT_PORT
     """The loopback port that the app connects to, for calls, the sidecar API and the SDK's link."""
     admin_port: int = DEFAULT_ADMIN_PORT
     """The port for health checks and metrics, on all interfaces: `/livez`, `/readyz`, `/metrics`, `/trace/<id>`,
@@ -175,7 +181,7 @@ class Settings:
     """The loopback port of mesh DNS, for UDP and TCP. Use 53 if the pod's resolv.conf points to the sidecar, because
     that file cannot specify a port.
     """
-    peer_port: int = 3604
+    peer_port: int = DEFAULT_PEER_PORT
     """The port for encrypted connections from other sidecars, on all interfaces. It is open only while the service's
     route policy has `peerToPeer`. 0 selects a free port, which is the default in `meshq dev`.
     """

@@ -47,6 +47,7 @@ from meshq.gateway.kube.sidecars import (
     is_app_port_in_rollout,
     list_mesh_pods,
     list_selected,
+    list_sidecar_ports,
     summarize_pod,
 )
 from meshq.http.client_pool import Endpoint
@@ -407,13 +408,8 @@ class BackendResolver:
 
 
 def _list_secondary_endpoints(endpoints: Iterable[Endpoint], pods: Iterable[KubeObject]) -> list[Endpoint]:
-    """Return the endpoints that are known to be neither the app port nor the admin port of their pod's sidecar."""
-    own_ports = {
-        ip: (pod["app_port"], pod["admin_port"])
-        for pod in pods
-        if pod["service"] and pod["app_port"]
-        for ip in pod["ips"]
-    }
+    """Return the endpoints that are known to be neither an app port nor a port of their pod's sidecar."""
+    own_ports = {ip: list_sidecar_ports(pod) for pod in pods if pod["service"] and pod["app_port"] for ip in pod["ips"]}
     return sorted(
         (ip, port)
         for ip, port in endpoints

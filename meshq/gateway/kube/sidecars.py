@@ -2,6 +2,7 @@
 
 from enum import Enum, auto
 
+from meshq.core.registry.capture import CAPTURE_PORT
 from meshq.gateway.kube.objects import WORKLOAD_KINDS, Kind, ObjectSnapshot, get_annotations, get_labels
 from meshq.kube.detect import DetectionContext, Workload, detect_app
 from meshq.kube.network_policy import restricts_callers
@@ -17,9 +18,16 @@ from meshq.kube.sidecar_config import (
     get_mapping,
 )
 from meshq.kube.watch import KubeObject, get_namespaced_name
-from meshq.settings.model import DEFAULT_ADMIN_PORT
+from meshq.settings.model import DEFAULT_ADMIN_PORT, DEFAULT_DNS_PORT, DEFAULT_PEER_PORT, DEFAULT_PORT
 
 _PROBES = ("readinessProbe", "livenessProbe", "startupProbe")
+_DEFAULT_PORTS = {
+    "MESHQ_PORT": DEFAULT_PORT,
+    "MESHQ_ADMIN_PORT": DEFAULT_ADMIN_PORT,
+    "MESHQ_DNS_PORT": DEFAULT_DNS_PORT,
+    "MESHQ_PEER_PORT": DEFAULT_PEER_PORT,
+    "MESHQ_APP_GRPC_PORT": None,
+}
 
 
 class Injection(Enum):
@@ -59,8 +67,14 @@ def summarize_pod(obj: KubeObject) -> KubeObject:
         "has_sidecar": is_injected(pod) or bool(sidecars),
         "service": environment.get("MESHQ_SERVICE") or annotations.get(SERVICE_METADATA_KEY, ""),
         "app_port": environment.get("MESHQ_APP_PORT") or annotations.get(f"{ANNOTATION_PREFIX}app-port", ""),
-        "admin_port": environment.get("MESHQ_ADMIN_PORT", str(DEFAULT_ADMIN_PORT)),
+        "port_settings": {name: environment[name] for name in _DEFAULT_PORTS if name in environment},
     }
+
+
+def list_sidecar_ports(pod: KubeObject) -> set[str]:
+    """Return the ports on which a summarized pod's sidecar listens, and those to which it always delivers calls."""
+    ports = _DEFAULT_PORTS | pod["port_settings"]
+    return {str(port) for port in (pod["app_port"], CAPTURE_PORT, *ports.values()) if port}
 
 
 def summarize_mesh_service(obj: KubeObject) -> KubeObject:

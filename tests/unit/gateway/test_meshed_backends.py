@@ -29,9 +29,14 @@ async def gateway_and_app(folder: Path) -> AsyncIterator[tuple[ClusterGateway, i
 
 
 def put_new_pod(
-    gateway: ClusterGateway, app_port: int, service: str = "web", name: str = "new", ip: str = "127.0.0.2"
+    gateway: ClusterGateway,
+    app_port: int,
+    service: str = "web",
+    name: str = "new",
+    ip: str = "127.0.0.2",
+    env: str = "",
 ) -> None:
-    env = f"[{{name: MESHQ_SERVICE, value: '{service}'}}, {{name: MESHQ_APP_PORT, value: '{app_port}'}}]"
+    env = f"[{{name: MESHQ_SERVICE, value: '{service}'}}, {{name: MESHQ_APP_PORT, value: '{app_port}'}}, {env}]"
     app = f"{{name: app, ports: [{{name: http, containerPort: {app_port}}}]}}"
     spec = f"{{initContainers: [{{name: meshq, env: {env}}}], containers: [{app}]}}"
     gateway.put(Kind.POD, name, f"{{metadata: {{labels: {{app: web}}}}, spec: {spec}, status: {{podIP: {ip}}}}}")
@@ -250,6 +255,12 @@ async def test_uncaptured_port_is_reached_directly_unless_an_access_rule_applies
             gateway.put(kind, name, text)
             await gateway.wait_for_status(503)
             gateway.put(kind, name)
+            await gateway.wait_for_status(200)
+
+        for name in ("MESHQ_PORT", "MESHQ_APP_GRPC_PORT"):
+            put_new_pod(gateway, app_port=2, ip="127.0.0.1", env=f"{{name: {name}, value: '{metrics_port}'}}")
+            await gateway.wait_for_status(503)
+            put_new_pod(gateway, app_port=2, ip="127.0.0.1")
             await gateway.wait_for_status(200)
 
         for table in (
