@@ -4,6 +4,7 @@ Only a request that enters the mesh activates a service. Unless it comes from me
 controller that has a sidecar, and that connects to a captured cluster IP instead of to pods.
 """
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any, NamedTuple
@@ -39,12 +40,16 @@ class _Controller(NamedTuple):
 
     name: str
     image: str = ""
-    """A part of its proxy's image name, by which its pods are recognised."""
+    """A pattern for a part of its proxy's image name, by which its pods are recognised."""
     flag: str = ""
     route_annotation: str = ""
     service_annotation: str = ""
     other_remedy: str = ""
     """A setting that this module cannot verify."""
+
+    def runs_in(self, container: KubeObject) -> bool:
+        """The match must reach the image's last path segment, because a vendor also has apps such as `traefik/whoami`."""
+        return re.search(f"{self.image}[^/]*$", container["image"]) is not None
 
     @property
     def remedy(self) -> str:
@@ -70,7 +75,9 @@ _CONTROLLERS = {
         name="Traefik", image="traefik", flag="--providers.kubernetesgateway.nativeLBByDefault"
     ),
     "k8s.io/ingress-nginx": _Controller(
-        name="ingress-nginx", image="ingress-nginx", route_annotation="nginx.ingress.kubernetes.io/service-upstream"
+        name="ingress-nginx",
+        image="ingress-nginx[/-]controller",
+        route_annotation="nginx.ingress.kubernetes.io/service-upstream",
     ),
     "nginx.org/ingress-controller": _Controller(
         name="NGINX Ingress Controller", image="nginx-ingress", route_annotation="nginx.org/use-cluster-ip"
@@ -180,7 +187,7 @@ class _RouteChecker:
         if not controller.image:
             return []
         pods = self._list_items("/api/v1/pods", SERVICE_METADATA_KEY)
-        return [each for pod in pods for each in pod["spec"]["containers"] if controller.image in each["image"]]
+        return [each for pod in pods for each in pod["spec"]["containers"] if controller.runs_in(each)]
 
     def _list_missing_steps(
         self, controller: _Controller, route: KubeObject, service: KubeObject, port_name: str

@@ -89,3 +89,9 @@ def test_missing_permission_does_not_stop_the_other_checks() -> None:
     unchecked, route = list_warnings(ingresses=None, httproutes=[make_route(name="edge")])
     assert unchecked.startswith("cannot check whether each Ingress")
     assert route.startswith("HTTPRoute shop/web")
+
+
+def test_app_from_the_controllers_vendor_is_not_taken_for_the_controller() -> None:
+    pods = [make_object("site", containers=[{"image": "traefik/whoami:v1"}])]
+    (warning,) = list_warnings(ingresses=[make_ingress("traefik")], pods=pods)
+    assert "give Traefik a sidecar" in warning
