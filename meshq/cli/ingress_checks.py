@@ -18,6 +18,7 @@ from meshq.gateway.kube.objects import (
     Kind,
     get_annotations,
     get_ingress_class_name,
+    get_labels,
 )
 from meshq.kube.sidecar_config import SERVICE_METADATA_KEY
 from meshq.kube.watch import KubeObject, get_namespaced_name
@@ -28,11 +29,12 @@ ROUTE_PATHS = {
     "GRPCRoute": f"/apis/{GATEWAY_API_GROUP}/v1/grpcroutes",
 }
 DEFAULT_CLASS_ANNOTATION = "ingressclass.kubernetes.io/is-default-class"
+_UNCAPTURED_STATES = ("not captured", "failing")
 
 ListItems = Callable[..., Sequence[KubeObject]]
 """`Kubectl.list_items`."""
 PortRecords = Mapping[str, Mapping[str, Any]]
-"""The overview's `capture` records, by a name such as `orders.shop:80`."""
+"""The overview's `capture` records, by a name such as `orders.shop:80`, or `traefik.edge` for a caller."""
 
 
 class _Controller(NamedTuple):
@@ -107,7 +109,7 @@ def check_ingresses(list_items: ListItems, ports: PortRecords) -> Iterator[Findi
     zero_ports = {name: record for name, record in ports.items() if record.get("scalesToZero")}
     if not zero_ports:
         return
-    checker = _RouteChecker(list_items, zero_ports)
+    checker = _RouteChecker(list_items, ports, zero_ports)
     findings: list[Finding] = []
     for kind, path in ROUTE_PATHS.items():
         try:
@@ -122,8 +124,9 @@ def check_ingresses(list_items: ListItems, ports: PortRecords) -> Iterator[Findi
 class _RouteChecker:
     """Checks routes against the ports that can scale to zero. Other objects are listed once, when first needed."""
 
-    def __init__(self, list_items: ListItems, zero_ports: PortRecords) -> None:
+    def __init__(self, list_items: ListItems, records: PortRecords, zero_ports: PortRecords) -> None:
         self._list_items = cache(list_items)
+        self._records = records
         self._zero_ports = zero_ports
         self._zero_services = {name.partition(":")[0] for name in zero_ports}
 
@@ -167,7 +170,7 @@ class _RouteChecker:
             if ingress_class["metadata"]["name"] == class_name or (is_default and not class_name):
                 return str(ingress_class["spec"]["controller"])
         # Traefik serves these without an IngressClass.
-        if class_name == "traefik" or (not class_name and self._list_meshed_containers(_TRAEFIK)):
+        if class_name == "traefik" or (not class_name and self._list_meshed_pods(_TRAEFIK)):
             return "traefik.io/ingress-controller"
         return ""
 
@@ -183,24 +186,34 @@ class _RouteChecker:
         controller_by_class = {each["metadata"]["name"]: each["spec"]["controllerName"] for each in classes}
         return [controller_by_class.get(gateway["spec"]["gatewayClassName"], "") for gateway in gateways]
 
-    def _list_meshed_containers(self, controller: _Controller) -> list[KubeObject]:
+    def _list_meshed_pods(self, controller: _Controller) -> list[KubeObject]:
         if not controller.image:
             return []
         pods = self._list_items("/api/v1/pods", SERVICE_METADATA_KEY)
-        return [each for pod in pods for each in pod["spec"]["containers"] if controller.runs_in(each)]
+        return [pod for pod in pods if any(map(controller.runs_in, pod["spec"]["containers"]))]
+
+    def _find_capture_problem(self, pod: KubeObject) -> str:
+        """Return why a meshed pod's calls are not captured, or ""."""
+        service = get_labels(pod).get(SERVICE_METADATA_KEY)
+        record = self._records.get(f"{service}.{pod['metadata'].get('namespace')}")
+        return record["detail"] if record and record["state"] in _UNCAPTURED_STATES else ""
 
     def _list_missing_steps(
         self, controller: _Controller, route: KubeObject, service: KubeObject, port_name: str
     ) -> list[str]:
         """Return what the user must still do for the controller's requests to enter the mesh."""
-        containers = self._list_meshed_containers(controller)
+        pods = self._list_meshed_pods(controller)
+        containers = [each for pod in pods for each in pod["spec"]["containers"] if controller.runs_in(each)]
+        problems = [self._find_capture_problem(pod) for pod in pods]
         steps = []
         if not containers:
             steps.append(f"give {controller.name} a sidecar")
+        elif all(problems):
+            steps.append(f"have the calls of {controller.name} captured ({problems[0]})")
         if not _uses_cluster_ip(controller, containers, route, service):
             steps.append(controller.remedy if steps else f"configure {controller.name}: {controller.remedy}")
         record = self._zero_ports[port_name]
-        if record["state"] in ("not captured", "failing"):
+        if record["state"] in _UNCAPTURED_STATES:
             steps.append(f"have the port captured ({record['detail']})")
         return steps
 

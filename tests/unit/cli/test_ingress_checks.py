@@ -12,6 +12,7 @@ from tests.support import ROOT
 
 Object = dict[str, Any]
 PORT = {"state": "captured", "scalesToZero": True}
+UNCAPTURED_CALLER = {"state": "not captured", "detail": "a pod has no capture rules"}
 NGINX_ANNOTATION = "nginx.ingress.kubernetes.io/service-upstream"
 
 
@@ -45,7 +46,7 @@ def list_warnings(port: Object = PORT, **objects: list[Object] | None) -> list[s
             raise KubectlError("(Forbidden)")
         return items
 
-    findings = check_ingresses(list_items, {"site.shop:80": port})
+    findings = check_ingresses(list_items, {"site.shop:80": port, "no-rules.shop": UNCAPTURED_CALLER})
     return [f"{each.message}: {each.hint}" for each in findings if each.status is CheckStatus.WARNING]
 
 
@@ -95,3 +96,10 @@ def test_app_from_the_controllers_vendor_is_not_taken_for_the_controller() -> No
     pods = [make_object("site", containers=[{"image": "traefik/whoami:v1"}])]
     (warning,) = list_warnings(ingresses=[make_ingress("traefik")], pods=pods)
     assert "give Traefik a sidecar" in warning
+
+
+def test_controller_whose_calls_are_not_captured_cannot_wake_a_service() -> None:
+    pod = make_object("nginx", containers=[{"image": "registry.k8s.io/ingress-nginx/controller:v1"}])
+    pod["metadata"]["labels"] = {"meshq.io/service": "no-rules"}
+    (warning,) = list_warnings(ingresses=[make_ingress("nginx", {NGINX_ANNOTATION: "true"})], pods=[pod])
+    assert UNCAPTURED_CALLER["detail"] in warning
