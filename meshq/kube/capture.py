@@ -68,6 +68,8 @@ MAX_CALLER_PORTS = 16
 """The limit for a caller's `open_ports`, which keeps `MAX_ROWS` callers at about the size of the table's ports."""
 MAX_COMPARISONS = 500_000
 """Limits the time that one namespace takes, to about a second. Pods with the same labels count once."""
+_NAMES_PER_COMPARISON = 16
+"""Searching this many of a pod's port names for a target port takes about as long as one comparison."""
 MAX_STARTUP_MS = 600_000
 """How long a pod counts as starting. It is the default `progressDeadlineSeconds` of a Deployment."""
 _STARTING_REASONS = (None, "ContainerCreating", "PodInitializing")
@@ -397,7 +399,9 @@ class _TableBuilder:
         services = self._namespace.services
         port_count = sum(max(1, len(service.get("ports") or ())) for service in services)
         term_count = self._ingress.count_terms() + self._egress.count_terms()
-        return (len(self._groups) + len(services)) * (port_count + term_count)
+        name_count = sum(len(group.template.named_ports) for group in self._groups)
+        lookup_cost = port_count * name_count // _NAMES_PER_COMPARISON
+        return (len(self._groups) + len(services)) * (port_count + term_count) + lookup_cost
 
     def _list_callers(self, reason: str) -> tuple[CaptureCaller, ...]:
         """Return a row for each known service, and a default row with the name "". `reason`, if set, applies to all."""

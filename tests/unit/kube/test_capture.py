@@ -353,6 +353,12 @@ def test_namespace_that_would_stall_the_controller_is_not_captured() -> None:
     assert (table.ports, {caller.reason for caller in table.callers}) == ((), {"too-large"})
 
 
+def test_port_names_count_towards_the_size_of_a_namespace() -> None:
+    names = [{"name": f"p{number}", "containerPort": number} for number in range(1, 5000)]
+    kube_service = service(ports=[{"name": "http", "port": port, "targetPort": 9898} for port in range(1, 2000)])
+    assert build(kube_service, [pod("", ports=names)]).callers[0].reason == "too-large"
+
+
 def test_unknown_port_of_a_data_store_counts_as_unsupported() -> None:
     rabbitmq = service(ports=[{"name": "epmd", "port": 4369}, {"name": "amqp", "port": 5672}])
     assert {port.reason for port in build(rabbitmq, [pod("")]).ports} == {"unsupported-protocol"}
