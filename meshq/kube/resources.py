@@ -54,6 +54,10 @@ def parse_resources(text: str) -> Resources:
         raise ValueError(
             f"the sidecar cannot run with a memory limit of {memory_limit}: raise sidecarResources.limits.memory"
         )
+    for path, request in resources.items():
+        limit_path = path.replace("requests.", "limits.")
+        if parse_quantity(request) > parse_quantity(resources.get(limit_path, request)):
+            raise ValueError(f"sidecarResources.{path} exceeds {limit_path}, so every injected pod would be invalid")
     return resources
 
 

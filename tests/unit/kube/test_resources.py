@@ -9,7 +9,7 @@ from meshq.cli.injection_check import CHART_DEFAULTS, read_sidecar_defaults
 from meshq.cli.main import app
 from meshq.kube.detect import Workload
 from meshq.kube.pod import get_sidecar_environment, inject
-from meshq.kube.resources import DEFAULT_RESOURCES, fit_resources
+from meshq.kube.resources import DEFAULT_RESOURCES, fit_resources, parse_resources
 from tests.support.chart import parse_manifests, render_manifests
 
 
@@ -51,3 +51,8 @@ def test_check_without_helm_assumes_the_chart_defaults() -> None:
 )
 def test_only_quantities_that_violate_a_limit_range_change(rule: dict[str, Any], changes: dict[str, str]) -> None:
     assert fit_resources(DEFAULT_RESOURCES, [rule]) == changes
+
+
+def test_request_above_its_limit_is_rejected() -> None:
+    with pytest.raises(ValueError, match=r"requests\.memory exceeds limits\.memory"):
+        parse_resources('{"requests": {"cpu": 1, "memory": "512Mi"}, "limits": {"memory": "256Mi"}}')
