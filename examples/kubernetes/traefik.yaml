@@ -1,5 +1,5 @@
-# Traefik as an ingress controller whose requests enter the mesh (docs/mesh/capture-calls.md). Apply it to a namespace
-# that is labelled meshq.io/inject=enabled. It serves the Ingresses of that namespace.
+# Traefik as an ingress controller whose requests enter the mesh (docs/mesh/ingress-controllers.md). Apply it to a
+# namespace that is labelled meshq.io/inject=enabled. It serves the Ingresses of that namespace.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
