@@ -20,6 +20,7 @@ import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import lru_cache
 from operator import itemgetter
 from types import MappingProxyType
 from typing import NamedTuple
@@ -67,7 +68,7 @@ MAX_TABLE_BYTES = MIB
 MAX_CALLER_PORTS = 16
 """The limit for a caller's `open_ports`, which keeps `MAX_ROWS` callers at about the size of the table's ports."""
 MAX_COMPARISONS = 500_000
-"""Limits the time that one namespace takes, to about a second. Pods with the same labels count once."""
+"""Limits the time that one namespace takes, to a few seconds. Pods with the same labels count once."""
 _NAMES_PER_COMPARISON = 16
 """Searching this many of a pod's port names for a target port takes about as long as one comparison."""
 MAX_STARTUP_MS = 600_000
@@ -284,8 +285,15 @@ def _find_pod_port(template: Template, port_spec: KubeObject) -> Port:
         if target in (str(port.number), port.name):
             return port
     if target.isdecimal():
-        return describe_port(containers=[], number=int(target), service_port={})
-    return describe_port(containers=[], number=0, service_port={"name": target})
+        return _describe_bare_port(int(target))
+    return _describe_bare_port(number=0, name=target)
+
+
+@lru_cache(maxsize=2 * MAX_ROWS)
+def _describe_bare_port(number: int, name: str = "", app_protocol: str = "", protocol: str = "") -> Port:
+    """Describe a port without a container. Each template would otherwise repeat this for each of a Service's ports."""
+    service_port = {"name": name, "appProtocol": app_protocol, "protocol": protocol}
+    return describe_port(containers=[], number=number, service_port=service_port)
 
 
 def _check_service(service: KubeObject, port_spec: KubeObject) -> str:
@@ -304,7 +312,9 @@ def _has_special_routing(service: KubeObject) -> bool:
 def _check_pod_port(template: Template, port_spec: KubeObject) -> str:
     """Return the reason if one of a Service's `ports` does not lead to an HTTP or gRPC port of the pod's app."""
     port = _find_pod_port(template, port_spec)
-    service_port = describe_port(containers=[], number=port_spec["port"], service_port=port_spec)
+    service_port = _describe_bare_port(
+        port_spec["port"], port_spec.get("name"), port_spec.get("appProtocol"), port_spec.get("protocol")
+    )
     if port.number not in template.app_ports and (port.is_internal or service_port.is_internal):
         return "other-port"
     if template.service and (not port.number or str(port.number) == template.admin_port):
@@ -432,7 +442,8 @@ class _TableBuilder:
 
     def _list_direct_ports(self, service: str, templates: Sequence[Template]) -> tuple[int, ...]:
         has_allow = service in self._namespace.access.restricted
-        return () if has_allow else _find_direct_ports(templates, self._namespace.services)
+        is_strict = self._namespace.is_strict or any(each.capture_choice == "strict" for each in templates)
+        return () if has_allow or is_strict else _find_direct_ports(templates, self._namespace.services)
 
     def _find_egress_ports(self, templates: Sequence[Template]) -> OpenPorts:
         """Return the ports to which all these pods may send captured calls."""

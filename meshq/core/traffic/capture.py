@@ -155,7 +155,7 @@ def list_direct_ports(snapshot: Snapshot, service: str, *, has_limit: bool) -> t
     """Return the ports on which a pod admits direct requests. `has_limit` is whether it sets MESHQ_APP_CONCURRENCY."""
     row = snapshot.get_capture_caller(service)
     policy = snapshot.get_policy(service)
-    if row is None or row.is_strict or policy.allow is not None:
+    if row is None or policy.allow is not None:
         return ()
     return row.direct_ports if has_limit or policy.scale is not None else ()
 
