@@ -19,6 +19,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from meshq.core.registry.capture import CaptureCaller, CaptureTable, ServicePort
+from meshq_sidecar.capture import rules
 from meshq_sidecar.capture.uncounted_traffic import UncountedTraffic
 from tests.support import ROOT
 from tests.support.processes import embedded_mesh
@@ -118,6 +119,14 @@ def detect_uncounted_traffic(enter: list[str]) -> list[bool]:
     ]
 
 
+def provoke_reset(enter: list[str]) -> None:
+    """Make the capture port reset another host's connection. These sidecars listen only on loopback."""
+    wait_for(lambda: rules.send_to_rules(rules.ADD_INBOUND, (POD_IP, 5050)), WAIT_TIMEOUT_SECONDS, "a redirect")
+    code = f"import socket; s = socket.socket(); s.bind(('{OTHER}', 0)); s.setblocking(False); "
+    code += f"s.connect_ex(('{POD_IP}', 5050))"
+    subprocess.run([*enter, sys.executable, "-S", "-c", code], check=True)
+
+
 def main(folder: Path) -> None:
     with ExitStack() as stack:
         enter = start_cluster_network(stack)
@@ -136,6 +145,8 @@ def main(folder: Path) -> None:
         results["running"] = wait_for_route("mesh")
         results["own port"] = get("http://127.0.0.1:3603/")
         results["direct traffic"] = detect_uncounted_traffic(enter)
+        provoke_reset(enter)
+        results["after a remote reset"] = get(URLS["IPv4"])
         sidecars.kill()
         with ThreadPoolExecutor(len(URLS)) as pool:  # all of them meet the closed port
             results["killed"] = dict(zip(URLS, pool.map(get, URLS.values()), strict=True))

@@ -40,6 +40,7 @@ def test_only_the_services_port_is_captured_and_only_while_the_sidecar_runs(tmp_
         "running": expect("mesh"),
         "own port": "misdirected",
         "direct traffic": [False, False, False, True],
+        "after a remote reset": "mesh",
         "killed": expect("direct", strict="ConnectionRefusedError"),
         "restarted": expect("mesh"),
         "stopped": expect("direct", strict="ConnectionRefusedError"),
