@@ -19,13 +19,13 @@ from functools import partial
 from typing import Any, cast
 
 from meshq.core.errors import Code, Problem
-from meshq.core.http import FailureKind, HttpResponse, RequestFailure, split_headers, to_origin_form
+from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, split_headers, to_origin_form
 from meshq.core.protocol.call import Call, parse_call
 from meshq.core.registry.capture import CAPTURE_PORT, Endpoint
 from meshq.core.registry.instances import Snapshot
 from meshq.core.selectors import Address
 from meshq.core.traffic.capture import list_direct_ports
-from meshq.core.traffic.memory_budget import BODY_COPIES_IN_MEMORY, MemoryBudget
+from meshq.core.traffic.memory_budget import BODY_COPIES_IN_MEMORY, LARGE_BODY_BYTES, MemoryBudget
 from meshq.http.address import Connect
 from meshq.http.client import CONNECT_TIMEOUT_SECONDS
 from meshq.http.connection import ClientContext, Diversion
@@ -162,16 +162,26 @@ class InboundCapture:
             self._start_connection_task(connection, self._forward(connection, endpoint))
 
         upstream = Upstream(endpoint, self._settings, self._server.memory.outbound, _create_connector(endpoint))
-        # There is no stream filter, so that a slow client's small body does not occupy a slot while it arrives.
         context = ClientContext(
             partial(self._handle, client.transport, upstream),
             client_id=CLIENT_ID,
             idle_timeout=IDLE_TIMEOUT_SECONDS,
+            stream_filter=self._should_stream,
+            waits_for_memory=False,
             diversion=Diversion(lambda head: head is None or needs_own_connection(head), partial(Pipe, forward)),
             is_lenient=True,
             on_http1_close=upstream.on_client_closed,
         )
         self._server.adopt(client, context)
+
+    def _should_stream(self, request: HttpRequest) -> bool:
+        """Buffer a slow body if possible, so that it does not occupy a slot while it arrives."""
+        assert request.stream is not None
+        length = request.stream.length
+        if length is None:  # its client may wait for the response before it sends more
+            return True
+        has_memory = self._server.memory.requests.has_capacity(BODY_COPIES_IN_MEMORY * length, CLIENT_ID)
+        return length >= LARGE_BODY_BYTES and not has_memory
 
     async def _forward(self, client: Pipe, endpoint: Endpoint) -> None:
         with client.abort_on_error():

@@ -244,3 +244,21 @@ async def test_handlers_on_a_link_stay_unreachable(harness: Harness, monkeypatch
 
     with pytest.raises(ConnectionError):
         await send(harness)
+
+
+@pytest.mark.parametrize("framing", [b"Content-Length: 3000000", b"Transfer-Encoding: chunked"])
+async def test_slow_uploads_do_not_block_others(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, framing: bytes
+) -> None:
+    orders = await start(harness, monkeypatch, MESHQ_APP_CONCURRENCY="20")
+    orders.app.respond_with(200)
+    connections = [await asyncio.open_connection(HOST, HTTP_PORT) for _ in range(12)]
+    for _, writer in connections:
+        writer.write(b"PUT / HTTP/1.1\r\nHost: a\r\n%b\r\n\r\nfffff\r\n%b" % (framing, bytes(100_000)))
+    await asyncio.sleep(1)
+
+    response = await asyncio.wait_for(send(harness, "PUT /", body=bytes(3_000_000)), timeout=2)
+
+    assert response.status == 200
+    for _, writer in connections:
+        writer.close()
