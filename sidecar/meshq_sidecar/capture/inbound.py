@@ -4,7 +4,7 @@ If the pod has a concurrency limit or a scaling policy, its nftables rules redir
 sidecar. `DirectRequests` then admits each request. Three kinds of traffic go straight to the app instead:
 
 - Health checks and metrics scrapes (see `monitoring`).
-- Requests that need a connection of their own (see `meshq.http.verbatim`).
+- Requests that need a connection of their own (see `meshq.http.verbatim`), or that a full sidecar cannot hold.
 - Other protocols, such as TLS.
 
 The last two are *uncounted*: they load the app, but the autoscaler cannot tell how much.
@@ -31,6 +31,7 @@ from meshq.http.client import CONNECT_TIMEOUT_SECONDS
 from meshq.http.connection import ClientContext, Diversion
 from meshq.http.lazy_http2 import accept_http2
 from meshq.http.pipe import Pipe, relay
+from meshq.http.request import RequestHead
 from meshq.http.server import Limits, Server
 from meshq.http.verbatim import forward_requests, needs_own_connection, starts_with_http
 from meshq.interfaces import Clock, HttpExchange
@@ -168,11 +169,15 @@ class InboundCapture:
             idle_timeout=IDLE_TIMEOUT_SECONDS,
             stream_filter=self._should_stream,
             waits_for_memory=False,
-            diversion=Diversion(lambda head: head is None or needs_own_connection(head), partial(Pipe, forward)),
+            diversion=Diversion(self._should_forward, partial(Pipe, forward)),
             is_lenient=True,
             on_http1_close=upstream.on_client_closed,
         )
         self._server.adopt(client, context)
+
+    def _should_forward(self, head: RequestHead | None) -> bool:
+        """`head` is None if the HTTP server would reject the request."""
+        return head is None or needs_own_connection(head) or self._requests.is_sidecar_full
 
     def _should_stream(self, request: HttpRequest) -> bool:
         """Buffer a slow body if possible, so that it does not occupy a slot while it arrives."""

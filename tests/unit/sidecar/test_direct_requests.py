@@ -262,3 +262,16 @@ async def test_slow_uploads_do_not_block_others(
     assert response.status == 200
     for _, writer in connections:
         writer.close()
+
+
+async def test_full_sidecar_passes_requests_through(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshq.settings.model.DEFAULT_APP_MAX_OPEN", 1)
+    orders = await start(harness, monkeypatch, **ONE_SLOT)
+    send(harness, "GET /events")
+    stream = await orders.app.next_request()
+    stream.transport.write(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n")
+    await harness.settle()
+    orders.app.respond_with(200)
+
+    assert (await asyncio.wait_for(send(harness), timeout=5)).status == 200
+    assert (await get_report(harness)).has_uncounted_traffic

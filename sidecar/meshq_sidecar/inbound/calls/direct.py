@@ -59,6 +59,11 @@ class DirectRequests:
         self.on_waiting: Callable[[], None] = noop
         context.admission.slots.add_source(self._grant_next, self._waiting)
 
+    @property
+    def is_sidecar_full(self) -> bool:
+        """Whether a request would wait only for the sidecar's sake, behind streams that may never end."""
+        return self._context.admission.is_at_default_max_open
+
     def submit(self, http_call: Call, port: int, respond: Respond) -> Callable[[], None]:
         """Serve a request to one of the app's ports, and return the function to call if its client disconnects.
 
