@@ -69,6 +69,8 @@ class InboundCapture:
         self._server = Server(_build_limits(settings), memory, http2_factory=accept_http2)
         self._tasks = BackgroundTasks()
         self._endpoints_in_rules: set[Endpoint] = set()
+        self._new_clients: set[Pipe] = set()
+        """The connections whose protocol is not known yet."""
         self._last_request_at = -math.inf
         self._uncounted_connection_count = 0
         self._last_uncounted_at = -math.inf
@@ -112,6 +114,9 @@ class InboundCapture:
     async def close(self, timeout: float) -> None:
         """Let new connections reach the app, and wait up to `timeout` seconds for the open requests."""
         self._update_rules(set())
+        for client in self._new_clients:
+            if not client.buffer:  # a proxy's spare connection, which the app does not have and so cannot close
+                client.close()
         await self._server.close(timeout)
         await self._tasks.close()
 
@@ -149,8 +154,13 @@ class InboundCapture:
     async def _serve(self, client: Pipe, endpoint: Endpoint) -> None:
         connect = _create_connector(endpoint)
         with client.abort_on_error():
-            app = await wait_for_greeting(client, connect, self._tasks)
-            if app is None and await starts_with_http(client):
+            self._new_clients.add(client)
+            try:
+                app = await wait_for_greeting(client, connect, self._tasks)
+                is_http = app is None and await starts_with_http(client)
+            finally:
+                self._new_clients.remove(client)
+            if is_http:
                 self._serve_http(client, endpoint)
                 return
             if app is None:

@@ -275,3 +275,13 @@ async def test_full_sidecar_passes_requests_through(harness: Harness, monkeypatc
 
     assert (await asyncio.wait_for(send(harness), timeout=5)).status == 200
     assert (await get_report(harness)).has_uncounted_traffic
+
+
+async def test_unused_connection_does_not_delay_the_exit(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    orders = await start(harness, monkeypatch, **ONE_SLOT)
+    _, writer = await asyncio.open_connection(HOST, HTTP_PORT)
+    await asyncio.sleep(20)
+
+    await asyncio.wait_for(orders.terminate(), timeout=10)
+
+    writer.close()
