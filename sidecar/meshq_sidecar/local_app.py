@@ -97,7 +97,7 @@ class LocalApp:
     def select_client(self, request: Request) -> HttpClient:
         """Return the transport for a request."""
         has_no_port = self._grpc_port is None  # the gRPC port defaults to the HTTP port
-        if request.is_durable or has_no_port:
+        if request.is_durable or (has_no_port and not request.is_direct):
             return self.links
         call = request.call
         if call.target_port:

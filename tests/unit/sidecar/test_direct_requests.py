@@ -285,3 +285,21 @@ async def test_unused_connection_does_not_delay_the_exit(harness: Harness, monke
     await asyncio.wait_for(orders.terminate(), timeout=10)
 
     writer.close()
+
+
+async def test_version_without_a_port_does_not_expose_its_link(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = Shop(harness, monkeypatch)
+    shop.has_rules = True
+    orders = harness.create(
+        "orders", "1.0.0", app=False, MESHQ_NAMESPACE="shop", MESHQ_POD_IPS=POD_IP, MESHQ_APP_CONCURRENCY="1"
+    )
+    await orders.start()
+    service = Service("orders", mesh=orders.sdk())
+    service.post("/work")(lambda: "secret")
+    await orders.serve(service)
+    await shop.set_table(caller=CaptureCaller(service="orders_shop", direct_ports=(HTTP_PORT,)))  # another version's
+
+    with pytest.raises(ConnectionError):
+        await send(harness)
