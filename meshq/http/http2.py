@@ -774,7 +774,7 @@ class Http2Connection(HttpConnection):
         session = self._session
         session.refill_flood_budget(FLOOD_CREDIT_PER_SWEEP)
         if self.is_closed:
-            if now - self._idle_since >= limits.idle_timeout:
+            if now - self._idle_since >= limits.get_write_timeout(is_streamed=False):
                 self._transport.abort()  # the client is not reading the remaining output
             elif now - self._idle_since >= SHUTDOWN_LINGER_SECONDS:
                 self._transport.close()

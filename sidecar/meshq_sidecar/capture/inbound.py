@@ -176,7 +176,6 @@ class InboundCapture:
         context = ClientContext(
             partial(self._handle, client.transport, upstream),
             client_id=CLIENT_ID,
-            idle_timeout=IDLE_TIMEOUT_SECONDS,
             stream_filter=self._should_stream,
             waits_for_memory=False,
             diversion=Diversion(self._should_forward, partial(Pipe, forward)),
@@ -268,5 +267,6 @@ def _build_limits(settings: Settings) -> Limits:
         max_slow_request_bytes=settings.max_memory // 4,
         body_timeout=settings.stream_idle_seconds,
         min_body_bytes_per_second=0,
-        stream_write_timeout=settings.stream_idle_seconds,
+        idle_timeout=IDLE_TIMEOUT_SECONDS,  # also the time that a slow upload gets while memory is short
+        write_timeout=settings.stream_idle_seconds,
     )

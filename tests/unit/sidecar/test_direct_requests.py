@@ -303,3 +303,23 @@ async def test_version_without_a_port_does_not_expose_its_link(
 
     with pytest.raises(ConnectionError):
         await send(harness)
+
+
+async def test_slow_upload_survives_a_lack_of_memory(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    orders = await start(harness, monkeypatch, MESHQ_APP_CONCURRENCY="20")
+    orders.app.respond_with(200)
+
+    async def upload(number: int) -> bytes:
+        reader, writer = await asyncio.open_connection(HOST, HTTP_PORT)
+        writer.write(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3000000\r\n\r\n")
+        await asyncio.sleep(1 + number)
+        writer.write(bytes(100_000))
+        for _ in range(20):
+            await asyncio.sleep(1)
+            writer.write(bytes(5_000))
+        writer.write(bytes(2_800_000))
+        status_line = await reader.readline()
+        writer.close()
+        return status_line
+
+    assert set(await asyncio.gather(*[upload(number) for number in range(6)])) == {b"HTTP/1.1 200 OK\r\n"}
