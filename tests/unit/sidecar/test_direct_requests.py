@@ -170,7 +170,7 @@ async def test_waiting_requests_add_replicas_and_can_be_purged(
     orders = await start(harness, monkeypatch, **ONE_SLOT)
     await harness.set_route("orders.shop", scale={"max": 3, "wait": "5s"})
     orders.app.respond_with(200, after=1)
-    responses = [send(harness) for _ in range(100)]
+    responses = [send(harness) for _ in range(200)]
 
     async def get_desired() -> int:
         await asyncio.sleep(10)
