@@ -203,6 +203,7 @@ class FakeConnectionOwner:
         self.limits = limits or Limits()
         self.memory = memory or MemoryBudget()
         self.closing = False
+        self.allows_keep_alive = True
         self.http2_factory: Http2Factory | None = None
         self.time = 0.0
         self._callbacks: list[Callable[[], None]] = []

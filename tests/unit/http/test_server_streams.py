@@ -248,6 +248,7 @@ def test_open_stream_is_busy_and_its_connection_closes_after_it_during_shutdown(
     connection.respond(stream)
     connection.advance_time(3600)
     connection.server.closing = True
+    connection.server.allows_keep_alive = False
     connection.protocol.drain()
     assert not connection.protocol.is_evictable
     assert not connection.transport.closed
