@@ -24,7 +24,7 @@ from tests.simulation.scenario import (
     TENANT_RATE,
 )
 
-CALLS = ("call", "grpc", "captured")
+CALLS = ("call", "grpc", "captured", "direct")
 REDIS_LOSS = {"redis-flush", "redis-failover"}
 REDIS_DOWN = {"redis-outage", "redis-cut"}
 REDIS_FAULTS = REDIS_LOSS | REDIS_DOWN
@@ -91,7 +91,7 @@ def has_spool(history: History, message: Message) -> bool:
 
 def is_first_use(history: History, message: Message, submission: Submission) -> bool:
     """Return whether the sender has not reached the message's service before, and so has no routes to it."""
-    requests = [each for each in history.messages.values() if each.service == message.service and each.kind != "event"]
+    requests = [each for each in history.select("job", "call", "grpc", "captured") if each.service == message.service]
     own = [each for request in requests for each in request.submissions if each.sender is submission.sender]
     return not any(each.ended_at < submission.sent_at and each.error in ("", "denied") for each in own)
 
@@ -231,6 +231,8 @@ def is_avoidable(history: History, attempt: Attempt, failures_to_detect: int) ->
     at = attempt.started_at
     if attempt.fault not in BROKEN_INSTANCE or attempt.message.session or attempt.message.version:
         return False
+    if attempt.message.kind == "direct":
+        return False  # its client has chosen the instance
     if history.had({"canary", "major-rollout", "failing-dependency"}, at - CIRCUIT_SECONDS, at):
         return False
     if attempt.message.is_durable and history.had(REDIS_FAULTS, at - LEASE_SECONDS, at, pods=history.list_pods("work")):
@@ -320,7 +322,7 @@ def _has_just_left_queue(history: History, message: Message, at: float) -> bool:
     if message.is_durable or not history.had({"overload"}, message.sent_at, at):
         return False
     newer = [each for each in history.attempts if each.message.sent_at > message.sent_at]
-    starts = [each.started_at for each in newer if each.replica.service == "work" and not each.message.is_durable]
+    starts = [each.started_at for each in newer if each.message.kind in ("call", "grpc")]
     return bool(starts) and abs(min(starts) - at) < 2
 
 

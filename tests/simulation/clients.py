@@ -9,7 +9,7 @@ from tests.simulation.cluster import Cluster, Member
 from tests.simulation.history import NEVER, Message, Submission
 from tests.simulation.scenario import BRIEF_PATH, DEFAULT_APP_TIMEOUT_SECONDS
 from tests.support.harness import Response, grpc
-from tests.support.harness.capture import CLUSTER_IP, ORDERS
+from tests.support.harness.capture import CLUSTER_IP, FROM_OUTSIDE, ORDERS
 from tests.support.harness.http import fetch
 
 LARGE_BODY = bytes(70_000)
@@ -81,6 +81,8 @@ async def _send(sender: Member, message: Message, headers: dict[str, str]) -> Re
         return await sender.pod.publish("thing@1", headers=headers, body=body)
     if message.kind == "captured":
         return await fetch(ORDERS.port, operation, host=CLUSTER_IP, headers=headers, body=body)
+    if message.kind == "direct":
+        return await fetch(sender.pod.app.port, operation, host=FROM_OUTSIDE + sender.ip, headers=headers, body=body)
     if message.kind != "grpc":
         return await sender.pod.call(_get_address(message), operation, headers=headers, body=body)
     metadata = {name.lower(): value for name, value in headers.items()}

@@ -10,11 +10,13 @@ import pytest
 from msgspec.structs import replace
 
 from meshq.core.errors import ProblemError
-from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, Endpoint
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureCaller, CaptureTable, Endpoint, ServicePort
 from meshq.interfaces import RegistryUnavailableError
 from meshq.runtime.tasks import wait_for_event
 from meshq.scaling.keda import KedaScaler
+from meshq_sidecar.capture.listener import Capture
 from tests.simulation.history import NEVER, PERIOD_NAMES, History, Period, Replica
+from tests.simulation.scenario import DRAIN_SECONDS
 from tests.support.harness import Harness, Pod
 from tests.support.harness.capture import CLUSTER_IP, ORDERS, WEB, CaptureRules
 from tests.support.harness.grpc import GrpcApp
@@ -23,6 +25,8 @@ SCHEDULING_SECONDS = 2.0
 APP_STARTUP_SECONDS = 1.0
 KEDA_POLL_SECONDS = 15.0
 RESYNC_SECONDS = 5.0
+GRACE_PERIOD_SECONDS = 30.0
+WORK_PORT = 8000
 
 
 class Cluster:
@@ -84,16 +88,34 @@ class Member:
     replica: Replica
     pod: Pod
     grpc_app: GrpcApp
+    ip: str
     startup: "asyncio.Task[None]" = field(init=False)
 
     async def start_app(self) -> None:
-        await self.pod.app.start()
-        await self.grpc_app.server.listen("127.0.0.1", self.grpc_app.port, self.grpc_app.handler)
+        await self.pod.app.start(self.ip)
+        await self.grpc_app.server.listen(self.ip, self.grpc_app.port, self.grpc_app.handler)
 
     def stop_app(self) -> None:
         self.pod.app.stop()
         self.grpc_app.server.stop_listening()
         self.pod.harness.network.reset(self.grpc_app.port)
+
+    async def shut_down_app(self) -> None:
+        """Run both preStop hooks, and let the app finish its open requests. A native sidecar gets SIGTERM after that."""
+        history = self.deployment.cluster.history
+        with suppress(ConnectionError):  # the sidecar may still be starting
+            await self.pod.api("POST /v1/self/drain")
+            await self.pod.admin(f"GET /drained?timeout={DRAIN_SECONDS}s")
+        history.log(f"* {self.replica.name} stops accepting connections")
+        self.grpc_app.server.stop_listening()
+        self.grpc_app.server.drain_connections()
+        while history.now < self.replica.stopping_at + GRACE_PERIOD_SECONDS:
+            self.pod.app.stop_accepting()
+            is_idle = all(attempt.replica is not self.replica for attempt in history.list_open(history.now))
+            await asyncio.sleep(0.1)
+            if is_idle:
+                break
+        self.stop_app()
 
 
 @dataclass(eq=False, kw_only=True)
@@ -163,7 +185,9 @@ class Deployment:
         harness = self.cluster.harness
         history = self.cluster.history
         grpc_app = GrpcApp(harness.network.new_port())
-        app_port = harness.network.new_port()
+        has_own_ip = self.service == "work" and self.cluster.scenario.has("ingress")
+        ip = f"10.244.0.{len(history.replicas) + 1}" if has_own_ip else "127.0.0.1"
+        app_port = WORK_PORT if has_own_ip else harness.network.new_port()
         settings = {
             "MESHQ_NAMESPACE": self.cluster.namespace,
             "MESHQ_WORKLOAD": self.name,
@@ -173,9 +197,11 @@ class Deployment:
             "MESHQ_POD_PORTS": f"http={app_port}",
             "MESHQ_CAPTURE": "disabled",
         }
+        if has_own_ip:
+            settings |= {"MESHQ_POD_IPS": ip, "MESHQ_CAPTURE": ""}
         pod = harness.create(self.service, self.version, **settings | self.settings)
         pod.app.port = app_port
-        member = Member(self, Replica(pod.instance, self.service, self.version, history.now), pod, grpc_app)
+        member = Member(self, Replica(pod.instance, self.service, self.version, history.now), pod, grpc_app, ip)
         self.install_app(member)
         member.startup = self.cluster.spawn(self._start(member))
         self.members.append(member)
@@ -203,6 +229,8 @@ class Deployment:
 
     def _terminate(self, member: Member) -> None:
         async def shut_down() -> None:
+            if self.cluster.scenario.has("ingress"):
+                await member.shut_down_app()
             if member.pod.running:
                 await member.pod.terminate()
             while member.pod.app.in_flight:  # the sidecar does not wait for calls that have passed through
@@ -245,37 +273,49 @@ async def run_autoscaler(cluster: Cluster) -> None:
     await asyncio.gather(sampler.run(), poll(), follow_activity())
 
 
-async def run_orders_service(cluster: Cluster, patch: pytest.MonkeyPatch) -> None:
-    """Stand in for kube-proxy, the capture rules of `web`, and the controller that writes their table."""
-    orders = cluster.deployments["orders"]
+async def run_services(cluster: Cluster, patch: pytest.MonkeyPatch) -> None:
+    """Stand in for kube-proxy, the capture rules of `web` and `work`, and the controller that writes their table."""
+    orders = cluster.deployments.get("orders")
     rng = cluster.scenario.get_random("kube-proxy")
     registry = cluster.harness.connect_registry()
     name = f"{TABLE_PREFIX}a_{cluster.namespace}"
     has_changed = asyncio.Event()
-    orders.on_change = has_changed.set
+    if orders:
+        orders.on_change = has_changed.set
+    callers = [WEB]
+    if cluster.scenario.has("ingress"):
+        callers.append(CaptureCaller(service=f"work_{cluster.namespace}", direct_ports=(WORK_PORT,)))
 
     def resolve(endpoint: Endpoint) -> Endpoint:
-        if endpoint[0] == CLUSTER_IP and orders.ready:
+        if endpoint[0] == CLUSTER_IP and orders and orders.ready:
             return "127.0.0.1", rng.choice(orders.ready).pod.app.port
         return endpoint
 
+    async def open_capture(capture: Capture, open_port: Any = Capture.open) -> None:
+        if not capture._settings.pod_ips:  # all pods share the loopback address, whose capture port `web` needs
+            await open_port(capture)
+
+    patch.setattr(Capture, "open", open_capture)
     CaptureRules(patch, resolve).has_rules = True
     while True:
         has_changed.clear()
-        pods = [each for each in cluster.history.replicas if each.service == "orders" and each.gone_at == NEVER]
-        ready = frozenset(member.replica.name for member in orders.ready)
-        port = replace(
-            ORDERS,
-            ready=ready,
-            unready=frozenset(pod.name for pod in pods) - ready,
-            terminating=frozenset(pod.name for pod in pods if pod.stopping_at < NEVER) - ready,
-            is_pod_coming=not ready,
-            is_strict=cluster.scenario.has("strict"),
-        )
-        table = CaptureTable(ports=(port,), callers=(WEB,))
+        table = CaptureTable(ports=(_describe_orders(cluster),) if orders else (), callers=tuple(callers))
         try:
             if (await registry.snapshot()).capture_tables.get(name) != table:
                 await registry.put_capture_table(name, table)
             await wait_for_event(has_changed, timeout=RESYNC_SECONDS)
         except RegistryUnavailableError:
             await asyncio.sleep(1)
+
+
+def _describe_orders(cluster: Cluster) -> ServicePort:
+    pods = [each for each in cluster.history.replicas if each.service == "orders" and each.gone_at == NEVER]
+    ready = frozenset(member.replica.name for member in cluster.list_ready("orders"))
+    return replace(
+        ORDERS,
+        ready=ready,
+        unready=frozenset(pod.name for pod in pods) - ready,
+        terminating=frozenset(pod.name for pod in pods if pod.stopping_at < NEVER) - ready,
+        is_pod_coming=not ready,
+        is_strict=cluster.scenario.has("strict"),
+    )

@@ -56,7 +56,7 @@ PERIOD_NAMES = {
 }
 """The valid names of a `Period`. A misspelt one would silently disable a check or its exception."""
 
-Kind = Literal["job", "event", "call", "grpc", "captured"]
+Kind = Literal["job", "event", "call", "grpc", "captured", "direct"]
 
 
 @dataclass(eq=False)
@@ -180,7 +180,7 @@ class Purge(NamedTuple):
 
 @dataclass(eq=False)
 class Submission:
-    """A client's request to its sidecar."""
+    """A client's request to the sidecar of `sender`: its own or, for a direct request, that of the addressed pod."""
 
     sender: Replica
     sent_at: float

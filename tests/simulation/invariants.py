@@ -4,6 +4,7 @@ A check excuses a violation only by a feature's definition, or by a fault that t
 the time in which it was in effect. docs/internals/simulation.md has the fault levels. A defect is not an excuse.
 """
 
+import math
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -40,6 +41,7 @@ from tests.simulation.scenario import (
     BROKER_DETECTION_SECONDS,
     DEFAULT_APP_TIMEOUT_SECONDS,
     DEFAULT_SLOTS,
+    DRAIN_SECONDS,
     MAX_ATTEMPTS,
     MAX_REPLICAS,
     OVERLOAD_CALL_SECONDS,
@@ -58,7 +60,6 @@ MAX_CALL_WAIT_SECONDS = 5
 MAX_ACTIVATION_SECONDS = 30
 MAX_SCALE_UP_SECONDS = 60
 SELECTOR_WAIT_SECONDS = 600
-DRAIN_SECONDS = 25
 PEER_FALLBACK_SECONDS = 7.0
 """The time in which first one end and then the other gives up a silent peer connection, and a probe gets through."""
 MAX_EJECTION_PROBES = 6
@@ -161,6 +162,14 @@ def call_starts_once(history: History) -> Iterator[Finding]:
             was_cut_off = _was_peer_connection_stalled(history, first, second.started_at)
             if not (is_idempotent and (has_cause or was_cut_off)):
                 yield Finding(second.started_at, f"({call.method}) started again", call)
+
+
+@invariant(2)
+def direct_request_starts_once_on_its_pod(history: History) -> Iterator[Finding]:
+    for request in history.select("direct"):
+        for attempt in request.attempts:
+            if attempt is not request.attempts[0] or attempt.replica is not request.submissions[0].sender:
+                yield Finding(attempt.started_at, f"started again or elsewhere, on {attempt.replica.name}", request)
 
 
 @invariant(2)
@@ -416,7 +425,7 @@ def weight_zero_gets_no_unselected_traffic(history: History) -> Iterator[Finding
         message = attempt.message
         until = attempt.started_at
         since = until - PROPAGATION_SECONDS
-        if message.service != "work" or message.is_preview or message.version:
+        if message.service != "work" or message.is_preview or message.version or message.kind == "direct":
             continue
         times = [since, *(at for at in history.weights if since <= at <= until)]
         if all(history.get_weights(at).get(attempt.replica.version) == 0 for at in times):
@@ -433,6 +442,8 @@ def weight_zero_gets_no_unselected_traffic(history: History) -> Iterator[Finding
 def free_capacity_is_used(history: History) -> Iterator[Finding]:
     for wait in analysis.list_waits(history):
         message = wait.message
+        if message.kind == "direct":
+            continue  # only one pod's slots count, which the next check covers
         limit = MAX_JOB_WAIT_SECONDS if message.is_durable else MAX_CALL_WAIT_SECONDS
         route = history.list_route(message)
         is_owner_lost = history.had(REDIS_LOSS | {"kill"}, wait.started_at - 1, wait.ended_at, pods=route)
@@ -447,6 +458,17 @@ def free_capacity_is_used(history: History) -> Iterator[Finding]:
         if len(idle) > limit:
             detail = f"waited for {len(idle)} s beside a free slot, between {idle[0]:.0f} and {idle[-1]:.0f} s"
             yield Finding(idle[limit], detail, message, wait)
+
+
+@invariant(5)
+def direct_request_takes_a_free_slot(history: History) -> Iterator[Finding]:
+    """No fault of a server, pause or drain holds it back. The gap between two requests does not count."""
+    for request, since, _, until in analysis.list_waits(history):
+        pod = request.submissions[0].sender
+        seconds = range(math.ceil(since), math.ceil(min(until, pod.gone_at))) if request.kind == "direct" else ()
+        free = [at for at in seconds if not analysis.is_full(history, pod, request, at)]
+        if idle := [at for previous, at in pairwise(free) if at == previous + 1]:
+            yield Finding(idle[0], f"waited for {len(idle)} s beside a free slot of {pod.name}", request)
 
 
 @invariant(5)
@@ -795,6 +817,8 @@ def pause_and_drain_stop_starts(history: History) -> Iterator[Finding]:
             since = period.started_at - LEASE_SECONDS
             if history.had(REDIS_FAULTS, since, period.started_at + PROPAGATION_SECONDS, pods=[attempt.replica]):
                 continue
+            if attempt.message.kind == "direct":
+                continue  # it has no queue to wait in
             is_affected = attempt.replica.service == "work" and period.replica in (None, attempt.replica)
             if is_affected and period.started_at + PROPAGATION_SECONDS < attempt.started_at < period.ended_at:
                 yield Finding(attempt.started_at, f"started despite a {period.name}", attempt.message)
@@ -883,11 +907,29 @@ def captured_call_works(history: History) -> Iterator[Finding]:
 
 
 @invariant(9)
+def direct_request_works(history: History) -> Iterator[Finding]:
+    """Only a fault of its own pod, a purge, its client's timeout or the end of the grace period makes one fail."""
+    for request in history.select("direct"):
+        (submission,) = request.submissions
+        pod = submission.sender
+        at = submission.ended_at
+        has_pod_failed = (
+            (pod.was_killed and pod.gone_at <= at)
+            or history.had({"app-crash"}, at - ROUNDING_SECONDS, at, pods=[pod])
+            or any(each.fault for each in request.attempts)
+        )
+        is_purged = submission.error == "unavailable" and history.had({"purge"}, at - PROPAGATION_SECONDS, at)
+        is_out_of_time = at >= min(request.sent_at + request.timeout, pod.stopping_at + DRAIN_SECONDS) - ROUNDING_SECONDS
+        if submission.status != 200 and not (has_pod_failed or is_purged or is_out_of_time):
+            yield Finding(at, f"failed with {submission.error} at {pod.name}", request, submission=submission)
+
+
+@invariant(9)
 def refused_stays_refused(history: History) -> Iterator[Finding]:
     for attempt in history.attempts:
         if attempt.message.is_forbidden:
             yield Finding(attempt.started_at, "got past the allow list", attempt.message)
-        if history.scenario.has("strict") and not attempt.is_from_mesh:
+        if history.scenario.has("strict") and attempt.message.kind != "direct" and not attempt.is_from_mesh:
             yield Finding(attempt.started_at, "passed through to a strict Service", attempt.message)
 
 

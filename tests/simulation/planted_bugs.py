@@ -155,6 +155,12 @@ PLANTED_BUGS = {
         "meshq.core.traffic.capture.find_mesh_only_reason",
         lambda *_: "strict",
     ),
+    "hook ignores the ingress controller": PlantedBug(
+        invariants.direct_request_works,
+        Scenario.parse(seed=0, options="ingress,restart"),
+        "meshq_sidecar.capture.inbound.InboundCapture.wait_for_endpoint_removal",
+        _skip,
+    ),
     "rejected job keeps its slot": PlantedBug(
         invariants.slots_and_permits_return,
         Scenario.parse(seed=0, options="jobs,reject"),

@@ -10,6 +10,7 @@ FEATURES = {
     "grpc": "clients make gRPC calls",
     "capture": "an unmodified client calls the cluster IP of `orders`",
     "strict": "that Service has `meshq.io/capture: strict`",
+    "ingress": "deleted pods run their preStop hooks, and an ingress controller calls the pods of `work` if they admit it",
     "namespace": "the services are in a namespace",
     "autoscaler": "KEDA scales `work`, also to zero",
     "spool": "the clients' sidecar has a spool on a persistent volume",
@@ -70,6 +71,7 @@ MAX_ATTEMPTS = len(RETRY_DELAYS) + 1
 DEFERRAL_SECONDS = 8
 BROKER_DETECTION_SECONDS = 3.0
 """The time after which the AMQP client gives up a silent broker node."""
+DRAIN_SECONDS = 25
 OVERLOAD_CALL_SECONDS = 4
 OVERLOAD_TIMEOUT_SECONDS = 10
 
@@ -119,7 +121,7 @@ class Scenario:
 
     @property
     def namespace(self) -> str:
-        return "shop" if self.has("namespace", "capture") else ""
+        return "shop" if self.has("namespace", "capture", "ingress") else ""
 
     @property
     def command(self) -> str:

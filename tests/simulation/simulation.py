@@ -16,7 +16,7 @@ from meshq_sidecar.outbound.lost_outcomes import SWEEP_INTERVAL_SECONDS
 from meshq_sidecar.peer_to_peer import connector, session
 from tests.simulation import apps, operations, schedules, workload
 from tests.simulation.analysis import REDIS_FAULTS
-from tests.simulation.cluster import Cluster, Deployment, run_autoscaler, run_orders_service
+from tests.simulation.cluster import Cluster, Deployment, run_autoscaler, run_services
 from tests.simulation.faults import FAULTS
 from tests.simulation.history import History, Message
 from tests.simulation.redis_keys import record_keys
@@ -137,9 +137,10 @@ async def _deploy(cluster: Cluster, patch: pytest.MonkeyPatch, volume: str) -> N
     if scenario.has("capture"):
         deploy("orders", install_app=apps.Server, desired=rng.randint(1, 2))
         deploy("web", install_app=apps.install_client, settings={"MESHQ_CAPTURE": ""})
-        cluster.spawn(run_orders_service(cluster, patch))
     elif scenario.has("allow"):
         deploy("web", install_app=apps.install_client)
+    if scenario.has("capture", "ingress"):
+        cluster.spawn(run_services(cluster, patch))
     for deployment in cluster.deployments.values():
         await deployment.wait_until_available()
     if scenario.has("autoscaler"):

@@ -20,14 +20,15 @@ SCENARIOS = [
     Scenario.parse(seed=25, options="calls,canary,preview"),
     Scenario.parse(seed=24, options="calls,grpc,peers,peer-faults,rollout"),
     Scenario.parse(seed=23, options="calls,jobs,slow,autoscaler,autoscaler-restart"),
+    Scenario.parse(seed=28, options="ingress,jobs,serial,rollout,broker-outage,redis-outage"),
     Scenario.parse(seed=0, options="node-loss"),
     Scenario.parse(seed=3, options="jobs,slow,cancel,node-drain"),
     Scenario.parse(
         seed=910003, options="failing-dependency,failing-instance,jobs,kill,restart,slow,tenant-concurrency"
     ),
     choose_scenario(940467),  # a busy peer's old failures do not protect broken instances
-    choose_scenario(940489),  # an outlier stays one while its healthy peer is blocked
-    choose_scenario(27),  # a serial app's backlog adds replicas
+    choose_scenario(940489).without("ingress"),  # an outlier stays one while its healthy peer is blocked
+    choose_scenario(27).without("ingress"),  # a serial app's backlog adds replicas
     Scenario.parse(seed=183, options="calls,app-crash,overload"),
     Scenario.parse(seed=26, options="schedules,schedule-edits,control-restarts,redis-outage"),
 ]

@@ -13,6 +13,8 @@ MEAN_BURST_SIZE = 6
 PROBE_SECONDS = 15.0
 LONG_WORK_SECONDS = 130
 BURST_CALLS = 8
+MAX_ENDPOINT_LAG_SECONDS = 2.0
+DIRECT_REQUESTS = 60
 
 
 async def run_workload(cluster: Cluster) -> None:
@@ -23,6 +25,7 @@ async def run_workload(cluster: Cluster) -> None:
         "calls": lambda: _make_calls(cluster, "call"),
         "grpc": lambda: _make_calls(cluster, "grpc"),
         "capture": lambda: _make_calls(cluster, "captured"),
+        "ingress": lambda: _run_ingress_controller(cluster),
         "allow": lambda: _intrude(cluster),
     }
     await asyncio.gather(*[run() for feature, run in clients.items() if cluster.scenario.has(feature)])
@@ -161,6 +164,31 @@ async def _make_calls(cluster: Cluster, kind: Kind) -> None:
                 sibling.seconds = 1
                 sibling.burst = call.name
                 calls.create_task(send(cluster, sibling))
+
+
+async def _run_ingress_controller(cluster: Cluster) -> None:
+    if cluster.scenario.has("allow") or not cluster.scenario.limits_calls:
+        return  # the requests would bypass the sidecars
+    rng = cluster.scenario.get_random("ingress")
+    async with asyncio.TaskGroup() as requests:
+        for number in range(DIRECT_REQUESTS):
+            await asyncio.sleep(rng.expovariate(DIRECT_REQUESTS / LOAD_SECONDS))
+            requests.create_task(_send_direct(cluster, f"direct{number}"))
+
+
+async def _send_direct(cluster: Cluster, name: str) -> None:
+    """Send a request to a pod that was Ready a moment ago."""
+    rng = cluster.scenario.get_random(name)
+    request = Message(name=name, kind="direct", seconds=rng.choice((0.01, 0.05, 0.2, 3)))
+    request.method = rng.choice(("GET", "POST"))
+    if _uses(cluster, name, "impatient", share=0.5):
+        request.timeout = 8
+        request.is_timeout_sent = False
+    if _uses(cluster, name, "streams", share=0.3):
+        request.stream_seconds = rng.choice((0.5, 10))
+    if endpoints := cluster.list_ready("work"):
+        await asyncio.sleep(rng.uniform(0, MAX_ENDPOINT_LAG_SECONDS))
+        await submit(cluster, rng.choice(endpoints), request)
 
 
 async def _intrude(cluster: Cluster) -> None:

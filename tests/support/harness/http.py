@@ -203,7 +203,17 @@ class App:
         """Kill the application: reset its connections and refuse new ones until `start`."""
         if self._listener is not None:
             self._listener.close()
-        self._network.reset(self.port)
+            host, _ = self._listener.sockets[0].getsockname()
+            self._network.reset(self.port, host)
+
+    def stop_accepting(self) -> None:
+        """Refuse new connections and close the idle ones, as a server does after SIGTERM."""
+        if self._listener is not None:
+            self._listener.close()
+        busy = {request.transport for request in self.in_flight}
+        for request in self.requests + self.probes:
+            if request.transport not in busy:
+                request.transport.close()
 
     def crash(self) -> None:
         """Exit, and restart a second later."""

@@ -137,10 +137,10 @@ class Network:
         """The hosts and ports that accept connections."""
         return set(self._listeners)
 
-    def reset(self, port: int) -> None:
-        """Reset every connection that was accepted on `port`."""
+    def reset(self, port: int, host: str = "0.0.0.0") -> None:
+        """Reset every connection that was accepted on `port` of `host`."""
         for transport in self._accepted:
-            if transport.port == port:
+            if transport.port == port and host in (*WILDCARDS, transport.socket.getsockname()[0]):
                 transport.abort()
 
     @contextmanager
