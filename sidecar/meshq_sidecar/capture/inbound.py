@@ -71,7 +71,6 @@ class InboundCapture:
         self._endpoints_in_rules: set[Endpoint] = set()
         self._new_clients: set[Pipe] = set()
         """The connections whose protocol is not known yet."""
-        self._last_request_at = -math.inf
         self._uncounted_connection_count = 0
         self._last_uncounted_at = -math.inf
 
@@ -106,8 +105,8 @@ class InboundCapture:
             self._server.drain_connections()
 
     async def wait_for_endpoint_removal(self) -> None:
-        """Give the direct clients of a pod that has just been deleted time to stop using it, if it has any."""
-        if self._clock.monotonic() < self._last_request_at + RECENT_SECONDS:
+        """Give the direct clients of a pod that has just been deleted time to stop using it, even if none has yet."""
+        if self._endpoints_in_rules:
             await asyncio.sleep(ENDPOINT_REMOVAL_SECONDS)
         self._server.drain_connections()
 
@@ -230,7 +229,6 @@ class InboundCapture:
             cancel = self._tasks.start(_pass_to_app(upstream, call, respond), "pass on a health check").cancel
             exchange.on_disconnect(cancel)
             return
-        self._last_request_at = self._clock.monotonic()
         _, port = upstream.endpoint
         exchange.on_disconnect(self._requests.submit(call, port, respond))
 

@@ -208,7 +208,6 @@ async def test_hook_waits_for_the_ingress_controller_and_for_waiting_requests(
 ) -> None:
     orders = await start(harness, monkeypatch, **ONE_SLOT)
     orders.app.respond_with(200, after=1.5)
-    await send(harness)
     await orders.api("POST /v1/self/drain")
     await asyncio.sleep(10)  # the autoscaler deletes a pod only after its drain
     hook = orders.admin("GET /drained?timeout=25s")
