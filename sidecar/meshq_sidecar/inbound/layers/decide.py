@@ -7,11 +7,20 @@ as a retry or a dead letter.
 
 from http import HTTPStatus
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.completion import is_completed
-from meshq.core.delivery.decisions import Completion, SendToDeadLetters, decide_after_durable, decide_after_rejection
+from meshq.core.delivery.decisions import (
+    Completion,
+    RetryAfterDelay,
+    SendToDeadLetters,
+    decide_after_durable,
+    decide_after_rejection,
+)
 from meshq.core.errors import ProblemError
 from meshq.core.http import HttpResponse
 from meshq.core.protocol.topology import parse_subscription_name
+from meshq.core.traffic.admission import AdmissionReason
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
@@ -39,6 +48,9 @@ async def decide(context: InboundContext, inner: Serve, message: Message) -> Att
         now_ms=now_ms,
         shared_failure=is_shared_failure,
     )
+    if isinstance(decision, RetryAfterDelay) and context.admission.stop_reason is AdmissionReason.DRAINING:
+        # The kubelet kills an app after its grace period, which must not make its messages run one at a time as suspects.
+        decision = decision._replace(request=replace(decision.request, crash_count=attempt.request.crash_count))
     attempt.decision = _explain_404(message, decision) if isinstance(decision, SendToDeadLetters) else decision
     return attempt
 
