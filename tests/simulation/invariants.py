@@ -467,6 +467,8 @@ def direct_request_takes_a_free_slot(history: History) -> Iterator[Finding]:
         pod = request.submissions[0].sender
         seconds = range(math.ceil(since), math.ceil(min(until, pod.gone_at))) if request.kind == "direct" else ()
         free = [at for at in seconds if not analysis.is_full(history, pod, request, at)]
+        if history.scenario.has("defaults"):  # the adaptive limit falls while the app hangs
+            free = [at for at in free if not history.had({"hanging-instance"}, at, at, pods=[pod])]
         if idle := [at for previous, at in pairwise(free) if at == previous + 1]:
             yield Finding(idle[0], f"waited for {len(idle)} s beside a free slot of {pod.name}", request)
 
@@ -919,7 +921,9 @@ def direct_request_works(history: History) -> Iterator[Finding]:
             or any(each.fault for each in request.attempts)
         )
         is_purged = submission.error == "unavailable" and history.had({"purge"}, at - PROPAGATION_SECONDS, at)
-        is_out_of_time = at >= min(request.sent_at + request.timeout, pod.stopping_at + DRAIN_SECONDS) - ROUNDING_SECONDS
+        is_out_of_time = (
+            at >= min(request.sent_at + request.timeout, pod.stopping_at + DRAIN_SECONDS) - ROUNDING_SECONDS
+        )
         if submission.status != 200 and not (has_pod_failed or is_purged or is_out_of_time):
             yield Finding(at, f"failed with {submission.error} at {pod.name}", request, submission=submission)
 

@@ -157,7 +157,7 @@ PLANTED_BUGS = {
     ),
     "hook ignores the ingress controller": PlantedBug(
         invariants.direct_request_works,
-        Scenario.parse(seed=0, options="ingress,restart"),
+        Scenario.parse(seed=0, options="ingress,restart,rollout"),
         "meshq_sidecar.capture.inbound.InboundCapture.wait_for_endpoint_removal",
         _skip,
     ),
