@@ -392,8 +392,10 @@ class Admission:
         return list(self._running)
 
     def list_admitted(self) -> set[Lease]:
-        """Return the messages that have a slot, unless the app has stopped taking messages since they got it."""
-        return {slot.message.lease for slot in self._running} if self._is_taking_messages() else set()
+        """Return the messages that have a slot, unless the app has since lowered its capacity below their number."""
+        if not self._is_taking_messages() or len(self._running) > self.capacity.current_capacity:
+            return set()
+        return {slot.message.lease for slot in self._running}
 
     def _is_taking_messages(self) -> bool:
         return (
