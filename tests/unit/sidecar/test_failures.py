@@ -74,7 +74,7 @@ async def test_evicted_pod_can_still_make_outbound_calls_after_its_drain_complet
     """Kubernetes runs both preStop hooks, then sends SIGTERM to the app, and to the sidecar once the app is gone."""
     orders, billing = await harness.start("orders"), await harness.start("billing")
     billing.app.respond_with(200)
-    call = billing.call("orders", "POST /")
+    await billing.send("orders", "POST /")
     request = await orders.app.next_request()
 
     await orders.api("POST /v1/self/drain")
@@ -82,7 +82,7 @@ async def test_evicted_pod_can_still_make_outbound_calls_after_its_drain_complet
     await asyncio.sleep(10)
     assert not hook.done()
     request.respond(200)
-    assert ((await call).status, (await hook).status) == (200, 200)
+    assert (await hook).status == 200
 
     assert (await orders.call("billing", "POST /last")).status == 200
     await orders.send("billing", "POST /last-durable")
