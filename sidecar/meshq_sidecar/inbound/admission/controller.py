@@ -393,7 +393,7 @@ class Admission:
 
     def list_admitted(self) -> set[Lease]:
         """Return the messages that have a slot, unless the app has since lowered its capacity below their number."""
-        if not self._is_taking_messages() or len(self._running) > self.capacity.current_capacity:
+        if not self._is_taking_messages() or len(self._running) - len(self.parked) > self.capacity.current_capacity:
             return set()
         return {slot.message.lease for slot in self._running}
 
