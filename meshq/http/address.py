@@ -39,10 +39,10 @@ class HttpAddress:
 
 
 async def connect_to_first(
-    addresses: Sequence[HttpAddress], protocol_factory: Callable[[], asyncio.BaseProtocol]
+    connectors: Sequence[Connect], protocol_factory: Callable[[], asyncio.BaseProtocol]
 ) -> tuple[asyncio.Transport, Any]:
-    """Connect to the first address that accepts the connection. If all fail, raise the last `OSError`."""
-    for address in addresses[:-1]:
+    """Return the first connection that succeeds. If all fail, raise the last `OSError`."""
+    for connect in connectors[:-1]:
         with suppress(OSError):
-            return await address.connect(protocol_factory)
-    return await addresses[-1].connect(protocol_factory)
+            return await connect(protocol_factory)
+    return await connectors[-1](protocol_factory)

@@ -30,6 +30,10 @@ MAX_UNSENT_BYTES = 256 * 1024
 
 SO_ORIGINAL_DST = 80
 """The socket option for IPv4 and IPv6, from linux/netfilter_ipv4.h."""
+SO_PRIORITY = 12
+"""From asm-generic/socket.h."""
+SIDECAR_PRIORITY = 5
+"""The capture rules recognise the sidecar's sockets by it. It needs no capability, and no `IP_TOS` value maps to it."""
 
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
@@ -128,6 +132,16 @@ def read_original_destination(sock: Any) -> tuple[str, int] | None:
     return None if address.is_loopback else (str(address), port)
 
 
+def get_delivery_source(pod_ip: str) -> str:
+    """Return the address from which the app sees its sidecar connect to `pod_ip` (see sidecar/capture.nft)."""
+    address = ip_address(pod_ip)
+    if address.is_loopback:
+        return pod_ip
+    last_byte = address.packed[-1]
+    flipped_bits = 0x8000 if address.version == 6 else last_byte or 0xFF
+    return str(type(address)(int(address) ^ flipped_bits))
+
+
 def is_accepted(client_socket: socket.socket) -> bool | None:
     """Return whether the server has called `accept` for this connection, or None if that is unknown.
 
@@ -167,6 +181,8 @@ def _encode_peer_query(sock: Any) -> bytes:
     """Encode a netlink message with a `struct inet_diag_req_v2` for the other end of the connection."""
     peer_host, peer_port, *_ = sock.getpeername()
     local_host, local_port, *_ = get_original_destination(sock) or sock.getsockname()
+    if local_host == peer_host and sock.getsockopt(socket.SOL_SOCKET, SO_PRIORITY) == SIDECAR_PRIORITY:
+        local_host = get_delivery_source(local_host)
     request = _DIAG_REQUEST_STRUCT.pack(sock.family, socket.IPPROTO_TCP, _ALL_TCP_STATES)
     request += _PORT_PAIR_STRUCT.pack(peer_port, local_port)
     for host in (peer_host, local_host):

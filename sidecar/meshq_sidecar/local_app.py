@@ -20,11 +20,12 @@ from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.http.address import LOCALHOST, Connect, HttpAddress, connect_to_first
-from meshq.http.client import Client
+from meshq.http.client import CONNECT_TIMEOUT_SECONDS, Client
 from meshq.http.lazy_http2 import create_http2_client
 from meshq.http.probe import probe, probe_grpc
 from meshq.interfaces import HttpClient
 from meshq.settings import Settings
+from meshq_sidecar.capture import rules
 from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.links import LinkPool
 from meshq_sidecar.inbound.service_queues import ServiceQueues
@@ -45,9 +46,6 @@ class _Listener(NamedTuple):
     hosts: tuple[str, ...]
     port: int
 
-    def create_connector(self) -> Connect:
-        return partial(connect_to_first, [HttpAddress(host, self.port) for host in self.hosts])
-
 
 class LocalApp:
     """Reaches the app over HTTP, gRPC or its links, and reports its health and capacity to membership and admission."""
@@ -64,6 +62,8 @@ class LocalApp:
         """Where explicit calls, jobs, events and probes go."""
         self._may_be_loopback_only = self._default_hosts != self._pod_hosts
         """Whether the app may listen only on loopback. It becomes False once a probe reaches the app at a pod IP."""
+        self._has_capture_rules = bool(settings.pod_ips) and rules.are_installed()
+        """Whether connections to the app can have a source address other than the pod's, which apps also trust."""
         self._is_link_only = settings.app_port is None
         self._exposed_ports: set[int] = set()
         self._http1_clients: dict[_Listener, Client] = {}
@@ -166,6 +166,15 @@ class LocalApp:
         port = self._grpc_port if request.protocol == GRPC else self._settings.app_port
         return _Listener(self._default_hosts, port or _NO_PORT)
 
+    def _create_connector(self, listener: _Listener) -> Connect:
+        connectors: list[Connect] = []
+        for host in listener.hosts:
+            if self._has_capture_rules and host != LOCALHOST:
+                connectors.append(partial(rules.connect_directly, (host, listener.port), CONNECT_TIMEOUT_SECONDS))
+            else:
+                connectors.append(HttpAddress(host, listener.port).connect)
+        return partial(connect_to_first, connectors)
+
     def _get_http1_client(self, listener: _Listener) -> Client:
         if listener not in self._http1_clients:
             client = Client(
@@ -178,7 +187,7 @@ class LocalApp:
                 sibling=self._app_port_client,
                 awaits_cancelled=True,
                 memory=self._admission.call_memory.share,
-                connect=listener.create_connector(),
+                connect=self._create_connector(listener),
             )
             client.on_limit_change = self._report_connection_limit
             self._http1_clients[listener] = client
@@ -191,7 +200,7 @@ class LocalApp:
                 listener.port,
                 max_response=self._settings.max_body,
                 max_header=self._settings.max_header,
-                connect=listener.create_connector(),
+                connect=self._create_connector(listener),
             )
         return self._http2_clients[listener]
 
@@ -268,10 +277,10 @@ class LocalApp:
                 token=settings.app_token,
                 sibling=self._app_port_client,
                 extra_headers=settings.app_health_headers,
-                connect=_Listener(self._default_hosts, port).create_connector(),
+                connect=self._create_connector(_Listener(self._default_hosts, port)),
             )
         if self._may_be_loopback_only:
-            connect = _Listener(self._pod_hosts, port).create_connector()
+            connect = self._create_connector(_Listener(self._pod_hosts, port))
             pod_result = await probe(port, path="", timeout=timeout, connect=connect)
             self._may_be_loopback_only = not pod_result.healthy
         if result.status == HTTPStatus.TOO_MANY_REQUESTS:

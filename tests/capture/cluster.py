@@ -22,12 +22,12 @@ from meshq.backends import create_registry
 from meshq.core.registry.instances import InstanceState
 from meshq.core.registry.route_policy import Policy
 from meshq.core.scaling.model import ScalingPolicies
+from meshq.http.sockets import SIDECAR_PRIORITY
 from meshq.kube.capture import Namespace, build_table, select_service, to_pod
 from meshq.kube.inject import inject
 from meshq.kube.pod import SIDECAR_CONTAINER, SidecarDefaults
 from meshq.runtime.clock import SystemClock
 from meshq.settings.model import DEFAULT_ADMIN_PORT
-from meshq_sidecar.capture.rules import EXEMPT_PRIORITY
 from tests.capture.network import NODE_IP, TIMEOUT_SECONDS, Host, Node
 from tests.support import ROOT
 from tests.support.servers.processes import wait_for
@@ -43,7 +43,7 @@ PASSTHROUGH_COUNTER_RULES = f"""
     add table ip test
     add counter ip test passthrough
     add chain ip test output {{ type filter hook output priority filter; }}
-    add rule ip test output meta priority 0:{EXEMPT_PRIORITY} tcp flags psh counter name passthrough
+    add rule ip test output oif != lo meta priority 0:{SIDECAR_PRIORITY} tcp flags psh counter name passthrough
 """
 WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set=-all", "--inh-caps=-all", "--no-new-privs")
 

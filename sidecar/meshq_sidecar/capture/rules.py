@@ -23,6 +23,7 @@ from struct import iter_unpack, pack
 from typing import Any, NamedTuple
 
 from meshq.core.registry.capture import CAPTURE_PORT, Endpoint
+from meshq.http.sockets import SIDECAR_PRIORITY, SO_PRIORITY
 from meshq.http.sockets import get_original_destination as get_original_destination  # noqa: PLC0414
 from meshq.http.sockets import read_original_destination as read_original_destination  # noqa: PLC0414
 from meshq.runtime.tasks import run_with_timeout
@@ -34,12 +35,9 @@ ADD_CLOSED = b"meshq:!\n"
 ADD_INBOUND = b"meshq:i\n"
 """Like `ADD`, for other hosts' connections to one of this pod's ports."""
 REMOVE = b"meshq:-\n"
+_NO_OPERATION = b"meshq:.\n"
 _SET_ADMIN_PORT = b"meshq:m\n"
 _QUERY_RECENT_CONNECTION = b"meshq:?\n"
-SO_PRIORITY = 12
-"""From asm-generic/socket.h."""
-EXEMPT_PRIORITY = 5
-"""The rules do not redirect a socket with this priority. It needs no capability, and no `IP_TOS` value maps to it."""
 KEEPALIVE_SECONDS = 30
 SOCKET_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 ESTABLISHED = "01"
@@ -69,6 +67,10 @@ def send_to_rules(command: bytes, endpoint: Endpoint) -> bool:
     return False
 
 
+def are_installed() -> bool:
+    return send_to_rules(_NO_OPERATION, ("127.0.0.1", CAPTURE_PORT))
+
+
 def had_recent_connection(local_port: int) -> bool:
     """Return whether another host has connected to the port in the last minute.
 
@@ -85,12 +87,15 @@ def set_admin_port(port: int) -> bool:
 async def connect_directly(
     endpoint: Endpoint, timeout: float, protocol_factory: Callable[[], asyncio.BaseProtocol]
 ) -> tuple[asyncio.Transport, Any]:
-    """Connect like `loop.create_connection`, but without being redirected. Raises `OSError`."""
+    """Connect like `loop.create_connection`, but without being redirected. Raises `OSError`.
+
+    A connection to the pod's own IP gets another source address.
+    """
     loop = asyncio.get_running_loop()
     sock = socket.socket(_get_family(endpoint), socket.SOCK_STREAM)
     try:
         sock.setblocking(False)
-        sock.setsockopt(socket.SOL_SOCKET, SO_PRIORITY, EXEMPT_PRIORITY)
+        sock.setsockopt(socket.SOL_SOCKET, SO_PRIORITY, SIDECAR_PRIORITY)
         # The app's own TCP keep-alive probes end at the sidecar, so the sidecar must probe the destination.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)

@@ -10,6 +10,7 @@ their connections to the sidecar's admin port.
 
 from collections.abc import Collection
 
+from meshq.http.sockets import get_delivery_source
 from meshq_sidecar.capture import rules
 
 MAX_MONITORING_HOSTS = 64
@@ -40,6 +41,7 @@ class UncountedTraffic:
         """Return the IP addresses of the other hosts that are connected to the app, and of those on the admin port."""
         app_peers = set[str]()
         admin_peers = set[str]()
+        own_hosts = set[str]()
         for tcp_socket in rules.iter_tcp_sockets():
             local_host_hex, local_port_hex = tcp_socket.local.split(":")
             remote_host_hex, remote_port_hex = tcp_socket.remote.split(":")
@@ -52,4 +54,6 @@ class UncountedTraffic:
                 admin_peers.add(remote_host_hex)
             elif local_port in app_ports:
                 app_peers.add(remote_host_hex)
-        return set(map(rules.parse_address, app_peers)), set(map(rules.parse_address, admin_peers))
+                own_hosts.add(local_host_hex)
+        sidecar_addresses = {get_delivery_source(rules.parse_address(host)) for host in own_hosts}
+        return set(map(rules.parse_address, app_peers)) - sidecar_addresses, set(map(rules.parse_address, admin_peers))

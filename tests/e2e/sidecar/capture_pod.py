@@ -4,6 +4,7 @@ Another network namespace has the cluster IPs, and responds there as a Service w
 the app and of `orders` run without capabilities, on the embedded broker. Prints who responded to each probe, as JSON.
 """
 
+import asyncio
 import json
 import socket
 import subprocess
@@ -12,13 +13,14 @@ import threading
 import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from meshq.core.registry.capture import CaptureCaller, CaptureTable, ServicePort
+from meshq.http.sockets import is_accepted
 from meshq_sidecar.capture import rules
 from meshq_sidecar.capture.uncounted_traffic import UncountedTraffic
 from tests.support import ROOT
@@ -28,6 +30,7 @@ from tests.support.servers.processes import ServerProcess, wait_for
 
 V4, V6, OTHER = "10.96.0.7", "fd00:96::7", "10.96.0.8"
 POD_IP = "10.96.0.1"
+POD_IPS = (POD_IP, "10.97.0.0", "fd00:96::1")
 ORDERS = ServicePort(
     name="orders",
     port=8080,
@@ -63,7 +66,7 @@ for port in (6060, 7070, 8080, 9090):
 
 class App(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        self.send_response(200)
+        self.send_response(403 if self.client_address[0] in (POD_IP, "127.0.0.1") else 200)
         self.end_headers()
 
 
@@ -92,6 +95,7 @@ def start_cluster_network(stack: ExitStack) -> list[str]:
     wait_for(lambda: network.readlink() != own, WAIT_TIMEOUT_SECONDS, "another network", poll=0.02)
     pod = f"link set lo up\nlink add eth0 type veth peer name pod netns {server.pid}\nlink set eth0 up\n"
     pod += f"addr add {POD_IP}/24 dev eth0\naddr add fd00:96::1/64 dev eth0 nodad\n"
+    pod += "addr add 10.97.0.0/24 dev eth0\n"  # its neighbour is a broadcast address, as any `.0` is before Linux 5.14
     cluster = (
         f"link set pod up\naddr add {V4}/24 dev pod\naddr add {OTHER}/24 dev pod\naddr add {V6}/64 dev pod nodad\n"
     )
@@ -127,19 +131,39 @@ def provoke_reset(enter: list[str]) -> None:
     subprocess.run([*enter, sys.executable, "-S", "-c", code], check=True)
 
 
+async def connect_as_sidecar(pod_ip: str) -> tuple[str, bool | None, bool | None]:
+    """Return the client address that a server sees, and `is_accepted` before and after its `accept`."""
+    family = socket.AF_INET6 if ":" in pod_ip else socket.AF_INET
+    with socket.create_server((pod_ip, 4040), family=family) as server:
+        transport, _ = await rules.connect_directly((pod_ip, 4040), WAIT_TIMEOUT_SECONDS, asyncio.Protocol)
+        client = transport.get_extra_info("socket")
+        was_accepted = is_accepted(client)
+        connection, address = server.accept()
+        with connection, closing(transport):
+            return address[0], was_accepted, is_accepted(client)
+
+
 def main(folder: Path) -> None:
     with ExitStack() as stack:
         enter = start_cluster_network(stack)
         subprocess.run(["nft", "-f", ROOT / "sidecar/capture.nft"], check=True)
         threading.Thread(target=HTTPServer(("0.0.0.0", 8080), App).serve_forever, daemon=True).start()
-        ports = {"MESHQ_APP_PORT": "8080", "MESHQ_PORT": "3700", "MESHQ_ADMIN_PORT": "3701", "MESHQ_DNS_PORT": "3702"}
+        settings = {
+            "MESHQ_APP_PORT": "8080",
+            "MESHQ_PORT": "3700",
+            "MESHQ_ADMIN_PORT": "3701",
+            "MESHQ_DNS_PORT": "3702",
+        }
+        settings["MESHQ_POD_IPS"] = POD_IP
+        settings["MESHQ_CAPTURE"] = "disabled"  # so that it does not listen for direct connections
         command = embedded_mesh.command(
             {"MESHQ_SERVICE": "app", "MESHQ_NAMESPACE": "shop"},
-            {"MESHQ_SERVICE": "orders", "MESHQ_NAMESPACE": "shop", "MESHQ_INSTANCE": "orders-1", **ports},
+            {"MESHQ_SERVICE": "orders", "MESHQ_NAMESPACE": "shop", "MESHQ_INSTANCE": "orders-1", **settings},
             capture=CaptureTable(ports=(ORDERS, UNREACHABLE, STRICT), callers=(CaptureCaller(service="app_shop"),)),
         )
         sidecars = ServerProcess(["setpriv", "--bounding-set=-all", *command], folder / "log", environment({}))
         results: dict[str, object] = {"before": wait_for_route("direct")}
+        results["sources"] = [asyncio.run(connect_as_sidecar(pod_ip)) for pod_ip in POD_IPS]
         sidecars.start()
         stack.callback(sidecars.stop)
         results["running"] = wait_for_route("mesh")
