@@ -82,7 +82,7 @@ connection instead, even though its response indicates keep-alive.
 
 _CONNECTION_AUTH_SCHEMES = (b"ntlm", b"negotiate")
 """HTTP authentication schemes that apply to the whole connection, not to one request (RFC 4559 section 6)."""
-_AUTH_CHALLENGE_HEADER_BY_STATUS = {401: b"www-authenticate", 407: b"proxy-authenticate"}
+_AUTH_CHALLENGE_HEADERS = (b"www-authenticate", b"proxy-authenticate")
 
 ResponseCallback = Callable[[HttpResponse | RequestFailure], None]
 
@@ -909,8 +909,12 @@ def uses_connection_auth(headers: Headers, name: bytes = b"authorization") -> bo
 
 
 def _is_connection_auth_challenge(outcome: HttpResponse | RequestFailure) -> bool:
-    if not isinstance(outcome, HttpResponse) or outcome.status not in _AUTH_CHALLENGE_HEADER_BY_STATUS:
-        return False
-    challenge_header = _AUTH_CHALLENGE_HEADER_BY_STATUS[outcome.status]
-    challenges = b",".join([value for name, value in outcome.headers if name.lower() == challenge_header]).lower()
+    return (
+        isinstance(outcome, HttpResponse) and outcome.status in (401, 407) and offers_connection_auth(outcome.headers)
+    )
+
+
+def offers_connection_auth(headers: Headers) -> bool:
+    """Return whether a response has an NTLM or Negotiate challenge, or the final token of such a handshake."""
+    challenges = b",".join([value for name, value in headers if name.lower() in _AUTH_CHALLENGE_HEADERS]).lower()
     return any(scheme in challenges for scheme in _CONNECTION_AUTH_SCHEMES)

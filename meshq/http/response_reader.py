@@ -86,7 +86,7 @@ class ResponseReader:
         """Whether the app has sent `100 Continue`."""
         self.stream: BodyStream | None = None
         self._unparsed_data = b""
-        self._headers: Headers = []
+        self.headers: Headers = []
         self._keep_alive = False
         self._content_length: int | None = None
         """The body size in bytes, or None if the body is chunked or ends when the connection closes."""
@@ -105,7 +105,7 @@ class ResponseReader:
 
     @property
     def is_event_stream(self) -> bool:
-        content_type = get_header(self._headers, b"content-type") or b""
+        content_type = get_header(self.headers, b"content-type") or b""
         return content_type.partition(b";")[0].strip().lower() == b"text/event-stream"
 
     @property
@@ -118,7 +118,7 @@ class ResponseReader:
             self.stream = BodyStream(self._content_length, is_tunnel=self.status == 101)
             self.stream.write(bytes(self._body))
             self._body = bytearray()
-        return HttpResponse(self.status, self._headers, stream=self.stream)
+        return HttpResponse(self.status, self.headers, stream=self.stream)
 
     def feed(self, data: bytes) -> None:
         self.has_started = True
@@ -182,7 +182,7 @@ class ResponseReader:
         discards the unsent part of the response (RFC 9112 section 9.6).
         """
         if self.outcome is None and self.stream is None and 400 <= self.status < 500:
-            self._headers = [header for header in self._headers if header[0].lower() not in _CONTENT_HEADERS]
+            self.headers = [header for header in self.headers if header[0].lower() not in _CONTENT_HEADERS]
             self._complete(b"", is_reusable=False)
 
     def _read_head(self, head: bytes) -> None:
@@ -223,11 +223,11 @@ class ResponseReader:
             lowercase_name = name.lower()
             value = value.rstrip(b" \t")
             if lowercase_name not in FRAMING_HEADERS:
-                self._headers.append((name, value))
+                self.headers.append((name, value))
             elif lowercase_name == b"content-length":
                 length = int(value[-_MAX_LENGTH_DIGITS:])
                 if self._is_head_request or self.status == 304:  # describes the omitted body, so forward it
-                    self._headers.append((name, value))
+                    self.headers.append((name, value))
             elif lowercase_name == b"transfer-encoding":
                 codings += value.lower().replace(b",", b" ").split()
             elif lowercase_name == b"connection":
@@ -237,7 +237,7 @@ class ResponseReader:
         if connection_options:
             hop_by_hop_names = set(connection_options) - {b"close", b"keep-alive"}
             if hop_by_hop_names:
-                self._headers = [(name, value) for name, value in self._headers if name.lower() not in hop_by_hop_names]
+                self.headers = [(name, value) for name, value in self.headers if name.lower() not in hop_by_hop_names]
         self._keep_alive = b"close" not in connection_options and (is_http11 or b"keep-alive" in connection_options)
         self._choose_framing(length, codings, is_http11)
 
@@ -300,7 +300,7 @@ class ResponseReader:
             detail = f"the app's response is over the limit of {self._max_body} bytes"
             self.outcome = RequestFailure(FailureKind.TOO_LARGE, detail, self.status)
         else:
-            self.outcome = HttpResponse(self.status, self._headers, body)
+            self.outcome = HttpResponse(self.status, self.headers, body)
         self.is_reusable = is_reusable
 
     def _fail(self, detail: str) -> None:

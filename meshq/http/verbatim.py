@@ -17,14 +17,14 @@ from http import HTTPMethod
 from typing import NamedTuple
 
 from meshq.core.http import TOKEN_PATTERN, FailureKind, Headers, RequestFailure, get_header
-from meshq.http.client import uses_connection_auth
+from meshq.http.client import offers_connection_auth, uses_connection_auth
 from meshq.http.normalize import LENGTH_HEADERS, LENIENT_HEAD_END_PATTERN, split_unfolded_lines
 from meshq.http.pipe import READ_BYTES, Pipe, copy
 from meshq.http.request import CHUNKED, CONTENT_LENGTH_PATTERN, MalformedRequestError, RequestHead
 from meshq.http.request_reader import ChunkedBodyDecoder
 from meshq.http.response import encode_response, rejection_response
 from meshq.http.response_reader import ResponseReader
-from meshq.runtime.tasks import run_with_timeout
+from meshq.runtime.tasks import noop, run_with_timeout
 
 FIRST_LINE_SECONDS = 0.25
 """How long to wait for more of a first line that is not clearly HTTP.
@@ -36,6 +36,7 @@ HTTP2_SETTINGS_FRAME = b"\x04\x00\x00\x00\x00\x00"
 
 _IGNORED_UPGRADES = (b"h2c", b"tls/")
 """Java's and Apache's clients offer these with ordinary requests, and a server is free to ignore them."""
+_CREDENTIAL_HEADERS = (b"authorization", b"proxy-authorization")
 _METHODS = tuple(f"{method} ".encode() for method in (*HTTPMethod, "PRI"))
 _SPACES = re.compile(rb"[\s\x1c-\x1f\x85\xa0]+")
 """Every separator that some server accepts in a request line. Python's `http.server` accepts Unicode whitespace."""
@@ -94,16 +95,21 @@ class _Head(NamedTuple):
 class _ResponseTracker:
     """Follows the responses on a connection, to find where each ends."""
 
-    def __init__(self, max_header: int) -> None:
+    def __init__(self, max_header: int, on_response: Callable[[], None]) -> None:
         # With a limit of 0, the reader discards every body and reports TOO_LARGE at its end, which is no error here.
         self._reader = ResponseReader(max_body=0, max_header=max_header)
+        self._on_response = on_response
         self._method = b""
+        self._has_credentials = False
+        self.has_connection_auth = False
+        """Whether the server has taken part in an NTLM or Negotiate handshake. Any client can send such a header."""
         self.response_end_event = asyncio.Event()
         self.response_end_event.set()
         self.is_tunnel = False
 
     def expect(self, head: _Head) -> None:
         self._method = head.method
+        self._has_credentials = any(uses_connection_auth(head.headers, name) for name in _CREDENTIAL_HEADERS)
         self._reader.take_outcome()  # resets the reader
         self._reader.start_response(head.method, is_upgrade=get_header(head.headers, b"upgrade") is not None)
         self.response_end_event.clear()
@@ -120,10 +126,20 @@ class _ResponseTracker:
         status = self._reader.status
         self.is_tunnel = status == 101 or (self._method == b"CONNECT" and 200 <= status < 300)
         if self.is_tunnel or self._reader.outcome is not None:
+            if self._has_credentials and offers_connection_auth(self._reader.headers):
+                self.has_connection_auth = True
             self.response_end_event.set()
+        if status or self.is_malformed:
+            self._on_response()
 
 
-async def forward_requests(client: Pipe, upstream: Pipe, max_header: int, may_continue: Callable[[], bool]) -> bool:
+async def forward_requests(
+    client: Pipe,
+    upstream: Pipe,
+    max_header: int,
+    may_continue: Callable[[], bool],
+    on_response: Callable[[], None] = noop,
+) -> bool:
     """Forward the client's next request, and all later ones if it opens a tunnel or authenticates the connection.
 
     Args:
@@ -131,6 +147,7 @@ async def forward_requests(client: Pipe, upstream: Pipe, max_header: int, may_co
         upstream: A new connection to the server.
         max_header: MESHQ_MAX_HEADER, in bytes.
         may_continue: Returns whether another request may be forwarded.
+        on_response: Called at least once when a response's headers have arrived, or the server has closed the connection.
 
     Returns:
         Whether the client has begun another request, which the caller must serve.
@@ -140,15 +157,13 @@ async def forward_requests(client: Pipe, upstream: Pipe, max_header: int, may_co
     """
     if upstream.is_open:  # uvloop raises if the server has already reset the connection
         upstream.transport.set_write_buffer_limits(high=0)  # a stalled upload then keeps only one unsent read
-    tracker = _ResponseTracker(max_header)
+    tracker = _ResponseTracker(max_header, on_response)
     response_copy_task = asyncio.create_task(copy(upstream, client, tracker.feed))
     response_copy_task.add_done_callback(lambda _: tracker.response_end_event.set())
-    has_connection_auth = False
+    response_copy_task.add_done_callback(lambda _: on_response())
     try:
         while True:
             head = await _read_head(client, 2 * max_header)
-            if uses_connection_auth(head.headers) or uses_connection_auth(head.headers, b"proxy-authorization"):
-                has_connection_auth = True
             tracker.expect(head)
             await upstream.write(head.encoded)
             if head.body_length == CHUNKED:
@@ -167,7 +182,7 @@ async def forward_requests(client: Pipe, upstream: Pipe, max_header: int, may_co
             if response_copy_task.done():  # the server or the client has closed its connection
                 return False
             # NTLM and Negotiate authenticate the upstream connection, so the next request must use the same one.
-            if not (has_connection_auth and may_continue()) or tracker.is_malformed:
+            if not (tracker.has_connection_auth and may_continue()) or tracker.is_malformed:
                 return True
     except MalformedRequestError as error:
         response_copy_task.cancel()

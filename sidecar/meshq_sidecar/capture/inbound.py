@@ -4,7 +4,8 @@ If the pod has a concurrency limit or a scaling policy, its nftables rules redir
 sidecar. `DirectRequests` then admits each request. Three kinds of traffic go straight to the app instead:
 
 - Health checks and metrics scrapes (see `monitoring`).
-- Requests that need a connection of their own (see `meshq.http.verbatim`), or that a full sidecar cannot hold.
+- Requests that need a connection of their own (see `meshq.http.verbatim`), once they have a slot, and those that a full
+  sidecar cannot hold.
 - Other protocols, such as TLS.
 
 The last two are *uncounted*: they load the app, but the autoscaler cannot tell how much.
@@ -198,10 +199,14 @@ class InboundCapture:
 
     async def _forward(self, client: Pipe, endpoint: Endpoint) -> None:
         with client.abort_on_error():
-            _, app = await _create_connector(endpoint)(Pipe)
-            with self._passing_uncounted(app):
-                if await forward_requests(client, app, self._settings.max_header, may_continue=lambda: True):
-                    self._serve_http(client, endpoint)
+            async with self._requests.hold_slot() as place:
+                _, app = await _create_connector(endpoint)(Pipe)
+                with self._passing_uncounted(app):
+                    has_next_request = await forward_requests(
+                        client, app, self._settings.max_header, may_continue=lambda: True, on_response=place.leave
+                    )
+            if has_next_request:
+                self._serve_http(client, endpoint)
 
     @contextmanager
     def _passing_uncounted(self, app: Pipe) -> Iterator[None]:

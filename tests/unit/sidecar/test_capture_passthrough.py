@@ -657,14 +657,15 @@ async def test_request_line_that_only_a_lenient_server_accepts_is_not_relayed(
 async def test_requests_after_ntlm_stay_on_its_connection(harness: Harness, monkeypatch: Patch) -> None:
     await start_shop(harness, monkeypatch)
     login = b"GET / HTTP/1.1\r\nHost: a\r\nAuthorization: NTLM abc\r\n\r\n"
+    challenge = b"HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: NTLM def\r\nContent-Length: 0\r\n\r\n"
     upload = b"POST / HTTP/1.1\r\n%bTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n%b\r\n"
     async with open_connection() as ((reader, writer), accepted):
         writer.write(login + upload % (FORGED, FORGED))
         server_reader, server_writer = await accepted.get()
         for expected in (login, upload % (b"", b"")):
             assert await server_reader.read(999) == expected
-            server_writer.write(OK)
-            assert await reader.readexactly(len(OK)) == OK
+            server_writer.write(challenge)
+            assert await reader.readexactly(len(challenge)) == challenge
 
 
 async def test_ambiguous_request_is_rejected(harness: Harness, monkeypatch: Patch) -> None:

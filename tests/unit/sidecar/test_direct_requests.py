@@ -62,6 +62,24 @@ async def test_requests_share_the_slot_with_jobs_and_need_no_server(
             assert (await response).status == 201
 
 
+@pytest.mark.parametrize("header", [b"Upgrade: x", b"Authorization: Negotiate x"])
+async def test_header_lifts_the_limit_neither_for_its_request_nor_for_the_next(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, header: bytes
+) -> None:
+    orders = await start(harness, monkeypatch, **ONE_SLOT)
+    _, writer = await asyncio.open_connection(HOST, HTTP_PORT)
+
+    for line in (header, b"Accept: */*"):
+        send(harness)
+        running = await orders.app.next_request()
+        writer.write(b"GET / HTTP/1.1\r\nHost: a\r\n%b\r\n\r\n" % line)
+        await asyncio.sleep(1)
+        assert orders.app.in_flight == [running]
+        running.respond()
+        (await orders.app.next_request()).respond()
+    writer.close()
+
+
 async def test_client_cannot_send_mesh_headers(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     orders = await start(harness, monkeypatch, MESHQ_APP_HOST="localhost", **ONE_SLOT)
     own = {"Host": "shop.example", "Prefer": "respond-async", "Idempotency-Key": "a"}

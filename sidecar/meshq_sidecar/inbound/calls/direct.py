@@ -6,10 +6,11 @@ waits here until its client gives up, and is served even while the instance is p
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager
 from secrets import token_hex
 from types import SimpleNamespace
-from typing import cast
+from typing import NamedTuple, cast
 
 from msgspec.structs import replace
 
@@ -42,6 +43,12 @@ _CLIENT_GAVE_UP = Problem(Code.DEADLINE, "the client gave up before the app had 
 Respond = Callable[[HttpResponse | RequestFailure], None]
 
 
+class _Turn(NamedTuple):
+    joined_at: float
+    future: asyncio.Future[Problem | None]
+    """Resolved with None once the request has a slot."""
+
+
 class DirectRequests:
     """The direct requests to this instance, which count toward `topic`."""
 
@@ -52,8 +59,8 @@ class DirectRequests:
         self._run_layers = build_direct_stack(context, self._wait_for_slot)
         self._memory = MemoryShare(context.admission.call_memory.share.budget)
         self._messages: dict[InboundCall, Message] = {}
-        self._waiting: OrderedDict[InboundCall, asyncio.Future[Problem | None]] = OrderedDict()
-        """Oldest first. Each future is resolved with None once its request has a slot."""
+        self._waiting: OrderedDict[Place, _Turn] = OrderedDict()
+        """Oldest first."""
         self._overload = OverloadDetector()
         self._tasks = BackgroundTasks()
         self.on_waiting: Callable[[], None] = noop
@@ -121,7 +128,7 @@ class DirectRequests:
             raise
         finally:
             del self._messages[call]
-            self._waiting.pop(call, None)
+            self._waiting.pop(call.place, None)
             call.place.leave()
 
     def _free_body(self, call: InboundCall) -> None:
@@ -134,7 +141,7 @@ class DirectRequests:
         """The layer that runs a request once it has a slot, and gives its attempt a decision."""
         call = message.call
         assert call is not None
-        problem = None if call.is_interrupted else await self._join_line(call)
+        problem = None if call.is_interrupted else await self._join_line(call.place)
         self._context.counters.record_fast_path_call(self._source.topic)
         if problem is not None or call.is_interrupted:
             return Attempt(message.request, problem or _CLIENT_GAVE_UP, started_at=self._clock.monotonic())
@@ -148,9 +155,24 @@ class DirectRequests:
             self._overload.record_response()
         return attempt
 
-    def _join_line(self, call: InboundCall) -> asyncio.Future[Problem | None]:
+    @asynccontextmanager
+    async def hold_slot(self) -> AsyncIterator[Place]:
+        """Wait for a slot for a request that goes to the app verbatim. A full sidecar lets it pass without one.
+
+        Raises:
+            ConnectionAbortedError: An operator has purged the waiting requests.
+        """
+        with Place(self._context.admission.call_line) as place:
+            try:
+                if not self.is_sidecar_full and await self._join_line(place) is not None:
+                    raise ConnectionAbortedError
+                yield place
+            finally:
+                self._waiting.pop(place, None)
+
+    def _join_line(self, place: Place) -> asyncio.Future[Problem | None]:
         turn: asyncio.Future[Problem | None] = asyncio.get_running_loop().create_future()
-        self._waiting[call] = turn
+        self._waiting[place] = _Turn(self._clock.monotonic(), turn)
         self._context.admission.slots.dispatch()
         if not turn.done():
             self.on_waiting()
@@ -161,15 +183,15 @@ class DirectRequests:
         now = self._clock.monotonic()
         timeout = self._overload.get_timeout(now)
         is_newest_first = timeout is not None and not is_patient(self._get_oldest_seconds(), timeout)
-        call, turn = self._waiting.popitem(last=is_newest_first)
-        if not turn.cancelled():
+        place, turn = self._waiting.popitem(last=is_newest_first)
+        if not turn.future.cancelled():
             self._context.admission.slots.acquire()
-            call.place.has_slot = True
-            turn.set_result(None)
+            place.has_slot = True
+            turn.future.set_result(None)
         return True
 
     def _get_oldest_seconds(self) -> float:
-        return self._clock.monotonic() - self._messages[next(iter(self._waiting))].received_at
+        return self._clock.monotonic() - next(iter(self._waiting.values())).joined_at
 
     def _on_disconnect(self, call: InboundCall) -> None:
         if call not in self._messages:
@@ -177,19 +199,19 @@ class DirectRequests:
         now = self._clock.monotonic()
         received_at = self._messages[call].received_at
         if call.started_at is None:  # a client that gives up behind an older request is merely less patient
-            was_too_late = call is next(iter(self._waiting), None)
+            was_too_late = call.place is next(iter(self._waiting), None)
         else:
             was_too_late = has_started_late(call.started_at - received_at, now - received_at)
         if was_too_late:
             self._overload.record_timeout(now - received_at, now)
         call.cancel()
-        if call in self._waiting:
-            resolve_future(self._waiting.pop(call), _CLIENT_GAVE_UP)
+        if call.place in self._waiting:
+            resolve_future(self._waiting.pop(call.place).future, _CLIENT_GAVE_UP)
 
     def on_purged(self, queue: str) -> None:
         while self._waiting and queue == self._source.queue:
             _, turn = self._waiting.popitem()
-            resolve_future(turn, PURGED)
+            resolve_future(turn.future, PURGED)
 
     # --- the instance -------------------------------------------------------------------------------------------------
 
