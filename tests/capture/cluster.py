@@ -101,6 +101,7 @@ class Service(NamedTuple):
     cluster: "Cluster"
     ip: str
     pod: Pod
+    admits_direct_requests: bool
 
     def compare(self, scenario: Callable[[Pod], Result], *, uses_mesh: bool = True) -> Result:
         """Assert that `scenario` returns the same result in every client pod, and return it.
@@ -113,7 +114,7 @@ class Service(NamedTuple):
         expected = scenario(self.cluster.plain_client)
         delivered = self.pod.count_deliveries()
         assert scenario(self.cluster.ingress_client) == expected
-        if uses_mesh:
+        if uses_mesh and self.admits_direct_requests:
             wait_for(lambda: self.pod.count_deliveries() > delivered, TIMEOUT_SECONDS, "an admitted request")
         assert self._run(scenario, self.cluster.meshed_client, uses_mesh=uses_mesh) == expected
         assert self._run(scenario, self.cluster.brokerless_client, uses_mesh=False) == expected
@@ -154,7 +155,9 @@ class Cluster:
         self._start_sidecar(self.brokerless_client, CLOSED_PORT)
         wait_for(lambda: asyncio.run(self._publish_table(self.meshed_client)), TIMEOUT_SECONDS, "the client is ready")
 
-    def deploy(self, name: str, ports: Mapping[str, int], start_app: Callable[[Pod], object]) -> Service:
+    def deploy(
+        self, name: str, ports: Mapping[str, int], start_app: Callable[[Pod], object], *, is_scaled: bool = True
+    ) -> Service:
         """Create a Service with these named ports and its pod, and wait until the clients capture all of them."""
         cluster_ip = f"10.96.0.{len(self._service_objects) + 1}"
         entries = [{"name": port_name, "port": port} for port_name, port in ports.items()]
@@ -170,13 +173,18 @@ class Cluster:
         self._start_sidecar(pod, BROKER_PORT)
         start_app(pod)
 
-        wait_for(lambda: asyncio.run(self._publish_table(pod)), TIMEOUT_SECONDS, f"{pod.folder} is ready")
+        wait_for(
+            lambda: asyncio.run(self._publish_table(pod, is_scaled=is_scaled)),
+            TIMEOUT_SECONDS,
+            f"{pod.folder} is ready",
+        )
         for port in ports.values():
             pod.wait_for_port(port)
-            pod.wait_for_redirect(pod.ip, port)
+            if is_scaled:
+                pod.wait_for_redirect(pod.ip, port)
             for client in (self.meshed_client, self.brokerless_client, pod):
                 client.wait_for_redirect(cluster_ip, port)
-        return Service(self, cluster_ip, pod)
+        return Service(self, cluster_ip, pod, admits_direct_requests=is_scaled)
 
     def _add_pod(self, name: str) -> Pod:
         self._pod_count += 1
@@ -214,7 +222,7 @@ class Cluster:
         pod.run("nft", "--file", "-", stdin=PASSTHROUGH_COUNTER_RULES)
         pod.start(*WITHOUT_CAPABILITIES, sys.executable, "-m", "meshq_sidecar", log="sidecar.log", env=env)
 
-    async def _publish_table(self, new_pod: Pod) -> bool:
+    async def _publish_table(self, new_pod: Pod, *, is_scaled: bool = False) -> bool:
         """Publish the capture table if the pod's sidecar has registered as ready, and return whether it has."""
         registry = create_registry(self._registry_url, MESH, SystemClock())
         try:
@@ -223,7 +231,8 @@ class Cluster:
             if not any(instance.state is InstanceState.READY for instance in instances):
                 return False
             service = instances[0].service
-            await registry.put_policy(service, Policy(service=service, scale=ScalingPolicies()))
+            if is_scaled:
+                await registry.put_policy(service, Policy(service=service, scale=ScalingPolicies()))
             services = [select_service(service) for service in self._service_objects]
             pods = [to_pod(pod) for pod in self._pod_objects]
             previous = snapshot.capture_tables.get(TABLE_NAME)

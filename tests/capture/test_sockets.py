@@ -175,6 +175,12 @@ def app(cluster: Cluster) -> Service:
     return cluster.deploy("app", {"http": HTTP_PORT, "http-misnamed": GREETING_PORT}, start_app)
 
 
+@pytest.fixture(scope="module")
+def unscaled_app(cluster: Cluster) -> Service:
+    """For clients that half-close. Like nginx, a sidecar that admits direct requests takes that for a disconnect."""
+    return cluster.deploy("unscaled", {"http": HTTP_PORT}, start_app, is_scaled=False)
+
+
 @pytest.mark.parametrize("path", IRREGULAR_RESPONSES)
 def test_irregular_response_is_delivered(app: Service, path: str) -> None:
     def fetch(pod: Pod) -> tuple[int, bytes]:
@@ -188,30 +194,34 @@ def test_irregular_response_is_delivered(app: Service, path: str) -> None:
 
 @pytest.mark.parametrize(("data", "uses_mesh"), REQUESTS.values(), ids=REQUESTS)
 @pytest.mark.parametrize("half_closes", [False, True], ids=["open", "half-closed"])
-def test_irregular_request_is_delivered(app: Service, data: bytes, uses_mesh: bool, half_closes: bool) -> None:
+def test_irregular_request_is_delivered(
+    app: Service, unscaled_app: Service, data: bytes, uses_mesh: bool, half_closes: bool
+) -> None:
+    service = unscaled_app if half_closes else app
+
     def send(pod: Pod) -> tuple[int, bytes]:
-        with connect(pod, app) as connection:
+        with connect(pod, service) as connection:
             connection.socket.sendall(data)
             if half_closes:
                 connection.socket.shutdown(socket.SHUT_WR)
             return connection.read_response()
 
-    assert app.compare(send, uses_mesh=uses_mesh)[0] == 200
+    assert service.compare(send, uses_mesh=uses_mesh)[0] == 200
 
 
 @pytest.mark.parametrize("is_reused", [False, True], ids=["first-request", "second-request"])
 @pytest.mark.parametrize(("data", "status", "uses_mesh"), TUNNELS.values(), ids=TUNNELS)
 def test_tunnel_carries_bytes_and_a_half_close(
-    app: Service, data: bytes, status: int, uses_mesh: bool, is_reused: bool
+    unscaled_app: Service, data: bytes, status: int, uses_mesh: bool, is_reused: bool
 ) -> None:
     def use_tunnel(pod: Pod) -> tuple[int, bytes]:
-        with connect(pod, app) as connection:
+        with connect(pod, unscaled_app) as connection:
             if is_reused:
                 connection.request(GET + b"\r\n")
             handshake_status, _ = connection.request(data)
             return handshake_status, connection.echo_and_half_close()
 
-    assert app.compare(use_tunnel, uses_mesh=uses_mesh) == (status, ALL_BYTES + b"bye")
+    assert unscaled_app.compare(use_tunnel, uses_mesh=uses_mesh) == (status, ALL_BYTES + b"bye")
 
 
 def test_ntlm_authenticates_only_its_own_connection(app: Service) -> None:
@@ -235,26 +245,35 @@ def test_server_may_speak_first(app: Service) -> None:
     assert app.compare(listen_first, uses_mesh=False) == GREETING + ALL_BYTES + b"bye"
 
 
-def test_client_that_half_closes_receives_its_pipelined_responses(app: Service) -> None:
+@pytest.mark.parametrize("name", TUNNELS)
+def test_direct_tunnel_carries_bytes(app: Service, name: str) -> None:
+    data, status, _ = TUNNELS[name]
+    with connect(app.cluster.ingress_client, app) as connection:
+        assert connection.request(data)[0] == status
+        connection.socket.sendall(ALL_BYTES)
+        assert connection.reader.read(len(ALL_BYTES)) == ALL_BYTES
+
+
+def test_client_that_half_closes_receives_its_pipelined_responses(unscaled_app: Service) -> None:
     def send_and_half_close(pod: Pod) -> list[object]:
-        with connect(pod, app) as connection:
+        with connect(pod, unscaled_app) as connection:
             connection.socket.sendall(GET + b"\r\n" + POST + b"Content-Length: 2\r\n\r\nok")
             connection.socket.shutdown(socket.SHUT_WR)
             return [connection.read_response(), connection.read_response(), connection.reader.read()]
 
-    assert app.compare(send_and_half_close) == [(200, b"GET / None b''"), (200, b"POST / None b'ok'"), b""]
+    assert unscaled_app.compare(send_and_half_close) == [(200, b"GET / None b''"), (200, b"POST / None b'ok'"), b""]
 
 
-def test_proxy_request_may_be_pipelined_between_ordinary_requests(app: Service) -> None:
+def test_proxy_request_may_be_pipelined_between_ordinary_requests(unscaled_app: Service) -> None:
     proxy_request, _ = REQUESTS["forward-proxy"]
 
     def send_and_half_close(pod: Pod) -> list[tuple[int, bytes]]:
-        with connect(pod, app) as connection:
+        with connect(pod, unscaled_app) as connection:
             connection.socket.sendall(GET + b"\r\n" + proxy_request + GET + b"\r\n")
             connection.socket.shutdown(socket.SHUT_WR)
             return [connection.read_response() for _ in range(3)]
 
-    assert app.compare(send_and_half_close, uses_mesh=False)[1] == (200, b"GET http://example.com/ a b''")
+    assert unscaled_app.compare(send_and_half_close, uses_mesh=False)[1] == (200, b"GET http://example.com/ a b''")
 
 
 def test_app_sees_that_its_client_has_disconnected(app: Service) -> None:
