@@ -381,7 +381,8 @@ class RequestReplyClient:
                 holder.on_rejected(self._clock.monotonic())
             case ReleaseReason.NO_STORE:
                 now = self._clock.monotonic()
-                call.lacks_store_since = min(call.lacks_store_since, now)
+                waiting_since = now if call.crash_count else call.started_at  # a retry gets the whole timeout again
+                call.lacks_store_since = min(call.lacks_store_since, waiting_since)
                 # The default timeout does not run while a call has a holder, but this one has only been waiting.
                 if now - call.lacks_store_since >= call.timeout_ms / 1000:
                     call.dismiss_holder()

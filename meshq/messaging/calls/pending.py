@@ -110,7 +110,7 @@ class PendingCall(AwaitedCall, kw_only=True):
     crash_count: int = 0
     """The number of attempts that have ended without a response, for example because the holder was lost."""
     lacks_store_since: float = math.inf
-    """The monotonic time at which an instance first returned the call, being unable to look up its idempotency key."""
+    """The monotonic time at which the call began to wait, once an instance has failed to look up its idempotency key."""
     holder: Target | None = None
     appointment: Appointment | None = None
     """Identifies the choice of `holder` in frames. Both are set and cleared together."""

@@ -152,6 +152,17 @@ async def test_keyed_call_waits_for_redis_until_its_deadline_without_occupying_t
     assert (await patient).status == 201
 
 
+async def test_keyed_call_has_one_deadline_for_the_broker_and_redis(harness: Harness) -> None:
+    _, shop = await start(harness)
+    async with redis_outage(harness):
+        started_at = harness.now
+        with harness.faults.outage("broker"):
+            call = shop.call("ocr", "POST /", headers=KEY)
+            await asyncio.sleep(10)
+
+        assert ((await call).error, harness.now - started_at <= 32) == ("deadline", True)
+
+
 async def test_instance_without_redis_leaves_keyed_calls_to_another(harness: Harness) -> None:
     cut_off, shop = await start(harness)
     (await harness.start("ocr")).app.respond_with(201)
