@@ -210,6 +210,8 @@ class Purge:
     def _should_cancel(self, record: JobRecord, majors: Sequence[int] | None) -> bool:
         if record.created_ms > self.started_ms or record.cancelled_by:
             return False
+        if record.state == JobState.RUNNING:  # its lease has expired, but its holder may only have lacked Redis
+            return False
         if majors is None:
             return True
         # A job in a work queue may have been moved to another major version, which its record does not show.

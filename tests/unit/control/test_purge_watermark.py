@@ -39,6 +39,23 @@ async def test_retrying_event_is_counted_and_purged_after_its_instance_has_stopp
     assert await count_retrying(harness, "mail") == 0
 
 
+async def test_running_job_survives_although_its_lease_has_expired(harness: Harness) -> None:
+    ocr = await harness.start("ocr", MESHQ_APP_CONCURRENCY="1")
+    shop = await harness.start_client("shop")
+    await shop.send("ocr", headers={"Idempotency-Key": "a"})
+    request = await ocr.app.next_request()
+    await ocr.api("PATCH /v1/self", json={"capacity": 0})  # so that a second submission stays in the queue
+    await asyncio.sleep(1)
+    await shop.send("ocr", headers={"Idempotency-Key": "a"})
+
+    with harness.faults.outage("store", ocr):
+        await asyncio.sleep(15)
+        assert await purge(harness, "ocr") == 1
+    await asyncio.sleep(15)
+
+    assert ocr.app.in_flight == [request]
+
+
 async def test_delayed_and_limited_jobs_without_a_record_are_cancelled(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

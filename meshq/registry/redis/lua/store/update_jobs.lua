@@ -66,7 +66,7 @@ local function is_superseded(stored, report)
     local has_failed_unclaimed = report.state == 'failed' and report.attempt and stored[CLAIMED_MS] == 0
     return not (is_final or has_failed_unclaimed)
   end
-  if report.state == 'cancelled' and is_leased and report.submission ~= stored[SUBMISSION] then
+  if report.state == 'cancelled' and stored[LEASE_UNTIL_MS] > 0 and report.submission ~= stored[SUBMISSION] then
     return true -- a purge has removed the message of a duplicate submission, and the running one remains
   end
   if not report.overrides_lease then
