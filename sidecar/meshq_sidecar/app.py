@@ -59,7 +59,8 @@ from meshq_sidecar.api.routes import AdminApi, ApiRouter
 from meshq_sidecar.api.services import ServicesApi
 from meshq_sidecar.api.status import SelfApi, SidecarStatus
 from meshq_sidecar.api.subscriptions import SubscriptionsApi
-from meshq_sidecar.capture.inbound import InboundCapture
+from meshq_sidecar.capture import rules
+from meshq_sidecar.capture.inbound import InboundCapture, create_pod_connector
 from meshq_sidecar.capture.listener import Capture
 from meshq_sidecar.drain import DrainController
 from meshq_sidecar.inbound.admission.controller import Admission
@@ -200,7 +201,14 @@ class Sidecar:
             self.watcher.on_change(self._broker.on_snapshot)
         self.registration = self._membership.registration
         self._peers: Peers = Peers(self._membership, lambda: self.registration.instance)
-        self.app = LocalApp(settings, self._membership, self._admission, self._memory)
+        has_capture_rules = bool(settings.pod_ips) and rules.are_installed()
+        self.app = LocalApp(
+            settings,
+            self._membership,
+            self._admission,
+            self._memory,
+            create_pod_connector if has_capture_rules else None,
+        )
         self._init_sender(tracer)
         self._exit_stack.push_async_callback(self._publish_unwritten)  # runs after the later components have closed
         self._init_outbound()
@@ -444,7 +452,9 @@ class Sidecar:
             self._broker.begin_drain()
             self._membership.state_machine.update(draining=True)
 
-        self._drain_controller = DrainController(receiver, app, self._inbound_capture, self._tasks, on_drain)
+        self._drain_controller = DrainController(
+            receiver, app.links, app.health, self._inbound_capture, self._tasks, on_drain
+        )
 
     def _init_subscriptions(self, rng: Callable[[], float]) -> None:
         broker = self._broker

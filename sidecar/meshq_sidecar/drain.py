@@ -10,7 +10,7 @@ carries the remaining calls and streams until the app has ended them.
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, Protocol
 from urllib.parse import parse_qsl
 
 from meshq.core.delivery.timeouts import QUEUE_CONSUMER_TIMEOUT_SECONDS
@@ -19,10 +19,10 @@ from meshq.core.http import HttpResponse, SplitHeaders, json_response
 from meshq.core.units import parse_duration_ms
 from meshq.interfaces import HttpExchange
 from meshq.runtime.tasks import BackgroundTasks, run_with_timeout, wait_for_event
-from meshq_sidecar.capture.inbound import InboundCapture
 from meshq_sidecar.inbound.calls.call import InboundCall
+from meshq_sidecar.inbound.links import LinkPool
 from meshq_sidecar.inbound.receiver import Receiver
-from meshq_sidecar.local_app import LocalApp
+from meshq_sidecar.membership.health import AppHealthMonitor
 
 logger = logging.getLogger(__name__)
 
@@ -46,13 +46,22 @@ Any pod can reach the admin port, and these requests must not use up the connect
 Wait = Callable[[], Awaitable[object]]
 
 
+class DirectConnections(Protocol):
+    """The connections that clients outside the mesh have opened to this pod (see `capture.inbound`)."""
+
+    def begin_drain(self) -> None: ...
+
+    async def wait_for_endpoint_removal(self) -> None: ...
+
+
 class DrainController:
     """Drains the receiver and serves the drain endpoints.
 
     Args:
         receiver: Holds the messages.
-        app: Provides the links and the app's health. An unhealthy app receives no messages.
-        inbound_capture: Holds the connections of clients outside the mesh.
+        links: The app's links.
+        health: The app's health. An unhealthy app receives no messages.
+        direct_connections: Holds the connections of clients outside the mesh.
         tasks: Runs the requests that wait for the drain.
         on_begin: Stops admission.
     """
@@ -60,15 +69,17 @@ class DrainController:
     def __init__(
         self,
         receiver: Receiver,
-        app: LocalApp,
-        inbound_capture: InboundCapture,
+        links: LinkPool,
+        health: AppHealthMonitor,
+        direct_connections: DirectConnections,
         tasks: BackgroundTasks,
         on_begin: Callable[[], None],
     ) -> None:
         self._receiver = receiver
         self._on_begin = on_begin
-        self._app = app
-        self._inbound_capture = inbound_capture
+        self._links = links
+        self._health = health
+        self._direct_connections = direct_connections
         self._begun_event = asyncio.Event()
         self._drained_event = asyncio.Event()
         self._tasks = tasks
@@ -89,7 +100,7 @@ class DrainController:
         self._begun_event.set()
         logger.info("draining: stopped consuming, %d messages are in flight", self.in_flight)
         self._on_begin()
-        self._inbound_capture.begin_drain()
+        self._direct_connections.begin_drain()
         if self._receiver.is_idle:
             self._drained_event.set()
         else:
@@ -101,7 +112,7 @@ class DrainController:
 
     async def _wait_until_app_may_stop(self) -> None:
         """Each hook waits anew, because the autoscaler drains a pod well before it deletes it."""
-        await self._inbound_capture.wait_for_endpoint_removal()
+        await self._direct_connections.wait_for_endpoint_removal()
         # Only the present calls count, so that direct requests that keep arriving cannot use up the grace period.
         calls = {call for call, _ in self._receiver.list_calls()}
         while self._needs_app(calls):  # noqa: ASYNC110 - events for these conditions would cost every request time
@@ -109,11 +120,7 @@ class DrainController:
 
     def _needs_app(self, calls: set[InboundCall]) -> bool:
         has_jobs_or_events = bool(self._receiver.admission.list_running())
-        return (
-            has_jobs_or_events
-            or self._app.links.has_open_requests
-            or self._receiver.is_any_new(calls, NEW_CALL_SECONDS)
-        )
+        return has_jobs_or_events or self._links.has_open_requests or self._receiver.is_any_new(calls, NEW_CALL_SECONDS)
 
     async def wait_for_hooks(self, timeout_seconds: float) -> None:
         """Keep a classic sidecar, which gets SIGTERM before its app, from ending the app's preStop hook early."""
@@ -154,7 +161,7 @@ class DrainController:
 
         If too many requests are waiting, the oldest is rejected, so that other clients cannot lock out the hook.
         """
-        is_app_in_use = self.in_flight or self._app.health.is_healthy
+        is_app_in_use = self.in_flight or self._health.is_healthy
         begin_timeout_seconds = PRESTOP_BEGIN_TIMEOUT_SECONDS if is_app_in_use else 0.0
         wait_task = self._respond_after(exchange, self._wait_until_app_may_stop, begin_timeout_seconds)
         if wait_task is None:

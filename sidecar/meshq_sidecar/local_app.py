@@ -7,7 +7,7 @@ target port, which such a Service must expose. An *explicit* call was addressed 
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from http import HTTPStatus
@@ -17,15 +17,15 @@ from urllib.parse import unquote
 from meshq.core.grpc import GRPC, HEALTH_PATH
 from meshq.core.names import format_host_port
 from meshq.core.protocol.message import Request
+from meshq.core.registry.capture import Endpoint
 from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.http.address import LOCALHOST, Connect, HttpAddress, connect_to_first
-from meshq.http.client import CONNECT_TIMEOUT_SECONDS, Client
+from meshq.http.client import Client
 from meshq.http.lazy_http2 import create_http2_client
 from meshq.http.probe import probe, probe_grpc
 from meshq.interfaces import HttpClient
 from meshq.settings import Settings
-from meshq_sidecar.capture import rules
 from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.links import LinkPool
 from meshq_sidecar.inbound.service_queues import ServiceQueues
@@ -50,7 +50,14 @@ class _Listener(NamedTuple):
 class LocalApp:
     """Reaches the app over HTTP, gRPC or its links, and reports its health and capacity to membership and admission."""
 
-    def __init__(self, settings: Settings, membership: Membership, admission: Admission, memory: MemoryBudget) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        membership: Membership,
+        admission: Admission,
+        memory: MemoryBudget,
+        create_pod_connector: Callable[[Endpoint], Connect] | None,
+    ) -> None:
         self._settings = settings
         self._membership = membership
         self._admission = admission
@@ -62,8 +69,8 @@ class LocalApp:
         """Where explicit calls, jobs, events and probes go."""
         self._may_be_loopback_only = self._default_hosts != self._pod_hosts
         """Whether the app may listen only on loopback. It becomes False once a probe reaches the app at a pod IP."""
-        self._has_capture_rules = bool(settings.pod_ips) and rules.are_installed()
-        """Whether connections to the app can have a source address other than the pod's, which apps also trust."""
+        self._create_pod_connector = create_pod_connector
+        """Connects from an address other than the pod's, which apps also trust. None without the capture rules."""
         self._is_link_only = settings.app_port is None
         self._exposed_ports: set[int] = set()
         self._http1_clients: dict[_Listener, Client] = {}
@@ -169,8 +176,8 @@ class LocalApp:
     def _create_connector(self, listener: _Listener) -> Connect:
         connectors: list[Connect] = []
         for host in listener.hosts:
-            if self._has_capture_rules and host != LOCALHOST:
-                connectors.append(partial(rules.connect_directly, (host, listener.port), CONNECT_TIMEOUT_SECONDS))
+            if self._create_pod_connector is not None and host != LOCALHOST:
+                connectors.append(self._create_pod_connector((host, listener.port)))
             else:
                 connectors.append(HttpAddress(host, listener.port).connect)
         return partial(connect_to_first, connectors)

@@ -152,7 +152,7 @@ class InboundCapture:
         self._tasks.start(coroutine, "serve a direct connection").add_done_callback(lambda _: client.close())
 
     async def _serve(self, client: Pipe, endpoint: Endpoint) -> None:
-        connect = _create_connector(endpoint)
+        connect = create_pod_connector(endpoint)
         with client.abort_on_error():
             self._new_clients.add(client)
             try:
@@ -172,7 +172,7 @@ class InboundCapture:
         def forward(connection: Pipe) -> None:
             self._start_connection_task(connection, self._forward(connection, endpoint))
 
-        upstream = Upstream(endpoint, self._settings, self._server.memory.outbound, _create_connector(endpoint))
+        upstream = Upstream(endpoint, self._settings, self._server.memory.outbound, create_pod_connector(endpoint))
         context = ClientContext(
             partial(self._handle, client.transport, upstream),
             client_id=CLIENT_ID,
@@ -200,7 +200,7 @@ class InboundCapture:
     async def _forward(self, client: Pipe, endpoint: Endpoint) -> None:
         with client.abort_on_error():
             async with self._requests.hold_slot() as place:
-                _, app = await _create_connector(endpoint)(Pipe)
+                _, app = await create_pod_connector(endpoint)(Pipe)
                 with self._passing_uncounted(app):
                     has_next_request = await forward_requests(
                         client, app, self._settings.max_header, may_continue=lambda: True, on_response=place.leave
@@ -257,7 +257,7 @@ def _respond(
         transport.abort()
 
 
-def _create_connector(endpoint: Endpoint) -> Connect:
+def create_pod_connector(endpoint: Endpoint) -> Connect:
     return partial(rules.connect_directly, endpoint, CONNECT_TIMEOUT_SECONDS)
 
 
