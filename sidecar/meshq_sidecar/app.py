@@ -446,7 +446,9 @@ class Sidecar:
             has_durable_queues=settings.durable,
             has_ordered_queues=settings.ordered,
         )
-        self._inbound_capture = InboundCapture(settings, receiver.direct, self._memory, self.watcher, self._clock)
+        self._inbound_capture = InboundCapture(
+            settings, _build_app_port_limits(settings), receiver.direct, self._memory, self.watcher, self._clock
+        )
 
         def on_drain() -> None:
             self._broker.begin_drain()

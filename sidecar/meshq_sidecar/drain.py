@@ -111,7 +111,7 @@ class DrainController:
         self._drained_event.set()
 
     async def _wait_until_app_may_stop(self) -> None:
-        """Each hook waits anew, because the autoscaler drains a pod well before it deletes it."""
+        """The wait starts with each hook, because the autoscaler drains a pod well before it deletes it."""
         await self._direct_connections.wait_for_endpoint_removal()
         # Only the present calls count, so that direct requests that keep arriving cannot use up the grace period.
         calls = {call for call, _ in self._receiver.list_calls()}

@@ -16,6 +16,7 @@ import logging
 import math
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
@@ -49,7 +50,7 @@ from meshq_sidecar.membership.watcher import RegistryWatcher
 
 logger = logging.getLogger(__name__)
 
-RECENT_SECONDS = 60.0
+UNCOUNTED_TRAFFIC_TTL_SECONDS = 60.0
 """How long traffic is remembered, like a port in the rules' set `visited`."""
 ENDPOINT_REMOVAL_SECONDS = 5.0
 """The time in which kube-proxy and ingress controllers stop using a deleted pod. Traefik reloads at most every 2 s."""
@@ -61,13 +62,19 @@ class InboundCapture:
     """The sidecar's port for direct connections. It has its own server, because these clients are not trusted."""
 
     def __init__(
-        self, settings: Settings, requests: DirectRequests, memory: MemoryBudget, watcher: RegistryWatcher, clock: Clock
+        self,
+        settings: Settings,
+        limits: Limits,
+        requests: DirectRequests,
+        memory: MemoryBudget,
+        watcher: RegistryWatcher,
+        clock: Clock,
     ) -> None:
         self._settings = settings
         self._requests = requests
         self._watcher = watcher
         self._clock = clock
-        self._server = Server(_build_limits(settings), memory, http2_factory=accept_http2)
+        self._server = Server(_adapt_to_untrusted_clients(limits, settings), memory, http2_factory=accept_http2)
         self._tasks = BackgroundTasks()
         self._endpoints_in_rules: set[Endpoint] = set()
         self._new_clients: set[Pipe] = set()
@@ -77,7 +84,7 @@ class InboundCapture:
 
     @property
     def has_uncounted_traffic(self) -> bool:
-        is_recent = self._clock.monotonic() < self._last_uncounted_at + RECENT_SECONDS
+        is_recent = self._clock.monotonic() < self._last_uncounted_at + UNCOUNTED_TRAFFIC_TTL_SECONDS
         return is_recent or self._uncounted_connection_count > 0
 
     async def open(self) -> None:
@@ -261,15 +268,10 @@ def create_pod_connector(endpoint: Endpoint) -> Connect:
     return partial(rules.connect_directly, endpoint, CONNECT_TIMEOUT_SECONDS)
 
 
-def _build_limits(settings: Settings) -> Limits:
-    return Limits(
-        body_copy_count=BODY_COPIES_IN_MEMORY,
-        max_body=settings.max_body,
-        max_stream_body=settings.max_stream_body,
-        max_header_bytes=settings.max_header,
+def _adapt_to_untrusted_clients(limits: Limits, settings: Settings) -> Limits:
+    return replace(
+        limits,
         max_slow_request_bytes=settings.max_memory // 4,
-        body_timeout=settings.stream_idle_seconds,
-        min_body_bytes_per_second=0,
         idle_timeout=IDLE_TIMEOUT_SECONDS,  # also the time that a slow upload gets while memory is short
         write_timeout=settings.stream_idle_seconds,
     )
