@@ -129,9 +129,15 @@ class CircuitBreaker:
         if self.state is CircuitState.CLOSED:
             return
         assert self._last_failure is not None
+        was_failure_shared = not self._could_peer_take_last_failure
         self._could_peer_take_last_failure = self._has_healthy_peer(*self._last_failure)
         if not self._should_be_open():
             self._close(cause="no other instance is known to be healthy")
+        elif was_failure_shared and self._could_peer_take_last_failure:
+            # A peer has recovered, so the common cause has probably ended for this instance too.
+            assert self._pause_timer is not None
+            self._pause_timer.cancel()
+            self._set_state(CircuitState.HALF_OPEN)
 
     def cancel_timers(self) -> None:
         for timer in filter(None, (self._pause_timer, self._failing_timer)):

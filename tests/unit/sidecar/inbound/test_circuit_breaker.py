@@ -73,6 +73,16 @@ async def test_circuit_opens_after_ten_connection_resets(harness: Harness) -> No
     assert await circuit_state(orders) == "open"
 
 
+async def test_pause_ends_when_the_first_peer_becomes_healthy(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    await fail_calls(orders, checkout, 13)  # pauses for 8 s
+
+    await harness.start("orders")
+    await asyncio.sleep(1)
+
+    assert await circuit_state(orders) == "half-open"
+
+
 async def test_pause_starts_at_one_second_again_after_a_recovery(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await fail_calls(orders, checkout, 13)
