@@ -42,7 +42,7 @@ CLOCK_TOLERANCE_MS = 1000
 A submission that is dated up to this long before a job's failure still counts as made after it, and restarts the job.
 """
 KEY_TTL_MS = round(KEY_TTL_SECONDS * 1000)
-MAX_MISSES = 4
+MAX_MISSES = 16
 """The number of `Miss` commands in a row that make a job unknown."""
 
 

@@ -20,7 +20,8 @@ from meshq.messaging.jobs import iter_job_pages, update_jobs, with_stored_result
 from meshq.messaging.queue_depths import GetQueueStats
 from meshq.messaging.sender import Sender
 
-SWEEP_INTERVAL_SECONDS = 300.0
+SWEEP_INTERVAL_SECONDS = 60.0
+"""A job can wait for two sweeps, which must fit into the three minutes in which the mesh recovers from a fault."""
 LOST_AFTER_MS = round((MAX_MISSES - 1) * SWEEP_INTERVAL_SECONDS * 1000)
 """It exceeds the longest delay that a record does not show: the 10 minutes of a job that overflows the held queue."""
 RESULT_CHECK_MS = 30_000
@@ -90,22 +91,30 @@ class LostOutcomeDetector:
         sender = self.sender
         any_pending = JobQuery(caller=sender.service, states=_PENDING_STATES, limit=1)
         lease = f"sweep:meshq.{sender.service}.jobs"
+        had_pending_jobs = False
         while True:
             self._may_have_pending_jobs.clear()
             cutoff_ms = sender.clock.mesh_ms()
             await asyncio.sleep(SWEEP_INTERVAL_SECONDS)
             with suppress(StoreUnavailableError):
                 listing = await self.store.list_jobs(any_pending, sender.clock.mesh_ms())
-                if not listing.jobs:
+                # One empty listing is not enough to stop, because a failover can undo the last job's final report.
+                is_idle = not listing.jobs and not had_pending_jobs
+                had_pending_jobs = bool(listing.jobs)
+                if is_idle:
                     await self._may_have_pending_jobs.wait()
-                elif await self.store.acquire_lease(lease, sender.instance, SWEEP_INTERVAL_SECONDS):
+                    had_pending_jobs = True
+                elif listing.jobs and await self.store.acquire_lease(lease, sender.instance, SWEEP_INTERVAL_SECONDS):
                     await self._sweep(cutoff_ms)
 
     async def _sweep(self, cutoff_ms: int) -> None:
-        """Write a `Miss` for each job that was created up to `cutoff_ms`, is due, and cannot be in a backlog."""
+        """Finish the jobs whose last report was lost, and write a `Miss` for the others that are missing.
+
+        A job is missing if it was created up to `cutoff_ms`, is due, and cannot be in a backlog.
+        """
         now_ms = self.sender.clock.mesh_ms()
         states = frozenset((JobState.QUEUED, JobState.RETRYING))  # `queued` includes ended delays and expired leases
-        query = JobQuery(caller=self.sender.service, states=states, before=format_cursor_time(cutoff_ms + 1))
+        query = JobQuery(caller=self.sender.service, states=states)
         may_have_backlog: dict[tuple[str, frozenset[int]], bool] = {}
         async for page in iter_job_pages(self.store, query, now_ms):
             missed_jobs = []
@@ -115,14 +124,18 @@ class LostOutcomeDetector:
                 target = job.service, await self._find_majors(job.service, job.record)
                 if target not in may_have_backlog:
                     may_have_backlog[target] = await self._may_have_backlog(*target)
-                if not may_have_backlog[target] and not await self._try_finish_from_result(job):
+                is_missing = job.record.created_ms <= cutoff_ms and not may_have_backlog[target]
+                may_have_result = is_missing or job.record.is_stale(now_ms)
+                if may_have_result and await self._try_finish_from_result(job):
+                    continue
+                if is_missing:
                     missed_jobs.append(job)
             await update_jobs(self.store, missed_jobs, Miss())
 
     async def _try_finish_from_result(self, job: Job) -> bool:
         """Record the outcome of a job that has a result, but whose last report was lost."""
         record = (await with_stored_result(self.store, job)).record
-        if not record.is_finished or record.is_reopened:  # the result may be that of an earlier run
+        if not record.is_finished or record.restarts:  # the result may be that of an earlier run
             return False
         report = Report(
             state=record.state,

@@ -8,7 +8,7 @@ import pytest
 from meshq_sidecar.outbound import lost_outcomes
 from tests.support.harness import Harness
 
-DETECTION_SECONDS = 26
+DETECTION_SECONDS = 19
 
 
 @pytest.fixture(autouse=True)
@@ -121,12 +121,15 @@ async def test_lost_outcome_is_detected_after_its_version_has_stopped(harness: H
 async def test_result_finishes_the_record_of_a_job_whose_holder_has_died_without_redis(harness: Harness) -> None:
     ocr = await harness.start("ocr")
     shop = await harness.start_client("shop")
-    job_id = await shop.send("ocr")
+    job_id = await shop.send("ocr", headers={"Idempotency-Key": "a"})
     request = await ocr.app.next_request()
+    await shop.send("ocr", headers={"Idempotency-Key": "a"})  # a second submission does not outdate a success
+    await asyncio.sleep(1)
     with harness.faults.outage("store", ocr):
         request.respond(201)
         await asyncio.sleep(1)
         await ocr.kill()
-    await asyncio.sleep(DETECTION_SECONDS)
+    await shop.send("ocr@1")  # a backlog must not hide the result
+    await asyncio.sleep(10 + 3)  # the lease, and the shortened three minutes of recovery
 
     assert [job["id"] for job in (await harness.control("GET /v1/jobs?state=succeeded")).json()["jobs"]] == [job_id]
