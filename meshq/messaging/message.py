@@ -125,6 +125,8 @@ class DurableMessage(Struct, frozen=True, kw_only=True):
     priority: int | None
     stream: BodyStream | None
     """The body, if it exceeds MESHQ_MAX_BODY."""
+    has_mesh_time: bool = False
+    """Whether the request's time of acceptance was read from a synchronized clock."""
     service: str = ""
     """The called service; "" for an event."""
     mirror_topic: str = ""

@@ -1,6 +1,7 @@
 """Publishes messages with publisher confirms. All code that needs a confirm uses `Publisher`."""
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import NamedTuple
@@ -8,6 +9,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from meshq.core.backoff import backoff_seconds
+from meshq.core.protocol import topology
 from meshq.interfaces import Broker, BrokerState, Clock, Publication, PublishOutcome
 from meshq.messaging.denial_cache import DenialCache
 from meshq.runtime.tasks import noop, resolve_future
@@ -34,6 +36,17 @@ def with_expiration(publication: Publication, clock: Clock) -> Publication | Non
         return publication
     remaining_ms = publication.deadline_ms - clock.mesh_ms()
     return replace(publication, expiration_ms=remaining_ms) if remaining_ms > 0 else None
+
+
+def _with_remaining_delay(publication: Publication, clock: Clock) -> Publication:
+    """Return the message with the delay that remains after its wait for the broker, rounded up to whole seconds."""
+    if publication.due_ms is None or not clock.is_synchronized:
+        return publication
+    destination = topology.parse_delay_destination(publication.routing_key)
+    assert destination is not None
+    remaining_ms = max(0, publication.due_ms - clock.mesh_ms())
+    seconds = min(math.ceil(remaining_ms / 1000), topology.MAX_DELAY_SECONDS)  # the clock may have been set back
+    return replace(publication, routing_key=topology.delay_routing_key(seconds, destination))
 
 
 class Publisher:
@@ -71,6 +84,7 @@ class Publisher:
         elif (outgoing := with_expiration(publication, self._clock)) is None:
             outcome.set_result(PublishOutcome.EXPIRED)
         else:
+            outgoing = _with_remaining_delay(outgoing, self._clock)
             self.broker.publish(outgoing, partial(self._on_outcome, outcome, on_confirm))
         return outcome
 

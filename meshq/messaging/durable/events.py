@@ -73,6 +73,8 @@ class _PublishContext(Struct, frozen=True, kw_only=True):
     """Monotonic time at which the request arrived."""
     now_ms: int
     """Mesh time at which the request arrived."""
+    has_mesh_time: bool
+    """Whether the clock was synchronized then."""
     ordering_key: str
     delay_seconds: int
     deadline_ms: int | None
@@ -231,6 +233,7 @@ class EventPublisher:
             attribute_defaults=attribute_defaults,
             started_at=started_at,
             now_ms=now_ms,
+            has_mesh_time=self._clock.is_synchronized,
             ordering_key=ordering_key,
             delay_seconds=delay,
             deadline_ms=deadline_ms,
@@ -275,6 +278,7 @@ class EventPublisher:
             destination=topology.Destination(exchange, routing_key, queue=""),
             priority=context.priority,
             stream=stream,
+            has_mesh_time=context.has_mesh_time,
             wait=context.wait,
         )
 

@@ -81,6 +81,10 @@ def publish(durable_sender: DurableSender, message: DurableMessage) -> Awaitable
         )
     request = message.request
     is_event = request.event != ""
+    due_ms = None
+    # Only equal delays pass through the same delay queues, so shortening them would reorder the messages of a key.
+    if request.durable.delay_seconds and message.has_mesh_time and not request.key:
+        due_ms = request.durable.accepted_ms + 1000 * request.durable.delay_seconds
     publication = Publication(
         exchange=message.destination.exchange,
         routing_key=message.destination.key,
@@ -90,5 +94,6 @@ def publish(durable_sender: DurableSender, message: DurableMessage) -> Awaitable
         reply_to="" if is_event else results_routing_key(request.caller),
         priority=message.priority,
         copy_body=encode(request.with_delivery(hops=1)) if request.durable.accepted_in_outage else None,
+        due_ms=due_ms,
     )
     return durable_sender.send(publication, request.key, message.wait)

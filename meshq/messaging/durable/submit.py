@@ -93,6 +93,7 @@ class JobSubmitter:
             destination=destination,
             priority=call.priority,
             stream=call.stream,
+            has_mesh_time=sender.clock.is_synchronized,
             service=service,
             mirror_topic=message.mirror_topic,
             wait=message.wait,

@@ -14,9 +14,8 @@ dead-lettering fails too, the destination is suspended: its messages stay on dis
 message that fails again after the suspension no longer holds back the others for its destination. An unroutable event
 or result has no recipient, so it is counted and dropped.
 
-Delays are implemented by the broker and start when a message is forwarded: after an hour in the spool, a delayed
-message arrives an hour late. A deadline starts when the app sends the message, and is checked by the receiver. For a
-message to an external AMQP client, it is checked here.
+`Publisher` subtracts the time in the spool from the delay of a message that has a due time. A deadline is checked by
+the receiver. For a message to an external AMQP client, it is checked here.
 """
 
 import asyncio

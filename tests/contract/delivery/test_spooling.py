@@ -19,7 +19,6 @@ from tests.contract.delivery.helpers import (
     start_subscriber,
     subscription,
     wait_for_dead_letters,
-    wait_for_depth,
     wait_for_numbers,
 )
 from tests.support.harness import Harness, Pod
@@ -146,18 +145,22 @@ async def test_spooled_events_are_delivered_and_those_without_subscribers_are_co
     assert await shop.metric("meshq_events_unrouted_total") == 1
 
 
-async def test_delay_of_a_spooled_message_starts_when_it_is_forwarded_to_the_broker(
+async def test_time_in_the_spool_counts_toward_a_delay_unless_the_job_has_a_key(
     harness: Harness, tmp_path: Path
 ) -> None:
-    shop = await start_spooling(harness, tmp_path)
+    orders = await harness.start("orders", MESHQ_ORDERED="1")
+    shop = await harness.start_client("shop", MESHQ_SPOOL_DIR=str(tmp_path), MESHQ_ACK="spool")
+    orders.app.respond_with(200)
     with harness.faults.outage("broker", shop):
-        await send(shop, range(1), headers={"Meshq-Delay": "10s"})
+        await shop.send("orders", headers={"Meshq-Delay": "10s"})
+        await shop.send("orders", headers={"Meshq-Delay": "25s"})
+        await shop.send("orders", headers={"Meshq-Delay": "10s", "Meshq-Key": "a"})
         await asyncio.sleep(20)
     reconnected = harness.now
 
-    await wait_for_depth(harness, WORK_QUEUE, 1)
+    await harness.until(lambda: len(orders.app.requests) == 3)
 
-    assert harness.now - reconnected == pytest.approx(10, abs=1)
+    assert [request.received_at - reconnected for request in orders.app.requests] == pytest.approx([0, 5, 10], abs=1)
 
 
 @rabbitmq_only
