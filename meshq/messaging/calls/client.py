@@ -330,7 +330,7 @@ class RequestReplyClient:
                 case frames.Release():
                     self._on_release(call, call.holder, event)
                 case frames.Reset():
-                    self._on_holder_lost(call)
+                    self._on_holder_lost(call, watch)
                 case frames.CallFrame():  # the response to a probe: the call is still running
                     if watch.probed_at < math.inf:
                         call.holder.record_round_trip(now - watch.probed_at)
@@ -354,7 +354,7 @@ class RequestReplyClient:
                 watch.unreachable_since = min(watch.unreachable_since, now)
             case Signal.TIMER if self.inbox.can_send_frames:
                 if watch.is_lost(now, may_retry=call.may_retry and not self._has_begun_upload(call)):
-                    self._on_holder_lost(call)
+                    self._on_holder_lost(call, watch)
                 else:
                     self._dispatcher.send_grant(call, now)
                     watch.probed_at = min(watch.probed_at, now)
@@ -380,11 +380,9 @@ class RequestReplyClient:
             case ReleaseReason.NOT_READY:
                 holder.on_rejected(self._clock.monotonic())
             case ReleaseReason.NO_STORE:
-                now = self._clock.monotonic()
-                waiting_since = now if call.crash_count else call.started_at  # a retry gets the whole timeout again
-                call.lacks_store_since = min(call.lacks_store_since, waiting_since)
+                call.has_lacked_store = True
                 # The default timeout does not run while a call has a holder, but this one has only been waiting.
-                if now - call.lacks_store_since >= call.timeout_ms / 1000:
+                if self._clock.monotonic() - call.waiting_since >= call.timeout_ms / 1000:
                     call.dismiss_holder()
                     raise ProblemError(DEADLINE_PASSED)
             case ReleaseReason.SELECTOR:
@@ -394,7 +392,8 @@ class RequestReplyClient:
                     raise ProblemError(problems.explain_unknown_outcome(call))
                 self.stats.record_holder_failure(call)
                 call.count_crash(release.crash_count)
-                self._timers.restart_wait(call)
+                call.interrupted_at = self._clock.monotonic()
+                self._timers.resume_wait(call)
         call.dismiss_holder()
         if release.reason is ReleaseReason.LOST and self._clock.mesh_ms() >= call.deadline_ms:
             raise ProblemError(DEADLINE_PASSED)  # every instance would return it, until its monotonic timer fires
@@ -403,7 +402,7 @@ class RequestReplyClient:
         """Return whether the holder has opened a streamed request body, which cannot be sent a second time."""
         return call.app_request.stream is not None and call.id in self.inbox.streams
 
-    def _on_holder_lost(self, call: PendingCall) -> None:
+    def _on_holder_lost(self, call: PendingCall, watch: HolderWatch) -> None:
         if not call.may_retry or self._has_begun_upload(call):
             raise ProblemError(problems.explain_unknown_outcome(call))
         self._sender.metrics.count("outbound_resent")
@@ -411,7 +410,9 @@ class RequestReplyClient:
         self.stats.record_holder_failure(call)
         self._dispatcher.cancel(call)
         call.count_crash()
-        self._timers.restart_wait(call)
+        if watch.has_responded:  # otherwise the holder may have been gone already, and the call has only been waiting
+            call.interrupted_at = self._clock.monotonic()
+        self._timers.resume_wait(call)
         call.dismiss_holder()
 
 

@@ -109,8 +109,10 @@ class PendingCall(AwaitedCall, kw_only=True):
     """The number of the latest copy. A call that is sent again gets a higher one."""
     crash_count: int = 0
     """The number of attempts that have ended without a response, for example because the holder was lost."""
-    lacks_store_since: float = math.inf
-    """The monotonic time at which the call began to wait, once an instance has failed to look up its idempotency key."""
+    interrupted_at: float = -math.inf
+    """The monotonic time of the latest such end, among the attempts that a holder has confirmed."""
+    has_lacked_store: bool = False
+    """Whether an instance has failed to look up the call's idempotency key."""
     holder: Target | None = None
     appointment: Appointment | None = None
     """Identifies the choice of `holder` in frames. Both are set and cleared together."""
@@ -130,6 +132,11 @@ class PendingCall(AwaitedCall, kw_only=True):
     @property
     def may_retry(self) -> bool:
         return may_replace_holder(self.is_idempotent, self.crash_count)
+
+    @property
+    def waiting_since(self) -> float:
+        """The monotonic time from which the default timeout limits the wait for a holder."""
+        return max(self.started_at, self.interrupted_at)
 
     def is_held_at(self, address: CallAddress) -> bool:
         appointment = self.appointment

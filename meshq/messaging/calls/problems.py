@@ -1,7 +1,5 @@
 """The errors that a caller's own sidecar returns for a request-reply call."""
 
-import math
-
 from meshq.core.errors import Code, Problem
 from meshq.core.names import format_topic
 from meshq.core.registry.instances import InstanceState, Snapshot, is_in_panic_mode
@@ -31,7 +29,7 @@ def explain_timeout(call: PendingCall, sender: Sender) -> Problem:
         return explain_missing_broker(sender)
     snapshot = sender.snapshots.snapshot
     cause = sender.broker.state.error or _describe_missing_instances(call.service, snapshot)
-    if call.lacks_store_since < math.inf:
+    if call.has_lacked_store:
         cause = cause or "the call had to wait for Redis, which stores its Idempotency-Key"
     if snapshot.stale and call.holder is None:
         cause = cause or "no instance took the call, and the registry is unavailable"

@@ -68,8 +68,11 @@ class HolderWatch(Struct):
     """When this sidecar's own broker connection was last unreliable; minus infinity if it never was."""
     probed_at: float = math.inf
     """When the oldest unanswered probe was sent; infinity if there is none."""
+    has_responded: bool = False
+    """Whether the holder has confirmed that it has the call."""
 
     def on_heard(self, now: float) -> None:
+        self.has_responded = True
         self.probed_at = math.inf
         self.heard_at = now
         self.unreachable_since = math.inf
@@ -135,11 +138,10 @@ class CallTimers:
             last_progress_at = self._get_last_upload_progress(call, now)
         self._continue_timeout(call, last_progress_at, now)
 
-    def restart_wait(self, call: PendingCall) -> None:
-        """Give a call that is retried the whole default timeout to find its next holder."""
+    def resume_wait(self, call: PendingCall) -> None:
+        """Apply the default timeout to a call that is retried, and so waits for a holder again."""
         if call.limits_only_waiting and self._calls.pop(call.id) is not None:
-            now = self._clock.monotonic()
-            self._continue_timeout(call, since=now, now=now)
+            self._continue_timeout(call, call.waiting_since, self._clock.monotonic())
 
     def _continue_timeout(self, call: PendingCall, since: float, now: float) -> None:
         now_ms = self._clock.mesh_ms()

@@ -48,6 +48,22 @@ async def test_forwarded_deadline_limits_a_call_beyond_the_default_timeout(harne
     assert ocr.app.requests[0].headers["Meshq-Deadline"] == str(deadline)
 
 
+@pytest.mark.parametrize(("has_responded", "seconds"), [(False, 30), (True, 44)])
+async def test_lost_instance_restarts_the_default_timeout_only_if_it_had_responded(
+    harness: Harness, has_responded: bool, seconds: int
+) -> None:
+    ocr = await harness.start("ocr")
+    web = await harness.start_client("web")
+    started_at = harness.now
+    call = web.call("ocr")
+    if has_responded:
+        await asyncio.sleep(11)
+    harness.faults.lose_messages(ocr)
+
+    assert (await call).error == "deadline"
+    assert harness.now - started_at == pytest.approx(seconds, abs=1)
+
+
 async def test_retried_call_waits_for_another_30_seconds(harness: Harness) -> None:
     ocr = await harness.start("ocr")
     call = ocr.call("ocr")
