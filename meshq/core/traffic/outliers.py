@@ -34,7 +34,7 @@ MAX_EJECTION_SECONDS = 300.0
 PROBATION_SECONDS = 70.0
 """An ejection lasts twice as long as the previous one, unless that ended longer ago than its duration plus this time."""
 HUNG_LATENCY_FACTOR = 2
-"""A call whose client disconnects has failed if it has taken more than this multiple of the peers' latency."""
+"""A call whose client disconnects has failed if it has taken more than this multiple of the expected latency."""
 LATENCY_SMOOTHING_CALLS = 16
 """The approximate number of responses in an instance's average latency."""
 
@@ -146,6 +146,9 @@ class Health:
             self.errors = OutcomeWindow()
 
 
-def get_median_latency(instances: Iterable[Health]) -> float:
-    """Return the seconds that a successful call takes, or infinity if no call has succeeded yet."""
-    return median_low([each.latency_seconds for each in instances if each.latency_seconds is not None] or [inf])
+def get_expected_latency(instance: Health, peers: Iterable[Health]) -> float:
+    """Return the seconds that a successful call takes at the peers, or else at the instance, or 0 if there was none."""
+    latencies = [peer.latency_seconds for peer in peers if peer.latency_seconds is not None]
+    if latencies:
+        return median_low(latencies)
+    return instance.latency_seconds or 0.0

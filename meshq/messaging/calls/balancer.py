@@ -28,7 +28,7 @@ from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.route_policy import PreviewCondition, Subset
 from meshq.core.selectors import Selector
 from meshq.core.traffic.eligibility import HEAVIER, Eligibility, hash_key, pick_side, selects_one_side
-from meshq.core.traffic.outliers import HUNG_LATENCY_FACTOR, OUTDATED_SECONDS, Health, get_median_latency
+from meshq.core.traffic.outliers import HUNG_LATENCY_FACTOR, OUTDATED_SECONDS, Health, get_expected_latency
 from meshq.interfaces import Metrics
 from meshq.messaging.directory import SnapshotSource
 
@@ -352,12 +352,20 @@ class Balancer:
         if target in self._list_ready(topic):
             return target in self.list_eligible(topic, restriction, now, waited_seconds)
         # The snapshot lists the instance, but not as ready.
-        peers = self._list_peers(topic, restriction, now)
-        if target not in self._exclude_outliers([target, *peers], now, waited_seconds):
-            return False
         eligibility = self._build_eligibility(topic, restriction, now)
         side = pick_side(eligibility.split, restriction.draw)
-        return eligibility.may_take(target.instance, restriction.selector, side, restriction.preview)
+        serving = [target.instance]
+        if target.instance.state is InstanceState.PAUSED:  # its pause has ended, and so probably has that of its peers
+            service, major = parse_topic(topic)
+            instances = self._snapshot.get_instances(service)
+            serving += [each for each in instances if each.state is InstanceState.PAUSED and major in each.majors]
+        claimants = [
+            self.get(topic, instance.inbox)
+            for instance in serving
+            if instance.inbox and eligibility.may_take(instance, restriction.selector, side, restriction.preview)
+        ]
+        peers = self._list_peers(topic, restriction, now)
+        return target in self._exclude_outliers([*claimants, *peers], now, waited_seconds)
 
     def _list_peers(self, topic: str, restriction: Restriction, now: float) -> list[Target]:
         ready = self._list_ready(topic)
@@ -432,9 +440,9 @@ class Balancer:
         self._update_ejections(target, topic, restriction, now, is_failure=True)
 
     def has_hung(self, target: Target, topic: str, restriction: Restriction, seconds: float, now: float) -> bool:
-        """Return whether `seconds` without a response is much longer than the instance's peers take."""
+        """Return whether `seconds` without a response is much longer than a successful call takes."""
         peers = [each.health for each in self._list_peers(topic, restriction, now) if each is not target]
-        return seconds > HUNG_LATENCY_FACTOR * get_median_latency(peers)
+        return seconds > HUNG_LATENCY_FACTOR * get_expected_latency(target.health, peers)
 
     def _list_comparable(self, target: Target, topic: str, restriction: Restriction, now: float) -> list[Target]:
         """Return the instance and its peers, or nothing if outlier detection does not apply to the call."""

@@ -115,7 +115,7 @@ class CallStats:
             self._counts_by_topic[call.route.topic].expired_count += 1
 
     def _has_holder_hung(self, call: PendingCall, now: float) -> bool:
-        """Return whether the holder has had the call for most of its time, and much longer than its peers need."""
+        """Return whether the holder has had the call for most of its time, and much longer than a success takes."""
         seconds = now - call.started_at - call.waited_seconds
         if call.holder is None or seconds < call.waited_seconds:
             return False

@@ -442,6 +442,39 @@ async def test_disconnect_is_a_failure_only_after_much_longer_than_peers_take(
     assert await web.metric("meshq_outlier_ejections_total") == is_ejected
 
 
+async def test_disconnects_eject_a_hanging_instance_before_any_call_has_succeeded(harness: Harness) -> None:
+    hanging = await start(harness, seconds=1000)
+    web = await harness.start_client("web")
+    calls = [web.call("ocr") for _ in range(5)]
+    await harness.until(lambda: len(hanging.app.requests) == 5)
+    await start(harness)
+    await asyncio.sleep(10)
+
+    for call in calls:
+        call.cancel()
+
+    await harness.settle()
+    assert await web.metric("meshq_outlier_ejections_total") == 1
+
+
+async def test_ejected_instance_gets_no_backlog_before_the_caller_sees_a_pause_end(harness: Harness) -> None:
+    healthy = await start(harness)
+    broken = await start(harness)
+    broken.app.respond_with(500)
+    web = await harness.start_client("web")
+    await get_instances(web, 30)
+    await harness.registry.pause_service("ocr", "", "migration", None)
+    await harness.sync()
+    calls = [web.call("ocr", "POST /") for _ in range(10)]
+    await harness.settle()
+
+    with harness.faults.latency("registry", 0.5, web), harness.faults.latency("registry", 0.1, healthy):
+        await harness.registry.resume_service("ocr", "")
+        statuses = Counter(response.status for response in await asyncio.gather(*calls))
+
+    assert statuses[200] >= 9, "only a probe may fail"
+
+
 async def test_instance_that_stays_broken_after_a_shared_outage_is_ejected(harness: Harness) -> None:
     recovered = await start(harness)
     broken = await start(harness)
