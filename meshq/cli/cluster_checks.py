@@ -27,7 +27,8 @@ from meshq.core.diagnostics.findings import Finding
 from meshq.core.nested_json import parse_json
 from meshq.kube import checks
 from meshq.kube.checks import DRY_RUN_POD, ClusterFacts, DryRunResult, KubeResource, PodQuery
-from meshq.kube.network_policy import NETWORK_POLICIES_PATH, check_app_ports
+from meshq.kube.network_policy import NETWORK_POLICIES_PATH
+from meshq.kube.port_checks import check_closed_ports
 from meshq.kube.sidecar_config import INJECT_METADATA_KEY, INJECTED_ANNOTATION, SERVICE_METADATA_KEY, get_mapping
 
 MAX_READINESS_BYTES = 2**16
@@ -93,6 +94,8 @@ def run_post_install_checks(kubectl: Kubectl) -> Iterable[Finding]:
         opted_in_pods_future = list_items("/api/v1/pods", f"{INJECT_METADATA_KEY}=enabled,!{SERVICE_METADATA_KEY}")
         mesh_services_future = list_items("/apis/meshq.io/v1alpha1/meshservices")
         network_policies_future = list_items(NETWORK_POLICIES_PATH)
+        all_namespaces_future = list_items("/api/v1/namespaces")
+        services_future = list_items("/api/v1/services")
         api_service_future = submit(kubectl.get, API_SERVICE_PATH, missing_ok=True)
 
         # The remaining queries depend on the results of those above.
@@ -130,8 +133,13 @@ def run_post_install_checks(kubectl: Kubectl) -> Iterable[Finding]:
             sidecar_checks=[future.result() for future in readiness_futures],
         )
     findings = list(checks.check_cluster(facts, datetime.now(UTC)))
-    network_policies = _get_result_if_allowed(network_policies_future)
-    findings += check_app_ports(facts.mesh_services or (), facts.injected_pods, network_policies)
+    findings += check_closed_ports(
+        namespaces=_get_result_if_allowed(all_namespaces_future),
+        services=_get_result_if_allowed(services_future),
+        policies=_get_result_if_allowed(network_policies_future),
+        mesh_services=facts.mesh_services or (),
+        pods=facts.injected_pods,
+    )
     findings += check_injection(kubectl, plan=None)
     return findings
 

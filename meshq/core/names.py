@@ -176,6 +176,11 @@ def get_namespace(identifier: str) -> str:
     return split_namespace(identifier)[1]
 
 
+def is_trusted_in(service: str, namespace: str) -> bool:
+    """Return whether a service belongs to the namespace, or is the operator."""
+    return service == OPERATOR_NAME or get_namespace(service) == namespace
+
+
 def qualify_name(text: str, namespace: str) -> str:
     """Parse a service's name as users write it, and return the identifier that it means within `namespace`."""
     return qualify(parse_service(text), namespace)

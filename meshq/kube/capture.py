@@ -17,10 +17,11 @@ Terms in this module:
 
 import re
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from operator import itemgetter
 from types import MappingProxyType
 from typing import NamedTuple
@@ -43,6 +44,7 @@ from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.capture import find_policy_reason
 from meshq.kube.admission import REVISION_LABELS
 from meshq.kube.detect import PER_POD_LABELS
+from meshq.kube.network_policy import MAX_PORT
 from meshq.kube.open_ports import ALL_PORTS, NetworkRules, find_common_ports
 from meshq.kube.pod import SIDECAR_CONTAINER, get_previous_injection, get_sidecar_environment, is_disabled
 from meshq.kube.ports import (
@@ -75,6 +77,8 @@ MAX_STARTUP_MS = 600_000
 """How long a pod counts as starting. It is the default `progressDeadlineSeconds` of a Deployment."""
 _STARTING_REASONS = (None, "ContainerCreating", "PodInitializing")
 """Any other reason for which a container waits is an error, such as `CrashLoopBackOff` or `ImagePullBackOff`."""
+_OTHER_MESH_PROXIES = ("istio-proxy", "linkerd-proxy")
+_ISTIO_AMBIENT_ANNOTATION = "ambient.istio.io/redirection"
 
 
 class Template(NamedTuple):
@@ -95,6 +99,8 @@ class Template(NamedTuple):
     """Whether the sidecar enforces a concurrency limit or sends an app token, which a direct call would lack."""
     named_ports: tuple[PodPort, ...] = ()
     """The ports to which a Service or a NetworkPolicy can refer by name."""
+    is_in_other_mesh: bool = False
+    """Whether Istio or Linkerd handles its traffic, and its capture choice is not `enabled`."""
 
 
 class Pod(NamedTuple):
@@ -132,6 +138,8 @@ class Namespace(NamedTuple):
     access: Access = Access()
     autoscaled: Collection[str] = ()
     """The names of the workloads that an autoscaler scales from zero."""
+    has_unread_policies: bool = False
+    """Whether `policies` lacks a NetworkPolicy that exceeds the namespace's quota."""
 
 
 # --- Kubernetes objects -----------------------------------------------------------------------------------------------
@@ -196,7 +204,14 @@ def _to_template(pod: KubeObject) -> Template:
         app_ports=tuple(filter(None, (injection.port, injection.grpc_port))),
         admin_port=environment.get("MESHQ_ADMIN_PORT", str(DEFAULT_ADMIN_PORT)),
         requires_mesh="MESHQ_APP_CONCURRENCY" in environment or "MESHQ_APP_TOKEN" in environment,
+        is_in_other_mesh=_has_other_mesh(pod) and get_capture_choice(metadata) != "enabled",
     )
+
+
+def _has_other_mesh(pod: KubeObject) -> bool:
+    containers = (*pod["spec"]["containers"], *(pod["spec"].get("initContainers") or ()))
+    is_ambient = (pod["metadata"].get("annotations") or {}).get(_ISTIO_AMBIENT_ANNOTATION) == "enabled"
+    return is_ambient or any(container["name"] in _OTHER_MESH_PROXIES for container in containers)
 
 
 def _find_start_ms(pod: KubeObject, ready_condition: KubeObject) -> int | None:
@@ -233,18 +248,52 @@ def get_woken_workload(autoscaler: KubeObject) -> str:
 # --- ports ------------------------------------------------------------------------------------------------------------
 
 
-def find_exposed_ports(template: Template, services: Iterable[KubeObject]) -> set[int]:
-    """Return the pod's ports to which the mesh can carry the calls of these Services."""
+def may_be_strict(services: Iterable[KubeObject], namespace_choice: str) -> bool:
+    """Return whether `strict` can close any port in a namespace."""
+    return namespace_choice != "disabled" and "strict" in (namespace_choice, *(each["choice"] for each in services))
+
+
+def find_closed_ports(
+    templates: Iterable[Template], services: Sequence[KubeObject], namespace_choice: str, *, has_allow: bool
+) -> set[int]:
+    """Return the HTTP and gRPC ports that `allow` and `strict` close on the pods of one mesh service."""
+    checks_strict = may_be_strict(services, namespace_choice)
+    numbers = set[int]()
+    for template in templates:
+        if has_allow:
+            numbers.update(template.app_ports, _find_exposed_ports(template, services))
+        if checks_strict and template.capture_choice != "disabled":
+            numbers |= _find_strict_ports(template, services, is_namespace_strict=namespace_choice == "strict")
+    return {number for number in numbers if number <= MAX_PORT}
+
+
+def _iter_http_ports(template: Template, services: Iterable[KubeObject]) -> Iterator[tuple[KubeObject, int]]:
+    """Yield each Service that leads to an HTTP or gRPC port of the pod's app, with that port's number."""
     labels = dict(template.labels)
-    numbers = set()
     for service in services:
-        selects_pod = (service.get("selector") or {}).items() <= labels.items()
-        if not selects_pod or service["choice"] == "disabled" or _has_special_routing(service):
-            continue
-        for port_spec in service.get("ports") or ():
-            if not _check_service(service, port_spec) and not _check_pod_port(template, port_spec):
-                numbers.add(_find_pod_port(template, port_spec).number)
-    return numbers
+        if service.get("selector") and service["selector"].items() <= labels.items():
+            for port_spec in service.get("ports") or ():
+                if port_spec.get("protocol", "TCP") == "TCP" and not _check_pod_port(template, port_spec):
+                    yield service, _find_pod_port(template, port_spec).number
+
+
+def _find_exposed_ports(template: Template, services: Iterable[KubeObject]) -> set[int]:
+    """Return the pod's ports to which the mesh can carry the calls of these Services."""
+    return {
+        number
+        for service, number in _iter_http_ports(template, services)
+        if not (service["choice"] == "disabled" or _is_headless(service) or _has_special_routing(service))
+    }
+
+
+def _find_strict_ports(template: Template, services: Iterable[KubeObject], *, is_namespace_strict: bool) -> set[int]:
+    """In a strict namespace, a port stays open only if all the Services that lead to it have opted out."""
+    strict = set[int]()
+    others = set[int]()
+    for service, number in _iter_http_ports(template, services):
+        is_strict = service["choice"] == "strict" or (is_namespace_strict and service["choice"] != "disabled")
+        (strict if is_strict else others).add(number)
+    return strict | (set(template.app_ports) - others) if is_namespace_strict else strict
 
 
 def _find_direct_ports(templates: Iterable[Template], services: Sequence[KubeObject]) -> tuple[int, ...]:
@@ -270,11 +319,15 @@ def _get_target_port(port_spec: KubeObject) -> str:
     return str(port_spec.get("targetPort") or port_spec["port"])
 
 
+def name_port(template: Template, number: int) -> PodPort:
+    """Add the name by which a NetworkPolicy can refer to a pod's port."""
+    return next((port for port in template.named_ports if port[1] == number), ("", number))
+
+
 def _resolve_target_port(template: Template, target: str) -> PodPort | None:
     """Return the pod's port for a Service's `targetPort`, or None if Kubernetes makes the pod no endpoint of it."""
     if target.isdecimal():
-        number = int(target)
-        return next((port for port in template.named_ports if port[1] == number), ("", number))
+        return name_port(template, int(target))
     return next((port for port in template.named_ports if port[0] == target), None)
 
 
@@ -298,11 +351,15 @@ def _describe_bare_port(number: int, name: str = "", app_protocol: str = "", pro
 
 def _check_service(service: KubeObject, port_spec: KubeObject) -> str:
     """Return the reason if one of a Service's `ports` cannot be captured whatever its pods are, or else ""."""
-    if service.get("clusterIP") in (None, "", "None"):
+    if _is_headless(service):
         return "headless"
     if not service.get("selector"):
         return "no-selector"
     return "" if port_spec.get("protocol", "TCP") == "TCP" else "not-tcp"
+
+
+def _is_headless(service: KubeObject) -> bool:
+    return service.get("clusterIP") in (None, "", "None")
 
 
 def _has_special_routing(service: KubeObject) -> bool:
@@ -387,9 +444,16 @@ class _TableBuilder:
         self._ingress = NetworkRules(namespace.policies, direction="Ingress")
         self._egress = NetworkRules(namespace.policies, direction="Egress")
         self._groups = _group_by_template(namespace.pods)
+        self._templates = defaultdict[str, list[Template]](list)
+        """By mesh service."""
+        for group in self._groups:
+            if group.template.service:
+                self._templates[group.template.service].append(group.template)
+        self._may_restrict_ingress = self._ingress.find_always_open_ports() != ALL_PORTS
+        self._is_too_large = self._estimate_comparisons() > MAX_COMPARISONS
 
     def build(self) -> CaptureTable:
-        if self._estimate_comparisons() > MAX_COMPARISONS:
+        if self._is_too_large:
             callers = self._list_callers(reason="too-large")
             selections = self._list_unknown_selections()
             return CaptureTable(ports=(), callers=callers, policy_services=self._policy_services, selections=selections)
@@ -417,10 +481,7 @@ class _TableBuilder:
         """Return a row for each known service, and a default row with the name "". `reason`, if set, applies to all."""
         # The controller does not know what a user from `meshq policy` may call, so none of its calls is captured.
         callees = {**self._namespace.access.callees, **dict.fromkeys(self._policy_services, ())}
-        templates: dict[str, list[Template]] = {service: [] for service in ("", *callees)}
-        for group in self._groups:
-            if group.template.service:
-                templates.setdefault(group.template.service, []).append(group.template)
+        templates = {service: self._templates.get(service, []) for service in ("", *callees, *self._templates)}
         # The next pod of a service that has none may have any labels.
         default_ports = self._egress.find_always_open_ports()
         rows = []
@@ -428,10 +489,12 @@ class _TableBuilder:
             choices = {template.capture_choice for template in templates[service]}
             row = CaptureCaller(
                 service=service,
-                reason=reason or ("opted-out" if choices == {"disabled"} else ""),
+                reason=reason or _check_caller(templates[service]),
                 is_strict=self._namespace.is_strict or "strict" in choices,
                 callees=callees.get(service, callees.get("")),
                 direct_ports=() if reason else self._list_direct_ports(service, templates[service]),
+                has_opted_in=choices - {"disabled"} == {"enabled"},
+                is_isolated=self._find_isolation(templates[service]),
             )
             if not row.reason:
                 open_ports = self._find_egress_ports(templates[service]) if templates[service] else default_ports
@@ -443,7 +506,27 @@ class _TableBuilder:
     def _list_direct_ports(self, service: str, templates: Sequence[Template]) -> tuple[int, ...]:
         has_allow = service in self._namespace.access.restricted
         is_strict = self._namespace.is_strict or any(each.capture_choice == "strict" for each in templates)
-        return () if has_allow or is_strict else _find_direct_ports(templates, self._namespace.services)
+        if has_allow or is_strict or any(each.is_in_other_mesh for each in templates):
+            return ()
+        return _find_direct_ports(templates, self._namespace.services)
+
+    def _find_isolation(self, templates: Sequence[Template]) -> bool | None:
+        """Return `CaptureCaller.is_isolated`. Policies that cannot be examined count as restricting."""
+        if self._namespace.has_unread_policies:
+            return True
+        if not self._may_restrict_ingress:
+            return False
+        if not templates:
+            return None
+        # Pods without a port, such as a migration Job's, matter only if the service has no others: it then uses the SDK.
+        serving = [template for template in templates if template.app_ports] or templates
+        return self._is_too_large or not all(map(self._admits_every_pod, serving))
+
+    def _admits_every_pod(self, template: Template) -> bool:
+        open_ports = self._ingress.find_open_ports(template.labels)
+        if not template.app_ports:
+            return open_ports == ALL_PORTS
+        return all(is_open(name_port(template, number), open_ports) for number in template.app_ports)
 
     def _find_egress_ports(self, templates: Sequence[Template]) -> OpenPorts:
         """Return the ports to which all these pods may send captured calls."""
@@ -481,11 +564,43 @@ class _TableBuilder:
             selected = [group for group in self._groups if selector and selector.items() <= group.labels.items()]
             for port_spec in service.get("ports") or ():
                 row = self._build_row(service, port_spec, selected)
+                if self._leads_to_strict_port(row, port_spec, selected):
+                    row = replace(row, is_strict=True)
                 size += measure(astuple(row))
                 if size > MAX_TABLE_BYTES or len(rows) == MAX_ROWS:
                     return (*rows, ServicePort(name=row.name, port=row.port, reason="too-large"))
                 rows.append(row)
         return tuple(rows)
+
+    @cached_property
+    def _strict_ports(self) -> dict[str, set[int]]:
+        """The ports that `strict` closes, by mesh service; empty if nothing is strict."""
+        namespace = self._namespace
+        choice = "strict" if namespace.is_strict else ""
+        if namespace.reason == "opted-out" or not may_be_strict(namespace.services, choice):
+            return {}
+        return {
+            service: find_closed_ports(templates, namespace.services, choice, has_allow=False)
+            for service, templates in self._templates.items()
+        }
+
+    @cached_property
+    def _exposed_ports(self) -> dict[Template, set[int]]:
+        return {each.template: _find_exposed_ports(each.template, self._namespace.services) for each in self._groups}
+
+    def _leads_to_strict_port(self, row: ServicePort, port_spec: KubeObject, selected: list[_Replicas]) -> bool:
+        """Return whether `strict` closes the row's target port, if only for another Service or the namespace.
+
+        A headless Service beside an ordinary one does not count, because every StatefulSet needs one.
+        """
+        if not self._strict_ports or port_spec.get("protocol", "TCP") != "TCP":
+            return False
+        for group in selected:
+            number = _find_pod_port(group.template, port_spec).number
+            is_closed = number in self._strict_ports.get(group.template.service, ())
+            if is_closed and not (row.reason == "headless" and number in self._exposed_ports[group.template]):
+                return True
+        return False
 
     def _build_row(self, service: KubeObject, port_spec: KubeObject, selected: list[_Replicas]) -> ServicePort:
         """Return the row for one port of a Service. `selected` holds the pods that match the Service's selector."""
@@ -539,10 +654,10 @@ class _TableBuilder:
         instances = frozenset(pod.instance for group in selected if group.template.service for pod in group.pods)
         ports = {each: port for each in templates if (port := _resolve_target_port(each, row.target_port))}
         admits_all = all(is_open(port, self._ingress.find_open_ports(each.labels)) for each, port in ports.items())
-        needs_allow = not admits_all and route_policy.allow is None
+        reason = self._check_pods(service, templates, admits_all=admits_all, has_allow=route_policy.allow is not None)
         return replace(
             row,
-            reason=self._namespace.reason or self._check_pods(service, templates, needs_allow=needs_allow),
+            reason=self._namespace.reason or reason,
             service=target.service,
             selector=() if is_http_route_parent else tuple(sorted(service["selector"].items())),
             mesh_only=self._find_mesh_only_reason(target.service, meshed),
@@ -565,14 +680,18 @@ class _TableBuilder:
             return 0
         return self._now_ms if previous_row.ready else previous_row.last_ready_ms
 
-    def _check_pods(self, service: KubeObject, templates: Sequence[Template], *, needs_allow: bool) -> str:
+    def _check_pods(
+        self, service: KubeObject, templates: Sequence[Template], *, admits_all: bool, has_allow: bool
+    ) -> str:
         meshed = [template for template in templates if template.service]
+        has_opted_in = has_allow or service["choice"] == "enabled"
         checks = {
             "opted-out": "disabled" in (service["choice"], *(template.capture_choice for template in meshed)),
             "special-routing": _has_special_routing(service),
             "several-services": len({template.service for template in meshed}) > 1,
             "too-large": any(_has_many_labels(template.labels) for template in meshed),
-            "ingress-policy": needs_allow,
+            "ingress-policy": not (admits_all or has_allow),
+            "other-mesh": not has_opted_in and any(template.is_in_other_mesh for template in meshed),
             "unmeshed-pods": len(meshed) < len(templates),  # last, because calls that fail closed still use the mesh
         }
         return next((reason for reason, applies in checks.items() if applies), "")
@@ -592,6 +711,14 @@ class _TableBuilder:
             return has_scaling_policy or target.workload in self._namespace.autoscaled
         starts_ms = [pod.starting_since_ms for pod in pods if pod.starting_since_ms is not None]
         return any(self._now_ms < start_ms + MAX_STARTUP_MS for start_ms in starts_ms)
+
+
+def _check_caller(templates: Sequence[Template]) -> str:
+    """Return the reason if the pods of a service may not send any captured call, or else ""."""
+    capturing = [template for template in templates if template.capture_choice != "disabled"]
+    if templates and not capturing:
+        return "opted-out"
+    return "other-mesh" if any(template.is_in_other_mesh for template in capturing) else ""
 
 
 def _get_addresses(service: KubeObject) -> tuple[str, ...]:
@@ -632,6 +759,7 @@ def _build_stand_in_templates(previous_row: ServicePort, service: KubeObject, po
         ports=(port,),
         app_ports=(port.number,),
         requires_mesh=previous_row.mesh_only == "app-settings",
+        is_in_other_mesh=previous_row.reason == "other-mesh",
     )
     return [template._replace(named_ports=(pod_port,)) for pod_port in previous_row.pod_ports]
 

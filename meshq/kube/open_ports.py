@@ -79,8 +79,13 @@ def _normalize(ports: Iterable[OpenPort]) -> OpenPorts:
 def _iter_open_ports(spec: KubeObject, direction: Direction) -> Iterator[OpenPort]:
     for rule in spec.get(direction.lower()) or ():
         peers = rule.get("from" if direction == "Ingress" else "to")
-        if peers and not any(map(_matches_every_pod, peers)):
-            continue
+        if not peers or any(map(_matches_every_pod, peers)):
+            yield from iter_admitted_ports([rule])
+
+
+def iter_admitted_ports(rules: Iterable[KubeObject]) -> Iterator[OpenPort]:
+    """Yield the TCP ports that these rules admit for any peer."""
+    for rule in rules:
         for entry in rule.get("ports") or [{}]:
             if entry.get("protocol", "TCP") == "TCP":
                 yield _parse_port(entry)

@@ -45,7 +45,8 @@ OPTION_ANNOTATIONS = {
     ),
     "capture": (
         "`disabled` turns off transparent capture, as on a namespace or a Service. `enabled` captures the pod's "
-        "calls although an egress NetworkPolicy restricts them. `strict` makes them fail instead of passing through."
+        "calls despite an egress NetworkPolicy, a failed test connection or another mesh. "
+        "`strict` makes them fail instead of passing through."
     ),
     "secret": "The Secret that holds the sidecar's settings. Default: `meshq-<service>`.",
     "blob-secret": (

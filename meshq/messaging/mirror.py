@@ -43,8 +43,14 @@ def send_mirrored_call(sender: Sender, message: OutboundCall) -> None:
     now_ms = sender.clock.mesh_ms()
     destination = call_destination(message.mirror_topic)
     is_expired = call.deadline_ms is not None and call.deadline_ms <= now_ms
+    must_wait = call.capture is not None and call.capture.may_start is not None and not call.capture.may_start()
     # A stream can be read only once.
-    if call.stream is not None or is_expired or sender.check_destination(call.address.service, destination):
+    if (
+        call.stream is not None
+        or is_expired
+        or must_wait
+        or sender.check_destination(call.address.service, destination)
+    ):
         _count_outcome(sender, is_sent=False)
         return
     timeout_ms = get_timeout_ms(message, now_ms)

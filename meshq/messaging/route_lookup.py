@@ -173,8 +173,10 @@ def reply_to_lookup(sender: Sender, snapshot: Snapshot, lookup: Delivery) -> Non
 
 
 def _select_routes(snapshot: Snapshot, service: str) -> Snapshot:
+    row = snapshot.get_capture_caller(service)  # a new instance learns from it whether it is isolated
+    callers = () if row is None else (row,)
     tables = {
-        name: CaptureTable(ports=tuple(port for port in table.ports if port.service == service), callers=())
+        name: CaptureTable(ports=tuple(port for port in table.ports if port.service == service), callers=callers)
         for name, table in snapshot.capture_tables.items()
         if get_namespace(name) == get_namespace(service)
     }

@@ -106,10 +106,9 @@ class ReportIndex:
 
     def _add_report(self, service: str, instance_id: str, report: LoadReport) -> None:
         def may_call(topic: str) -> bool:
-            """A report must not scale another namespace's service whose `allow` list rejects the reporter."""
+            """A report must not scale another namespace's service that rejects the reporter."""
             callee, _, _ = topic.partition(".")
-            policy = self._snapshot.get_policy(callee)
-            return get_namespace(topic) == get_namespace(service) or policy.is_allowed(service)
+            return get_namespace(topic) == get_namespace(service) or self._snapshot.may_have_calls(callee, service)
 
         self.waiting_service_by_topic |= dict.fromkeys(filter(may_call, report.awaited_topics), service)
         self.spooled_count_by_topic.update({topic: n for topic, n in report.spooled_counts.items() if may_call(topic)})

@@ -74,6 +74,8 @@ class CaptureOptions(NamedTuple):
     """Returns whether the call should leave the mesh. It is polled for as long as that is safe."""
     group: Hashable
     """Equal for calls that have the same destination and options, so that one can be polled on behalf of all."""
+    may_start: Callable[[], bool] | None = None
+    """Returns whether any instance may take the call now. Until then, it waits, and counts as backlog."""
 
 
 class Call(Struct, frozen=True, kw_only=True):

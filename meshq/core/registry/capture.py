@@ -43,6 +43,7 @@ REASONS = {
     "not-http": "its protocol is unknown: if it carries HTTP or gRPC, set its appProtocol to http or grpc",
     "unsupported-protocol": "it carries TLS, a database protocol or another protocol that is not HTTP or gRPC",
     "ingress-policy": "a NetworkPolicy restricts it: to capture it, list its callers in the MeshService's route.allow",
+    "other-mesh": "its pods belong to Istio or Linkerd: to capture anyway, annotate them meshq.io/capture: enabled",
     "unregistered": "none of its pods has registered with the mesh yet",
     "passthrough": "calls to it have bypassed the mesh in the last minute",
     "too-large": "its namespace or its pods' labels exceed meshq's size limits",
@@ -72,6 +73,8 @@ PASSTHROUGH_REASONS = REASONS | {
 FAILURE_REASONS = {
     "no-instance": "it has no Ready pod, and none is known to be starting",
     "unavailable": "the mesh cannot carry them, and they fail closed",
+    "denied": "its pods are healthy, but the caller cannot connect to it: check the network's policies, and that the "
+    "app listens on the target port",
     "deadline": "no pod took them in time",
     "overloaded": "the caller's unanswered calls exceed its MESHQ_MAX_MEMORY",
 }
@@ -104,7 +107,7 @@ class ServicePort(Struct, frozen=True, kw_only=True, array_like=True):
     """The number or the name of the pods' port."""
     has_affinity: bool = False
     is_strict: bool = False
-    """Whether the Service or its namespace has `meshq.io/capture: strict`."""
+    """Whether `meshq.io/capture: strict` applies to the Service, or closes its target port."""
     mesh_only: str = ""
     """A key of `MESH_ONLY_REASONS` that follows from its pods or its MeshService, or ""."""
     ready: frozenset[str] = frozenset()
@@ -173,7 +176,7 @@ class PortEndpoints(Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class CaptureCaller(Struct, frozen=True, kw_only=True, array_like=True):
-    """How a mesh service captures its own calls, and the direct requests to its pods."""
+    """How a mesh service captures its own calls, and how others may reach its pods."""
 
     service: str = ""
     """Its identifier. "" stands for each service of the namespace that the table does not list."""
@@ -186,6 +189,10 @@ class CaptureCaller(Struct, frozen=True, kw_only=True, array_like=True):
     """The exceptions to the reason `egress-policy`: the ports that its NetworkPolicies let it reach on every pod."""
     direct_ports: tuple[int, ...] = ()
     """Its pods' HTTP and gRPC ports whose Services let the sidecar admit direct requests."""
+    has_opted_in: bool = False
+    """Whether its pods have `meshq.io/capture: enabled`, so that their calls need no test connection."""
+    is_isolated: bool | None = False
+    """Whether a user's NetworkPolicy restricts ingress to its app; None if one may, but it has no pod to examine."""
 
     def get_reason(self, port: ServicePort) -> str:
         """Return `reason` if that applies to its calls to this port, or else ""."""

@@ -39,11 +39,11 @@ class Overflow(Struct, frozen=True, kw_only=True, array_like=True):
 
 
 def select_allowed(overflows: Iterable[Overflow], snapshot: Snapshot) -> list[Overflow]:
-    """Drop the reports of callers that an `allow` list rejects, so that they cannot feign a backlog."""
+    """Drop the reports of callers that their target rejects, so that they cannot feign a backlog."""
     return [
         overflow
         for overflow in overflows
-        if overflow.caller == OPERATOR_NAME or snapshot.get_policy(overflow.callee).is_allowed(overflow.caller)
+        if overflow.caller == OPERATOR_NAME or snapshot.may_have_calls(overflow.callee, overflow.caller)
     ]
 
 

@@ -57,6 +57,8 @@ class Destination(NamedTuple):
     """Why the mesh must not carry this caller's requests to it: a key of `PASSTHROUGH_REASONS`, or ""."""
     mesh_only: str
     """Why the requests must not pass through: a key of `MESH_ONLY_REASONS`, or ""."""
+    needs_test: bool = True
+    """Whether a direct connection must succeed first. Not if meshq closes the port, or the caller has opted in."""
 
     @property
     def is_redirected(self) -> bool:
@@ -73,7 +75,9 @@ def describe_destination(snapshot: Snapshot, port: ServicePort, caller: CaptureC
     obstacle = caller.get_reason(port) or port.reason
     if obstacle == "unmeshed-pods" and mesh_only and port.service:
         obstacle = ""  # the pods that have a sidecar take all calls
-    return Destination(port, obstacle, mesh_only)
+    has_allow_list = "allow" in (find_policy_reason(snapshot, port.service), port.policy_mesh_only, port.mesh_only)
+    needs_test = not (has_allow_list or port.is_strict or caller.has_opted_in)
+    return Destination(port, obstacle, mesh_only, needs_test)
 
 
 def find_mesh_only_reason(snapshot: Snapshot, port: ServicePort, caller: CaptureCaller) -> str:
@@ -90,7 +94,7 @@ def find_mesh_only_reason(snapshot: Snapshot, port: ServicePort, caller: Capture
     has_allow_list = "allow" in (policy_reason, port.mesh_only)
     # A port behind a NetworkPolicy is captured only if its service has an allow list. If the registry has lost that
     # list, the port is marked `ingress-policy`, but must still fail closed.
-    is_captured = port.may_use_mesh or (port.reason == "ingress-policy" and has_allow_list)
+    is_captured = port.may_use_mesh or (port.reason in ("ingress-policy", "other-mesh") and has_allow_list)
     if caller.get_reason(port) or not is_captured or not port.service:
         return ""  # the mesh's rules do not apply
     if has_allow_list:
@@ -189,6 +193,12 @@ def find_reach(snapshot: Snapshot, port: ServicePort, is_silent: Callable[[Insta
     }
     is_draining = bool(draining) and port.ready <= draining
     return Reach.DRAINING if is_draining else Reach.NONE
+
+
+def are_ready_pods_healthy(snapshot: Snapshot, port: ServicePort) -> bool:
+    """Return whether the Service has Ready pods, and the sidecar of each confirms that its app is up."""
+    healthy = {each.id for each in snapshot.get_instances(port.service) if each.state is InstanceState.READY}
+    return bool(port.ready) and port.ready <= healthy and not snapshot.stale
 
 
 def should_wait_for_pod(snapshot: Snapshot, port: ServicePort, now_ms: int) -> bool:

@@ -246,7 +246,20 @@ def check_selector(address: Address, snapshot: Snapshot) -> Problem | None:
     return route if isinstance(route, Problem) and route.code is Code.NO_SUCH_VERSION else None
 
 
+def explain_isolation(service: str, caller: str) -> Problem:
+    """Return the error for a caller that a service's NetworkPolicy keeps out."""
+    return Problem(
+        Code.DENIED,
+        f"a NetworkPolicy restricts ingress to {format_service(service)}, so it accepts only authenticated callers "
+        f"from its own namespace: list {format_service(caller) or 'this caller'} and its other callers under "
+        "route.allow in its MeshService",
+    )
+
+
 def _check_access(address: Address, snapshot: Snapshot, caller: str) -> Problem | None:
+    """Spare the caller a message that its target would reject. The target checks a captured call's port itself."""
+    if address.port is None and snapshot.is_isolated_from(address.service, caller):
+        return explain_isolation(address.service, caller)
     if snapshot.get_policy(address.service).is_allowed(caller):
         return None
     name = format_service(address.service)

@@ -145,12 +145,16 @@ class CaptureReconciler:
             if obj["workload"]:
                 autoscaled[namespace].add(obj["workload"])
         # Removing the label leaves the sidecars running, and their calls must still obey `allow` and wake services.
+        # Without a table, a sidecar with the controller's credentials would also serve no other namespace.
+        with_users = set(map(get_namespace, self._provisioner.list_provisioned_services()))
         still_meshed = {
-            namespace for namespace in with_table if any(pod.template.service for pod in pods.get(namespace, ()))
+            namespace
+            for namespace in with_table | with_users
+            if any(pod.template.service for pod in pods.get(namespace, ()))
         }
         namespaces = [
             namespace
-            for namespace in services.keys() | pods.keys()
+            for namespace in services.keys() | pods.keys() | with_users
             if self._cluster.is_enabled(namespace)
             or (namespace in still_meshed and not self._cluster.has_opted_out(namespace))
         ]
@@ -158,6 +162,7 @@ class CaptureReconciler:
             if self._cluster.get_capture_choice(namespace) == "disabled":
                 reasons[namespace] = "opted-out"
         access = self._read_access(namespaces)
+        with_unread_policies = {namespace for namespace, _ in self._network_policies.rejected}
         return {
             namespace: Namespace(
                 services=services[namespace],
@@ -167,6 +172,7 @@ class CaptureReconciler:
                 is_strict=self._cluster.get_capture_choice(namespace) == "strict",
                 access=access[namespace],
                 autoscaled=autoscaled[namespace],
+                has_unread_policies=namespace in with_unread_policies,
             )
             for namespace in namespaces
         }

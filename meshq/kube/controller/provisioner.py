@@ -130,6 +130,10 @@ class Provisioner:
         """Return the services whose users `meshq policy` manages, or None until the broker has listed its users."""
         return self._users.list_policy_file_services() if self._users.has_read_broker_users else None
 
+    def list_provisioned_services(self) -> list[str]:
+        """Return the services whose users this controller has created."""
+        return list(self._users.list_own_services())
+
     def get_outcome(self) -> object:
         """Return a value that changes with the results of `get_result` and `list_policy_file_services`."""
         return self._results_by_revision, self.list_policy_file_services()

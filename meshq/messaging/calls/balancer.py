@@ -16,7 +16,7 @@ caller. See backlog.py.
 import logging
 import math
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -74,6 +74,12 @@ class Restriction(NamedTuple):
     """The Kubernetes Service port to which the call was addressed, if the sidecar has captured it from there."""
     may_pass_through: bool = False
     """Whether a captured call may leave the mesh and go to that Service. Otherwise it *fails closed*."""
+    may_start: Callable[[], bool] | None = None
+    """See `CaptureOptions.may_start`."""
+
+    @property
+    def excludes_all(self) -> bool:
+        return self.may_start is not None and not self.may_start()
 
 
 UNRESTRICTED = Restriction()
@@ -257,6 +263,8 @@ class Balancer:
     ) -> list[Target]:
         """Return the ready instances that may take a call now. A session stays even with an ejected instance."""
         peers = self._list_peers(topic, restriction, now)
+        if restriction.excludes_all:
+            return []
         if not restriction.session and (self._ejected or self._stalled):
             peers = self._exclude_outliers(peers, now, waited_seconds)
         peers = self._exclude_absent(peers, restriction, now)
@@ -324,7 +332,8 @@ class Balancer:
         """Return a value that changes whenever the result of `get_side` or `find_session_target` may change."""
         if restriction is UNRESTRICTED:
             return None
-        peers = self._list_peers(topic, restriction, now) if restriction.session else []
+        has_session_target = restriction.session and not restriction.excludes_all
+        peers = self._list_peers(topic, restriction, now) if has_session_target else []
         split = self._snapshots.snapshot.get_policy(_get_service(topic)).split
         return Assignment(split, self._exclude_absent(peers, restriction, now))
 
@@ -343,6 +352,8 @@ class Balancer:
         """Return whether an instance may take a call from the queue. The snapshot may not show yet that it is ready."""
         if restriction is UNRESTRICTED and not self._ejected and not self._stalled:
             return True
+        if restriction.excludes_all:
+            return False
         if restriction.session and (owner := self.find_session_target(topic, restriction, now)):
             return target is owner
         # The instance is not in the snapshot, so a captured call's Service may not select its pod. Such a call takes

@@ -115,6 +115,7 @@ class CallEncoder:
             is_own_session=affinity == CLIENT_AFFINITY and not app_request.client,
             port=port,
             may_pass_through=app_request.capture is not None and app_request.capture.may_pass_through,
+            may_start=None if app_request.capture is None else app_request.capture.may_start,
         )
 
     def renumber(self, call: PendingCall) -> None:

@@ -98,6 +98,8 @@ class Capture:
             return f"meshq.io/capture is strict, but {REASONS[self.problem]}"
         if is_strict and table_row is None:
             return "meshq.io/capture is strict, but there is no capture table yet: check the controller and Redis"
+        if is_strict and self._redirects.is_untested:
+            return "meshq.io/capture is strict, and the capture rules are still being tested"
         is_listed = table_row is not None and bool(table_row.service)  # the default row names no service
         if self._is_listening and not is_listed and self._clock.monotonic() < self._table_deadline:
             return "waiting for the capture table"
@@ -187,6 +189,7 @@ class Capture:
 
     def _on_snapshot(self, snapshot: Snapshot) -> None:
         self._redirects.on_snapshot(snapshot)
+        self._requests.reachability.forget_released(snapshot)
         for client, endpoint in self._passthrough_connections.items():
             self._end_if_forbidden(client, endpoint)
 

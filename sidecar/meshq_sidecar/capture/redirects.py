@@ -52,7 +52,8 @@ class Redirects:
         self._early_connections: set[rules.TcpSocket] = set()
         """The connections that were already open when their destination was added."""
         self._probe: _Probe | None = None
-        self._is_bypassed = False
+        self._is_bypassed: bool | None = None
+        """None until the first test has ended."""
         self._is_cluster_unknown = False
         self._is_closed = False
 
@@ -64,6 +65,11 @@ class Redirects:
         if self._is_bypassed:
             return "bypassed"
         return "early-connections" if self._early_connections else ""
+
+    @property
+    def is_untested(self) -> bool:
+        """Whether the rules have a destination, but no test has shown yet whether connections bypass them."""
+        return bool(self._endpoints_in_rules) and self._is_bypassed is None
 
     def get_destination(self, endpoint: Endpoint) -> Destination:
         """Return a connection's destination, even if the tables no longer list it."""

@@ -3,7 +3,7 @@
 A *captured* request is one that the app sent to a Kubernetes Service, and that nftables redirected to the sidecar.
 `choose_path` decides whether it uses the mesh, *passes through* to the Service's own address, waits or fails. Two
 fields of its `Destination` restrict the choice: an `obstacle` rules out the mesh, and `mesh_only` rules out passing
-through.
+through. A call in the mesh starts only once `Reachability` has shown that the network would carry it.
 
 The choice is repeated until the deadline if the request had to wait, the Service refused the connection, or the call
 was *withdrawn*, that is, taken back from the mesh.
@@ -34,7 +34,7 @@ from meshq.core.http import (
     to_origin_form,
 )
 from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, MAX_TIMEOUT_MS, Call, CaptureOptions, parse_call
-from meshq.core.registry.capture import MESH_ONLY_REASONS, PASSTHROUGH_REASONS, Endpoint, ServicePort
+from meshq.core.registry.capture import FAILURE_REASONS, MESH_ONLY_REASONS, PASSTHROUGH_REASONS, Endpoint, ServicePort
 from meshq.core.selectors import Address
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.capture import (
@@ -57,6 +57,7 @@ from meshq.messaging.calls.client import CallWithdrawnError
 from meshq.runtime.tasks import BackgroundTasks
 from meshq.settings import Settings
 from meshq_sidecar.capture import rules
+from meshq_sidecar.capture.reachability import Reachability
 from meshq_sidecar.capture.redirects import Redirects
 from meshq_sidecar.capture.stats import CaptureStats
 from meshq_sidecar.capture.upstream import Upstream
@@ -90,6 +91,7 @@ class CapturedRequests:
         self._stats = stats
         self._tasks = tasks
         self._memory = caller.sender.memory.outbound
+        self.reachability = Reachability(caller.sender, self.get_destination, tasks)
         self._denied_services: set[str] = set()
         """The services whose last call was denied. The table does not know of permissions that were set by hand."""
 
@@ -193,6 +195,9 @@ class CapturedRequests:
         deadline = started_at + (DEFAULT_TIMEOUT_MS / 1000 if explicit_timeout is None else explicit_timeout)
         is_first_try = True
         was_refused = False
+        if not destination.obstacle:
+            await self.reachability.wait_for_test(endpoint)
+            destination = self.get_destination(endpoint)
         while (remaining_seconds := deadline - self._clock.monotonic()) > 0:
             if not is_first_try:
                 destination = await self.load_destination(endpoint)
@@ -276,6 +281,8 @@ class CapturedRequests:
     ) -> HttpResponse | None:
         """Send the call through the mesh. Return None if it has left the mesh, to be decided again."""
         port = destination.port
+        if self.reachability.is_refused(endpoint):
+            raise problem_error(Code.DENIED, f"cannot call {_format_port(port)}: {FAILURE_REASONS['denied']}")
 
         def should_withdraw() -> bool:
             latest = self.get_destination(endpoint)
@@ -284,12 +291,13 @@ class CapturedRequests:
             decision = self._choose_path(
                 latest, has_timeout_header=has_timeout_header, is_first_try=False, was_refused=False
             )
-            return decision.path is not Path.MESH
+            return decision.path is not Path.MESH or self.reachability.is_refused(endpoint)
 
         options = CaptureOptions(
             may_pass_through=not destination.mesh_only,
             should_withdraw=should_withdraw,
             group=(endpoint, port.target_port, destination.mesh_only, has_timeout_header),
+            may_start=partial(self.reachability.check, endpoint),
         )
         try:
             response = await self._caller.call_captured(

@@ -42,6 +42,8 @@ KEEPALIVE_SECONDS = 30
 SOCKET_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 ESTABLISHED = "01"
 """`TCP_ESTABLISHED`, as the socket tables write it."""
+CLOSED_BY_PEER = ("08", "09")
+"""`TCP_CLOSE_WAIT` and `TCP_LAST_ACK`."""
 
 
 class TcpSocket(NamedTuple):
@@ -72,7 +74,7 @@ def are_installed() -> bool:
 
 
 def had_recent_connection(local_port: int) -> bool:
-    """Return whether another host has connected to the port in the last minute.
+    """Return whether another host has sent data to the port in the last minute.
 
     The rules record such ports in a second set, and acknowledge this query only for a port in that set.
     """
@@ -107,6 +109,16 @@ async def connect_directly(
     except BaseException:
         sock.close()
         raise
+
+
+async def can_connect(endpoint: Endpoint, timeout: float) -> bool:
+    """Open and close a direct connection."""
+    try:
+        transport, _ = await connect_directly(endpoint, timeout, asyncio.Protocol)
+    except OSError:
+        return False
+    transport.close()
+    return True
 
 
 def iter_tcp_sockets() -> Iterator[TcpSocket]:

@@ -1,7 +1,7 @@
 """Detects clients that reach the app without the sidecar. The autoscaler cannot count their requests.
 
 Open connections are read from /proc/net/tcp. Short connections between two checks are detected by the pod's nftables
-rules (sidecar/capture.nft), which remember for a minute each port that another host has connected to. Without those
+rules (sidecar/capture.nft), which remember for a minute each port that another host has sent data to. Without those
 rules, a closed connection is visible only while the app's socket is in TIME_WAIT.
 
 The kubelet and Prometheus also connect to the app, but are not its clients. Such *monitoring hosts* are recognised by
@@ -52,7 +52,7 @@ class UncountedTraffic:
             local_port = int(local_port_hex, 16)
             if local_port == self._admin_port:
                 admin_peers.add(remote_host_hex)
-            elif local_port in app_ports:
+            elif local_port in app_ports and tcp_socket.state not in rules.CLOSED_BY_PEER:  # as a test connection is
                 app_peers.add(remote_host_hex)
                 own_hosts.add(local_host_hex)
         sidecar_addresses = {get_delivery_source(rules.parse_address(host)) for host in own_hosts}

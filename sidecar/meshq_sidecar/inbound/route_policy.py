@@ -1,11 +1,15 @@
 """Enforces this service's route policy on inbound messages."""
 
+from collections.abc import Callable
+
 from meshq.core.errors import Code, Problem
 from meshq.core.job_limits import JobLimit
-from meshq.core.names import OPERATOR_NAME, format_service, get_namespace, parse_topic
+from meshq.core.names import OPERATOR_NAME, format_service, get_namespace, is_trusted_in, parse_topic
 from meshq.core.protocol.message import Request
+from meshq.core.registry.capture import ServicePort
 from meshq.core.registry.instances import InstanceState
 from meshq.core.registry.route_policy import RetryPolicy
+from meshq.core.traffic.routing import explain_isolation
 from meshq.messaging.directory import SnapshotSource
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.queue_source import QueueSource
@@ -22,13 +26,18 @@ class InboundPolicy:
     if it includes `meshq-control`. A replayed dead letter is checked against the current permissions of its original
     sender.
 
+    Without an `allow` list, a service behind an ingress NetworkPolicy is *isolated*: it accepts only its own namespace
+    and the operator, except for captured calls to the ports that the policy leaves open.
+
     Args:
         service: Name of this service.
         snapshot_source: Provides the registry snapshot with the current route policy.
         max_body_bytes: MESHQ_MAX_BODY.
         max_stream_bytes: MESHQ_MAX_STREAM_BODY.
         default_retry_policy: Retry policy to use if the route policy has none.
+        is_selected_by: Returns whether this pod is one of a Kubernetes Service's.
         verifies_callers: Whether the broker authenticates callers.
+        has_controller: Whether a capture table should exist, so that a missing one does not mean "not isolated".
     """
 
     def __init__(
@@ -39,7 +48,9 @@ class InboundPolicy:
         max_body_bytes: int,
         max_stream_bytes: int,
         *,
+        is_selected_by: Callable[[ServicePort], bool],
         verifies_callers: bool,
+        has_controller: bool,
     ) -> None:
         self._service = service
         self.max_body_bytes = max_body_bytes
@@ -50,6 +61,9 @@ class InboundPolicy:
         self._snapshot_source = snapshot_source
         self._default_retry_policy = default_retry_policy
         self._verifies_callers = verifies_callers
+        self._is_selected_by = is_selected_by
+        self._has_controller = has_controller
+        self._namespace = get_namespace(service)
 
     @property
     def retry_policy(self) -> RetryPolicy:
@@ -84,7 +98,8 @@ class InboundPolicy:
     def check(self, request: Request, sender: SenderIdentity, source: QueueSource) -> Problem | None:
         """Return the error for a message whose sender is not allowed, or whose body is too large."""
         if source.holds_calls or source.holds_jobs:
-            problem = self.check_caller(sender)
+            target_port = request.call.target_port if source.holds_calls and not request.is_durable else ""
+            problem = self._check_allow_list(sender) or self._check_isolation(sender, target_port)
             if problem is not None and not self._is_own_scheduled_job(request, sender):
                 return problem
         if source.event_namespace and self._verifies_callers and not _belongs_to(sender, source.event_namespace):
@@ -109,6 +124,37 @@ class InboundPolicy:
         return is_own and request.is_job and request.durable.scheduled_ms > 0
 
     def check_caller(self, sender: SenderIdentity) -> Problem | None:
+        """Return an error if every message of this sender would be denied."""
+        problem = self._check_isolation(sender, target_port="")
+        if problem is not None and problem.code is Code.DENIED and not self._list_open_ports():
+            return problem
+        return self._check_allow_list(sender)
+
+    def _check_isolation(self, sender: SenderIdentity, target_port: str) -> Problem | None:
+        """`target_port` is that of a captured call, or else ""."""
+        is_identified = sender.verified or not self._verifies_callers
+        if not self._namespace or (is_identified and is_trusted_in(sender.name, self._namespace)):
+            return None
+        snapshot = self._snapshot_source.snapshot
+        row = snapshot.get_capture_caller(self._service)
+        may_be_isolated = self._has_controller if row is None else row.is_isolated is not False
+        if not may_be_isolated or snapshot.get_policy(self._service).allow is not None:
+            return None
+        if target_port and target_port in self._list_open_ports():
+            return None
+        if row is not None and row.is_isolated:
+            return explain_isolation(self._service, sender.name)
+        return Problem(  # a job is deferred
+            Code.UNAVAILABLE,
+            f"it is not known yet whether a NetworkPolicy protects {format_service(self._service)}: check Redis and "
+            "meshq-controller, or list its callers under route.allow in its MeshService",
+        )
+
+    def _list_open_ports(self) -> list[str]:
+        ports = self._snapshot_source.snapshot.open_ports.get(self._service, ())
+        return [port.target_port for port in ports if self._is_selected_by(port)]
+
+    def _check_allow_list(self, sender: SenderIdentity) -> Problem | None:
         policy = self._snapshot_source.snapshot.policies.get(self._service)
         if policy is None or policy.allow is None:
             return None
@@ -136,4 +182,4 @@ class InboundPolicy:
 
 
 def _belongs_to(sender: SenderIdentity, namespace: str) -> bool:
-    return sender.verified and (sender.name == OPERATOR_NAME or get_namespace(sender.name) == namespace)
+    return sender.verified and is_trusted_in(sender.name, namespace)

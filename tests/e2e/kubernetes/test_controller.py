@@ -586,7 +586,10 @@ def test_network_policy_exists_while_callers_are_restricted_and_no_other_policy_
     world.delete("networkpolicy", "deny-all", SHOP)
     eventually(read_ports)
 
+    world.kube.kubectl("label", "service/admin", "-n", SHOP, "meshq.io/capture=strict")
     world.put_service(SHOP, "guarded")
+    eventually(lambda: read_ports() == [1, 7001])
+    world.delete("service", "admin", SHOP)
     eventually(lambda: not read_ports())
 
 

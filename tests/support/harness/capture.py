@@ -90,6 +90,12 @@ class Shop(CaptureRules):
         self._labels: dict[str, dict[str, str]] = {}
         self._unready: set[str] = set()
         self._table: CaptureTable | None = None
+        self.passes_test = True
+        """Whether the caller's test connections succeed."""
+        monkeypatch.setattr(rules, "can_connect", self._can_connect)
+
+    async def _can_connect(self, endpoint: Endpoint, timeout: float) -> bool:
+        return self.passes_test
 
     async def start_web(self, *ports: ServicePort, **settings: str) -> Pod:
         """Start the caller."""

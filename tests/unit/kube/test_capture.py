@@ -16,12 +16,13 @@ from meshq.kube.capture import (
     Access,
     Namespace,
     build_table,
-    find_exposed_ports,
+    find_closed_ports,
     get_woken_workload,
     select_service,
     to_pod,
     to_unmeshed_pod,
 )
+from meshq.kube.network_policy import MANAGED_BY_LABEL
 
 Object = dict[str, Any]
 DISABLED = {"annotations": {"meshq.io/capture": "disabled"}}
@@ -147,7 +148,75 @@ def test_allow_protects_every_captured_port() -> None:
     parsed = to_pod(pod())
     assert parsed is not None
     services = [select_service(each) for each in (service(ports=ports), service(selector={"app": "billing"}))]
-    assert find_exposed_ports(parsed.template, services) == {1, 2}
+    assert find_closed_ports([parsed.template], services, namespace_choice="", has_allow=True) == {1, 2, 9898}
+
+
+@pytest.mark.parametrize(
+    ("namespace_choice", "services", "metadata", "ports"),
+    [
+        ("strict", [], {}, {9898}),
+        ("strict", [service({"targetPort": 80})], {}, {80, 9898}),
+        ("strict", [service(metadata=DISABLED)], {}, set()),
+        ("strict", [service(), service(metadata=DISABLED)], {}, {9898}),
+        ("strict", [service()], DISABLED, set()),
+        ("", [service({"targetPort": 80}, STRICT), service()], {}, {80}),
+        ("", [service(metadata=STRICT, internalTrafficPolicy="Local")], {}, {9898}),
+        ("", [service({"name": "tls"}, STRICT)], {}, set()),
+        ("", [service()], STRICT, set()),
+        ("disabled", [service(metadata=STRICT)], {}, set()),
+    ],
+)
+def test_strict_closes_http_ports_unless_they_have_opted_out(
+    namespace_choice: str, services: list[Object], metadata: Object, ports: set[int]
+) -> None:
+    parsed = to_pod(pod(metadata=metadata))
+    assert parsed is not None
+    selected = list(map(select_service, services))
+    assert find_closed_ports([parsed.template], selected, namespace_choice, has_allow=False) == ports
+
+
+def test_every_service_that_needs_a_strict_port_fails_closed() -> None:
+    headless = service(metadata={"name": "peers"}, clusterIP="None")
+    services = [service(metadata=STRICT), service(metadata={"name": "alias"}), headless]
+    namespace = Namespace(list(map(select_service, services)), list(filter(None, [to_pod(pod())])), policies=())
+    table = build_table(namespace, Snapshot(0, {}), previous=None)
+    assert {port.name for port in table.ports if port.is_strict} == {"alias", "orders"}
+    assert build(headless, [pod()], is_strict=True).ports[0].is_strict
+
+
+@pytest.mark.parametrize(
+    ("policy", "pods", "is_isolated"),
+    [
+        (network_policy("Ingress"), [pod()], True),
+        (network_policy("Ingress"), [pod(port=0)], True),
+        (network_policy("Ingress"), [pod(metadata=DISABLED)], True),
+        (network_policy("Ingress"), [], None),
+        (network_policy("Egress"), [], False),
+        (network_policy("Ingress", tier="front"), [pod()], False),
+        (network_policy("Ingress", name="meshq-allow-orders", labels=MANAGED_BY_LABEL), [pod()], False),
+        (admitting("Ingress", [{"port": "web"}]), [pod(ports=[WEB_PORT]), pod(port=0)], False),
+        (admitting("Ingress", [{"port": 9090}]), [pod()], True),
+        (admitting("Ingress", peers=[{"podSelector": {}}]), [pod()], True),
+    ],
+)
+def test_service_is_isolated_if_a_policy_restricts_its_app_port(
+    policy: Object, pods: list[Object], is_isolated: bool | None
+) -> None:
+    assert build(service(), pods, [policy]).callers[-1].is_isolated is is_isolated
+
+
+@pytest.mark.parametrize(
+    ("container", "annotations"),
+    [("istio-proxy", {}), ("linkerd-proxy", {}), ("app", {"ambient.istio.io/redirection": "enabled"})],
+)
+def test_pod_of_another_mesh_is_captured_only_on_request(container: str, annotations: Object) -> None:
+    table = build(service(), [pod(name=container, metadata={"annotations": annotations})])
+    caller = table.callers[-1]
+    assert (table.ports[0].reason, caller.reason, caller.direct_ports) == ("other-mesh", "other-mesh", ())
+    assert build(service(), [], previous=table).ports[0].reason == "other-mesh"
+
+    opted_in = pod(name=container, metadata={"annotations": annotations | {"meshq.io/capture": "enabled"}})
+    assert find_obstacles(build(service(), [opted_in])) == {""}
 
 
 @pytest.mark.parametrize("has_pods", [True, False])
