@@ -66,7 +66,7 @@ def render(
     """Print the resources generated from an access policy.
 
     The output includes passwords. Nothing is changed. By default it consists of Secrets for each service and the
-    control API, and NetworkPolicies that isolate pods from each other. If the servers use TLS, the services' Secrets
+    control API, and NetworkPolicies that restrict the pods' egress. If the servers use TLS, the services' Secrets
     include the CA certificates in MESHQ_TLS_CA. If MESHQ_SERVICE_REGISTRY_URL is set, every Secret gets that Redis
     login.
     """
