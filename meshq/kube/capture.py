@@ -450,6 +450,7 @@ class _TableBuilder:
             if group.template.service:
                 self._templates[group.template.service].append(group.template)
         self._may_restrict_ingress = self._ingress.find_always_open_ports() != ALL_PORTS
+        self._restricts_all_ingress = namespace.has_unread_policies or self._ingress.restricts_everything()
         self._is_too_large = self._estimate_comparisons() > MAX_COMPARISONS
 
     def build(self) -> CaptureTable:
@@ -494,7 +495,7 @@ class _TableBuilder:
                 callees=callees.get(service, callees.get("")),
                 direct_ports=() if reason else self._list_direct_ports(service, templates[service]),
                 has_opted_in=choices - {"disabled"} == {"enabled"},
-                is_isolated=self._find_isolation(templates[service]),
+                is_isolated=self._find_isolation(service, templates[service]),
             )
             if not row.reason:
                 open_ports = self._find_egress_ports(templates[service]) if templates[service] else default_ports
@@ -510,17 +511,24 @@ class _TableBuilder:
             return ()
         return _find_direct_ports(templates, self._namespace.services)
 
-    def _find_isolation(self, templates: Sequence[Template]) -> bool | None:
+    def _find_isolation(self, service: str, templates: Sequence[Template]) -> bool | None:
         """Return `CaptureCaller.is_isolated`. Policies that cannot be examined count as restricting."""
-        if self._namespace.has_unread_policies:
+        if self._restricts_all_ingress:
             return True
         if not self._may_restrict_ingress:
             return False
         if not templates:
             return None
-        # Pods without a port, such as a migration Job's, matter only if the service has no others: it then uses the SDK.
-        serving = [template for template in templates if template.app_ports] or templates
+        # Pods without a port, such as a CronJob's, decide only if the service has never had others: it then uses the SDK.
+        serving = [each for each in templates if each.app_ports] or self._list_former_templates(service) or templates
         return self._is_too_large or not all(map(self._admits_every_pod, serving))
+
+    def _list_former_templates(self, service: str) -> list[Template]:
+        return [
+            Template(row.pod_labels, app_ports=tuple(number for _, number in row.pod_ports), named_ports=row.pod_ports)
+            for row in self._previous_rows.values()
+            if row.service == service
+        ]
 
     def _admits_every_pod(self, template: Template) -> bool:
         open_ports = self._ingress.find_open_ports(template.labels)

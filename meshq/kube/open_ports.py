@@ -52,6 +52,11 @@ class NetworkRules:
             self._open_ports_by_labels[labels] = _unite(selecting) if selecting else ALL_PORTS
         return self._open_ports_by_labels[labels]
 
+    def restricts_everything(self) -> bool:
+        """Return whether no port is open for any pod, whatever its labels are."""
+        selects_all = any(not any(policy.selector.values()) for policy in self._policies)
+        return selects_all and not any(policy.open_ports for policy in self._policies)
+
     def find_always_open_ports(self) -> OpenPorts:
         """Return the ports that are open for a pod whatever its labels are."""
         selecting_all = [policy for policy in self._policies if not any(policy.selector.values())]

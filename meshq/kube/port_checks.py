@@ -11,6 +11,9 @@ from meshq.kube.open_ports import iter_admitted_ports
 from meshq.kube.sidecar_config import SERVICE_METADATA_KEY, get_capture_choice
 from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
 
+_CONTROLLER_ADVICE = "see the logs of Deployment meshq-controller"
+_USER_POLICY_ADVICE = "remove the port from it, and list the service's callers under route.allow in its MeshService"
+
 
 def check_closed_ports(
     *,
@@ -68,7 +71,7 @@ def _explain_open_port(service: str, templates: set[Template], ports: set[int], 
             admitted = tuple(iter_admitted_ports(policy["spec"].get("ingress") or ()))
             for number in sorted(ports):
                 if is_open(name_port(template, number), admitted):
-                    advice = "see the logs of Deployment meshq-controller" if policy in own else "remove it from there"
+                    advice = _CONTROLLER_ADVICE if policy in own else _USER_POLICY_ADVICE
                     return f"NetworkPolicy {policy['metadata']['name']} admits port {number}: {advice}"
     return ""
 
@@ -76,6 +79,6 @@ def _explain_open_port(service: str, templates: set[Template], ports: set[int], 
 def _explain_missing_policy(service: str, templates: set[Template], policies: list[KubeObject]) -> str:
     user_policies = find_user_policies([template.labels for template in templates], policies)
     if not user_policies:
-        return f"NetworkPolicy {NAME_PREFIX}{service} is missing: see the logs of Deployment meshq-controller"
+        return f"NetworkPolicy {NAME_PREFIX}{service} is missing: {_CONTROLLER_ADVICE}"
     names = abbreviate_list([policy["metadata"]["name"] for policy in user_policies])
     return f"NetworkPolicy {names} replaces meshq's own, but selects only some of the pods: select all or none"

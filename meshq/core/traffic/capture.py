@@ -11,7 +11,9 @@ which can lag.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from enum import Enum, auto
+from ipaddress import ip_address
 from typing import NamedTuple
 
 from meshq.core.registry.capture import CaptureCaller, ServicePort
@@ -199,6 +201,18 @@ def are_ready_pods_healthy(snapshot: Snapshot, port: ServicePort) -> bool:
     """Return whether the Service has Ready pods, and the sidecar of each confirms that its app is up."""
     healthy = {each.id for each in snapshot.get_instances(port.service) if each.state is InstanceState.READY}
     return bool(port.ready) and port.ready <= healthy and not snapshot.stale
+
+
+def list_healthy_pod_addresses(snapshot: Snapshot, port: ServicePort) -> list[tuple[str, int]]:
+    """Return the IP address and target port of each Ready pod whose sidecar confirms that its app is up."""
+    addresses = []
+    for instance in snapshot.get_instances(port.service):
+        if instance.id in port.ready and instance.state is InstanceState.READY:
+            with suppress(ValueError):  # an instance can register any text
+                host = ip_address(instance.address.rpartition(":")[0].strip("[]"))
+                if not (host.is_loopback or host.is_unspecified):
+                    addresses += [(str(host), number) for _, number in port.pod_ports]
+    return addresses
 
 
 def should_wait_for_pod(snapshot: Snapshot, port: ServicePort, now_ms: int) -> bool:

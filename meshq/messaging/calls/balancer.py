@@ -77,7 +77,6 @@ class Restriction(NamedTuple):
     may_start: Callable[[], bool] | None = None
     """See `CaptureOptions.may_start`."""
 
-    @property
     def excludes_all(self) -> bool:
         return self.may_start is not None and not self.may_start()
 
@@ -263,7 +262,7 @@ class Balancer:
     ) -> list[Target]:
         """Return the ready instances that may take a call now. A session stays even with an ejected instance."""
         peers = self._list_peers(topic, restriction, now)
-        if restriction.excludes_all:
+        if restriction.excludes_all():
             return []
         if not restriction.session and (self._ejected or self._stalled):
             peers = self._exclude_outliers(peers, now, waited_seconds)
@@ -332,7 +331,7 @@ class Balancer:
         """Return a value that changes whenever the result of `get_side` or `find_session_target` may change."""
         if restriction is UNRESTRICTED:
             return None
-        has_session_target = restriction.session and not restriction.excludes_all
+        has_session_target = restriction.session and not restriction.excludes_all()
         peers = self._list_peers(topic, restriction, now) if has_session_target else []
         split = self._snapshots.snapshot.get_policy(_get_service(topic)).split
         return Assignment(split, self._exclude_absent(peers, restriction, now))
@@ -352,7 +351,7 @@ class Balancer:
         """Return whether an instance may take a call from the queue. The snapshot may not show yet that it is ready."""
         if restriction is UNRESTRICTED and not self._ejected and not self._stalled:
             return True
-        if restriction.excludes_all:
+        if restriction.excludes_all():
             return False
         if restriction.session and (owner := self.find_session_target(topic, restriction, now)):
             return target is owner

@@ -10,11 +10,12 @@ therefore counts only while all of the Service's Ready pods are healthy. Otherwi
 import asyncio
 import logging
 import math
+import random
 from collections.abc import Callable
 
 from meshq.core.registry.capture import FAILURE_REASONS, Endpoint
 from meshq.core.registry.instances import Snapshot
-from meshq.core.traffic.capture import Destination, are_ready_pods_healthy
+from meshq.core.traffic.capture import Destination, are_ready_pods_healthy, list_healthy_pod_addresses
 from meshq.messaging.sender import Sender
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.capture import rules
@@ -26,7 +27,11 @@ RETEST_SECONDS = 30.0
 TEST_SECONDS = 20.0
 """How long a test keeps trying. It exceeds the default lease of a lost pod, but not the default timeout of a call."""
 TRY_SECONDS = 0.25
-"""The timeout of one connection, and the pause before the next, which may reach another pod."""
+"""The first timeout of a connection, and the pause between two tries."""
+MAX_TRY_SECONDS = 1.0
+"""The timeout doubles up to this, for distant pods."""
+PODS_PER_TRY = 2
+"""If one of them has just been lost, the other responds."""
 
 
 class Reachability:
@@ -52,10 +57,15 @@ class Reachability:
             self._tests[endpoint] = self._tasks.start(self._test(endpoint), "test a destination")
         return age < 2 * RETEST_SECONDS or (endpoint in self._connected_at and not self._is_healthy(endpoint))
 
-    async def wait_for_test(self, endpoint: Endpoint) -> None:
+    async def wait_for_test(self, endpoint: Endpoint, timeout: float) -> None:
         """Give a test that is due the time for its next connection, so that a call can still take the fast path."""
         if not self.check(endpoint) and self._get_destination(endpoint).port.ready:
-            await asyncio.wait([self._tests[endpoint]], timeout=2 * TRY_SECONDS)
+            await asyncio.wait([self._tests[endpoint]], timeout=min(timeout, 2 * TRY_SECONDS))
+
+    def lacks_success(self, endpoint: Endpoint) -> bool:
+        """Return whether the Service has Ready pods, but its calls still await their first successful test."""
+        destination = self._get_destination(endpoint)
+        return destination.needs_test and bool(destination.port.ready) and endpoint not in self._connected_at
 
     def is_refused(self, endpoint: Endpoint) -> bool:
         return endpoint in self._refused and self._get_destination(endpoint).needs_test and self._is_healthy(endpoint)
@@ -66,13 +76,16 @@ class Reachability:
     async def _test(self, endpoint: Endpoint) -> None:
         ends_at = self._clock.monotonic() + TEST_SECONDS
         is_conclusive = True
+        timeout = TRY_SECONDS
         try:
             while self._clock.monotonic() < ends_at:
-                if await rules.can_connect(endpoint, TRY_SECONDS):
+                if await self._try_connect(endpoint, timeout):
                     self._connected_at[endpoint] = self._clock.monotonic()
                     self._refused.discard(endpoint)
                     return
-                if not self._is_healthy(endpoint):
+                if self._is_healthy(endpoint):
+                    timeout = min(2 * timeout, MAX_TRY_SECONDS)
+                else:
                     is_conclusive = False
                     self._refused.discard(endpoint)
                 await asyncio.sleep(TRY_SECONDS)
@@ -80,6 +93,14 @@ class Reachability:
                 self._record_refusal(endpoint)
         finally:
             del self._tests[endpoint]
+
+    async def _try_connect(self, endpoint: Endpoint, timeout: float) -> bool:
+        """Try pods' own addresses too, because session affinity or a zone can tie the cluster IP to a lost pod."""
+        pods = list_healthy_pod_addresses(self._snapshots.snapshot, self._get_destination(endpoint).port)
+        for address in (endpoint, *random.sample(pods, min(PODS_PER_TRY, len(pods)))):
+            if await rules.can_connect(address, timeout):
+                return True
+        return False
 
     def _record_refusal(self, endpoint: Endpoint) -> None:
         if endpoint not in self._refused:

@@ -195,8 +195,8 @@ class CapturedRequests:
         deadline = started_at + (DEFAULT_TIMEOUT_MS / 1000 if explicit_timeout is None else explicit_timeout)
         is_first_try = True
         was_refused = False
-        if not destination.obstacle:
-            await self.reachability.wait_for_test(endpoint)
+        if self._sender.has_broker and not destination.obstacle:
+            await self.reachability.wait_for_test(endpoint, timeout=deadline - self._clock.monotonic())
             destination = self.get_destination(endpoint)
         while (remaining_seconds := deadline - self._clock.monotonic()) > 0:
             if not is_first_try:
@@ -306,6 +306,9 @@ class CapturedRequests:
         except CallWithdrawnError:
             return None
         error_code = get_error_code(response)
+        if error_code == Code.DEADLINE and self.reachability.lacks_success(endpoint):
+            detail = f"no test connection to {_format_port(port)} succeeded in time: check the network's policies"
+            return Problem(Code.DEADLINE, detail).as_response()
         if error_code == Code.DENIED and not destination.mesh_only:
             self._denied_services.add(port.service)
         elif not error_code:

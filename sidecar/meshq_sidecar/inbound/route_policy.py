@@ -126,7 +126,7 @@ class InboundPolicy:
     def check_caller(self, sender: SenderIdentity) -> Problem | None:
         """Return an error if every message of this sender would be denied."""
         problem = self._check_isolation(sender, target_port="")
-        if problem is not None and problem.code is Code.DENIED and not self._list_open_ports():
+        if problem is not None and problem.code is Code.DENIED and not self._list_unrestricted_ports():
             return problem
         return self._check_allow_list(sender)
 
@@ -140,7 +140,7 @@ class InboundPolicy:
         may_be_isolated = self._has_controller if row is None else row.is_isolated is not False
         if not may_be_isolated or snapshot.get_policy(self._service).allow is not None:
             return None
-        if target_port and target_port in self._list_open_ports():
+        if target_port and target_port in self._list_unrestricted_ports():
             return None
         if row is not None and row.is_isolated:
             return explain_isolation(self._service, sender.name)
@@ -150,8 +150,8 @@ class InboundPolicy:
             "meshq-controller, or list its callers under route.allow in its MeshService",
         )
 
-    def _list_open_ports(self) -> list[str]:
-        ports = self._snapshot_source.snapshot.open_ports.get(self._service, ())
+    def _list_unrestricted_ports(self) -> list[str]:
+        ports = self._snapshot_source.snapshot.unrestricted_ports.get(self._service, ())
         return [port.target_port for port in ports if self._is_selected_by(port)]
 
     def _check_allow_list(self, sender: SenderIdentity) -> Problem | None:

@@ -92,10 +92,12 @@ class Shop(CaptureRules):
         self._table: CaptureTable | None = None
         self.passes_test = True
         """Whether the caller's test connections succeed."""
+        self.reachable_pods: set[Endpoint] = set()
+        """The addresses to which they succeed anyway."""
         monkeypatch.setattr(rules, "can_connect", self._can_connect)
 
     async def _can_connect(self, endpoint: Endpoint, timeout: float) -> bool:
-        return self.passes_test
+        return self.passes_test or endpoint in self.reachable_pods
 
     async def start_web(self, *ports: ServicePort, **settings: str) -> Pod:
         """Start the caller."""

@@ -191,6 +191,7 @@ def test_every_service_that_needs_a_strict_port_fails_closed() -> None:
         (network_policy("Ingress"), [pod(port=0)], True),
         (network_policy("Ingress"), [pod(metadata=DISABLED)], True),
         (network_policy("Ingress"), [], None),
+        (network_policy("Ingress") | {"spec": {"policyTypes": ["Ingress"]}}, [], True),
         (network_policy("Egress"), [], False),
         (network_policy("Ingress", tier="front"), [pod()], False),
         (network_policy("Ingress", name="meshq-allow-orders", labels=MANAGED_BY_LABEL), [pod()], False),
@@ -203,6 +204,13 @@ def test_service_is_isolated_if_a_policy_restricts_its_app_port(
     policy: Object, pods: list[Object], is_isolated: bool | None
 ) -> None:
     assert build(service(), pods, [policy]).callers[-1].is_isolated is is_isolated
+
+
+def test_pod_without_a_port_does_not_isolate_a_sleeping_service() -> None:
+    policies = [admitting("Ingress", [{"port": 9898}])]
+    awake = build(service(), [pod()], policies)
+    cron_job = pod(port=0, metadata={"labels": {"tier": "back"}})
+    assert build(service(), [cron_job], policies, awake).callers[-1].is_isolated is False
 
 
 @pytest.mark.parametrize(

@@ -146,6 +146,15 @@ async def test_lost_pod_does_not_look_like_a_refusal(harness: Harness, monkeypat
         await asyncio.sleep(TEST_SECONDS / 2)
 
 
+async def test_first_call_starts_if_only_a_pod_address_is_reachable(harness: Harness, monkeypatch: Patch) -> None:
+    shop, _ = await start_shop(harness, monkeypatch, MESHQ_ADDRESS="10.244.1.7")
+    await shop.set_table(replace(ORDERS, pod_ports=(("http", 9898),)))
+    shop.passes_test = False
+    assert b"no test connection" in (await shop.call(headers={"Meshq-Timeout": "2s"})).body
+    shop.reachable_pods.add(("10.244.1.7", 9898))
+    assert (await shop.call()).status == 200
+
+
 async def test_first_call_to_a_sleeping_service_starts_only_after_the_test(
     harness: Harness, monkeypatch: Patch
 ) -> None:
