@@ -4,6 +4,7 @@
 app.py                  serve on port 8080
 app.py traffic          also send traffic to `orders` until SIGTERM, and print each outcome
 app.py send COUNT JSON  send COUNT requests with these arguments of `send`, and print the responses as JSON
+app.py send-all JSON    the same for a list of different requests, which are sent concurrently
 """
 
 import json
@@ -16,6 +17,7 @@ import urllib.error
 import urllib.request
 from collections import Counter
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
@@ -50,6 +52,13 @@ def send(
     except (OSError, HTTPException) as error:
         status, text, response_headers = 0, repr(error), {}
     return {"status": status, "body": text, "headers": response_headers, "seconds": time.monotonic() - started}
+
+
+def send_all(requests: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    # Each thread would otherwise build its own opener, and load the CA certificates for it.
+    urllib.request.install_opener(urllib.request.build_opener())
+    with ThreadPoolExecutor(len(requests)) as pool:
+        return list(pool.map(lambda arguments: send(**arguments), requests))
 
 
 class Load:
@@ -174,6 +183,8 @@ class Handler(BaseHTTPRequestHandler):
             case ["work"]:
                 time.sleep(WORK_SECONDS)
                 status = int(os.environ.get("WORK_STATUS", "200"))
+            case ["probe", key]:
+                record("probe", key, callers=self.headers.get_all("Meshq-Caller", []), body=request_body.decode())
             case ["slow"]:
                 time.sleep(5)
             case ["job", seconds]:
@@ -208,6 +219,8 @@ class Handler(BaseHTTPRequestHandler):
 if __name__ == "__main__":
     if sys.argv[1:2] == ["send"]:
         print(json.dumps([send(**json.loads(sys.argv[3])) for _ in range(int(sys.argv[2]))]))
+    elif sys.argv[1:2] == ["send-all"]:
+        print(json.dumps(send_all(json.loads(sys.argv[2]))))
     elif sys.argv[1:] == ["traffic"]:
         threading.Thread(target=serve, daemon=True).start()
         send_traffic()

@@ -120,6 +120,10 @@ def create_namespaces(*names: str) -> None:
     apply(*namespaces, *map(make_app_source, names))
 
 
+def lift_pod_security(namespace: str) -> None:
+    kubectl("label", "namespace", namespace, "pod-security.kubernetes.io/enforce-")
+
+
 def enable_injection(namespace: str) -> None:
     kubectl("label", "--overwrite", "namespace", namespace, "meshq.io/inject=enabled")
 

@@ -338,7 +338,7 @@ def test_allow_list_closes_the_app_port_unless_another_network_policy_applies(me
     wait_for_rollouts(SHOP)
     shop.wait_for_call("ledger")
 
-    spec = {"podSelector": {"matchLabels": {"app": "ledger"}}}
+    spec = {"podSelector": {"matchLabels": {"app": "ledger"}}, "ingress": [{"from": [{"podSelector": {}}]}]}
     deploy(undo, make_object("networking.k8s.io/v1", "NetworkPolicy", "ledger", SHOP, spec=spec))
     wait_for(lambda: not find("networkpolicy/meshq-allow-ledger", "-n", SHOP), "meshq to remove its NetworkPolicy")
     assert f"callers may bypass the allow list of {SHOP}/ledger" in execute(meshq_command("check")).stdout

@@ -28,7 +28,7 @@ from tests.cluster.commands import (
     wait_for_rollouts,
     wait_until_empty,
 )
-from tests.cluster.installations import MESHQ, STAGING
+from tests.cluster.installations import MESHQ, STAGING, lift_pod_security
 from tests.cluster.workloads import SHOP, Client, Load, Report, Response, make_app, make_job, outside, run_job, shop
 from tests.support import ROOT
 
@@ -44,10 +44,6 @@ CNI_VALUES = {
 def install_with_init_containers() -> None:
     lift_pod_security(SHOP)
     installations.install_dev_profile()
-
-
-def lift_pod_security(namespace: str) -> None:
-    kubectl("label", "namespace", namespace, "pod-security.kubernetes.io/enforce-")
 
 
 @pytest.fixture(autouse=True)

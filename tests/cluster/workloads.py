@@ -118,8 +118,15 @@ class Client(NamedTuple):
     deployment: str
 
     def send_many(self, count: int, url: str, **options: Any) -> list[Response]:
+        return self._run_app("send", str(count), json.dumps({"url": url} | options))
+
+    def send_all(self, requests: Sequence[Mapping[str, Any]]) -> list[Response]:
+        """Send the requests concurrently, and return their responses in the same order."""
+        return self._run_app("send-all", json.dumps(requests))
+
+    def _run_app(self, *arguments: str) -> list[Response]:
         container = ("-n", self.namespace, f"deployment/{self.deployment}", "--container=app")
-        output = kubectl("exec", *container, "--", *APP_COMMAND, "send", str(count), json.dumps({"url": url} | options))
+        output = kubectl("exec", *container, "--", *APP_COMMAND, *arguments)
         return [Response(**response) for response in json.loads(output)]
 
     def send(self, url: str, **options: Any) -> Response:

@@ -106,7 +106,7 @@ def start_cluster_network(stack: ExitStack) -> list[str]:
 
 
 def detect_uncounted_traffic(enter: list[str]) -> list[bool]:
-    """Return what is detected after the sidecar's calls, a host's probes of both containers, and another's connection."""
+    """Return what is detected after the sidecar's calls, a host's two probes, and another's test and request."""
     traffic = UncountedTraffic(3701)
 
     def connect(source: str, port: int, then: str) -> bool:
@@ -120,6 +120,7 @@ def detect_uncounted_traffic(enter: list[str]) -> list[bool]:
         connect(V4, 3701, probe),
         connect(V4, 8080, probe),
         connect(OTHER, 8080, "s.close()"),
+        connect(OTHER, 8080, probe),
     ]
 
 
