@@ -14,7 +14,7 @@ that has reported an overflow or has a message in the queue therefore gets a `Pu
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -279,10 +279,12 @@ class Purge:
         old_deliveries = []
         genuine_requests = list[Request]()
         for delivery in deliveries:
-            requests = list(_decode_requests(delivery))
-            if all(request.durable.accepted_ms <= self.started_ms for request in requests if request.is_durable):
-                old_deliveries.append(delivery)
-                genuine_requests += (request for request in requests if self._is_genuine(request, delivery))
+            request = _decode_request(delivery)
+            if request is not None and request.is_durable and request.durable.accepted_ms > self.started_ms:
+                continue
+            old_deliveries.append(delivery)
+            if request is not None and self._is_genuine(request, delivery):
+                genuine_requests.append(request)
         await record_purged(self.store, self.service, genuine_requests)
         if topology.is_call_queue(queue):
             # A caller does not know that its call has been moved here from a stopped major version.
@@ -321,7 +323,10 @@ def _is_reply_queue_key(key: str) -> bool:
     return bool(service) and key != f"{service}.results"
 
 
-def _decode_requests(delivery: Delivery) -> Iterator[Request]:
-    """Yield the calls or events in a broker message. A native AMQP message has none."""
+def _decode_request(delivery: Delivery) -> Request | None:
+    """Return the call or event in a broker message. A native AMQP message has none."""
     with suppress(DecodeError):
-        yield from (record for record in decode(delivery.body) if isinstance(record, Request))
+        record, *extra_records = decode(delivery.body)
+        if isinstance(record, Request) and not extra_records:
+            return record
+    return None

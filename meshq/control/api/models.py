@@ -161,7 +161,7 @@ class Purge(_Model):
     address: str
     dry_run: bool
     messages: int
-    """The number of broker messages that were or would be removed. A batch of calls or events counts as one."""
+    """The number of broker messages that were or would be removed."""
     queues: list[PurgedQueue]
     other_jobs: int
     """How many of `messages` are jobs outside `queues`, such as limited and delayed jobs. A preview omits prefetched jobs."""

@@ -95,14 +95,14 @@ def plan_replay(
             "cannot replay: its AMQP properties cannot be decoded. `meshq dead return` sends it back to its queue",
             UNDECODABLE,
         )
-    requests = [record for record in dead_letter.records if isinstance(record, Request)]
+    request = dead_letter.request
     # Services trust a replay, so it must not turn a forgery into an authenticated message. There are two kinds: a dead
     # letter that another broker user wrote (`is_foreign`), and a request that falsely names the operator as its caller.
-    claims_operator = dead_letter.sender != OPERATOR_NAME and any(each.caller == OPERATOR_NAME for each in requests)
+    claims_operator = dead_letter.sender != OPERATOR_NAME and request is not None and request.caller == OPERATOR_NAME
     if has_operator_user and (dead_letter.is_foreign or (claims_operator and not force)):
         return ReplaySkipped("cannot replay: its sender may be forged. You can show or drop it")
-    if requests and len(requests) == len(dead_letter.records):
-        return _plan_request_replay(dead_letter, requests, target_route, now_ms, force)
+    if request is not None:
+        return _plan_request_replay(dead_letter, request, target_route, now_ms, force)
     replies = [record for record in dead_letter.records if isinstance(record, Response | ErrorReply)]
     if not replies or len(replies) < len(dead_letter.records):
         return ReplaySkipped(
@@ -114,16 +114,15 @@ def plan_replay(
 
 
 def _plan_request_replay(
-    dead_letter: DeadLetterEntry, requests: list[Request], target_route: Route | None, now_ms: int, force: bool
+    dead_letter: DeadLetterEntry, request: Request, target_route: Route | None, now_ms: int, force: bool
 ) -> ReplayMessage | ReplaySkipped:
-    if any(request.streamed_body for request in requests):
+    if request.streamed_body:
         return ReplaySkipped("cannot replay: the body was streamed, so it is not stored. You can show or drop it")
-    replay_count = max(request.replays for request in requests)
-    if replay_count >= MAX_REPLAYS and not force:
-        return ReplaySkipped(f"already replayed {replay_count} times: use --force to replay it again", REPLAY_LOOP)
+    if request.replays >= MAX_REPLAYS and not force:
+        return ReplaySkipped(f"already replayed {request.replays} times: use --force to replay it again", REPLAY_LOOP)
     if (service := parse_results_service(dead_letter.queue)) is not None:
-        return _plan_callback_replay(dead_letter, service, target_route, now_ms)
-    if target_route is not None and any(request.event for request in requests):
+        return _plan_callback_replay(dead_letter, request, service, target_route, now_ms)
+    if target_route is not None and request.event:
         return ReplaySkipped(
             "an event can only go to its subscription, for which the route policy selects the version: omit --to"
         )
@@ -135,25 +134,20 @@ def _plan_request_replay(
         return destination
     exchange, routing_key, queue = destination
     sender = dead_letter.sender if _has_same_owner(dead_letter.stored_in, queue) else ""
-    reset_requests = [_reset_request(request, target_route, now_ms, sender) for request in requests]
-    notes = dict.fromkeys(
-        _describe_deadline_change(request, reset_request)
-        for request, reset_request in zip(requests, reset_requests, strict=True)
-    )
-    body = b"".join([encode(request) for request in reset_requests])
+    reset_request = _reset_request(request, target_route, now_ms, sender)
     return ReplayMessage(
         exchange=exchange,
         routing_key=routing_key,
-        body=body,
+        body=encode(reset_request),
         kind=KIND_REPLAY,
-        reply_to=_get_reply_to(dead_letter, requests[0]),
+        reply_to=_get_reply_to(dead_letter, request),
         queue=queue,
-        note="; ".join(filter(None, notes)),
+        note=_describe_deadline_change(request, reset_request),
     )
 
 
 def _plan_callback_replay(
-    dead_letter: DeadLetterEntry, service: str, target_route: Route | None, now_ms: int
+    dead_letter: DeadLetterEntry, request: Request, service: str, target_route: Route | None, now_ms: int
 ) -> ReplayMessage | ReplaySkipped:
     """Plan the replay of a callback: the request with which a sidecar posts a job's result to its own app."""
     if target_route is not None:
@@ -162,11 +156,11 @@ def _plan_callback_replay(
         )
     # Any called service can publish a request to a results queue, where it is dead-lettered as undecodable.
     is_from_own_sidecar = dead_letter.served_by and _get_owner(dead_letter) == service
-    if dead_letter.request is None or dead_letter.reason == UNDECODABLE or not is_from_own_sidecar:
+    if dead_letter.reason == UNDECODABLE or not is_from_own_sidecar:
         return ReplaySkipped(
             f"cannot replay: it may not be a callback that {format_service(service)} created. You can show or drop it"
         )
-    body = encode(_reset_request(dead_letter.request, target_route=None, now_ms=now_ms, sender=dead_letter.sender))
+    body = encode(_reset_request(request, target_route=None, now_ms=now_ms, sender=dead_letter.sender))
     return ReplayMessage(
         exchange=topology.REPLIES_EXCHANGE,
         routing_key=topology.results_routing_key(service),

@@ -116,7 +116,7 @@ class DeadLetterEntry(NamedTuple):
     body: bytes
     """The body of the original broker message."""
     records: tuple[Record, ...]
-    """The records in `body`; empty if it is undecodable."""
+    """The records in `body`; empty if it is undecodable. Only job results are validly batched."""
     status: int | None = None
     """The status of the app's last response."""
     excerpt: bytes = b""
@@ -229,9 +229,7 @@ def _get_queue_topic(queue: str) -> str | None:
 
 
 def _entry_from_record(record: DeadLetter, stored_in: str, reply_to: str) -> DeadLetterEntry:
-    inner_records, _ = _decode_records(record.body, CONTENT_TYPE)
-    # Pick the dead-lettered record out of its batch.
-    records = tuple(message for message in inner_records if _get_id(message) == record.id) or inner_records
+    records, _ = _decode_records(record.body, CONTENT_TYPE)
     # A message that never reached a queue records its routing key instead.
     has_routing_key = record.reason == UNSENDABLE and parse_queue_name(record.queue) is None
     return DeadLetterEntry(

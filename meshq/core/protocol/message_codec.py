@@ -38,7 +38,10 @@ NEWER_WIRE_VERSIONS = range(WIRE_VERSION + 1, 9)
 The range ends before 9 (a tab), because higher values may be the first character of plain text.
 """
 MAX_RECORD_HEADER_BYTES = 256 * 1024
-"""The size limit of a record's msgpack header. HTTP headers use at most 64 KiB; the rest is for future keys."""
+"""The size limit of all msgpack headers in a message together, because decoding enlarges them up to 40 times.
+
+A record's HTTP headers use at most 64 KiB, as does a whole batch. The rest is for future keys.
+"""
 MAX_RECORDS_PER_MESSAGE = 1000
 
 _RECORD_PREFIX = struct.Struct(">BII")
@@ -76,6 +79,7 @@ def decode(data: bytes) -> list[Record]:
     end = len(data)
     records: list[Record] = []
     offset = 0
+    total_header_size = 0
     while True:
         if end - offset < _RECORD_PREFIX.size:
             raise DecodeError(
@@ -88,10 +92,13 @@ def decode(data: bytes) -> list[Record]:
                 f"wire version {version} at offset {offset}; this release reads only version {WIRE_VERSION}"
             )
         start = offset + _RECORD_PREFIX.size
-        if header_size > MAX_RECORD_HEADER_BYTES or start + header_size + payload_size > end:
+        if start + header_size + payload_size > end:
             raise DecodeError(
                 f"record at offset {offset} claims {header_size} + {payload_size} bytes, but only {end - start} remain"
             )
+        total_header_size += header_size
+        if total_header_size > MAX_RECORD_HEADER_BYTES:
+            raise DecodeError(f"the record headers have more than {MAX_RECORD_HEADER_BYTES} bytes")
         payload_offset = start + header_size
         offset = payload_offset + payload_size
         try:

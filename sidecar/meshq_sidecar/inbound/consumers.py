@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from meshq.core.protocol.declarations import subscription_topology
 from meshq.core.protocol.message import ErrorReply, Request, Response
-from meshq.core.protocol.topology import DEAD_LETTER_EXCHANGE, is_partition_queue
+from meshq.core.protocol.topology import DEAD_LETTER_EXCHANGE, callbacks_queue, is_partition_queue
 from meshq.core.registry.instances import ConsumerStatus
 from meshq.core.selectors import Selector
 from meshq.core.traffic.eligibility import HEAVIER
@@ -35,9 +35,8 @@ from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
 from meshq_sidecar.inbound.admission.controller import Prefetch
 from meshq_sidecar.inbound.admission.limits import MAX_PREFETCH, MAX_UNSTARTED_SECONDS
 from meshq_sidecar.inbound.admission.memory import RESULT_COPIES_IN_MEMORY
-from meshq_sidecar.inbound.batch_delivery import share_delivery
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.decode import decode_or_settle
+from meshq_sidecar.inbound.decode import DecodedRequest, Results, decode_or_settle
 from meshq_sidecar.inbound.lease import Lease, SettledMessages, get_fingerprint
 from meshq_sidecar.inbound.message import Message, Serve
 from meshq_sidecar.inbound.peers import get_queue_id
@@ -346,15 +345,15 @@ class QueueConsumer:
             else:
                 delivery.requeue()
             return
-        records = decode_or_settle(self._context, source, delivery, can_accept)
-        shared_delivery = share_delivery(delivery, len(records))
-        for record, selector in records:
-            if isinstance(record, Request):
-                self._receive(shared_delivery, record, selector, can_accept)
-            elif can_accept:
-                self._result_tasks.start(self._receive_result(shared_delivery, record), "store a result")
-            else:
-                shared_delivery.requeue()
+        decoded = decode_or_settle(self._context, source, delivery, can_accept)
+        if decoded is None:
+            return
+        if isinstance(decoded, DecodedRequest):
+            self._receive(delivery, decoded.request, decoded.selector, can_accept)
+        elif can_accept:
+            self._result_tasks.start(self._receive_results(delivery, decoded), "store results")
+        else:
+            delivery.requeue()
 
     def _try_reserve_memory(self, delivery: Delivery) -> bool:
         if not self._source.has_fixed_prefetch:
@@ -383,22 +382,53 @@ class QueueConsumer:
             self._is_waiting_to_refetch = not self._memory.has_share_for(body_bytes)
         self.reconcile()
 
-    async def _receive_result(self, delivery: Delivery, result: Response | ErrorReply) -> None:
-        """Store the result of a job that this service has sent, and pass its callback, if any, on to its queue."""
-        attempt_key = result.id, 0, 0, 0  # a result has neither attempts nor replays
+    async def _receive_results(self, delivery: Delivery, results: Results) -> None:
+        """Store the results of jobs that this service has sent, and settle their delivery."""
+        attempt_key = results[0].id, 0, 0, 0  # a result has neither attempts nor replays
         fingerprint = get_fingerprint(self._source.queue, delivery, attempt_key)
         lease = Lease(delivery, attempt_key, fingerprint, settled=self._settled)
-        if lease.ack_if_settled():
-            return
         try:
-            callback = await self._results.store(result, delivery.user_id, self._source.topic)
+            async with self._key_locks.hold(fingerprint):  # a copy or a redelivery waits for the original's outcome
+                if lease.ack_if_settled():
+                    return
+                are_finished = await asyncio.gather(*[self._receive_result(delivery, result) for result in results])
+                if all(are_finished):
+                    lease.ack()
         except asyncio.CancelledError:
             delivery.requeue()
-            return
+        except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
+            self._context.settlement.dead_letter_undecodable(delivery, self._source, error)
+
+    async def _receive_result(self, delivery: Delivery, result: Response | ErrorReply) -> bool:
+        """Store a result, and publish its callback, if any. Return False if the callback is left to a redelivery."""
+        context = self._context
+        callback = await self._results.store(result, delivery.user_id, self._source.topic)
         if callback is None:
-            lease.ack()
-        elif delivery.can_settle:
-            self._receive(delivery, callback, selector=None, can_accept=True)
+            return True
+        if not delivery.can_settle:
+            return False
+        fingerprint = get_fingerprint(self._source.queue, delivery, callback.attempt_key)
+        if fingerprint in self._settled:
+            context.metrics.count("copy_dropped")
+            return True
+        message = self._build_message(Lease(delivery, callback.attempt_key), callback, selector=None)
+        await context.settlement.republish(message, callback, queue=callbacks_queue(context.identity.service))
+        if not callback.durable.may_recur:
+            self._settled.add(fingerprint)
+        return True
+
+    def _build_message(self, lease: Lease, request: Request, selector: Selector | None) -> Message:
+        sender = self._context.identify_sender(lease.delivery, request.caller, request.verified_caller)
+        reply_to = "" if request.event or request.mirrored else sender.authorize_reply_to(lease.delivery.reply_to)
+        return Message(
+            request=request,
+            selector=selector,
+            sender=sender,
+            source=self._source,
+            lease=lease,
+            received_at=self._context.clock.monotonic(),
+            reply_to=reply_to,
+        )
 
     def _receive(self, delivery: Delivery, request: Request, selector: Selector | None, can_accept: bool) -> None:
         """Start a task for a request, unless it duplicates a known message.
@@ -432,17 +462,7 @@ class QueueConsumer:
             return
         if is_unique:
             self._by_fingerprint[lease.fingerprint] = lease
-        sender = context.identify_sender(delivery, request.caller, request.verified_caller)
-        reply_to = "" if request.event or request.mirrored else sender.authorize_reply_to(delivery.reply_to)
-        message = Message(
-            request=request,
-            selector=selector,
-            sender=sender,
-            source=self._source,
-            lease=lease,
-            received_at=context.clock.monotonic(),
-            reply_to=reply_to,
-        )
+        message = self._build_message(lease, request, selector)
         if can_accept and self._is_handing_over:
             # The subscription remains, so a requeued message would come right back.
             self._held[lease] = message, None

@@ -1,12 +1,13 @@
 """Decodes the deliveries from durable queues, and disposes of those that cannot be decoded.
 
-A delivery holds one or more *records*: requests or job results. A delivery in a newer wire format is *deferred*: it is
+A delivery holds one request, or a batch of job results. A delivery in a newer wire format is *deferred*: it is
 wrapped in an *envelope* that names its original sender, and returns to the queue later (see `version_skew`). An
 envelope fails the first decoding, because it is no request, and is then unwrapped and decoded again.
 """
 
 import logging
 from functools import lru_cache
+from typing import NamedTuple
 
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.message import ErrorReply, Request, Response
@@ -15,21 +16,29 @@ from meshq.core.protocol.topology import parse_published_event
 from meshq.core.protocol.wire import DecodeError
 from meshq.core.selectors import Selector
 from meshq.core.subscriptions.routing import matches_binding_pattern
+from meshq.core.traffic.limits import MAX_BATCH_REPLIES
 from meshq.interfaces import Delivery
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
+from meshq_sidecar.inbound.message_parser import decode_delivery, get_only_record, parse_request
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.version_skew import MAX_DEFERRAL_MS, unwrap_delivery
 
 logger = logging.getLogger(__name__)
 
-Records = list[tuple[Request | Response | ErrorReply, Selector | None]]
+Results = list[Response | ErrorReply]
 
 
-def decode_or_settle(context: InboundContext, source: QueueSource, delivery: Delivery, can_accept: bool) -> Records:
-    """Return the delivery's records, each with its version selector.
+class DecodedRequest(NamedTuple):
+    request: Request
+    selector: Selector | None
 
-    An undecodable delivery is deferred or dead-lettered, and the result is empty. It is requeued instead if `can_accept`
+
+def decode_or_settle(
+    context: InboundContext, source: QueueSource, delivery: Delivery, can_accept: bool
+) -> DecodedRequest | Results | None:
+    """Return the delivery's request or its job results.
+
+    An undecodable delivery is deferred or dead-lettered, and the result is None. It is requeued instead if `can_accept`
     is False, which means that the consumer has unsubscribed or is out of memory.
     """
     if source.subscriber and _is_other_event(source.event_pattern, *delivery.published_to):
@@ -42,17 +51,17 @@ def decode_or_settle(context: InboundContext, source: QueueSource, delivery: Del
     except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
         if not can_accept:
             delivery.requeue()
-            return []
+            return None
         deferred_since_ms = unwrap_delivery(delivery) if _may_be_envelope(context, delivery) else None
         if deferred_since_ms is None:  # not an envelope
             _settle_undecodable(context, source, delivery, error, deferred_since_ms=None)
-            return []
+            return None
     # `delivery` now holds the message that was inside the envelope.
     try:
         return _decode(context, source, delivery)
     except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
         _settle_undecodable(context, source, delivery, error, deferred_since_ms)
-        return []
+        return None
 
 
 @lru_cache(maxsize=1024)
@@ -83,18 +92,20 @@ def _is_own(context: InboundContext, delivery: Delivery) -> bool:
     return not context.verifies_callers or delivery.user_id in (context.identity.service, OPERATOR_NAME)
 
 
-def _decode(context: InboundContext, source: QueueSource, delivery: Delivery) -> Records:
-    records: Records = []
-    for record in decode_delivery(delivery, source):
-        if source.holds_results and isinstance(record, Response | ErrorReply):
-            records.append((record, None))
-        elif (source.holds_results or source.holds_callbacks) and not _is_own(context, delivery):  # a forged callback
-            raise DecodeError(f"unexpected {type(record).__name__} from user {delivery.user_id!r} in the results queue")
-        elif isinstance(record, Request) and not record.target.isascii():  # it would become an invalid job
-            raise DecodeError("the path has non-ASCII bytes, which a durable message may not have")
-        else:
-            records.append(parse_request(record, source))
-    return records
+def _decode(context: InboundContext, source: QueueSource, delivery: Delivery) -> DecodedRequest | Results:
+    records = decode_delivery(delivery, source)
+    results = [record for record in records if isinstance(record, Response | ErrorReply)]
+    if source.holds_results and len(results) == len(records):
+        if len(results) > MAX_BATCH_REPLIES:  # each takes a task, which the memory budget does not count
+            raise DecodeError(f"a message may hold {MAX_BATCH_REPLIES} results, but has {len(results)}")
+        return results
+    record = get_only_record(records)
+    if (source.holds_results or source.holds_callbacks) and not _is_own(context, delivery):  # a forged callback
+        raise DecodeError(f"unexpected {type(record).__name__} from user {delivery.user_id!r} in the results queue")
+    request, selector = parse_request(record, source)
+    if not request.target.isascii():  # it would become an invalid job
+        raise DecodeError("the path has non-ASCII bytes, which a durable message may not have")
+    return DecodedRequest(request, selector)
 
 
 def _settle_undecodable(

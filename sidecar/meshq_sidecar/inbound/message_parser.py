@@ -11,12 +11,12 @@ from meshq_sidecar.inbound.queue_source import QueueSource
 
 
 def decode_delivery(delivery: Delivery, source: QueueSource) -> list[Record]:
-    """Decode a delivery into the one or more messages that it contains.
+    """Decode a delivery into its records.
 
     A message from an external AMQP client becomes a single request.
 
     Raises:
-        DecodeError: The messages or the AMQP properties are malformed.
+        DecodeError: The records or the AMQP properties are malformed.
     """
     if delivery.content_type == CONTENT_TYPE:
         return decode(delivery.body)
@@ -25,6 +25,13 @@ def decode_delivery(delivery: Delivery, source: QueueSource) -> list[Record]:
     if conversion_error and source.format is None:  # a queue with a `Format` leaves the error to that format
         raise DecodeError(conversion_error)
     return [request]
+
+
+def get_only_record(records: list[Record]) -> Record:
+    """Return the record of a queued message, or raise `DecodeError` if it has several."""
+    if len(records) > 1:
+        raise DecodeError(f"a queued message must hold one request, but has {len(records)} records")
+    return records[0]
 
 
 def parse_request(message: Record, source: QueueSource) -> tuple[Request, Selector | None]:

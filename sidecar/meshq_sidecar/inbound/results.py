@@ -47,7 +47,7 @@ Once the quota is used up, bodies move to the object store, and the references t
 
 
 async def forward_callback(context: InboundContext, message: Message) -> Attempt:
-    """Move a callback to the callbacks queue. If it waited for the app here, it would occupy the results' prefetch."""
+    """Move a replayed callback to the callbacks queue. Waiting for the app here would occupy the results' prefetch."""
     return Attempt(message.request, Forward(queue=callbacks_queue(context.identity.service)))
 
 

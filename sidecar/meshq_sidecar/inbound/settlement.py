@@ -34,7 +34,6 @@ from meshq.messaging.interop.publications import DIRECT_REPLY_TO_PREFIX, describ
 from meshq.messaging.publisher import RetryWindow
 from meshq.messaging.sender import Sender
 from meshq.runtime.tasks import BackgroundTasks, resolve_future
-from meshq_sidecar.inbound.batch_delivery import is_unbatched
 from meshq_sidecar.inbound.message import Attempt, Message
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.version_skew import build_deferral_publication
@@ -186,7 +185,7 @@ class Settlement:
     def try_requeue(self, message: Message) -> bool:
         """Requeue an unstarted message. Return False if it must be republished instead.
 
-        That is so if it is near the broker's delivery limit, or shares its delivery with the other messages of a batch.
+        That is so if it is near the broker's delivery limit.
         A job that may start without Redis is republished too, because a redelivery would have to wait.
         An ordered message is always requeued, because republishing would change the order.
         """
@@ -197,7 +196,7 @@ class Settlement:
             return True
         threshold = 1 if source.external_queue else REPUBLISH_AFTER_DELIVERIES
         is_near_limit = delivery.redelivered and (delivery.delivery_count or 0) >= threshold
-        if not source.ordered and (is_near_limit or not is_unbatched(delivery) or message.may_pass_on_as_new):
+        if not source.ordered and (is_near_limit or message.may_pass_on_as_new):
             return False
         delivery.requeue()
         return True
@@ -275,7 +274,7 @@ class Settlement:
         delivery = message.lease.delivery
         source = message.source
         attempts = request.attempt if has_run else request.attempt - 1
-        body = _get_replayable_body(delivery, source, request)
+        body = _get_replayable_body(delivery, request)
         record = self._build_dead_letter(
             delivery=delivery,
             message_id=request.id,
@@ -318,7 +317,7 @@ class Settlement:
     ) -> None:
         """Dead-letter and acknowledge a delivery that has no lease, in the background."""
         message_id = _get_message_id(delivery) if request is None else request.id
-        body = delivery.body if request is None else _get_replayable_body(delivery, source, request)
+        body = delivery.body if request is None else _get_replayable_body(delivery, request)
         record = self._build_dead_letter(
             delivery=delivery, message_id=message_id, body=body, decision=decision, attempts=0, sender=sender
         )
@@ -449,6 +448,6 @@ def _get_message_id(delivery: Delivery) -> str:
     return delivery.message_id if is_valid_message_id(delivery.message_id) else dead_letters.UNKNOWN_ID
 
 
-def _get_replayable_body(delivery: Delivery, source: QueueSource, request: Request) -> bytes:
+def _get_replayable_body(delivery: Delivery, request: Request) -> bytes:
     """Return the delivered body, unless a dead-letter replay could not restore `request` from it."""
-    return encode(request) if request.native or request.retry_state or source.holds_results else delivery.body
+    return encode(request) if request.native or request.retry_state else delivery.body

@@ -33,9 +33,8 @@ from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.message import Acceptance
 from meshq.messaging.publisher import Publisher
 from meshq.runtime.tasks import wait_for_event
-from meshq_sidecar.inbound.batch_delivery import share_delivery
 from meshq_sidecar.inbound.identity import InstanceIdentity, identify_sender
-from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
+from meshq_sidecar.inbound.message_parser import decode_delivery, get_only_record, parse_request
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 logger = logging.getLogger(__name__)
@@ -196,30 +195,26 @@ class StoppedVersionShovel:
         return outcomes
 
     async def _move(self, delivery: Delivery, stopped_topic: str) -> _Outcome:
-        """Move the delivery's requests that specify no version to the current version.
+        """Move the delivery's request to the current version if it specifies no version.
 
         A request that specifies a version stays in its queue, or is republished to the end of it.
         """
         source = QueueSource(delivery.queue, stopped_topic)
         try:
-            parsed = [parse_request(record, source) for record in decode_delivery(delivery, source)]
+            record = get_only_record(decode_delivery(delivery, source))
+            request, _ = parse_request(record, source)
         except DecodeError:
             return _Outcome.KEPT
-        requests = [request for request, _ in parsed]
-        has_unversioned = any(request.unversioned for request in requests)
-        is_ordered = any(request.key for request in requests)  # republishing would change the order
         is_near_delivery_limit = (delivery.delivery_count or 0) >= REPUBLISH_AFTER_DELIVERIES
-        needs_republish = is_near_delivery_limit and not is_ordered
-        if not (has_unversioned or needs_republish):
+        needs_republish = is_near_delivery_limit and not request.key  # republishing would change the key's order
+        if not (request.unversioned or needs_republish):
             return _Outcome.KEPT
-        if delivery.redelivered and not all(_is_safe_to_copy(request) for request in requests):
+        if delivery.redelivered and not _is_safe_to_copy(request):
             return _Outcome.KEPT
-        shared_delivery = share_delivery(delivery, len(requests))
-        for request in requests:
-            target_topic = self._current_topic if request.unversioned else stopped_topic
-            if not await self._republish(request, target_topic, shared_delivery):
-                return _Outcome.FAILED
-        return _Outcome.MOVED if has_unversioned else _Outcome.KEPT
+        target_topic = self._current_topic if request.unversioned else stopped_topic
+        if not await self._republish(request, target_topic, delivery):
+            return _Outcome.FAILED
+        return _Outcome.MOVED if request.unversioned else _Outcome.KEPT
 
     async def _republish(self, request: Request, target_topic: str, delivery: Delivery) -> bool:
         verifies_callers = self._broker.user == self._identity.service

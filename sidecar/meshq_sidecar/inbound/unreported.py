@@ -34,11 +34,11 @@ async def report_dead_letter(context: InboundContext, delivery: Delivery) -> Non
     # because a forged one could fail other jobs. The target is another service if the job comes from the spool.
     is_own = bool(letter.served_by) and delivery.user_id == context.broker.user
     callee = topology.parse_job_service(letter.queue) if is_own else context.identity.service
+    job = letter.request
     try:
-        for message in letter.records:
-            if callee and isinstance(message, Request) and message.is_job:
-                request = replace(message, verified_caller=letter.sender) if is_own else message
-                await _finish_job(context, delivery, letter, request, callee)
+        if callee and job is not None and job.is_job:
+            request = replace(job, verified_caller=letter.sender) if is_own else job
+            await _finish_job(context, delivery, letter, request, callee)
     except asyncio.CancelledError:
         delivery.requeue()
         raise

@@ -56,7 +56,7 @@ from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
-from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
+from meshq_sidecar.inbound.message_parser import decode_delivery, get_only_record, parse_request
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 logger = logging.getLogger(__name__)
@@ -326,9 +326,7 @@ class CallReceiver:
     def _on_queued_call(self, source: QueueSource, delivery: Delivery, place: Place | None) -> None:
         call = InboundCall(place or Place(self._line), Lease(delivery))
         try:
-            record, *others = decode_delivery(delivery, source)
-            if others:
-                raise DecodeError("a message in a call queue must hold only one call")
+            record = get_only_record(decode_delivery(delivery, source))
             request, selector = _parse_call(record, source)
             message = self._build_message(source, request, selector, delivery, call)
         except Exception as error:  # noqa: BLE001 - it is logged with the dead letter

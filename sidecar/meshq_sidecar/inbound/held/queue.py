@@ -24,7 +24,7 @@ from meshq.interfaces import Delivery, StoreUnavailableError
 from meshq.messaging.jobs import build_deferral
 from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.context import InboundContext
-from meshq_sidecar.inbound.decode import decode_or_settle
+from meshq_sidecar.inbound.decode import DecodedRequest, decode_or_settle
 from meshq_sidecar.inbound.held.lanes import Lanes, LimitedJob, Rank
 from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.message import Message
@@ -147,11 +147,11 @@ class HeldQueue:
     def _decode(self, delivery: Delivery) -> Message | None:
         """Return the delivery's job, or settle the delivery if it is not a held job of this service."""
         context = self._context
-        records = decode_or_settle(context, self._source, delivery, can_accept=True)
-        if not records:
+        decoded = decode_or_settle(context, self._source, delivery, can_accept=True)
+        if not isinstance(decoded, DecodedRequest):
             return None
-        request, selector = records[0]
-        if not (len(records) == 1 and isinstance(request, Request) and self._has_own_work_queue(request)):
+        request, selector = decoded
+        if not self._has_own_work_queue(request):
             error = DecodeError(f"unexpected message from user {delivery.user_id!r} among the held jobs")
             context.settlement.dead_letter_undecodable(delivery, self._source, error)
             return None

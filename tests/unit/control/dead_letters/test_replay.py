@@ -180,19 +180,16 @@ def test_replay_is_skipped_if_the_original_queue_does_not_accept_calls(queue: st
 
 
 @pytest.mark.parametrize(
-    "records", [(), (REQUEST, Response(id="r", status=200, headers=[], body=b"", served_by="x")), (make_dead_letter(),)]
+    "records",
+    [
+        (),
+        (REQUEST, REQUEST),
+        (REQUEST, Response(id="r", status=200, headers=[], body=b"", served_by="x")),
+        (make_dead_letter(),),
+    ],
 )
 def test_undecodable_dead_letter_is_not_replayed(records: tuple[Request, ...]) -> None:
     assert expect_skip(DEAD_LETTER._replace(records=records)).reason == UNDECODABLE
-
-
-def test_batched_requests_are_replayed_as_one_batch() -> None:
-    plan = expect_replay(DEAD_LETTER._replace(records=(REQUEST, replace(REQUEST, id="b", deadline_ms=1))))
-    assert [(message.id, message.replays) for message in decode(plan.body) if isinstance(message, Request)] == [
-        (REQUEST.id, 1),
-        ("b", 1),
-    ]
-    assert plan.note.count("had passed") == 1
 
 
 def test_dead_lettered_reply_is_replayed_to_the_callers_results_queue() -> None:

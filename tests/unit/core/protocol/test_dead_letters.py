@@ -69,12 +69,6 @@ def test_dead_letter_for_a_failed_publish_names_the_intended_destination(key: st
     assert (entry.topic, entry.queue) == ("orders.v2", queue)
 
 
-def test_dead_letter_from_batched_message_contains_only_the_failed_record() -> None:
-    batch = encode(REQUEST) + encode(replace(REQUEST, id="other"))
-    assert make_entry(encode(make_dead_letter(batch))).records == (REQUEST,)
-    assert len(make_entry(encode(make_dead_letter(batch, message_id="third"))).records) == 2
-
-
 def test_undecodable_dead_letter_keeps_body_and_gets_unique_id() -> None:
     first = make_entry(encode(make_dead_letter(b"\xff\xfe", dead_letters.UNKNOWN_ID)))
     second = make_entry(encode(make_dead_letter(b"\xff\xff", dead_letters.UNKNOWN_ID)))

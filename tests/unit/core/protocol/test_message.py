@@ -176,13 +176,14 @@ def test_decoding_copies_large_body_once() -> None:
 
 
 @pytest.mark.slow
-def test_decoding_worst_case_batch_uses_linear_memory() -> None:
+def test_decoding_worst_case_batch_uses_bounded_memory() -> None:
     fields = [[b"A", b""]] * 512
     wire = record(MINIMAL_HEADER | {"h": fields}) * MAX_RECORDS_PER_MESSAGE
     tracemalloc.start()
     try:
-        assert len(decode(wire)) == MAX_RECORDS_PER_MESSAGE
+        with pytest.raises(DecodeError, match="record headers"):
+            decode(wire)
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert peak < 40 * len(wire)
+    assert peak < 40 * MAX_RECORD_HEADER_BYTES

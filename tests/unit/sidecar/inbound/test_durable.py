@@ -808,38 +808,13 @@ async def test_prefetched_call_is_not_started_after_the_broker_connection_is_los
     assert (await harness.depth(WORK), orders.app.requests) == ((5, 0), running)
 
 
-# --- batches ----------------------------------------------------------------------------------------------------------
-
-BATCH = b"".join(encode(replace(CALL, id=f"m{number}")) for number in range(3))
-
-
-async def test_batch_is_acknowledged_when_all_its_calls_are_settled(harness: Harness) -> None:
+async def test_message_with_several_jobs_becomes_one_dead_letter(harness: Harness) -> None:
     orders = await harness.start("orders")
-    await publish(harness, BATCH)
 
-    for request, status in zip(await orders.app.next_requests(3), (200, 400, 500), strict=True):
-        assert await harness.depth(WORK) == (0, 1)
-        request.respond(status)
+    await publish(harness, encode(CALL) + encode(replace(CALL, id="other")))
 
-    assert await harness.depth(WORK) == (0, 0)
-    assert [dead_letter["id"] for dead_letter in await harness.dead_letters("orders.v1")] == ["m1"]
-    retry = await orders.app.next_request()
-    assert (retry.id, retry.attempt) == ("m2", 2)
-
-
-async def test_pause_republishes_only_unstarted_calls_of_a_batch(harness: Harness) -> None:
-    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")
-    await publish(harness, BATCH)
-    first = await orders.app.next_request()
-
-    await pause(orders)
-    first.respond()
-    assert await harness.depth(WORK) == (2, 0)
-    orders.app.respond_with(200)
-    await resume(orders)
-
-    assert await harness.depth(WORK) == (0, 0)
-    assert [(request.id, request.attempt) for request in orders.app.requests] == [("m0", 1), ("m1", 1), ("m2", 1)]
+    assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")] == ["undecodable"]
+    assert (await harness.depth(WORK), orders.app.requests) == ((0, 0), [])
 
 
 async def test_deferrals_count_toward_neither_the_retry_limit_nor_the_circuit_breaker(harness: Harness) -> None:

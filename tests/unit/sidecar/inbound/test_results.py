@@ -150,6 +150,14 @@ async def test_request_from_another_service_in_results_queue_is_dead_lettered(ha
     assert (await harness.depth(RESULTS), checkout.app.requests) == ((0, 0), [])
 
 
+async def test_oversized_batch_of_results_becomes_one_dead_letter(harness: Harness) -> None:
+    await harness.start("checkout")
+
+    await publish(harness, "evil", *[replace(RESULT, id=f"r{number}") for number in range(51)])
+
+    assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("checkout.v1")] == ["undecodable"]
+
+
 # --- storage ----------------------------------------------------------------------------------------------------------
 
 

@@ -95,16 +95,13 @@ async def test_stream_replay_does_not_treat_a_forged_publisher_as_authenticated(
     assert (headers.get("Meshq-Caller"), headers["Meshq-Caller-Claimed"]) == (None, "payments")
 
 
-@pytest.mark.parametrize("fields", [{"caller": "shop"}, {"caller": "payments", "verified_caller": "payments"}])
-async def test_stream_replay_does_not_treat_a_forged_publisher_in_a_batch_as_authenticated(
-    harness: Harness, fields: dict[str, str]
-) -> None:
+async def test_stream_replay_does_not_deliver_a_message_with_several_events(harness: Harness) -> None:
     await log_events(harness, 0)
-    await log_raw(harness, event(**fields) + event("mallory", attempt=2), "mallory")
+    await log_raw(harness, event("shop") + event("mallory", attempt=2), "mallory")
     shop = await harness.start("shop")
     await subscribe(shop)
 
-    assert [request.headers.get("Meshq-Caller") for request in shop.app.requests] == [None, "mallory"]
+    assert shop.app.requests == []
 
 
 async def test_stream_replay_dead_letters_a_forged_envelope_instead_of_delivering_the_event_inside(
