@@ -29,6 +29,8 @@ Results = list[Response | ErrorReply]
 
 
 class DecodedRequest(NamedTuple):
+    """A request with its parsed version selector."""
+
     request: Request
     selector: Selector | None
 

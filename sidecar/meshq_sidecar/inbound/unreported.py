@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from meshq.core.delivery import results
 from meshq.core.delivery.decisions import SendToDeadLetters
-from meshq.core.job_updates import Report, StartDecision, decide_start
-from meshq.core.jobs import CANCELLED_BY_OPERATOR, JobState, get_job_path
+from meshq.core.job_updates import MAX_OUTAGE_SECONDS, Report, StartDecision, decide_start
+from meshq.core.jobs import CANCELLED_BY_OPERATOR, JobRecord, JobState, get_job_path
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import DeadLetterEntry
 from meshq.core.protocol.message import Request
@@ -58,6 +58,12 @@ async def _finish_job(
         await asyncio.sleep(RETRY_INTERVAL_SECONDS)
 
 
+def _has_genuine_lease(record: JobRecord, now_ms: int) -> bool:
+    # The caller can write the record too. Waiting for a lease that never ends would occupy the results' prefetch.
+    wait_ms = max(record.lease_until_ms, record.due_ms) - now_ms
+    return record.lease_until_ms > 0 and wait_ms < MAX_OUTAGE_SECONDS * 1000
+
+
 async def _try_finish_job(
     context: InboundContext, letter: DeadLetterEntry, request: Request, callee: str, caller: str
 ) -> bool:
@@ -84,8 +90,7 @@ async def _try_finish_job(
         record = await context.store.get_job(callee, caller, request.id)
         # The dead letter may end the job only if its message would have been allowed to run it.
         decision = decide_start(record, update, request.attempt, now_ms)
-        is_leased = record is not None and record.lease_until_ms
-        if decision is StartDecision.ELSEWHERE and is_leased:
+        if decision is StartDecision.ELSEWHERE and record is not None and _has_genuine_lease(record, now_ms):
             return False
         is_replayed = record is not None and record.replays > update.replays
         if is_replayed or decision in (StartDecision.FINISHED, StartDecision.ELSEWHERE):

@@ -89,7 +89,7 @@ def test_record_header_over_size_limit_is_rejected() -> None:
     )
     largest = replace(MINIMAL_REQUEST, headers=[(b"A", b"x" * (70_000 + spare_bytes))])
     assert decode(encode(largest)) == [largest]
-    with pytest.raises(DecodeError, match="claims 262145"):
+    with pytest.raises(DecodeError, match="more than 262144"):
         decode(encode(replace(largest, headers=[(b"A", b"x" * (70_001 + spare_bytes))])))
 
 

@@ -398,10 +398,11 @@ async def test_forged_results_do_not_block_real_ones_while_registry_reads_fail(h
     harness.faults.outage("registry", checkout)
     await asyncio.sleep(5)
 
-    await publish(harness, "orders", *[replace(RESULT, id=f"forged-{number}") for number in range(70)])
+    for batch in "ab":
+        await publish(harness, "orders", *[replace(RESULT, id=f"forged-{batch}{number}") for number in range(35)])
     await publish(harness, "orders", replace(RESULT, id=job_id))
     await asyncio.sleep(1)
-    assert (len(checkout.app.requests), await harness.depth(RESULTS)) == (1, (0, 1))
+    assert (len(checkout.app.requests), await harness.depth(RESULTS)) == (1, (0, 2))
 
     await asyncio.sleep(16)
     await publish(harness, "orders", replace(RESULT, id="forged-late"))

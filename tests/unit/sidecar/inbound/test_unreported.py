@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from meshq.broker.embedded.broker import EmbeddedBroker
+from meshq.core.job_updates import Claim
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import DeadLetter, DurableOptions, Request
 from meshq.core.protocol.message_codec import encode
@@ -85,6 +86,17 @@ async def test_job_that_outlives_its_dead_letter_succeeds_and_is_not_replayed(ha
     request.respond(200)
     assert await observe(harness, front, job_id) == ("succeeded", "done", [None])
     assert (await harness.control("GET /v1/dead")).json() == []
+
+
+async def test_forged_lease_does_not_occupy_the_results_queue(harness: Harness) -> None:
+    ocr, front = await start(harness)
+    await ocr.terminate()
+    job_id = await front.send("ocr")
+    claim = Claim(instance="forged", holder="forged", attempt=1, claimed_ms=1, lease_until_ms=2**45)
+    await harness.store.update_jobs("ocr", "front", {job_id: claim})
+    await exceed_delivery_limit(harness)
+    await start_healthy_instance(harness)
+    assert await harness.depth("meshq.ocr.results") == (0, 0)
 
 
 async def test_retry_that_is_too_large_fails_the_job(harness: Harness) -> None:
