@@ -306,7 +306,7 @@ _ADAPTER_COMMANDS = "fcall fcall_ro xread xrevrange srandmember hmget getrange p
 _FUNCTION_COMMANDS = """
     time info exists del pexpire
     get mget set
-    hget hgetall hkeys hlen hexists hset hsetnx hdel hincrby
+    hget hgetall hkeys hlen hexists hset hsetnx hdel
     sadd srem sismember spop
     zadd zrem zscore zcard zrange zrangebyscore zrangebylex zlexcount zremrangebylex
     xadd xrange

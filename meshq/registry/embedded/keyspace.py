@@ -220,12 +220,6 @@ class Keyspace:
         return 0 if self.hexists(key, field) else self.hset(key, field, value)
 
     @_command
-    def hincrby(self, key: bytes, field: bytes, amount: bytes) -> int:
-        total = _parse_int(amount) + _parse_int(self._read(key, Hash).get(field, b"0"))
-        self.hset(key, field, b"%d" % total)
-        return total
-
-    @_command
     def hdel(self, key: bytes, field: bytes, *fields: bytes) -> int:
         return self._remove_items(key, Hash, (field, *fields))
 

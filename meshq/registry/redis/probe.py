@@ -28,7 +28,7 @@ TEST_COMMANDS = (
     "PING",
     "TIME",
     "SET <key> 1 PX 60000; GET <key>; MGET <key>; GETRANGE <key> 0 1; EXISTS <key>; PEXPIRE <key> 60000",
-    "HSET <key> a 1; HSETNX <key> b 1; HINCRBY <key> a 1; HDEL <key> a",
+    "HSET <key> a 1; HSETNX <key> b 1; HDEL <key> a",
     "HGET <key> a; HMGET <key> a; HGETALL <key>; HKEYS <key>; HLEN <key>; HEXISTS <key> a",
     "SADD <key> a; SISMEMBER <key> a; SRANDMEMBER <key> 1; SREM <key> a; SPOP <key> 1",
     "ZADD <key> 1 a; ZSCORE <key> a; ZCARD <key>; ZREM <key> a",

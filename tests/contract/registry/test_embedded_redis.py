@@ -15,7 +15,7 @@ TEMPLATES = """
     DEL any; EXISTS any any; PEXPIRE any ttl; PEXPIRE any 7000000 LT; PEXPIRE any 5000000 GT
     GET string; MGET any any; GETRANGE string 0 count; SET string name; SET string name PX ttl
     HGET hash name; HMGET hash name name; HGETALL hash; HKEYS hash; HLEN hash; HEXISTS hash name
-    HSET hash name number name number; HSETNX hash name name; HINCRBY hash name number; HDEL hash name name
+    HSET hash name number name number; HSETNX hash name name; HDEL hash name name
     SADD set name name; SREM set name; SISMEMBER set name; SRANDMEMBER set 100; SPOP set 100
     ZADD zset number name number name; ZADD zset GT number name; ZREM zset name; ZCARD zset; ZSCORE zset name
     ZRANGE zset rank rank; ZRANGE zset rank rank WITHSCORES; ZRANGEBYSCORE zset score score

@@ -36,6 +36,41 @@ local function format_int(number)
   return string.format('%.0f', number)
 end
 
+-- Runs a command on a key that other services can write to. A key of the wrong type is deleted first.
+local function call_shared(command, key, ...)
+  local reply = redis.pcall(command, key, ...)
+  if type(reply) ~= 'table' or not reply.err then
+    return reply
+  end
+  if reply.err:find('^WRONGTYPE') then
+    redis.call('DEL', key)
+  end
+  return redis.call(command, key, ...)
+end
+
+-- As call_shared(), for a read-only function. A key of the wrong type gives false.
+local function read_shared(command, key)
+  local reply = redis.pcall(command, key)
+  if type(reply) ~= 'table' or not reply.err then
+    return reply
+  end
+  return not reply.err:find('^WRONGTYPE') and redis.call(command, key)
+end
+
+-- Returns the fields and values of a shared hash. A hash that is too large to be genuine is deleted instead, because
+-- every scan of it would block Redis.
+local function read_shared_hash(key, max_fields)
+  if call_shared('HLEN', key) > max_fields then
+    redis.call('DEL', key)
+  end
+  return redis.call('HGETALL', key)
+end
+
+-- Parses a number from a shared key. Returns nil unless it is a non-negative integer that Lua represents exactly.
+local function parse_count(text)
+  return text and #text <= 15 and text:find('^%d+$') and tonumber(text) or nil
+end
+
 -- The fractions of maxmemory at which each kind of data stops growing. The history shrinks from HISTORY_FILL on. Results
 -- have more space than the records of waiting jobs, because only a result frees such a record.
 local HISTORY_FILL = 0.7
@@ -48,7 +83,7 @@ local MIN_MAXMEMORY = 2^20
 local memory
 
 -- Returns `fill`, the used fraction of maxmemory (0 if the server evicts keys instead of filling up), and `scale`, the
--- factor for the quotas in `RetentionLimits`.
+-- factor for the quotas in `RetentionLimits`. `used_bytes` is 0 if it is unknown.
 local function get_memory()
   if not memory then
     local info = tostring(redis.pcall('INFO', 'memory')) -- an error if the user cannot run INFO
@@ -58,7 +93,7 @@ local function get_memory()
     end
     local max_bytes = get_field('maxmemory')
     local used_bytes = get_field('used_memory') - get_field('mem_not_counted_for_evict')
-    memory = {fill = 0, scale = 1}
+    memory = {fill = 0, scale = 1, used_bytes = used_bytes}
     if max_bytes > 0 then
       memory.scale = math.max(max_bytes, MIN_MAXMEMORY) / DEFAULT_MAXMEMORY
       if info:find('maxmemory_policy:noeviction', 1, true) then

@@ -3,5 +3,5 @@
 -- ARGS: none.
 -- Returns: the name of each history.
 return for_each_item(1, 0, function(key_offset)
-  return redis.call('HKEYS', KEYS[key_offset + 1])
+  return read_shared('HKEYS', KEYS[key_offset + 1]) or {}
 end)

@@ -16,7 +16,7 @@ local replies = for_each_item(4, 7, function(key_offset, arg_offset)
   local should_pin = has_origin and redis.call('EXISTS', succeeded_key) == 0
   if should_pin and reserve(RESERVED_BYTES, RESERVED_BYTES .. ':' .. service, size, expires_ms, pin_limit) then
     shrink_cache(get_cache_capacity(limit))
-    redis.call('SADD', pins_key, table.concat({service, id, format_int(size), format_int(expires_ms)}, ' '))
+    call_shared('SADD', pins_key, table.concat({service, id, format_int(size), format_int(expires_ms)}, ' '))
     redis.call('PEXPIRE', pins_key, ttl_ms)
   else
     local capacity = get_cache_capacity(limit)

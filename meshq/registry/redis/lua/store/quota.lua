@@ -6,8 +6,13 @@
 -- to 10 minutes longer than it is stored, and never for less. If a process crashes between reserving and storing, its
 -- reservation counts for the whole TTL.
 -- Each counter is a hash. <n>: the amount that expires in the n-th bucket since 1970; `total`: the sum of all buckets;
--- `first`: a lower bound for the remaining bucket numbers.
+-- `first`: the bucket of the last recount.
+--
+-- Every service can write to these keys, so their content must never cause an error. The server's memory use cannot be
+-- forged, and therefore bounds each counter.
 local BUCKET_MS = 600000
+local MAX_BUCKETS = 10000 -- 69 days, more than twice the longest TTL
+local MIN_RECORD_BYTES = 150 -- Redis needs more than this for a job's record or tombstone, with its key and expiry
 local SHARE_FACTOR = 3 -- SERVICE_QUOTA_FACTOR in core/delivery/idempotency.py
 local MAX_EVICTIONS = 2000 -- per call, because a script blocks Redis. The next calls continue the work.
 
@@ -26,25 +31,52 @@ local current_bucket = math.floor(started_ms / BUCKET_MS)
 local totals = {}
 local additions = {}
 
-local function prune_expired(key)
-  local first = tonumber(redis.call('HGET', key, 'first') or 0)
-  if first < current_bucket then
-    local fields = redis.call('HGETALL', key)
-    for i = 1, #fields, 2 do
-      local bucket = tonumber(fields[i])
-      if bucket and bucket < current_bucket then
-        redis.call('HINCRBY', key, 'total', format_int(0 - fields[i + 1])) -- negating 0 gives -0, which Redis rejects
-        redis.call('HDEL', key, fields[i])
-      end
-    end
-    redis.call('HSET', key, 'first', format_int(current_bucket))
+-- Returns the most bytes that the counted data can take up. In a cluster, most of that data is on other servers.
+local function get_max_stored_bytes()
+  local used_bytes = get_memory().used_bytes
+  if used_bytes == 0 or tostring(redis.pcall('INFO', 'cluster')):find('cluster_enabled:1', 1, true) then
+    return get_memory().scale * DEFAULT_MAXMEMORY
   end
+  return used_bytes
+end
+
+local max_stored_bytes = get_max_stored_bytes()
+
+-- Rebuilds a counter from its valid, unexpired buckets, and returns its total. Any excess over `max_stored_bytes` is
+-- taken from the earliest buckets, because a genuine excess is data that has just expired.
+local function recount(key, unit_bytes)
+  local max_amount = get_memory().scale * DEFAULT_MAXMEMORY / unit_bytes
+  local fields = read_shared_hash(key, MAX_BUCKETS)
+  local buckets = {}
+  for i = 1, #fields, 2 do
+    local number = parse_count(fields[i])
+    local amount = parse_count(fields[i + 1])
+    if number and number >= current_bucket and amount and amount > 0 and amount <= max_amount then
+      buckets[#buckets + 1] = {field = fields[i], number = number, amount = amount}
+    else
+      redis.call('HDEL', key, fields[i])
+    end
+  end
+  table.sort(buckets, function(a, b) return a.number > b.number end)
+  local total = 0
+  for _, bucket in ipairs(buckets) do
+    local amount = math.min(bucket.amount, math.floor(max_stored_bytes / unit_bytes) - total)
+    if amount < bucket.amount then
+      redis.call('HSET', key, bucket.field, format_int(amount))
+    end
+    total = total + amount
+  end
+  redis.call('HSET', key, 'total', format_int(total), 'first', format_int(current_bucket))
+  return total
 end
 
 local function get_usage(key)
   if not totals[key] then
-    prune_expired(key)
-    totals[key] = tonumber(redis.call('HGET', key, 'total') or 0)
+    local unit_bytes = key:find('{quota}:bytes', 1, true) and 1 or MIN_RECORD_BYTES
+    local header = call_shared('HMGET', key, 'total', 'first')
+    local total = parse_count(header[1])
+    local is_valid = total and total * unit_bytes <= max_stored_bytes and parse_count(header[2]) == current_bucket
+    totals[key] = is_valid and total or recount(key, unit_bytes)
     additions[key] = {}
   end
   return totals[key]
@@ -61,8 +93,9 @@ end
 local function save_counters()
   for key, amounts in pairs(additions) do
     for bucket, amount in pairs(amounts) do
-      redis.call('HINCRBY', key, 'total', format_int(amount))
-      redis.call('HINCRBY', key, format_int(bucket), format_int(amount))
+      local field = format_int(bucket)
+      local old_amount = parse_count(redis.call('HGET', key, field)) or 0
+      redis.call('HSET', key, field, format_int(old_amount + amount), 'total', format_int(totals[key]))
     end
   end
 end
@@ -97,26 +130,26 @@ local memory_for_cache
 
 local function remove_from_cache(service, entry, expires_ms)
   local id, size = entry:match('^(%x+) (%d+)$')
-  redis.call('ZREM', CACHE_INDEX .. ':' .. service, entry)
-  if id then -- every service can write to the index
+  call_shared('ZREM', CACHE_INDEX .. ':' .. service, entry)
+  if parse_count(size) then
     redis.call('DEL', KEY_PREFIX .. 'response:{quota}:' .. service .. ':' .. id)
     add_bytes(CACHED_BYTES, service, -tonumber(size), tonumber(expires_ms))
   end
 end
 
 local function update_rank(service)
-  redis.call('ZADD', CACHE_INDEX, format_int(get_usage(CACHED_BYTES .. ':' .. service)), service)
+  call_shared('ZADD', CACHE_INDEX, format_int(get_usage(CACHED_BYTES .. ':' .. service)), service)
 end
 
 -- Lists a stored response as evictable. `index_ttl_ms` is the longest TTL of a response.
 local function add_to_cache(service, id, size, expires_ms, index_ttl_ms)
   local index = CACHE_INDEX .. ':' .. service
   -- Removing two expired entries for each new one lets the index shrink.
-  local expired = redis.call('ZRANGEBYSCORE', index, '-inf', format_int(started_ms), 'WITHSCORES', 'LIMIT', 0, 2)
+  local expired = call_shared('ZRANGEBYSCORE', index, '-inf', format_int(started_ms), 'WITHSCORES', 'LIMIT', 0, 2)
   for i = 1, #expired, 2 do
     remove_from_cache(service, expired[i], expired[i + 1])
   end
-  redis.call('ZADD', index, format_int(expires_ms), id .. ' ' .. format_int(size))
+  call_shared('ZADD', index, format_int(expires_ms), id .. ' ' .. format_int(size))
   add_bytes(CACHED_BYTES, service, size, expires_ms)
   update_rank(service)
   redis.call('PEXPIRE', index, index_ttl_ms)
@@ -136,17 +169,17 @@ end
 -- cached bytes loses its oldest response first, so that a busy service cannot displace a quiet one.
 local function shrink_cache(max_bytes)
   while get_usage(CACHED_BYTES) > max_bytes do
-    local service = redis.call('ZRANGE', CACHE_INDEX, -1, -1)[1]
+    local service = call_shared('ZRANGE', CACHE_INDEX, -1, -1)[1]
     if not service or eviction_count == MAX_EVICTIONS then
       return false
     end
     eviction_count = eviction_count + 1
-    local entry, expires_ms = unpack(redis.call('ZRANGE', CACHE_INDEX .. ':' .. service, 0, 0, 'WITHSCORES'))
+    local entry, expires_ms = unpack(call_shared('ZRANGE', CACHE_INDEX .. ':' .. service, 0, 0, 'WITHSCORES'))
     if entry then
       remove_from_cache(service, entry, expires_ms)
       update_rank(service)
     else
-      redis.call('ZREM', CACHE_INDEX, service)
+      call_shared('ZREM', CACHE_INDEX, service)
     end
   end
   return true

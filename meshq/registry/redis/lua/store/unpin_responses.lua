@@ -12,10 +12,10 @@ local replies = for_each_item(2, 1, function(key_offset, arg_offset)
   if get_memory().fill <= HISTORY_FILL then
     redis.call('SET', succeeded_key, 1, 'PX', MARK_TTL_MS)
   end
-  for _, pin in ipairs(redis.call('SPOP', pins_key, remaining_count)) do
+  for _, pin in ipairs(call_shared('SPOP', pins_key, remaining_count)) do
     remaining_count = remaining_count - 1
     local service, id, size, expires_ms = pin:match('^(%S+) (%x+) (%d+) (%d+)$')
-    if service then -- every service can write to the set
+    if parse_count(size) and parse_count(expires_ms) then
       add_bytes(RESERVED_BYTES, service, -tonumber(size), tonumber(expires_ms))
       add_to_cache(service, id, tonumber(size), tonumber(expires_ms), ttl_ms)
     end

@@ -12,6 +12,23 @@ local MIN_SCALED_LIMIT = 100
 local CURSOR_TIME_FORMAT = '%0' .. CURSOR_TIME_DIGITS .. 'd'
 local WAITING_ENTRY_FORMAT = '%s %d:' .. CURSOR_TIME_FORMAT
 local now = now_ms()
+local DEFAULT_RECORD = new_record()
+
+-- Returns nil for an invalid record. The caller can write one, and an error would look like an outage to the callee.
+local function decode_record(value)
+  local is_decoded, record = pcall(cmsgpack.unpack, value)
+  if not is_decoded or type(record) ~= 'table' then
+    return nil
+  end
+  for field = 1, #DEFAULT_RECORD do
+    if record[field] == nil then
+      record[field] = DEFAULT_RECORD[field]
+    elseif type(record[field]) ~= type(DEFAULT_RECORD[field]) then
+      return nil
+    end
+  end
+  return record
+end
 
 -- The rules. core/job_updates.py defines the commands and the terms. The functions change `stored` in place.
 -- A claim asks to start an attempt. If it is granted, its writer is the job's holder until its lease ends.
@@ -333,13 +350,13 @@ local function add_to_index(index, cursors)
     for i, cursor in ipairs(cursors) do
       scored[2 * i - 1], scored[2 * i] = '0', cursor
     end
-    redis.call('ZADD', index, unpack(scored))
+    call_shared('ZADD', index, unpack(scored))
   end
 end
 
 local function remove_from_index(index, cursors)
   if #cursors > 0 then
-    redis.call('ZREM', index, unpack(cursors))
+    call_shared('ZREM', index, unpack(cursors))
   end
 end
 
@@ -348,19 +365,19 @@ end
 local function add_to_waiting_index(index, unfinished_index, entries, ttl_ms)
   local groups = {}
   for cursor, entry in pairs(entries) do
-    if redis.call('ZSCORE', unfinished_index, cursor) then
-      redis.call('ZADD', index, '0', entry)
+    if call_shared('ZSCORE', unfinished_index, cursor) then
+      call_shared('ZADD', index, '0', entry)
       groups[entry:match('^.-:')] = true
     end
   end
   for group in pairs(groups) do
-    redis.call('ZREMRANGEBYLEX', index, '[' .. group, '(' .. group .. string.format(CURSOR_TIME_FORMAT, now - ttl_ms))
+    call_shared('ZREMRANGEBYLEX', index, '[' .. group, '(' .. group .. string.format(CURSOR_TIME_FORMAT, now - ttl_ms))
     redis.call('PEXPIRE', index, ttl_ms)
   end
 end
 
 local function record_gap(key, kind, time_ms, ttl_ms)
-  if time_ms > 0 and time_ms > tonumber(redis.call('HGET', key, kind) or 0) then
+  if time_ms > 0 and time_ms > (parse_count(call_shared('HGET', key, kind)) or 0) then
     redis.call('HSET', key, kind, format_int(time_ms))
     redis.call('PEXPIRE', key, ttl_ms)
   end
@@ -369,24 +386,24 @@ end
 -- Removes the oldest index entries whose records have expired.
 local function remove_expired(index, prefix, max_count)
   for _ = 1, max_count do
-    local cursor = redis.call('ZRANGE', index, 0, 0)[1]
+    local cursor = call_shared('ZRANGE', index, 0, 0)[1]
     if not cursor or redis.call('EXISTS', prefix .. cursor:sub(CURSOR_TIME_DIGITS + 1)) == 1 then
       return
     end
-    redis.call('ZREM', index, cursor)
+    call_shared('ZREM', index, cursor)
   end
 end
 
 -- Removes the oldest finished jobs from their index, and returns their cursors.
 local function evict(index, prefix, count, ttl_ms)
-  local cursors = redis.call('ZRANGE', index, 0, count - 1)
+  local cursors = call_shared('ZRANGE', index, 0, count - 1)
   for _, cursor in ipairs(cursors) do
     local key = prefix .. cursor:sub(CURSOR_TIME_DIGITS + 1)
-    local value = redis.call('GET', key)
+    local value = call_shared('GET', key)
     if value then
-      local created_ms, cancelled_by = read_summary(value)
+      local is_valid, created_ms, cancelled_by = pcall(read_summary, value)
       -- The record stays for a moment, so that a late cancellation still fails.
-      if cancelled_by == '' and created_ms == tonumber(cursor:sub(1, CURSOR_TIME_DIGITS)) then
+      if is_valid and cancelled_by == '' and created_ms == tonumber(cursor:sub(1, CURSOR_TIME_DIGITS)) then
         redis.call('PEXPIRE', key, ttl_ms, 'LT')
       end
     end
@@ -411,14 +428,14 @@ return for_each_item(4, 7, function(key_offset, arg_offset)
   local written_indexes = {}
   local room -- read on demand: a job waits for its claim, which does not need it, and INFO is slow
   local function has_room()
-    room = room or scale_limit(limit) - redis.call('ZCARD', unfinished_index)
+    room = room or scale_limit(limit) - call_shared('ZCARD', unfinished_index)
     return #added < room
   end
 
   for id, update in pairs(cmsgpack.unpack(updates)) do
     local key = prefix .. id
-    local value = redis.call('GET', key)
-    local stored = value and cmsgpack.unpack(value)
+    local value = call_shared('GET', key)
+    local stored = value and decode_record(value)
     local was_finished = stored and IS_FINISHED[stored[STATE]]
     local old_wait = stored and get_waiting_entry(id, stored, unfinished_ttl)
     local record = apply_update(stored, update)
@@ -452,7 +469,7 @@ return for_each_item(4, 7, function(key_offset, arg_offset)
         redis.call('SET', key, value, 'PX', is_settled and finished_ttl or unfinished_ttl)
         -- A released job outside the index counts against no limit, so a backlog of retries could fill Redis.
         if stored and not (is_finished or was_finished) and record[LEASE_UNTIL_MS] == 0 and not has_room()
-          and not redis.call('ZSCORE', unfinished_index, get_cursor(id, record)) then
+          and not call_shared('ZSCORE', unfinished_index, get_cursor(id, record)) then
           redis.call('PEXPIRE', key, evicted_ttl)
         end
       end
@@ -480,14 +497,14 @@ return for_each_item(4, 7, function(key_offset, arg_offset)
     remove_expired(finished_index, prefix, max_removals)
   end
 
-  local size = redis.call('ZCARD', unfinished_index) + redis.call('ZCARD', finished_index)
+  local size = call_shared('ZCARD', unfinished_index) + call_shared('ZCARD', finished_index)
   if #added + #finished == 0 then
     return {size, noteworthy}
   end
   local excess = math.min(size - scale_limit(limit), max_removals)
   local evicted = excess > 0 and evict(finished_index, prefix, excess, evicted_ttl) or {}
   if #evicted > 0 then
-    record_gap(gaps, 'evicted', tonumber(evicted[#evicted]:sub(1, CURSOR_TIME_DIGITS)), finished_ttl)
+    record_gap(gaps, 'evicted', parse_count(evicted[#evicted]:sub(1, CURSOR_TIME_DIGITS)) or 0, finished_ttl)
   end
   return {size - #evicted, noteworthy}
 end)

@@ -1,0 +1,71 @@
+"""The store keeps working after another service has overwritten the Redis keys that it shares."""
+
+import msgpack
+import pytest
+
+from meshq.core.delivery.idempotency import IdempotencyKey
+from meshq.core.job_updates import Accept, Cancel
+from meshq.core.jobs import JobQuery, JobState
+from meshq.interfaces import RequestRecord, Store
+from tests.contract.store.backends import LONG_TTL_SECONDS, RedisStoreBackend
+
+pytestmark = pytest.mark.redis
+
+FUTURE_BUCKET = 10**9
+HUGE = "9" * 400
+FORGERIES = {
+    "string": ("SET", b"\xc1"),
+    "record with wrong types": ("SET", msgpack.packb([[]] * 50)),
+    "set": ("SADD", "x", f"orders ab {HUGE} {HUGE}"),
+    "sorted set": ("ZADD", "-inf", f"ab {HUGE}", "inf", "ab 1", 0, "x"),
+    "history size": ("HSET", "a/b", f"{HUGE} {HUGE}", "missed", "x"),
+    "all of the byte quota": ("HSET", "total", 2**28, FUTURE_BUCKET, 2**28),
+    "all of the record quota": ("HSET", "total", 10**6, FUTURE_BUCKET, 10**6),
+}
+
+
+@pytest.fixture
+def stores(redis_url: str) -> RedisStoreBackend:
+    return RedisStoreBackend(redis_url)
+
+
+async def check_store(store: Store, name: str) -> None:
+    await store.get_job("orders", "shop", "job")
+    await store.list_jobs(JobQuery(), now_ms=0)
+    await store.record_accepted("shop", "orders", [name], LONG_TTL_SECONDS)
+    await store.put_result("shop", name, "orders", b"result", 200)
+    assert await store.get_request("shop", name) == RequestRecord(b"result", "orders")
+
+    for origin in ("", "origin"):
+        key = IdempotencyKey("orders", name + origin, "d", origin=origin)
+        await store.complete_key(key, "a", b"response", 200, LONG_TTL_SECONDS)
+        assert (await store.claim_key(key, "b", LONG_TTL_SECONDS)).response == b"response"
+
+    updates = {"job": Cancel(cancelled_by="caller"), name: Accept(due_ms=2**42)}
+    records = await store.update_jobs("orders", "shop", updates, lost_until_ms=1)
+    assert records["job"].state is JobState.CANCELLED
+    assert await store.get_job("orders", "shop", name) is not None
+
+
+@pytest.mark.parametrize("forgery", FORGERIES)
+async def test_store_works_after_its_shared_keys_are_replaced(stores: RedisStoreBackend, forgery: str) -> None:
+    await check_store(await stores.connect(), "before")
+    command, *args = FORGERIES[forgery]
+    async with stores.redis() as client:
+        for key in await client.keys("meshq:test:{quota}:*") + await client.keys("*{orders/shop}*"):
+            await client.delete(key)
+            await client.execute_command(command, key, *args)
+
+    store = await stores.connect()
+    await check_store(store, "after")
+    await store.unpin_responses("origin")
+
+
+@pytest.mark.parametrize("value", ["x", "nan", "1.5", -(2**63), 2**63 - 1, 10**12])
+async def test_store_works_after_its_counts_are_overwritten(stores: RedisStoreBackend, value: str | int) -> None:
+    await check_store(await stores.connect(), "before")
+    async with stores.redis() as client:
+        async for key in client.scan_iter("meshq:test:{quota}:*", _type="hash"):
+            await client.hset(key, mapping=dict.fromkeys(await client.hkeys(key), value))
+
+    await check_store(await stores.connect(), "after")
