@@ -24,7 +24,7 @@ from meshq.runtime.tls import SYSTEM_TLS_FILES, ClientTlsFiles
 from meshq.scaling.on_demand import OnDemandSampler
 from meshq.scaling.sampler import Sampler
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
-from meshq.settings.control import ControlSettings
+from meshq.settings.control import DEFAULT_BACKLOG_BYTES, ControlSettings
 from meshq.settings.servers import tls_files
 
 if TYPE_CHECKING:
@@ -143,6 +143,7 @@ class ControlServer:
         overview_interval: Time between updates of the overview, in seconds.
         restart_app: Restarts an app. Only `meshq dev` provides it.
         runs_schedules: Whether to send the jobs of the route policies' schedules.
+        backlog_limit_bytes: The limit for each service's queued jobs, and for its queued events.
     """
 
     def __init__(
@@ -155,6 +156,7 @@ class ControlServer:
         overview_interval: float = SAMPLE_INTERVAL_SECONDS,
         restart_app: "RestartApp | None" = None,
         runs_schedules: bool = True,
+        backlog_limit_bytes: int = DEFAULT_BACKLOG_BYTES,
     ) -> None:
         # Imported lazily: CLI commands that connect directly to the mesh use this module but need no server.
         from meshq.control.api.application import ControlApplication
@@ -162,6 +164,7 @@ class ControlServer:
 
         self._mesh = mesh
         self._runs_schedules = runs_schedules
+        self._backlog_limit_bytes = backlog_limit_bytes
         self._api = ControlApplication(
             mesh=mesh,
             access=access or ApiAccessRules(DOMAIN),
@@ -182,7 +185,7 @@ class ControlServer:
         self._mesh.set_tracer(backends.create_tracer(os.environ, {"service.name": SERVICE}, self._mesh.clock))
         await self._mesh.open(replies_to_lookups=True)
         self._mesh.registry_cache.start_polling()
-        self._mesh.start_reporting_queue_depths()
+        self._mesh.start_reporting_queue_depths(self._backlog_limit_bytes)
         self._mesh.start_sweeping_dead_letters()
         if self._runs_schedules:
             self._mesh.start_scheduler()
@@ -226,6 +229,7 @@ async def run(control_settings: ControlSettings, listen_address: str, port: int,
         tokens=tokens,
         access=access_rules,
         runs_schedules=control_settings.runs_schedules,
+        backlog_limit_bytes=control_settings.backlog_limit_bytes,
     )
     try:
         bound_port = await control_server.start(port, listen_address)

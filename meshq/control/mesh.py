@@ -64,6 +64,7 @@ from meshq.messaging.directory import ServiceDirectory
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.durable.events import EventPublisher
 from meshq.messaging.durable.send import DurableSender
+from meshq.messaging.full_backlogs import FullBacklog, read_full_backlogs
 from meshq.messaging.jobs import JobWriter
 from meshq.messaging.message import Acceptance
 from meshq.messaging.overflow_reporter import OverflowReporter
@@ -221,10 +222,16 @@ class ControlledMesh:
         client.open()
         await sender.broker.open()
 
-    def start_reporting_queue_depths(self) -> None:
+    def start_reporting_queue_depths(self, backlog_limit_bytes: int) -> None:
         if self._list_queues is not None and self._registry is not None:
-            reporter = report_all_queues(self._list_queues, self._registry, lambda: self.registry_cache.snapshot)
+            reporter = report_all_queues(
+                self._list_queues, self._registry, lambda: self.registry_cache.snapshot, backlog_limit_bytes
+            )
             self._tasks.start(reporter, "report queue depths")
+
+    async def get_full_backlogs(self) -> list[FullBacklog]:
+        """Return the backlogs for which sidecars are rejecting jobs or events."""
+        return [] if self._registry is None else await read_full_backlogs(self._registry)
 
     def start_scheduler(self) -> None:
         """Send the jobs of all schedules from now on. `registry_cache` must be polling."""

@@ -224,6 +224,8 @@ class QueueStats(NamedTuple):
     """
     single_active_consumer: bool | None = None
     """Whether the queue delivers to only one consumer at a time."""
+    size_bytes: int | None = None
+    """The total size of the ready and in-flight messages. On RabbitMQ, it comes only from the management API."""
 
 
 class ReplyHandler(Protocol):

@@ -1,4 +1,4 @@
-"""Enforces the backlog limit: rejects messages to queues that are already too long."""
+"""Enforces the backlog limit: rejects messages to queues that are already too long or too large."""
 
 import asyncio
 import logging
@@ -7,9 +7,12 @@ from dataclasses import dataclass
 from itertools import chain
 
 from meshq.core.errors import Code, Problem
+from meshq.core.names import format_service
 from meshq.core.protocol.topology import is_call_queue, parse_queue_name, split_queues
 from meshq.core.registry.overflows import OVERFLOW_REPORT_SECONDS, Overflow, count_by_queue, select_allowed
+from meshq.core.subscriptions.routing import matches_binding_pattern
 from meshq.interfaces import BrokerUnavailableError, Registry, RegistryUnavailableError
+from meshq.messaging.full_backlogs import FullBacklog, read_full_backlogs
 from meshq.messaging.overflow_reporter import OverflowReporter
 from meshq.messaging.queue_depths import GetQueueStats, get_limited_scope
 from meshq.messaging.sender import Sender
@@ -44,7 +47,7 @@ class BacklogLimiter:
 
     Queue lengths are polled periodically, and only for queues in use, so a queue can exceed the limit between polls.
     Messages to a queue of unknown length are accepted. The calls in all callers' overflows count toward their queue,
-    and so do limited jobs.
+    and so do limited jobs. Jobs and events also have a limit in bytes (see `meshq.messaging.full_backlogs`).
     """
 
     def __init__(
@@ -57,9 +60,28 @@ class BacklogLimiter:
         self._backlogs = overflow_reporter.client.backlogs
         self._snapshot_source = sender.snapshots
         self._queue_depths: dict[str, _QueueDepth] = {}
+        self._full_backlogs: list[FullBacklog] = []
+        self._has_sent_durable_message = asyncio.Event()
 
     def __call__(self, service: str, queue: str) -> Problem | None:
         """Return an `overloaded` error if `queue` has reached the backlog limit of `service`, otherwise None."""
+        if not is_call_queue(queue):
+            self._has_sent_durable_message.set()
+            for backlog in self._full_backlogs:
+                if backlog.service == service and not backlog.event_pattern:
+                    return Problem(Code.OVERLOADED, f"{format_service(service)} has {backlog.description}")
+        return self._check_length(service, queue)
+
+    def check_subscribers(self, event_topic: str) -> Problem | None:
+        """Return an `overloaded` error if a subscriber of `event_topic` has a full backlog, otherwise None."""
+        self._has_sent_durable_message.set()
+        for backlog in self._full_backlogs:
+            if backlog.event_pattern and matches_binding_pattern(backlog.event_pattern, event_topic):
+                detail = f"the subscriber {format_service(backlog.service)} has {backlog.description}"
+                return Problem(Code.OVERLOADED, detail)
+        return None
+
+    def _check_length(self, service: str, queue: str) -> Problem | None:
         depth = self._queue_depths.get(queue)
         if depth is None:
             if len(self._queue_depths) < MAX_TRACKED_QUEUES:
@@ -84,6 +106,18 @@ class BacklogLimiter:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
             if self._queue_depths:
                 await self.poll()
+
+    async def watch_full_backlogs(self) -> None:
+        """Read the report at startup, after jobs or events have been sent, and for as long as it lists a backlog.
+
+        An idle sidecar therefore does not poll, but short-lived and infrequent senders are still limited.
+        """
+        while True:
+            self._has_sent_durable_message.clear()
+            self._full_backlogs = await read_full_backlogs(self._registry)
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+            if not self._full_backlogs:
+                await self._has_sent_durable_message.wait()
 
     async def poll(self) -> None:
         ready_counts: dict[str, int | None] = {}

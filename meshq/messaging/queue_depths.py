@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from meshq.core.protocol.topology import NAME_PREFIX
 from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import Broker, QueueStats, Registry, RegistryUnavailableError
+from meshq.messaging.full_backlogs import find_full_backlogs, write_full_backlogs
 
 logger = logging.getLogger(__name__)
 
@@ -74,16 +75,22 @@ class QueueDepths:
 
 
 async def report_all_queues(
-    list_queues: Callable[[], Awaitable[list[QueueStats]]], registry: Registry, get_snapshot: Callable[[], Snapshot]
+    list_queues: Callable[[], Awaitable[list[QueueStats]]],
+    registry: Registry,
+    get_snapshot: Callable[[], Snapshot],
+    backlog_limit_bytes: int,
 ) -> None:
-    """Report the depths of all queues in the mesh, until cancelled."""
+    """Report the depths of all queues in the mesh, and the full backlogs, until cancelled."""
     while True:
         await asyncio.sleep(CONTROL_REPORT_SECONDS)
         reports: dict[str, dict[str, int | None]] = {
             service: {} for service in ("delay", "log", "lost", *get_snapshot().services)
         }
         try:
-            for stats in await list_queues():
+            all_stats = await list_queues()
+            full_backlogs = find_full_backlogs(all_stats, get_snapshot(), backlog_limit_bytes)
+            await write_full_backlogs(registry, full_backlogs, REPORT_TTL_SECONDS)
+            for stats in all_stats:
                 service, _ = _get_scopes(stats.queue)
                 if service in reports:
                     reports[service][stats.queue] = stats.ready

@@ -52,6 +52,8 @@ class Sender:
     clock: Clock
     metrics: Metrics
     check_backlog: BacklogCheck = lambda service, queue: None
+    check_subscribers: Callable[[str], Problem | None] = lambda event_topic: None
+    """Returns an error if a subscriber of an event topic is at its backlog limit."""
     memory: MemoryBudget = field(default_factory=MemoryBudget)
     usage: TopicUsage = field(default_factory=TopicUsage)
     journal: Journal = field(default_factory=Journal)

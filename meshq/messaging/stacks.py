@@ -12,7 +12,14 @@ from meshq.core.http import HttpResponse
 from meshq.messaging.calls import problems
 from meshq.messaging.calls.client import RequestReplyClient
 from meshq.messaging.durable.bodies import StoreLargeBody
-from meshq.messaging.durable.layers import ActivateSubscribers, RecordJob, publish, record_job, resend_unroutable
+from meshq.messaging.durable.layers import (
+    ActivateSubscribers,
+    RecordJob,
+    check_subscribers,
+    publish,
+    record_job,
+    resend_unroutable,
+)
 from meshq.messaging.durable.queue_lookup import RequireQueue
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.durable.submit import JobSubmitter, check_job
@@ -88,6 +95,8 @@ def build_event_stack(
     return stack(
         # First: an event for a sink activates no subscriber, and a sink cannot read the object store.
         divert_to_sinks,
+        # Above the upload and the spool, so that a rejected event is stored nowhere.
+        partial(check_subscribers, sender),
         # Above the upload, during which the subscribers can already start.
         ActivateSubscribers(sender),
         StoreLargeBody(sender) if sender.claim_check.is_enabled else None,

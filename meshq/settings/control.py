@@ -3,10 +3,13 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from meshq.core.units import parse_size
 from meshq.settings.loader import parse_flag
 from meshq.settings.model import SettingError, collect_errors
 from meshq.settings.servers import ServerSettings, load_server_settings
 
+DEFAULT_BACKLOG_BYTES = 2**30
+"""A twentieth of the chart's default disk, which leaves room for several full backlogs and for their overshoot."""
 MIN_SECRET_LENGTH = 16
 """The minimum length of a secret, in characters. An attacker with one token can brute-force a short secret offline."""
 
@@ -36,6 +39,7 @@ class ControlSettings:
     read_token: str
     """The read-only token. If empty, reading needs no token."""
     runs_schedules: bool
+    backlog_limit_bytes: int
 
 
 def load_control_settings(environment: Mapping[str, str]) -> ControlSettings:
@@ -52,7 +56,16 @@ def load_control_settings(environment: Mapping[str, str]) -> ControlSettings:
     runs_schedules = not environment.get("MESHQ_SERVICE_REGISTRY_URL")
     with collect_errors(errors, "MESHQ_SCHEDULES"):
         runs_schedules = parse_flag(environment.get("MESHQ_SCHEDULES") or runs_schedules)
+    backlog_limit_bytes = DEFAULT_BACKLOG_BYTES
+    with collect_errors(errors, "MESHQ_BACKLOG_BYTES"):
+        backlog_limit_bytes = parse_size(environment.get("MESHQ_BACKLOG_BYTES") or str(DEFAULT_BACKLOG_BYTES))
+        if not backlog_limit_bytes:
+            raise ValueError("a limit of 0 would reject all jobs: set a size such as 4GiB")
     server = load_server_settings(environment, errors)
     return ControlSettings(
-        server, secrets, read_token=environment.get("MESHQ_API_READ_TOKEN", ""), runs_schedules=runs_schedules
+        server,
+        secrets,
+        read_token=environment.get("MESHQ_API_READ_TOKEN", ""),
+        runs_schedules=runs_schedules,
+        backlog_limit_bytes=backlog_limit_bytes,
     )

@@ -43,6 +43,12 @@ NON_SIDECAR_VARIABLES = {
         "Whether `meshq control` sends the jobs of [schedules](../jobs/patterns.md#run-jobs-on-a-schedule). By default it does, unless "
         "`MESHQ_SERVICE_REGISTRY_URL` is set.",
     ),
+    "MESHQ_BACKLOG_BYTES": Variable(
+        "size",
+        "`1GiB`",
+        "The [size limit](../concepts/resilience.md#the-backlog-limit-in-bytes) for each service's queued jobs, and "
+        "separately for its queued events.",
+    ),
     "MESHQ_API_READ_TOKEN": Variable(
         "text",
         "",

@@ -352,6 +352,7 @@ class Sidecar:
         client.backlogs.on_overflow = reporter.on_overflow
         self._backlog_limiter = BacklogLimiter(sender, self._queue_depths.get, self._registry, reporter)
         sender.check_backlog = self._backlog_limiter
+        sender.check_subscribers = self._backlog_limiter.check_subscribers
 
     def _activate_dependencies(self, _: Snapshot) -> None:
         for topic in self._membership.awaited_topics:
@@ -641,6 +642,7 @@ class Sidecar:
             )
         await self._membership.open(self._tasks)
         self._tasks.start(self._backlog_limiter.watch(), "monitor queue backlogs")
+        self._tasks.start(self._backlog_limiter.watch_full_backlogs(), "monitor full backlogs")
         self._tasks.start(self._backlog_limiter.watch_overflows(), "monitor other callers' overflows")
         self._tasks.start(self._shovel.run(), "move messages from stopped versions")
         self._tasks.start(self._admission.run(), "measure the app's service time")

@@ -214,6 +214,8 @@ class EmbeddedQueue(BaseQueue):
     def stats(self, now: float) -> QueueStats:
         self.expire(now)
         oldest_arrived_at = min((item.message.arrived_at for item in self._ready_heap), default=None)
+        ready_bytes = sum(item.message.size for item in self._ready_heap)
+        in_flight_bytes = sum(message.size for message in self._in_flight_messages.values())
         return QueueStats(
             self.spec.name,
             ready=len(self._ready_heap),
@@ -224,4 +226,5 @@ class EmbeddedQueue(BaseQueue):
             out_rate=self._departure_rate.per_second(now),
             dequeued_total=float(self._dequeued_total),
             single_active_consumer=self._single_active_consumer,
+            size_bytes=ready_bytes + in_flight_bytes,
         )

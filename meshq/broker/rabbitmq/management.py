@@ -38,6 +38,7 @@ QUEUE_COLUMNS = (
     "arguments.x-single-active-consumer",
     "messages_ready",
     "messages_unacknowledged",
+    "message_bytes",
     "consumers",
     "head_message_timestamp",
     "message_stats.publish_details.rate",
@@ -142,6 +143,7 @@ def _parse_queue_stats(
             out_rate=_to_float(as_object(message_stats.get("deliver_get_details")).get("rate")),
             dequeued_total=_count_dequeued(queue) if has_dequeue_counters else None,
             single_active_consumer=single_active_consumer,
+            size_bytes=to_count(queue.get("message_bytes")),
         )
 
 

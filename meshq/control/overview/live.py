@@ -232,6 +232,7 @@ class LiveOverview:
             await self._refresh_callers()
         except UnavailableError as error:
             registry_error = str(error)
+        full_backlogs = [] if registry_error else await mesh.get_full_backlogs()
         extra_status = self._get_extra_status()
         status = mesh.get_status()
         mesh_info = {
@@ -246,6 +247,7 @@ class LiveOverview:
         stats = GoldenMetrics(snapshot, reports, mesh.clock.mesh_ms(), mesh.get_own_stats())
         rows = self._queue_reading.to_rows(include_all=False)
         overview = state.build_overview(mesh_info, snapshot, rows, stats, callers)
+        state.add_full_backlogs(overview, full_backlogs)
         mesh_info["missingData"] = problems.find_missing_data(overview)
         overview["events"] = self._pubsub_tracker.build_records(snapshot, overview, mesh.clock.mesh_ms())
         return {**overview, "problems": self._track_problems(overview)}

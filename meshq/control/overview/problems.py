@@ -370,6 +370,8 @@ def _find_service_problems(overview: Overview) -> Iterator[MeshProblem]:
             yield from _find_admission_problems(service, version, topic)
         for pause in service.get("pauses", ()):
             yield _pause_problem(name, pause, overview)
+        for kind, description in service.get("fullBacklogs", {}).items():
+            yield _full_backlog_problem(name, kind, description)
         yield from _find_slow_version(service)
         # A gateway reports errors in its configuration and its ports. An app can report its own with `PATCH /v1/self`.
         if errors := service.get("errors"):
@@ -382,6 +384,21 @@ def _find_service_problems(overview: Overview) -> Iterator[MeshProblem]:
                 service=name,
                 grace_seconds=REPORTED_ERROR_GRACE_SECONDS,
             )
+
+
+def _full_backlog_problem(service: str, kind: str, description: str) -> MeshProblem:
+    return MeshProblem(
+        name=f"backlog-full:{service}:{kind}",
+        severity=CRITICAL,
+        summary=f"New {kind} for {service} are rejected, because its backlog is full.",
+        detail=_join_sentences(
+            f"It has {description}",
+            "A rejected event reaches none of its subscribers" if kind == "events" else "",
+            "Start, resume or scale up the service, or raise the limit if the broker's disks have room",
+        ),
+        remedy="`meshq queues` shows where the messages wait.",
+        service=service,
+    )
 
 
 def _is_covered_by_pause(topic: str, pause_address: str) -> bool:

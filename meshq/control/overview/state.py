@@ -19,6 +19,7 @@ from meshq.core.registry import views
 from meshq.core.registry.instances import ServiceRecord, Snapshot
 from meshq.core.registry.request_stats import estimate_percentile
 from meshq.core.units import round_finite
+from meshq.messaging.full_backlogs import FullBacklog
 
 Records = dict[str, dict[str, Any]]
 Overview = dict[str, Records]
@@ -70,6 +71,14 @@ def build_overview(
         "calls": build_call_records(snapshot, stats, callers),
         "stats": {f"{row['topic']} {row['version'] or ''}".rstrip(): row for row in stats.build_rows()},
     }
+
+
+def add_full_backlogs(overview: Overview, backlogs: Iterable[FullBacklog]) -> None:
+    """Add `fullBacklogs` to the affected services' records. It maps `jobs` or `events` to a description."""
+    for backlog in backlogs:
+        if service := overview["services"].get(names.format_service(backlog.service)):
+            descriptions = service.setdefault("fullBacklogs", {})
+            descriptions[backlog.kind] = backlog.description
 
 
 def diff_overviews(old_overview: Overview, new_overview: Overview) -> dict[str, dict[str, dict[str, Any] | None]]:

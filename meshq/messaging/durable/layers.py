@@ -8,7 +8,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 
-from meshq.core.errors import Code, problem_error
+from meshq.core.errors import Code, ProblemError, problem_error
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import get_partition, results_routing_key
@@ -24,6 +24,13 @@ ACTIVATION_GAP_SECONDS = 10.0
 
 RecordJob = Callable[[Request, str], None]
 """Records an accepted job, given its request and the topic that it was sent to."""
+
+
+def check_subscribers(sender: Sender, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
+    """Reject an event if one of its subscribers has a full backlog. An accepted event must reach all of them."""
+    if problem := sender.check_subscribers(message.topic):
+        raise ProblemError(problem)
+    return inner(message)
 
 
 async def record_job(record: RecordJob, inner: SendDurable, message: DurableMessage) -> Acceptance:

@@ -58,7 +58,9 @@ class QueueStatsBackend(BrokerBackend):
             nonlocal last
             last = await self.get_stats(expected[0].queue)
             return (
-                last._replace(oldest_age_seconds=None, in_rate=None, out_rate=None, single_active_consumer=None)
+                last._replace(
+                    oldest_age_seconds=None, in_rate=None, out_rate=None, single_active_consumer=None, size_bytes=None
+                )
                 in expected
             )
 

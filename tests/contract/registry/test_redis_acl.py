@@ -41,6 +41,7 @@ from meshq.interfaces import (
     RequestRecord,
     StoreUnavailableError,
 )
+from meshq.messaging.full_backlogs import REPORT_SCOPE
 from meshq.registry.redis.connection import RemoteRedis
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.registry import RedisRegistry
@@ -515,7 +516,7 @@ async def test_service_reads_all_queue_depths_but_reports_only_its_own(users: Se
         assert await store.acquire_lease("depths:meshq.orders.v1", "orders-1", 600)
         await orders.put_queue_depths("orders.v1", {"meshq.orders.v1.work": 7}, 600)
 
-        for scope in ("orders.v1", "orders", "lost"):
+        for scope in ("orders.v1", "orders", "lost", REPORT_SCOPE):
             with pytest.raises(RegistryUnavailableError):
                 await evil.put_queue_depths(scope, {}, 600)
         assert await evil.get_queue_depths("orders.v1") == {"meshq.orders.v1.work": 7}

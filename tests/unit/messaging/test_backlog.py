@@ -1,10 +1,11 @@
-"""The backlog limit: calls to a queue that is known to be too long get 429."""
+"""The backlog limit: messages for a queue that is known to be too long or too large get 429."""
 
 import asyncio
 from collections.abc import Sequence
 
 import pytest
 
+from meshq.control.checks import check_mesh
 from meshq.core.protocol.topology import get_partition
 from meshq.interfaces import BrokerUnavailableError, QueueStats
 from meshq.messaging import backlog_limiter
@@ -14,6 +15,8 @@ pytestmark = pytest.mark.slow
 
 ASYNC = {"Meshq-Async": "1"}
 WORK = "meshq.orders.v1.work"
+LARGE_BODY = bytes(60_000)
+"""Two of these fill a backlog after `limit_backlog_bytes`."""
 
 
 async def start_pods(harness: Harness) -> tuple[Pod, Pod]:
@@ -143,3 +146,62 @@ async def test_control_api_reports_the_backlog_of_a_stopped_service_if_callers_m
     await asyncio.sleep(2.1)
 
     assert (await checkout.call("orders", headers=ASYNC)).error == "overloaded"
+
+
+async def limit_backlog_bytes(harness: Harness) -> None:
+    harness.restricts_stats = True
+    harness.control_options["backlog_limit_bytes"] = 100_000
+    await harness.control_port()
+
+
+async def test_stopped_service_with_a_full_backlog_gets_no_new_jobs_but_keeps_accepted_ones(harness: Harness) -> None:
+    await limit_backlog_bytes(harness)
+    orders, checkout = await start_pods(harness)
+    await harness.start("billing")
+    await orders.terminate()
+    await checkout.send("orders", body=LARGE_BODY)
+    await checkout.send("orders", body=LARGE_BODY, headers={"Meshq-Key": "a"})
+    await checkout.send("orders", headers={"Meshq-Delay": "15s"})
+    await asyncio.sleep(11)
+    await checkout.send("billing")  # makes the idle sidecar read the report
+    await asyncio.sleep(15)  # longer than an unused queue is tracked
+
+    for headers in ({}, {"Meshq-Key": "b"}, {"Meshq-Delay": "1h"}):
+        response = await checkout.call("orders", headers=ASYNC | headers)
+        assert (response.status, response.error) == (429, "overloaded")
+        assert "orders has 0.1 MiB of queued jobs" in response.json()["detail"]
+    await checkout.send("billing")
+    findings = check_mesh((await harness.control("GET /v1/overview")).json()["overview"])
+    assert "New jobs for orders are rejected, because its backlog is full" in [each.message for each in findings]
+
+    orders = harness.create("orders", MESHQ_ORDERED="1")
+    orders.app.respond_with(200)
+    await orders.app.start()
+    await orders.start()
+    await asyncio.sleep(15)
+    assert len(orders.app.requests) == 3
+    await checkout.send("orders")
+
+
+async def test_event_for_a_subscriber_with_a_full_backlog_is_rejected_for_all_subscribers(harness: Harness) -> None:
+    await limit_backlog_bytes(harness)
+    audit = await harness.start("audit", MESHQ_SUBSCRIBE="paid:payments.*=/paid,sent:parcels.sent=/sent")
+    mail = await harness.start("mail", MESHQ_SUBSCRIBE="paid:payments.settled=/paid")
+    mail.app.respond_with(200)
+    await audit.terminate()
+    for _ in range(2):
+        await mail.publish("payments.settled", body=LARGE_BODY)
+    await asyncio.sleep(11)
+    shop = await harness.start_client("shop")
+
+    response = await shop.publish("payments.settled")
+
+    assert (response.status, response.error) == (429, "overloaded")
+    assert "the subscriber audit has 0.1 MiB of queued events" in response.json()["detail"]
+    assert (await shop.publish("parcels.sent")).status == 202
+    await shop.send("audit")
+    assert len(mail.app.requests) == 2
+
+    harness.faults.outage("registry", shop)
+    await asyncio.sleep(3)
+    assert (await shop.publish("payments.settled")).status == 202, "a backlog of unknown size rejects nothing"

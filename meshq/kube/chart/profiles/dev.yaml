@@ -9,7 +9,7 @@ webhook:
 gateway: {replicas: 1}
 rabbitmq:
   replicas: 1
-  storage: 4Gi # RabbitMQ blocks publishers when less than 2 GB is free
+  storage: 6Gi # room for one service's full backlogs (2 GiB), and the 2 GB that RabbitMQ keeps free
   resources: {requests: {cpu: 100m, memory: 512Mi}}
 redis:
   storage: 1Gi

@@ -46,7 +46,7 @@ async def test_queue_stats_report_exact_counts_rates_and_oldest_message_age() ->
     async with open_hub() as (hub, clock):
         broker = await connect_client(hub)
         assert await broker.stats([NAME]) == [
-            QueueStats(NAME, 0, 0, 0, dequeued_total=0.0, single_active_consumer=False)
+            QueueStats(NAME, 0, 0, 0, dequeued_total=0.0, single_active_consumer=False, size_bytes=0)
         ]
         clock.advance(1.0)
         for n in range(10):
@@ -58,9 +58,9 @@ async def test_queue_stats_report_exact_counts_rates_and_oldest_message_age() ->
             delivery.ack()
         await inbox.wait_for_count(6)
         clock.advance(1.0)
-        assert await broker.stats([NAME]) == [QueueStats(NAME, 4, 4, 1, 2.0, 10 / 2, 2 / 2, 2.0, False)]
+        assert await broker.stats([NAME]) == [QueueStats(NAME, 4, 4, 1, 2.0, 10 / 2, 2 / 2, 2.0, False, 8 * 512)]
         clock.advance(10.0)
-        assert await broker.stats([NAME]) == [QueueStats(NAME, 4, 4, 1, 12.0, 0.0, 0.0, 2.0, False)]
+        assert await broker.stats([NAME]) == [QueueStats(NAME, 4, 4, 1, 12.0, 0.0, 0.0, 2.0, False, 8 * 512)]
 
 
 async def test_messages_are_distributed_round_robin() -> None:

@@ -84,6 +84,7 @@ def test_queue_stats_are_parsed_and_missing_values_are_none() -> None:
                 "name": "meshq.orders.v1.call",
                 "messages_ready": 3,
                 "messages_unacknowledged": 2,
+                "message_bytes": 900,
                 "consumers": 1,
                 "head_message_timestamp": NOW_MS // 1000 - 7,
                 "message_stats": {"publish_details": {"rate": 1.5}, "deliver_get_details": {"rate": 0.0}},
@@ -93,7 +94,7 @@ def test_queue_stats_are_parsed_and_missing_values_are_none() -> None:
         ]
     )
     assert found == [
-        QueueStats("meshq.orders.v1.call", 3, 2, 1, 7.0, 1.5, 0.0),
+        QueueStats("meshq.orders.v1.call", 3, 2, 1, 7.0, 1.5, 0.0, size_bytes=900),
         QueueStats("meshq.orders.v1.dead", 0),
         QueueStats("meshq.orders.v1.work"),
     ]
