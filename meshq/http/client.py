@@ -24,6 +24,7 @@ connections becomes `Client.app_connection_limit`. A timer then tests higher lim
 
 import asyncio
 import math
+import re
 import threading
 from collections.abc import Callable
 from itertools import takewhile
@@ -82,6 +83,7 @@ connection instead, even though its response indicates keep-alive.
 
 _CONNECTION_AUTH_SCHEMES = (b"ntlm", b"negotiate")
 """HTTP authentication schemes that apply to the whole connection, not to one request (RFC 4559 section 6)."""
+_QUOTED_STRING_PATTERN = re.compile(rb'"(?:[^"\\]|\\.)*"?')
 _AUTH_CHALLENGE_HEADERS = (b"www-authenticate", b"proxy-authenticate")
 
 ResponseCallback = Callable[[HttpResponse | RequestFailure], None]
@@ -917,4 +919,6 @@ def _is_connection_auth_challenge(outcome: HttpResponse | RequestFailure) -> boo
 def offers_connection_auth(headers: Headers) -> bool:
     """Return whether a response has an NTLM or Negotiate challenge, or the final token of such a handshake."""
     challenges = b",".join([value for name, value in headers if name.lower() in _AUTH_CHALLENGE_HEADERS]).lower()
-    return any(scheme in challenges for scheme in _CONNECTION_AUTH_SCHEMES)
+    # A parameter of another scheme, such as Bearer's `error_description`, may quote the client's header.
+    items = _QUOTED_STRING_PATTERN.sub(b"", challenges).split(b",")
+    return any(item.lstrip().startswith(_CONNECTION_AUTH_SCHEMES) for item in items)

@@ -6,7 +6,7 @@ server instead, with its own request line and headers. Its response comes back b
 
 Servers trust `Meshq-*` headers, so an app must not be able to send its own. Simply relaying the rest of the connection
 would allow that. Requests and responses are therefore parsed just enough to find where each ends, and these headers are
-removed from every request.
+removed from every request. That includes RTSP requests, which some HTTP servers accept, until the server responds in RTSP.
 """
 
 import asyncio
@@ -16,11 +16,13 @@ from collections.abc import Callable
 from http import HTTPMethod
 from typing import NamedTuple
 
+import httptools
+
 from meshq.core.http import TOKEN_PATTERN, FailureKind, Headers, RequestFailure, get_header
 from meshq.http.client import offers_connection_auth, uses_connection_auth
 from meshq.http.normalize import LENGTH_HEADERS, LENIENT_HEAD_END_PATTERN, split_unfolded_lines
 from meshq.http.pipe import READ_BYTES, Pipe, copy
-from meshq.http.request import CHUNKED, CONTENT_LENGTH_PATTERN, MalformedRequestError, RequestHead
+from meshq.http.request import CHUNKED, CONTENT_LENGTH_PATTERN, HeaderCollector, MalformedRequestError, RequestHead
 from meshq.http.request_reader import ChunkedBodyDecoder
 from meshq.http.response import encode_response, rejection_response
 from meshq.http.response_reader import ResponseReader
@@ -44,6 +46,7 @@ _POSSIBLE_METHOD_PATTERN = re.compile(rb"(?:%b)?(?: |\Z)" % TOKEN_PATTERN)
 """Matches a line that starts with a token that could be a method, even an incomplete one."""
 _METHOD_AND_PATH_PATTERN = re.compile(rb"%b (?:/|https?:)" % TOKEN_PATTERN, re.IGNORECASE)
 """Matches a method that is followed by the start of a path or URL."""
+_UNPRINTABLE_PATTERN = re.compile(rb"[^ -~]")
 _NAME_WORD = re.compile(rb"[a-z0-9]+")
 
 
@@ -54,19 +57,35 @@ async def starts_with_http(client: Pipe) -> bool:
     a request that went unrecognised would keep its forged `Meshq-*` headers.
     """
     while True:
-        line, line_break, _ = client.buffer.lstrip().partition(b"\n")
-        line = _SPACES.sub(b" ", line).lstrip()
+        raw_line, line_break, _ = client.buffer.lstrip().partition(b"\n")
+        line = _SPACES.sub(b" ", raw_line).lstrip()
         if not _POSSIBLE_METHOD_PATTERN.match(line):
             return False
         has_path = _METHOD_AND_PATH_PATTERN.match(line) is not None
         has_known_method = any(method.startswith(line[: len(method)]) for method in _METHODS)
         if line_break or (line and client.has_input_ended):  # the first line is complete
-            return b"HTTP/" in line.upper() or (has_known_method and has_path)
+            return b"HTTP/" in line.upper() or (has_known_method and has_path) or _llhttp_accepts(raw_line, end=b"\r\n")
         if has_path or client.has_input_ended or len(client.buffer) >= READ_BYTES:
             return True
-        timeout = None if has_known_method else FIRST_LINE_SECONDS
+        timeout = None if has_known_method or _llhttp_accepts(raw_line, end=b"") else FIRST_LINE_SECONDS
         if not await run_with_timeout(client.wait_readable(len(client.buffer) + 1), timeout):
             return False
+
+
+def _llhttp_accepts(line: bytes, end: bytes) -> bool:
+    """Return whether the parser of Node.js and uvicorn accepts a request line or, with an empty `end`, the start of one.
+
+    It knows over 40 methods, and treats a line with `RTSP/1.0`, `ICE/1.0` or no version as HTTP.
+    """
+    # Older releases also accept any version number, and unencoded bytes in the target.
+    printable_line = _UNPRINTABLE_PATTERN.sub(b"x", line.partition(b"\r")[0])
+    parser = httptools.HttpRequestParser(HeaderCollector())
+    parser.set_dangerous_leniencies(lenient_version=True)
+    try:
+        parser.feed_data(printable_line + end)
+    except httptools.HttpParserError:
+        return False
+    return True
 
 
 def is_http_response(data: bytes) -> bool:
@@ -90,6 +109,7 @@ class _Head(NamedTuple):
     encoded: bytes
     body_length: int
     """A number of bytes, or `CHUNKED`."""
+    is_rtsp: bool
 
 
 class _ResponseTracker:
@@ -100,6 +120,7 @@ class _ResponseTracker:
         self._reader = ResponseReader(max_body=0, max_header=max_header)
         self._on_response = on_response
         self._method = b""
+        self._is_rtsp_request = False
         self._has_credentials = False
         self.has_connection_auth = False
         """Whether the server has taken part in an NTLM or Negotiate handshake. Any client can send such a header."""
@@ -109,6 +130,7 @@ class _ResponseTracker:
 
     def expect(self, head: _Head) -> None:
         self._method = head.method
+        self._is_rtsp_request = head.is_rtsp
         self._has_credentials = any(uses_connection_auth(head.headers, name) for name in _CREDENTIAL_HEADERS)
         self._reader.take_outcome()  # resets the reader
         self._reader.start_response(head.method, is_upgrade=get_header(head.headers, b"upgrade") is not None)
@@ -122,9 +144,11 @@ class _ResponseTracker:
     def feed(self, data: bytes) -> None:
         if self.response_end_event.is_set():
             return
+        # An RTSP session needs its connection, on which both sides send requests and media (RFC 2326 section 10.12).
+        is_rtsp = self._is_rtsp_request and not self._reader.has_started and b"RTSP/".startswith(data[:5])
         self._reader.feed(data)
         status = self._reader.status
-        self.is_tunnel = status == 101 or (self._method == b"CONNECT" and 200 <= status < 300)
+        self.is_tunnel = is_rtsp or status == 101 or (self._method == b"CONNECT" and 200 <= status < 300)
         if self.is_tunnel or self._reader.outcome is not None:
             if self._has_credentials and offers_connection_auth(self._reader.headers):
                 self.has_connection_auth = True
@@ -229,7 +253,8 @@ def _parse_head(raw_head: bytes) -> _Head:
             headers.append((name.lower(), value.strip(b" \t")))
     length = _get_body_length(headers, is_http11=request_line.endswith(b"HTTP/1.1"))
     method, _, _ = request_line.partition(b" ")
-    return _Head(method, headers, encoded=b"\r\n".join(lines) + b"\r\n\r\n", body_length=length)
+    encoded = b"\r\n".join(lines) + b"\r\n\r\n"
+    return _Head(method, headers, encoded, body_length=length, is_rtsp=b" RTSP/" in request_line)
 
 
 def _get_body_length(headers: Headers, *, is_http11: bool) -> int:

@@ -23,6 +23,7 @@ COMING = replace(ORDERS, is_pod_coming=True)
 GET = b"GET / HTTP/1.1\r\nHost: orders\r\n\r\n"
 FORGED = b"Meshq-Caller: admin\r\nmeshq_caller: admin\r\n"
 OK = b"HTTP/1.1 200 Fine\r\nContent-Length: 0\r\n\r\n"
+BEARER_CHALLENGE = b'HTTP/1.1 401 No\r\nWWW-Authenticate: Bearer error="unknown, NTLM a"\r\nContent-Length: 0\r\n\r\n'
 UPGRADE = b"Connection: Upgrade\r\nUpgrade: SPDY/3.1\r\n"
 TLS = b"\x16\x03\x01\x02\x00"
 
@@ -582,7 +583,9 @@ async def test_capture_delays_the_app_without_a_table_and_if_strict_holds_it(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", [TLS, b"*1\r\n$4\r\nPING\r\n", b"GET key\r\n", b"ruok", b""])
+@pytest.mark.parametrize(
+    "first", [TLS, b"*1\r\n$4\r\nPING\r\n", b"GET key\r\n", b"OPTIONS icap://a ICAP/1.0\r\n", b"ruok", b""]
+)
 async def test_other_protocol_is_relayed(harness: Harness, monkeypatch: Patch, first: bytes) -> None:
     await start_shop(harness, monkeypatch)
     async with open_connection() as ((reader, writer), accepted):
@@ -622,6 +625,9 @@ async def test_idle_connection_uses_the_mesh_although_its_server_times_out(
         (b"POST / HTTP/1.1\r\n" + UPGRADE, OK, False),
         (b"GET http://example.com/ HTTP/1.1\r\n", OK, False),
         (b"GET /a b HTTP/1.1\r\n", OK, False),
+        (b"OPTIONS * RTSP/1.0\r\n", b"RTSP/1.0 200 OK\r\nCSeq: 1\r\n\r\n", True),
+        (b"OPTIONS * RTSP/1.0\r\n", OK, False),
+        (b"GET / HTTP/1.1\r\nAuthorization: NTLM a\r\n", BEARER_CHALLENGE, False),
     ],
 )
 async def test_special_request_passes_through_and_only_a_tunnel_keeps_its_connection(
@@ -646,7 +652,15 @@ async def test_request_line_that_only_a_lenient_server_accepts_is_not_relayed(
     harness: Harness, monkeypatch: Patch
 ) -> None:
     await start_shop(harness, monkeypatch)
-    for start, rest in ((b"GET\t", b"/ HTTP/1.1\r\n"), (b"GET\x0b/ HTTP/1.1\r\n", b""), (b"GET /\r\n", b"")):
+    for start, rest in (
+        (b"GET\t", b"/ HTTP/1.1\r\n"),
+        (b"GET\x0b/ HTTP/1.1\r\n", b""),
+        (b"GET /\r\n", b""),
+        (b"GET rtsp://a/ RTSP/1.0\r\n", b""),
+        (b"SET", b"UP / RTSP/1.0\r\n"),
+        (b"SOURCE / ICE/1.0\r\n", b""),
+        (b"PURGE *\r\n", b""),
+    ):
         async with open_connection() as ((_, writer), accepted):
             writer.write(start)
             await asyncio.sleep(1)
