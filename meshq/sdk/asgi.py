@@ -41,6 +41,8 @@ THREAD_POLL_SECONDS = 0.1
 """How often to check whether a streaming handler whose caller has disconnected has left its thread."""
 MAX_COLLECTION_SHARE = 0.01
 """The share of its time that the event loop may spend in `GeneratorCollector`."""
+_CLIENT_HOST = "192.0.0.8"
+"""The IPv4 dummy address (RFC 7600). The caller's address is unknown, and apps grant privileges to loopback."""
 _STOPPED_FAILURE = RequestFailure(FailureKind.CONNECTION_BROKEN, "the handler stopped without a response")
 _RESPONSE_NOT_STARTED = 0
 _STATUSES_WITHOUT_BODY = (204, 304)
@@ -129,7 +131,7 @@ def build_scope(request: HttpRequest, lifespan_state: dict[str, Any]) -> Scope:
         "raw_path": path,
         "query_string": query,
         "headers": headers,
-        "client": ("127.0.0.1", 0),
+        "client": (_CLIENT_HOST, 0),
         "server": ("127.0.0.1", 80),
         "state": lifespan_state.copy(),
         LINK_SCOPE_KEY: True,

@@ -317,7 +317,7 @@ class Service(FastAPI):
             await super().__call__(scope, receive, send)
         elif LINK_SCOPE_KEY in scope or self._authenticate(scope):
             # This decides whether the error response to a job or event may contain a traceback. With a token, only the
-            # sidecar can send those. A request on the link has a loopback address in its scope.
+            # sidecar can send those. A request on the link has a loopback server address in its scope.
             is_from_sidecar = bool(self._app_token) or _is_from_own_host(scope)
             app = partial(call_in_context, self._dispatch, self.mesh, is_from_sidecar=is_from_sidecar)
             if LINK_SCOPE_KEY not in scope and get_header(scope["headers"], b"meshq-durable") is not None:
@@ -490,7 +490,10 @@ async def _handle_unexpected_exception(request: Request, error: Exception) -> Re
 
 
 def _is_from_own_host(scope: Scope) -> bool:
-    """Return whether a request has arrived over loopback, or from the pod's own IP, as those of its sidecar do."""
+    """Return whether a request has arrived over loopback, or from the pod's own IP.
+
+    The address that the capture rules give the sidecar does not count, because another host may have it too.
+    """
     server_host, *_ = scope.get("server") or [""]
     if server_host in ("127.0.0.1", "::1"):
         return True

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
 
 from meshq.core.grpc import GRPC, HEALTH_PATH
@@ -67,8 +67,8 @@ class LocalApp:
         """Where captured calls go. Apps grant privileges to loopback, which another pod must not get."""
         self._default_hosts = (*settings.pod_ips, LOCALHOST) if settings.app_loopback else self._pod_hosts
         """Where explicit calls, jobs, events and probes go."""
-        self._may_be_loopback_only = self._default_hosts != self._pod_hosts
-        """Whether the app may listen only on loopback. It becomes False once a probe reaches the app at a pod IP."""
+        self._ports_on_pod_hosts: set[int] = set()
+        """The ports on which one of `_pod_hosts` has ever accepted a connection."""
         self._create_pod_connector = create_pod_connector
         """Connects from an address other than the pod's, which apps also trust. None without the capture rules."""
         self._is_link_only = settings.app_port is None
@@ -81,6 +81,7 @@ class LocalApp:
             self._app_port_client = self._get_http1_client(_Listener(self._default_hosts, settings.app_port))
         self._grpc_port = settings.app_grpc_port or settings.app_port
         self._probes_grpc = settings.app_health.partition("?")[0] == HEALTH_PATH
+        self._probed_port = self._grpc_port if self._probes_grpc else settings.app_port
         self.links = LinkPool(
             self._app_port_client, settings.max_body, self._on_links_changed, memory, settings.max_stream_body
         )
@@ -91,6 +92,10 @@ class LocalApp:
     def is_reachable_only_through_mesh(self) -> bool:
         """Whether the kubelet cannot probe the app, because that has only links or listens only on loopback."""
         return self._is_link_only or self._may_be_loopback_only
+
+    @property
+    def _may_be_loopback_only(self) -> bool:
+        return self._default_hosts != self._pod_hosts and self._probed_port not in self._ports_on_pod_hosts
 
     def list_ports(self) -> set[int]:
         """Return the ports to which the sidecar delivers calls."""
@@ -137,8 +142,7 @@ class LocalApp:
         Only the probed port decides about health. Another may never open, and its calls must not stop all others.
         """
         hosts, port = self._find_listener(request)
-        probed_port = self._grpc_port if self._probes_grpc else self._settings.app_port
-        is_probed_port = probed_port is None or probed_port == port
+        is_probed_port = self._probed_port in (None, port)
         is_probed_host = hosts == self._default_hosts or not self._may_be_loopback_only
         if is_probed_port and is_probed_host:
             self.health.on_connection_refused()
@@ -173,14 +177,27 @@ class LocalApp:
         port = self._grpc_port if request.protocol == GRPC else self._settings.app_port
         return _Listener(self._default_hosts, port or _NO_PORT)
 
-    def _create_connector(self, listener: _Listener) -> Connect:
-        connectors: list[Connect] = []
-        for host in listener.hosts:
-            if self._create_pod_connector is not None and host != LOCALHOST:
-                connectors.append(self._create_pod_connector((host, listener.port)))
-            else:
-                connectors.append(HttpAddress(host, listener.port).connect)
-        return partial(connect_to_first, connectors)
+    async def _connect(
+        self, listener: _Listener, protocol_factory: Callable[[], asyncio.BaseProtocol]
+    ) -> tuple[asyncio.Transport, Any]:
+        """Connect to the app, and use loopback only for a port that has never been open at a pod IP.
+
+        Otherwise, a full accept queue or a restart would put a loopback connection into the pool for remote calls.
+        """
+        connectors = [self._create_connector(host, listener.port) for host in self._pod_hosts]
+        try:
+            connection = await connect_to_first(connectors, protocol_factory)
+        except OSError:
+            if listener.hosts == self._pod_hosts or listener.port in self._ports_on_pod_hosts:
+                raise
+            return await HttpAddress(LOCALHOST, listener.port).connect(protocol_factory)
+        self._ports_on_pod_hosts.add(listener.port)
+        return connection
+
+    def _create_connector(self, host: str, port: int) -> Connect:
+        if self._create_pod_connector is None:
+            return HttpAddress(host, port).connect
+        return self._create_pod_connector((host, port))
 
     def _get_http1_client(self, listener: _Listener) -> Client:
         if listener not in self._http1_clients:
@@ -194,7 +211,7 @@ class LocalApp:
                 sibling=self._app_port_client,
                 awaits_cancelled=True,
                 memory=self._admission.call_memory.share,
-                connect=self._create_connector(listener),
+                connect=partial(self._connect, listener),
             )
             client.on_limit_change = self._report_connection_limit
             self._http1_clients[listener] = client
@@ -207,7 +224,7 @@ class LocalApp:
                 listener.port,
                 max_response=self._settings.max_body,
                 max_header=self._settings.max_header,
-                connect=self._create_connector(listener),
+                connect=partial(self._connect, listener),
             )
         return self._http2_clients[listener]
 
@@ -284,12 +301,8 @@ class LocalApp:
                 token=settings.app_token,
                 sibling=self._app_port_client,
                 extra_headers=settings.app_health_headers,
-                connect=self._create_connector(_Listener(self._default_hosts, port)),
+                connect=partial(self._connect, _Listener(self._default_hosts, port)),
             )
-        if self._may_be_loopback_only:
-            connect = self._create_connector(_Listener(self._pod_hosts, port))
-            pod_result = await probe(port, path="", timeout=timeout, connect=connect)
-            self._may_be_loopback_only = not pod_result.healthy
         if result.status == HTTPStatus.TOO_MANY_REQUESTS:
             return HealthCheckResult(overloaded=True)
         is_unreachable = result.detail and result.status is None

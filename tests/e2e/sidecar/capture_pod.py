@@ -64,13 +64,19 @@ for port in (6060, 7070, 8080, 9090):
 """
 
 
+class DualStackServer(HTTPServer):
+    address_family = socket.AF_INET6
+
+
 class App(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        self.send_response(403 if self.client_address[0] in (POD_IP, "127.0.0.1") else 200)
+        self.send_response(
+            403 if self.client_address[0].removeprefix("::ffff:") in (*POD_IPS, "127.0.0.1", "::1") else 200
+        )
         self.end_headers()
 
 
-def get(url: str) -> str:
+def get(url: str | urllib.request.Request) -> str:
     try:
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=10) as response:
             return "mesh" if "Meshq-Served-By" in response.headers else "direct"
@@ -148,14 +154,14 @@ def main(folder: Path) -> None:
     with ExitStack() as stack:
         enter = start_cluster_network(stack)
         subprocess.run(["nft", "-f", ROOT / "sidecar/capture.nft"], check=True)
-        threading.Thread(target=HTTPServer(("0.0.0.0", 8080), App).serve_forever, daemon=True).start()
+        threading.Thread(target=DualStackServer(("::", 8080), App).serve_forever, daemon=True).start()
         settings = {
             "MESHQ_APP_PORT": "8080",
             "MESHQ_PORT": "3700",
             "MESHQ_ADMIN_PORT": "3701",
             "MESHQ_DNS_PORT": "3702",
         }
-        settings["MESHQ_POD_IPS"] = POD_IP
+        settings["MESHQ_POD_IPS"] = f"fd00:96::1,{POD_IP}"
         settings["MESHQ_CAPTURE"] = "disabled"  # so that it does not listen for direct connections
         command = embedded_mesh.command(
             {"MESHQ_SERVICE": "app", "MESHQ_NAMESPACE": "shop"},
@@ -168,6 +174,7 @@ def main(folder: Path) -> None:
         sidecars.start()
         stack.callback(sidecars.stop)
         results["running"] = wait_for_route("mesh")
+        results["explicit"] = get(urllib.request.Request("http://127.0.0.1:3600/", headers={"Host": "orders.mesh"}))
         results["own port"] = get("http://127.0.0.1:3603/")
         results["direct traffic"] = detect_uncounted_traffic(enter)
         provoke_reset(enter)

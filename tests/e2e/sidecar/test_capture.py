@@ -39,6 +39,7 @@ def test_only_the_services_port_is_captured_and_only_while_the_sidecar_runs(tmp_
         "before": expect("direct"),
         "sources": [[source, False, True] for source in ("10.96.0.0", "10.97.0.255", "fd00:96::8001")],
         "running": expect("mesh"),
+        "explicit": "mesh",
         "own port": "misdirected",
         "direct traffic": [False, False, False, False, True],
         "after a remote reset": "mesh",

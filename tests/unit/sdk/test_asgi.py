@@ -33,6 +33,7 @@ async def test_request_and_chunked_response_pass_through_an_app_without_lifespan
     assert (scope["raw_path"], message["body"]) == (b"/gr%C3%BCn/a%2Fb", b"\xff")
     assert dict(scope["headers"])[b"content-length"] == b"1"
     assert b"host" in dict(scope["headers"])
+    assert scope["client"] == ("192.0.0.8", 0), "a remote call must not look local"
     assert reply.body == b"abcd"
     assert reply.headers["set-cookie"].startswith("a=1")
     assert (head.body, head.headers["content-length"]) == (None, "4")

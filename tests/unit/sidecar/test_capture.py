@@ -284,6 +284,20 @@ async def test_app_loopback_applies_only_to_explicit_calls(harness: Harness, mon
     assert [(await shop.call()).status, (await shop.web.call("orders")).status] == [502, 200]
 
 
+async def test_port_that_was_open_at_the_pod_ip_never_falls_back_to_loopback(harness: Harness) -> None:
+    pod = harness.create("orders", MESHQ_POD_IPS="10.244.0.2", MESHQ_APP_LOOPBACK="1")
+    await pod.app.start("10.244.0.2")
+    await pod.start()
+    await harness.until(pod.is_ready)
+
+    pod.app.stop()
+    await pod.app.start("127.0.0.1")
+    await pod.send("orders")
+    await asyncio.sleep(3)
+
+    assert pod.app.requests == []
+
+
 @pytest.mark.slow
 async def test_pod_ports_resolve_a_named_target_port_for_each_pod(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
