@@ -137,8 +137,8 @@ class ControlApiClient:
         self.api_name = api_name
         self.token = token
         self.missing_token_hint = ""
-        """Why this client has no token. It is added to the error message of a 403 response."""
-        if os.environ.get("MESHQ_API_TOKEN"):
+        """Why this client has no operator token, if known. It is added to the error message of a 403 response."""
+        if not token and os.environ.get("MESHQ_API_TOKEN"):
             self.missing_token_hint = "MESHQ_API_TOKEN is sent only to a URL given in --control or MESHQ_CONTROL_URL"
 
     def request(self, request: HttpRequest, timeout: float) -> HttpResponse:
@@ -207,10 +207,10 @@ class ControlApiClient:
         return result
 
     def _check_token(self, result: HttpResponse) -> None:
-        """Raise `ApiError` with a hint if the control API denied a request because this client has no token."""
+        """Raise `ApiError` with a hint if the control API denied a request for lack of the operator token."""
         # Only the control API's own 403 mentions the header; that of a called app is returned unchanged.
         is_token_required = result.status == 403 and b"Meshq-Token" in result.body
-        if is_token_required and not self.token and self.missing_token_hint:
+        if is_token_required and self.missing_token_hint:
             try:
                 check_response(result, self.api_name)
             except ApiError as error:

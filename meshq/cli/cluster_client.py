@@ -28,7 +28,7 @@ class ClusterClient(ControlApiClient):
     """A `MeshClient` for the control API in the cluster of a kubeconfig context. It is thread-safe.
 
     The operator token is read from the Secret that the control API's pod references. Without permission to read that
-    Secret, the client is read-only.
+    Secret, the client is read-only, and uses the read token if the pod has one.
 
     Args:
         context: The name of the context.
@@ -169,11 +169,21 @@ class ClusterClient(ControlApiClient):
         raise KubectlError(f"no pod is ready: see `kubectl -n {self.namespace} describe pods -l {POD_SELECTOR}`")
 
     def _read_token(self, pod: Pod) -> None:
-        """Set `token` from the pod's MESHQ_API_TOKEN, and `missing_token_hint` for the case that it is empty."""
+        """Set `token` to the pod's operator token. If that is unavailable, use its read token, and say why in the hint."""
+        token, reason = self._read_variable(pod, "MESHQ_API_TOKEN")
+        hint = ""
+        if not token:
+            token, _ = self._read_variable(pod, "MESHQ_API_READ_TOKEN")
+            hint = f"access is at most read-only, because {reason}"
+        self.token = token
+        self.missing_token_hint = hint
+
+    def _read_variable(self, pod: Pod, variable_name: str) -> tuple[str, str]:
+        """Return a token from the pod's environment, and the reason to report if it is empty."""
         variables = {item["name"]: item for container in pod["spec"]["containers"] for item in container.get("env", ())}
-        variable = variables.get("MESHQ_API_TOKEN", {})
+        variable = variables.get(variable_name, {})
         token = variable.get("value", "")
-        hint = "the pod's environment has no MESHQ_API_TOKEN"
+        hint = f"the pod's environment has no {variable_name}"
         if reference := variable.get("valueFrom", {}).get("secretKeyRef"):
             name = reference["name"]
             key = reference["key"]
@@ -185,9 +195,8 @@ class ClusterClient(ControlApiClient):
             except KubectlError as error:
                 if not error.is_forbidden:
                     raise
-                hint = f"you lack permission to get Secret {self.namespace}/{name}, which holds the operator token"
-        self.token = token
-        self.missing_token_hint = f"access is read-only, because {hint}"
+                hint = f"you lack permission to get Secret {self.namespace}/{name}, which holds {variable_name}"
+        return token, hint
 
 
 def _is_serving(pod: Pod) -> bool:

@@ -45,6 +45,8 @@ GENERATORS: dict[str, Callable[[str], dict[str, str]]] = {
     "meshq-tokens": lambda _: {
         key: secrets.token_hex(SECRET_BYTES) for key in ("MESHQ_API_TOKEN", "MESHQ_CONTROL_SECRET")
     },
+    # A Secret of its own, so that RBAC can grant it without the operator token.
+    "meshq-read-token": lambda _: {"MESHQ_API_READ_TOKEN": secrets.token_hex(SECRET_BYTES)},
     "meshq-rabbitmq": lambda _: _generate_rabbitmq_values(),
     "meshq-redis": lambda _: {"password": secrets.token_hex(SECRET_BYTES)},
 }

@@ -45,7 +45,7 @@ def dashboard(
 
         try:
             if isinstance(client, ControlApiClient):
-                if not client.token and client.missing_token_hint:
+                if client.missing_token_hint:
                     typer.echo(f"meshq: {client.missing_token_hint}", err=True)
                 with DashboardProxy(port, client, session_key) as proxy:
                     announce(proxy.server_address[1])

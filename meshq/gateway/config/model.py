@@ -94,7 +94,7 @@ class KubernetesSettings(StrictModel):
     service: Annotated[Text, matching_pattern("[a-z0-9-]+/[a-z0-9-]+", "the gateway's Service as namespace/name")]
     """The Kubernetes Service that exposes the gateway, as `namespace/name`."""
     secret_namespaces: tuple[Annotated[Text, matching_pattern("[a-z0-9-]+", "a namespace")], ...] = ()
-    """The namespaces whose Secrets the gateway reads, for certificates and policies. Default: that of `service`."""
+    """The namespaces whose Secrets the gateway reads, for certificates and policies. Default: none."""
     service_per_gateway: bool = False
     """Whether to create a separate Kubernetes Service, with its own address, for each Gateway object."""
     proxy_protocol: bool = False

@@ -203,11 +203,10 @@ class KubernetesController:
     def _update_secret_caches(self) -> None:
         settings = self._base_config.config.kubernetes
         assert settings is not None
-        own_namespace = settings.service.partition("/")[0]
         self._secret_caches = {
             (kind, namespace): self._secret_caches.get((kind, namespace)) or self._create_cache(kind, namespace)
             for kind in SECRET_TYPES
-            for namespace in settings.secret_namespaces or [own_namespace]
+            for namespace in settings.secret_namespaces
         }
 
     def _watch_secrets(self) -> None:

@@ -58,6 +58,9 @@ sidecarResources: {requests: {cpu: 50m, memory: 64Mi}, limits: {memory: 256Mi}}
 control:
   # The number of replicas. With two, one stays up while a node is drained.
   replicas: 2
+  # Require the operator token or the read token for reads too. The read token is MESHQ_API_READ_TOKEN in the generated
+  # Secret meshq-read-token, or in `secret`, which must then have that key.
+  requireReadToken: false
   # Additional environment variables: `[{name: MESHQ_LOG_LEVEL, value: debug}]`.
   env: []
   # The container's resources. There is no CPU limit, because throttling would delay responses.
@@ -153,8 +156,8 @@ gateway:
   # Read listeners and routes from Gateway, HTTPRoute and Ingress objects. `config` then contains only the other keys,
   # or is empty. This grants the gateway permission to read all pod specs, and the Secrets in `secretNamespaces`.
   kubernetes: false
-  # The namespaces in which the gateway may read Secrets, for certificates and GatewayPolicies. They must exist. If this
-  # is empty, it may read those in meshq's own namespace, which include the mesh's credentials, so set it in production.
+  # The namespaces in which the gateway may read Secrets, for certificates and GatewayPolicies. They must exist.
+  # meshq's own namespace is rejected, because it holds the mesh's credentials.
   secretNamespaces: []
   # Give each Gateway object its own address (requires `kubernetes`). This grants the gateway permission to create,
   # update and delete Services in its namespace.

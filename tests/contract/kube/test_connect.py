@@ -27,6 +27,7 @@ STATUS = build_request("GET", "/v1/status")
 
 def create_control_pod(cluster: KubernetesCluster, namespace: str, name: str, ready: str = "True") -> None:
     env = [{"name": "MESHQ_API_TOKEN", "valueFrom": {"secretKeyRef": {"name": "keys", "key": "token"}}}]
+    env.append({"name": "MESHQ_API_READ_TOKEN", "value": "reader"})
     metadata = {"name": name, "namespace": namespace, "labels": {"app.kubernetes.io/name": "meshq-control"}}
     spec = {"containers": [{"name": "control", "image": "meshq", "env": env}]}
     cluster.apply({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
@@ -106,7 +107,7 @@ def test_user_who_may_not_read_the_secret_gets_read_only_access(
         api.status = 403
         with pytest.raises(ApiError, match="read-only, because you lack permission to get Secret infra/keys"):
             request_json(client, build_request("POST", "/v1/gc"))
-    assert api.tokens == [None, None]
+    assert api.tokens == ["reader", "reader"]
 
 
 def test_client_ignores_a_tenants_imitation_of_the_control_api(

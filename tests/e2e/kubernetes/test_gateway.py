@@ -127,7 +127,9 @@ async def test_gateway_applies_kubernetes_objects_and_writes_their_status(
 ) -> None:
     authority, trust = trustme.CA(), ssl.create_default_context()
     authority.configure_trust(trust)
-    gateway = RunningGateway(tmp_path, "kubernetes: {service: infra/gateway}", account, namespace="infra")
+    gateway = RunningGateway(
+        tmp_path, "kubernetes: {service: infra/gateway, secretNamespaces: [infra]}", account, namespace="infra"
+    )
     secure = free_port()
     frontend = service("infra", "gateway", {80: gateway.port, 443: secure})
     frontend["spec"]["externalIPs"] = [f"203.0.113.{number}" for number in range(1, 21)]  # exceeds the status limit
@@ -201,7 +203,7 @@ async def test_gateway_applies_kubernetes_objects_and_writes_their_status(
 async def test_service_per_gateway_gives_each_gateway_its_own_address(
     kube: KubernetesCluster, account: ServiceAccount, tmp_path: Path
 ) -> None:
-    text = "kubernetes: {service: infra/gateway, servicePerGateway: true}"
+    text = "kubernetes: {service: infra/gateway, secretNamespaces: [infra], servicePerGateway: true}"
     gateway = RunningGateway(tmp_path, text, account)
     kube.apply(service("infra", "gateway", {80: gateway.port}))
     names = ("first", "second")
@@ -246,7 +248,7 @@ async def test_service_per_gateway_gives_each_gateway_its_own_address(
 async def test_gateway_writes_supported_features_in_the_format_of_the_installed_crd(
     kube: KubernetesCluster, account: ServiceAccount, tmp_path: Path
 ) -> None:
-    gateway = RunningGateway(tmp_path, "kubernetes: {service: infra/gateway}", account)
+    gateway = RunningGateway(tmp_path, "kubernetes: {service: infra/gateway, secretNamespaces: [infra]}", account)
     definition = next(
         each for each in json.loads(GATEWAY_API_CRDS.read_text()) if each["metadata"]["name"] == GATEWAY_CLASS_CRD
     )

@@ -1054,7 +1054,9 @@ async def test_cancelled_sync_waits_for_certificate_files_being_written() -> Non
     async def apply_config(sources: LoadedConfig) -> None:
         """Accept every configuration."""
 
-    file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
+    file = LoadedConfig(
+        Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway, secretNamespaces: [infra]}")
+    )
     reading = asyncio.create_task(
         KubernetesController(TlsIngressApi(), SystemClock(), file, apply_config, fits, noop, 0).initial_sync()
     )

@@ -57,7 +57,10 @@ def test_install_merges_values_from_files_and_set_options(tmp_path: Path) -> Non
             "brokerUrl=hunter2@h,registryUrl=hunter2@h,managementUrl=hunter2@h,blobUrl=s3://a:hunter2@b",
             "brokerUrl: registryUrl: managementUrl: blobUrl:",
         ),
-        ("serviceRegistryUrl=redis://:hunter2@h", "serviceRegistryUrl:"),
+        (
+            "serviceRegistryUrl=redis://:hunter2@h,gateway.secretNamespaces={meshq}",
+            "serviceRegistryUrl: gateway.secretNamespaces:",
+        ),
         (
             "password=hunter2,redis.create=false,defaultAccess=deny,controller.enabled=false",
             "password: registryUrl: defaultAccess:",
@@ -136,13 +139,17 @@ def test_dev_profile_has_one_replica_of_each_component_and_requests_under_1536_m
     assert "failurePolicy: Fail" not in result.stdout, "a single webhook pod must not block other pods"
 
 
-def test_production_profile_gives_every_pod_its_priority_class_and_redis_more_memory() -> None:
+def test_production_profile_sets_the_priority_class_redis_memory_and_read_token() -> None:
     manifests = parse_manifests(CliRunner().invoke(app, ["install", "--profile=production"]).stdout)
     (priority_class,) = (item["metadata"]["name"] for item in manifests if item["kind"] == "PriorityClass")
     workloads = [item for item in manifests if item["kind"] in ("Deployment", "StatefulSet")]
     pods = {item["metadata"]["name"]: item["spec"]["template"]["spec"] for item in workloads}
     assert {pod["priorityClassName"] for pod in pods.values()} == {priority_class}
     assert pods["meshq-redis"]["containers"][0]["args"][-2:] == ["--maxmemory", "2gb"]
+    sources = {each["name"]: each.get("valueFrom") for each in pods["meshq-control"]["containers"][0]["env"]}
+    reference = sources["MESHQ_API_READ_TOKEN"]["secretKeyRef"]
+    assert reference["name"] in pods["meshq-control"]["initContainers"][0]["args"]
+    assert GENERATORS[reference["name"]]("meshq")[reference["key"]]
 
 
 @pytest.mark.parametrize(("options", "exit_code"), [("", 1), ("--profile=dev", 1), ("--profile=production", 0)])
@@ -281,15 +288,15 @@ def test_chart_gateway_has_valid_config_and_documented_rbac(tmp_path: Path) -> N
     assert own[-1] == {"port": POD_PORT_RANGE.start, "endPort": POD_PORT_RANGE.stop - 1}
 
 
-@pytest.mark.parametrize(("listed", "expected"), [([], ["meshq"]), (["shop", "123"], ["shop", "123"])])
-def test_gateway_may_read_secrets_only_in_the_listed_namespaces(listed: list[str], expected: list[str]) -> None:
+@pytest.mark.parametrize("listed", [[], ["shop", "123"]])
+def test_gateway_may_read_secrets_only_in_the_listed_namespaces(listed: list[str]) -> None:
     values = {"gateway": {"enabled": True, "kubernetes": True, "secretNamespaces": listed}}
     roles = [
         (each["kind"], each["metadata"].get("namespace"))
         for each in parse_manifests(render_manifests("meshq", values))
         if each["metadata"]["name"].startswith("meshq-gateway") and "secrets" in str(each.get("rules"))
     ]
-    assert sorted(roles) == sorted(("Role", namespace) for namespace in expected)
+    assert sorted(roles) == sorted(("Role", namespace) for namespace in listed)
 
 
 def render_gateway(**values: Any) -> dict[str, Any]:

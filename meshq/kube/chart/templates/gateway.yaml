@@ -112,7 +112,7 @@ rules:
     resources: [customresourcedefinitions]
     resourceNames: [gatewayclasses.gateway.networking.k8s.io]
     verbs: [list, watch]
-{{- range .Values.gateway.secretNamespaces | default (list .Release.Namespace) | uniq }}
+{{- range .Values.gateway.secretNamespaces | default list | uniq }}
 {{- $secrets := dict "name" "meshq-gateway-secrets" "root" (dict "Release" (dict "Namespace" (toJson .))) }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -74,6 +74,9 @@ quote the value, which may contain a password, and cannot explain why two values
     {{- $errors = printf "gateway.%s: requires `gateway.kubernetes`" $name | append $errors }}
   {{- end }}
 {{- end }}
+{{- if has .Release.Namespace (default list $gateway.secretNamespaces) }}
+  {{- $errors = printf "gateway.secretNamespaces: remove %s, whose Secrets give full access to the mesh, and keep the gateway's Secrets in another namespace" .Release.Namespace | append $errors }}
+{{- end }}
 {{- if and $gateway.enabled $gateway.proxyProtocol (not (contains "trustedProxies" (toString $gateway.config))) }}
   {{- $errors = append $errors "gateway.proxyProtocol: requires a line such as `trustedProxies: [10.0.0.0/24]` in `gateway.config`" }}
 {{- end }}
