@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from meshq_sidecar.outbound.lost_outcomes import SWEEP_INTERVAL_SECONDS
 from tests.support.harness import Harness, Pod
 
 MEMBERSHIP_REQUESTS = ("heartbeat", "snapshot", "wait_for_change")
@@ -30,7 +31,7 @@ async def test_only_three_instances_of_an_idle_service_poll(harness: Harness) ->
     *candidates, last = [await harness.start("orders") for _ in range(4)]
     subscriber = await harness.start("audit", MESHQ_SUBSCRIBE="paid:payments.settled=/paid")
     caller = await harness.start_client("shop")
-    await asyncio.sleep(1)
+    await asyncio.sleep(SWEEP_INTERVAL_SECONDS + 1)  # a new sidecar looks once for pending jobs
 
     pods = (caller, last, candidates[-1], subscriber)
     assert await asyncio.gather(*[count_requests(pod, seconds=60) for pod in pods]) == [
