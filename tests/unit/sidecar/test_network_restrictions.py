@@ -1,12 +1,14 @@
 """The mesh opens nothing that the network has closed. tests/cluster/test_access.py covers a real network."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
 
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureCaller, CaptureTable, ServicePort
 from meshq_sidecar.capture.reachability import RETEST_SECONDS, TEST_SECONDS
+from meshq_sidecar.membership import membership
 from tests.support.harness import Harness
 from tests.support.harness.capture import ORDERS, WEB, Shop, start_shop
 
@@ -147,7 +149,8 @@ async def test_lost_pod_does_not_look_like_a_refusal(harness: Harness, monkeypat
 
 
 async def test_first_call_starts_if_only_a_pod_address_is_reachable(harness: Harness, monkeypatch: Patch) -> None:
-    shop, _ = await start_shop(harness, monkeypatch, MESHQ_ADDRESS="10.244.1.7")
+    monkeypatch.setattr(membership, "detect_own_address", AsyncMock(return_value="10.244.1.7"))
+    shop, _ = await start_shop(harness, monkeypatch)
     await shop.set_table(replace(ORDERS, pod_ports=(("http", 9898),)))
     shop.passes_test = False
     assert b"no test connection" in (await shop.call(headers={"Meshq-Timeout": "2s"})).body

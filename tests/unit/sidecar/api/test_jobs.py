@@ -303,14 +303,14 @@ async def test_history_catches_up_after_a_store_outage_and_reports_the_updates_t
     assert listing.gaps != HistoryGaps()
 
 
-async def test_history_that_cannot_be_written_does_not_hold_up_the_others(harness: Harness) -> None:
+async def test_corrupt_history_is_repaired_and_does_not_hold_up_the_others(harness: Harness) -> None:
     harness.redis.execute_nowait("SET", "meshq:default:jobs:{ocr/broken}:unfinished", "not an index")
     ocr, front = await start_pods(harness)
     ocr.app.respond_with(200)
     await (await harness.start_client("broken")).send("ocr")
     await asyncio.sleep(1)
     await front.send("ocr")
-    assert [job.record.state for job in (await list_jobs(harness)).jobs] == ["succeeded"]
+    assert [job.record.state for job in (await list_jobs(harness)).jobs] == ["succeeded", "succeeded"]
 
 
 async def test_instance_that_lost_its_messages_does_not_overwrite_the_reports_of_the_next(harness: Harness) -> None:
