@@ -381,7 +381,7 @@ def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tupl
         rules.append(f"{store_key_prefix}:{kind}:{{*/{service_name}}}:*")  # the jobs that it has sent
     rules.append(f"(+fcall +sadd {store_key_prefix}:cancelled:*)")  # to notify the services that it calls
     rules.append(f"{store_key_prefix}:{{quota}}:*")
-    rules.append(f"{store_key_prefix}:response:{{quota}}:{service_name}:*")
+    rules += [f"{store_key_prefix}:{kind}:{{quota}}:{service_name}:*" for kind in ("response", "usage")]
     rules.append(f"(+del {store_key_prefix}:response:*)")  # to evict cached responses, without reading them
     rules += [f"{store_key_prefix}:{prefix}:meshq.{service_name}.*" for prefix in _LEASE_AND_OFFSET_PREFIXES]
     return _acl_rules(cluster, *rules)

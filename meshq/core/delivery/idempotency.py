@@ -40,7 +40,7 @@ class RetentionLimits(NamedTuple):
     """
 
     max_bytes: int = 256 * 1024 * 1024
-    """The storage quota for responses and results, shared by all services (see `SERVICE_QUOTA_FACTOR`)."""
+    """The storage quota for responses and results, shared by all services. Results can exceed it (reserve_quota.lua)."""
     result_ttl: float = 3600.0
     """How long a result is stored, unless the caller sets MESHQ_RESULT_TTL."""
     tombstone_ttl: float = DAY_SECONDS
@@ -48,7 +48,7 @@ class RetentionLimits(NamedTuple):
     max_tombstones: int = 200_000
     """The maximum number of tombstones for expired results. An expired call without one is reported as unknown."""
     max_pending_calls: int = 1_000_000
-    """The number of calls without a result that Redis keeps a record of."""
+    """The number of calls without a result that Redis keeps a record of, for each caller."""
     max_jobs: int = 200_000
     """The number of jobs in the history, shared by all services (see `job_history_share`)."""
     min_jobs_per_history: int = 1000

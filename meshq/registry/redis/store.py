@@ -17,7 +17,7 @@ Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that desc
     {quota}:bytes-cached, {quota}:cache      the size and the index of the cached responses, also per service
     {quota}:origin:<id>:pins, :succeeded     the responses that are pinned for a message (unpin_responses.lua)
     {quota}:tombstones                       quota counter for tombstones
-    {quota}:pending                          quota counter for the records of calls without a result
+    usage:{quota}:<caller>:bytes, :pending   the service's own counters: its results, and its jobs without a result
 
 The keys of the job history are described in jobs.py.
 
@@ -90,7 +90,11 @@ class _Reservation(Struct, frozen=True, kw_only=True):
     amount: int
     ttl_seconds: float
     limit: int = 0
-    """The mesh's quota. Releasing a reservation does not need it."""
+    """The quota. Releasing a reservation does not need it."""
+
+    def to_args(self, service: str, amount: int) -> tuple[str | int, ...]:
+        """Return the arguments with which reserve_quota.lua adds `amount` to the service's usage."""
+        return (service, self.kind == BYTES_QUOTA_KIND, amount, _to_ms(self.ttl_seconds), self.limit)
 
 
 class RedisStore:
@@ -162,8 +166,7 @@ class RedisStore:
 
     async def _put_response(self, key: IdempotencyKey, response_id: str, response: bytes, ttl_seconds: float) -> bool:
         """Store a response, and return whether that succeeded."""
-        counter_key, _ = self._quota_keys(BYTES_QUOTA_KIND, key.service)
-        keys = [counter_key, self._response_key(key, response_id), *self._origin_keys(key.origin)]
+        keys = [self._response_key(key, response_id), *self._origin_keys(key.origin)]
         quota = self._retention_limits.max_bytes
         args = (
             key.service,
@@ -264,9 +267,13 @@ class RedisStore:
             int(is_completed(status)),
         )
         call = self._call_for_large_value if len(payload) > LARGE_RESPONSE_BYTES else self._batcher.call
-        ((outcome, pending_record_ttl_ms),) = await call(
-            "put_result", caller, self._request_keys(caller, message_id), args
-        )
+        keys = self._request_keys(caller, message_id)
+        try:
+            (reply,) = await call("put_result", caller, keys, (*args, False))
+        except StoreFullError:
+            # A full Redis still runs this variant. The last argument, `is_full`, limits it to results that free memory.
+            (reply,) = await call("put_result_when_full", caller, keys, (*args, True))
+        outcome, pending_record_ttl_ms = reply
         if pending_record_ttl_ms > 0:  # the result has replaced the record of a pending job
             pending = _Reservation(kind=PENDING_QUOTA_KIND, amount=1, ttl_seconds=pending_record_ttl_ms / 1000)
             self._release_quota([pending], caller)
@@ -389,26 +396,24 @@ class RedisStore:
     async def _reserve_quota(self, reservations: Sequence[_Reservation], service: str) -> list[_Reservation]:
         """Charge the reservations to the service's share, and return those that were granted."""
         keys: list[str] = []
-        args: list[int] = []
+        args: list[str | int] = []
         for reservation in reservations:
-            keys += self._quota_keys(reservation.kind, service)
-            args += (reservation.amount, _to_ms(reservation.ttl_seconds), reservation.limit)
+            keys.append(self._counter_key(reservation.kind, service))
+            args += reservation.to_args(service, reservation.amount)
         grants = await self._batcher.call("reserve_quota", QUOTA_HASH_TAG, keys, args, len(reservations))
         return [reservation for reservation, is_granted in zip(reservations, grants, strict=True) if is_granted]
 
     def _release_quota(self, reservations: Sequence[_Reservation], service: str) -> None:
         for reservation in reservations:
-            keys = self._quota_keys(reservation.kind, service)
-            args = (-reservation.amount, _to_ms(reservation.ttl_seconds), reservation.limit)
+            keys = [self._counter_key(reservation.kind, service)]
+            args = reservation.to_args(service, -reservation.amount)
             self._batcher.call_nowait("reserve_quota", QUOTA_HASH_TAG, keys, args)
 
-    def _quota_keys(self, kind: str, service: str) -> list[str]:
-        """Return the keys of the mesh-wide and per-service quota counters.
-
-        Only the byte quota is tracked per service. For any other kind, both keys are the mesh-wide key.
-        """
-        mesh_key = f"{self._key_prefix}:{{{QUOTA_HASH_TAG}}}:{kind}"
-        return [mesh_key, f"{mesh_key}:{service}" if kind == BYTES_QUOTA_KIND else mesh_key]
+    def _counter_key(self, kind: str, service: str) -> str:
+        """Return the key of a quota counter. One that can refuse a result or a record is private to the service."""
+        if kind == TOMBSTONE_QUOTA_KIND:
+            return f"{self._key_prefix}:{{{QUOTA_HASH_TAG}}}:{kind}"
+        return f"{self._key_prefix}:usage:{{{QUOTA_HASH_TAG}}}:{service}:{kind}"
 
     def _idempotency_keys(self, key: IdempotencyKey) -> list[str]:
         """Return the three Redis keys of an idempotency key: without and with the request digest, and retry state."""

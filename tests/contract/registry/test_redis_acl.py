@@ -243,6 +243,7 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
             ("ZADD", "mq:{test:orders}:lease", 0, "a"),
             ("HSET", "mq:{test:orders}:paused", "a", "x"),
             ("SET", "meshq:test:dedup:{orders}:guessed", "d=200paid"),
+            ("HSET", "meshq:test:usage:{quota}:orders:bytes", "total", 2**28),
             ("DEL", "mq:{test}:services"),
             ("XADD", "mq:{test:}:decisions", "*", "topics", "[1]"),
             ("SREM", "mq:{test}:services", "orders"),

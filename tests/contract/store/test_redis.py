@@ -225,6 +225,28 @@ async def test_full_redis_rejects_new_data_but_lets_work_finish(fault_redis: Red
             await client.execute_command("ACL", "SETUSER", "default", "-info")
             with pytest.raises(StoreFullError):
                 await store.claim_key(key._replace(scope="new"), "a", LONG_TTL_SECONDS)
+            with pytest.raises(StoreFullError):
+                await store.put_result("shop", "r2", "orders", b"result", 200)
+            await client.config_set("maxmemory", 0)
+    finally:
+        await backend.close()
+
+
+async def test_exhausted_shared_quota_refuses_only_a_service_that_uses_more_than_is_free(
+    fault_redis: RedisServer,
+) -> None:
+    backend = RedisStoreBackend(fault_redis.url)
+    store = await backend.connect()
+    try:
+        await store.put_result("busy", "large", "orders", bytes(2**22), 200)
+        async with backend.redis() as client:
+            await client.setrange("other data", 2**23, "x")
+            await client.hset("meshq:test:{quota}:bytes", mapping={"total": 2**28, str(10**9): 2**28})
+            used_bytes = (await client.info("memory"))["used_memory"]
+            await client.config_set("maxmemory", int(used_bytes / 0.85))
+            await store.put_result("quiet", "r", "orders", bytes(1000), 200, quota_factor=1)
+            with pytest.raises(StoreFullError, match="quota"):
+                await store.put_result("busy", "r", "orders", bytes(1000), 200, quota_factor=1)
             await client.config_set("maxmemory", 0)
     finally:
         await backend.close()
@@ -409,7 +431,8 @@ async def test_store_keys_have_hash_tags_and_only_offset_and_quota_keys_lack_a_t
         "{quota}:bytes-cached:orders",
         "{quota}:bytes:shop",
         "{quota}:tombstones",
-        "{quota}:pending",
+        "usage:{quota}:shop:bytes",
+        "usage:{quota}:shop:pending",
         "offset:{copy}",
     }
     assert keys == {f"meshq:test:{name}" for name in of_services | counts}

@@ -1,12 +1,12 @@
 -- Stores the response for an idempotency key. It is pinned if it has an origin that has not succeeded, and fits the
 -- quota for pinning. Otherwise it is cached (quota.lua).
--- KEYS: the counter of reserved bytes, the response, and the two keys of its origin (unpin_responses.lua).
+-- KEYS: the response, and the two keys of its origin (unpin_responses.lua).
 -- ARGS: service, response ID, response, TTL, whether it has an origin, the quota, the quota for pinning.
 -- Returns: whether the response is stored.
 local OVERHEAD_BYTES = 300 -- approximately what Redis needs for a key, its expiry and its index entry
 
-local replies = for_each_item(4, 7, function(key_offset, arg_offset)
-  local _, response_key, pins_key, succeeded_key = unpack(KEYS, key_offset + 1, key_offset + 4)
+local replies = for_each_item(3, 7, function(key_offset, arg_offset)
+  local response_key, pins_key, succeeded_key = unpack(KEYS, key_offset + 1, key_offset + 3)
   local service, id, response, ttl_ms, has_origin, limit, pin_limit = unpack(ARGS, arg_offset + 1, arg_offset + 7)
   if redis.call('EXISTS', response_key) == 1 then -- a repeated write
     return true
@@ -14,7 +14,8 @@ local replies = for_each_item(4, 7, function(key_offset, arg_offset)
   local size = #response + OVERHEAD_BYTES
   local expires_ms = started_ms + ttl_ms
   local should_pin = has_origin and redis.call('EXISTS', succeeded_key) == 0
-  if should_pin and reserve(RESERVED_BYTES, RESERVED_BYTES .. ':' .. service, size, expires_ms, pin_limit) then
+  if should_pin and fits_share(service, size, pin_limit) then
+    add_bytes(RESERVED_BYTES, service, size, expires_ms)
     shrink_cache(get_cache_capacity(limit))
     call_shared('SADD', pins_key, table.concat({service, id, format_int(size), format_int(expires_ms)}, ' '))
     redis.call('PEXPIRE', pins_key, ttl_ms)

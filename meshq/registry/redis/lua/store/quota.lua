@@ -8,16 +8,15 @@
 -- Each counter is a hash. <n>: the amount that expires in the n-th bucket since 1970; `total`: the sum of all buckets;
 -- `first`: the bucket of the last recount.
 --
--- Every service can write to these keys, so their content must never cause an error. The server's memory use cannot be
--- forged, and therefore bounds each counter.
+-- Every service can write to the keys that start with {quota}, so their content must never cause an error, and must not
+-- suffice to refuse a result (reserve_quota.lua).
 local BUCKET_MS = 600000
 local MAX_BUCKETS = 10000 -- 69 days, more than twice the longest TTL
-local MIN_RECORD_BYTES = 150 -- Redis needs more than this for a job's record or tombstone, with its key and expiry
 local SHARE_FACTOR = 3 -- SERVICE_QUOTA_FACTOR in core/delivery/idempotency.py
 local MAX_EVICTIONS = 2000 -- per call, because a script blocks Redis. The next calls continue the work.
 
 -- Each of these three keys has a counterpart for every service, <key>:<service>.
-local KEY_PREFIX = KEYS[1]:match('^(.-){quota}')
+local KEY_PREFIX = KEYS[1]:match('^meshq:[^:]+:')
 local RESERVED_BYTES = KEY_PREFIX .. '{quota}:bytes' -- counter
 local CACHED_BYTES = KEY_PREFIX .. '{quota}:bytes-cached' -- counter
 local CACHE_INDEX = KEY_PREFIX .. '{quota}:cache' -- zset: services by cached bytes; per service, "<ID> <size>" by expiry
@@ -31,40 +30,18 @@ local current_bucket = math.floor(started_ms / BUCKET_MS)
 local totals = {}
 local additions = {}
 
--- Returns the most bytes that the counted data can take up. In a cluster, most of that data is on other servers.
-local function get_max_stored_bytes()
-  local used_bytes = get_memory().used_bytes
-  if used_bytes == 0 or tostring(redis.pcall('INFO', 'cluster')):find('cluster_enabled:1', 1, true) then
-    return get_memory().scale * DEFAULT_MAXMEMORY
-  end
-  return used_bytes
-end
-
-local max_stored_bytes = get_max_stored_bytes()
-
--- Rebuilds a counter from its valid, unexpired buckets, and returns its total. Any excess over `max_stored_bytes` is
--- taken from the earliest buckets, because a genuine excess is data that has just expired.
-local function recount(key, unit_bytes)
-  local max_amount = get_memory().scale * DEFAULT_MAXMEMORY / unit_bytes
+-- Rebuilds a counter from its valid, unexpired buckets, and returns its total.
+local function recount(key)
   local fields = read_shared_hash(key, MAX_BUCKETS)
-  local buckets = {}
+  local total = 0
   for i = 1, #fields, 2 do
-    local number = parse_count(fields[i])
+    local bucket = parse_count(fields[i])
     local amount = parse_count(fields[i + 1])
-    if number and number >= current_bucket and amount and amount > 0 and amount <= max_amount then
-      buckets[#buckets + 1] = {field = fields[i], number = number, amount = amount}
+    if bucket and bucket >= current_bucket and amount then
+      total = total + amount
     else
       redis.call('HDEL', key, fields[i])
     end
-  end
-  table.sort(buckets, function(a, b) return a.number > b.number end)
-  local total = 0
-  for _, bucket in ipairs(buckets) do
-    local amount = math.min(bucket.amount, math.floor(max_stored_bytes / unit_bytes) - total)
-    if amount < bucket.amount then
-      redis.call('HSET', key, bucket.field, format_int(amount))
-    end
-    total = total + amount
   end
   redis.call('HSET', key, 'total', format_int(total), 'first', format_int(current_bucket))
   return total
@@ -72,11 +49,9 @@ end
 
 local function get_usage(key)
   if not totals[key] then
-    local unit_bytes = key:find('{quota}:bytes', 1, true) and 1 or MIN_RECORD_BYTES
     local header = call_shared('HMGET', key, 'total', 'first')
-    local total = parse_count(header[1])
-    local is_valid = total and total * unit_bytes <= max_stored_bytes and parse_count(header[2]) == current_bucket
-    totals[key] = is_valid and total or recount(key, unit_bytes)
+    local is_current = parse_count(header[2]) == current_bucket
+    totals[key] = is_current and parse_count(header[1]) or recount(key)
     additions[key] = {}
   end
   return totals[key]
@@ -105,22 +80,11 @@ local function add_bytes(counter, service, amount, expires_ms)
   add_to_bucket(counter .. ':' .. service, amount, expires_ms)
 end
 
--- Reserves `amount`, or releases it if it is negative, and returns whether that was granted. `limit` is the mesh's
--- quota before scaling (see get_memory()). For a quota without shares for the services, both keys are the same.
-local function reserve(mesh_key, service_key, amount, expires_ms, limit)
-  local free = limit * get_memory().scale - get_usage(mesh_key) - amount
-  local has_shares = service_key ~= mesh_key
-  if amount > 0 and free < 0 then
-    return false
-  end
-  if amount > 0 and has_shares and get_usage(service_key) + amount > SHARE_FACTOR * free then
-    return false
-  end
-  add_to_bucket(mesh_key, amount, expires_ms)
-  if has_shares then
-    add_to_bucket(service_key, amount, expires_ms)
-  end
-  return true
+-- Returns whether the shared counters leave the service `amount` more bytes. `limit` is the mesh's quota before scaling
+-- (see get_memory()).
+local function fits_share(service, amount, limit)
+  local free = limit * get_memory().scale - get_usage(RESERVED_BYTES) - amount
+  return get_usage(RESERVED_BYTES .. ':' .. service) + amount <= SHARE_FACTOR * free
 end
 
 -- --- cached responses -----------------------------------------------------------------------------------------------
