@@ -16,6 +16,7 @@ from meshq.core.names import format_host_port
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
 from meshq.http.probe import send_request
 from meshq.interfaces import BlobStore, Broker, Clock, Registry, Store
+from meshq.messaging.full_backlogs import ListBindings
 from meshq.runtime import logs
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.metrics import PrometheusMetrics
@@ -28,6 +29,7 @@ from meshq.settings.control import DEFAULT_BACKLOG_BYTES, ControlSettings
 from meshq.settings.servers import tls_files
 
 if TYPE_CHECKING:
+    from meshq.broker.rabbitmq.management import ManagementQueueStats
     from meshq.control.api.context import RestartApp
 
 logger = logging.getLogger(__name__)
@@ -62,12 +64,17 @@ def build_mesh_from_urls(
     registry: Registry | None = None
     store: Store | None = None
     list_queues: ListQueues | None = None
+    list_bindings: ListBindings | None = None
     if broker_url:
         with collect_errors(errors, "MESHQ_BROKER_URL"):
             broker = backends.create_broker(broker_url, "meshq control", SERVICE, clock, tls_config)
     if broker is not None:
         with collect_errors(errors, "MESHQ_MANAGEMENT_URL"):
-            list_queues = build_queue_lister(broker_url, environment.get("MESHQ_MANAGEMENT_URL", ""), clock, tls_config)
+            management = build_management_reader(
+                broker_url, environment.get("MESHQ_MANAGEMENT_URL", ""), clock, tls_config
+            )
+            list_queues = management.queues
+            list_bindings = management.bindings
     if registry_url:
         with collect_errors(errors, "MESHQ_REGISTRY_URL"):
             registry = backends.create_registry(registry_url, mesh_name, clock, tls_config)
@@ -77,7 +84,9 @@ def build_mesh_from_urls(
         blob_store = backends.create_blob_store(environment.get("MESHQ_BLOB_URL", ""), mesh_name)
     if errors:
         raise InvalidSettingsError(errors)
-    return build_mesh(broker, registry, list_queues, clock, blob_store=blob_store, store=store)
+    return build_mesh(
+        broker, registry, list_queues, clock, blob_store=blob_store, store=store, list_bindings=list_bindings
+    )
 
 
 def build_mesh(
@@ -88,6 +97,7 @@ def build_mesh(
     sample_interval: float = SAMPLE_INTERVAL_SECONDS,
     blob_store: BlobStore | None = None,
     store: Store | None = None,
+    list_bindings: ListBindings | None = None,
 ) -> ControlledMesh:
     """Build a mesh from existing adapters.
 
@@ -99,6 +109,7 @@ def build_mesh(
         sample_interval: Time between the autoscaler's samples of the queue statistics, in seconds.
         blob_store: The object store, or None if none is configured.
         store: The store that holds the job history, or None if none is configured.
+        list_bindings: Lists an exchange's bindings. If it is None, queue depths and full backlogs are not reported.
     """
     scaling_sampler = None
     if list_queues is not None and registry is not None:
@@ -115,6 +126,7 @@ def build_mesh(
         send_request=send_admin_request,
         blob_store=blob_store,
         store=store,
+        list_bindings=list_bindings,
     )
 
 
@@ -124,12 +136,12 @@ async def send_admin_request(
     return await send_request(port, request, timeout, host=host)
 
 
-def build_queue_lister(
+def build_management_reader(
     broker_url: str, management_url: str, clock: Clock, tls: ClientTlsFiles = SYSTEM_TLS_FILES
-) -> ListQueues:
+) -> "ManagementQueueStats":
     from meshq.broker.rabbitmq.management import ManagementQueueStats
 
-    return ManagementQueueStats(broker_url, management_url, clock, tls).queues
+    return ManagementQueueStats(broker_url, management_url, clock, tls)
 
 
 class ControlServer:

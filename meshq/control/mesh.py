@@ -64,7 +64,7 @@ from meshq.messaging.directory import ServiceDirectory
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.durable.events import EventPublisher
 from meshq.messaging.durable.send import DurableSender
-from meshq.messaging.full_backlogs import FullBacklog, read_full_backlogs
+from meshq.messaging.full_backlogs import FullBacklog, ListBindings, read_full_backlogs
 from meshq.messaging.jobs import JobWriter
 from meshq.messaging.message import Acceptance
 from meshq.messaging.overflow_reporter import OverflowReporter
@@ -104,6 +104,7 @@ class ControlledMesh:
         blob_store: Holds the bodies of large jobs and events, or None if none is configured. `close` closes it.
         store: Holds the job history, or None if none is configured. `close` closes it. It is not opened, because it
             connects on first use, so an outage does not delay the start.
+        list_bindings: Lists an exchange's bindings. If it is None, queue depths and full backlogs are not reported.
     """
 
     def __init__(
@@ -117,6 +118,7 @@ class ControlledMesh:
         send_request: AdminRequestSender,
         blob_store: BlobStore | None = None,
         store: Store | None = None,
+        list_bindings: ListBindings | None = None,
     ) -> None:
         self.scaling_sampler = scaling_sampler
         self.clock = clock
@@ -125,6 +127,7 @@ class ControlledMesh:
         self._store = store
         self._job_writer = None if store is None else JobWriter(store)
         self._list_queues = list_queues
+        self._list_bindings = list_bindings
         self.registry_cache = RegistryCache(registry)
         self.retirer = VersionRetirer(
             self.registry_cache, self._require_broker, self._try_list_queues, clock, lambda: self.store
@@ -223,9 +226,13 @@ class ControlledMesh:
         await sender.broker.open()
 
     def start_reporting_queue_depths(self, backlog_limit_bytes: int) -> None:
-        if self._list_queues is not None and self._registry is not None:
+        if self._list_queues is not None and self._list_bindings is not None and self._registry is not None:
             reporter = report_all_queues(
-                self._list_queues, self._registry, lambda: self.registry_cache.snapshot, backlog_limit_bytes
+                self._list_queues,
+                self._list_bindings,
+                self._registry,
+                lambda: self.registry_cache.snapshot,
+                backlog_limit_bytes,
             )
             self._tasks.start(reporter, "report queue depths")
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 from meshq import backends
 from meshq.broker.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.control import SERVICE
-from meshq.control.app import build_mesh, build_queue_lister
+from meshq.control.app import build_management_reader, build_mesh
 from meshq.control.mesh import ControlledMesh, ListQueues
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
 from meshq.dev.output import current_label
@@ -119,11 +119,14 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
     if embedded_hub is not None:
         control_broker: Broker = embedded_hub.connect(SERVICE)
         list_queues = _make_queue_lister(embedded_hub)
+        list_bindings = embedded_hub.bindings
         stats_interval = EMBEDDED_STATS_INTERVAL_SECONDS
     else:
         control_broker = backends.create_broker(plan.broker, "meshq control", SERVICE, clock, own_tls_files)
         management_url = os.environ.get("MESHQ_MANAGEMENT_URL", "")
-        list_queues = build_queue_lister(plan.broker, management_url, clock, own_tls_files)
+        management = build_management_reader(plan.broker, management_url, clock, own_tls_files)
+        list_queues = management.queues
+        list_bindings = management.bindings
         stats_interval = SAMPLE_INTERVAL_SECONDS
     blob_store = backends.create_blob_store(plan.blob_url, plan.mesh)
     mesh = build_mesh(
@@ -134,6 +137,7 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         sample_interval=stats_interval,
         blob_store=blob_store,
         store=make_store(),
+        list_bindings=list_bindings,
     )
     return Backends(
         mesh=mesh,

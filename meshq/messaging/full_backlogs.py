@@ -7,16 +7,25 @@ The broker's own `max-length-bytes` is unsuitable. It also rejects retries, whic
 it rejects an event that the other subscribers have already received.
 """
 
-from collections import Counter
-from collections.abc import Iterable
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple
 
 from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import Binding
 from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import QueueStats, Registry, RegistryUnavailableError
 
+logger = logging.getLogger(__name__)
+
 REPORT_SCOPE = "calls.full"
 """`calls` is a reserved name, so no service's Redis user can write this report."""
+MAX_EVENT_PATTERNS = 200
+"""Bounds the report, and a sidecar's work per event. It equals the number of subscriptions that a sidecar may have."""
+
+ListBindings = Callable[[str], Awaitable[list[Binding]]]
+"""Returns the bindings whose source is the given exchange. Raises `OSError` if the management API is unreachable."""
 
 
 class FullBacklog(NamedTuple):
@@ -36,7 +45,9 @@ class FullBacklog(NamedTuple):
         return f"{self.size_bytes / 2**20:,.1f} MiB of queued {self.kind}, and is at its limit (MESHQ_BACKLOG_BYTES)"
 
 
-def find_full_backlogs(all_stats: Iterable[QueueStats], snapshot: Snapshot, limit_bytes: int) -> list[FullBacklog]:
+async def find_full_backlogs(
+    all_stats: Iterable[QueueStats], list_bindings: ListBindings, snapshot: Snapshot, limit_bytes: int
+) -> list[FullBacklog]:
     """Return the backlogs of at least `limit_bytes`. A queue of unknown size counts as empty.
 
     Rejecting an event affects all of its subscribers. Jobs and events therefore count separately, and only the
@@ -44,25 +55,48 @@ def find_full_backlogs(all_stats: Iterable[QueueStats], snapshot: Snapshot, limi
     """
     job_bytes = Counter[str]()
     event_bytes = Counter[str]()
-    waiting_events = Counter[str]()
+    waiting_queues = set[topology.SubscriptionQueue]()
     for stats in all_stats:
         service, _, _ = stats.queue.removeprefix(topology.NAME_PREFIX).partition(".")
         if subscription_queue := topology.parse_subscription_queue(stats.queue):
             event_bytes[service] += stats.size_bytes or 0
-            waiting_events[subscription_queue.base_name] += stats.ready or 0
+            if stats.ready:
+                waiting_queues.add(subscription_queue)
         elif topology.parse_job_service(stats.queue) or stats.queue == topology.held_queue(service):
             job_bytes[service] += stats.size_bytes or 0
-    backlogs = []
-    for service, record in snapshot.services.items():
-        if job_bytes[service] >= limit_bytes:
-            backlogs.append(FullBacklog(service, event_pattern="", size_bytes=job_bytes[service]))
-        if event_bytes[service] < limit_bytes:
-            continue
-        for subscription in record.subscriptions:
-            queue = topology.subscription_queue(service, subscription.name, subscription.source)
-            if waiting_events[queue] and not subscription.is_external:
-                backlogs.append(FullBacklog(service, subscription.source, event_bytes[service]))
+    backlogs = [
+        FullBacklog(service, event_pattern="", size_bytes=job_bytes[service])
+        for service in snapshot.services
+        if job_bytes[service] >= limit_bytes
+    ]
+    full_queues = {queue.base_name for queue in waiting_queues if event_bytes[queue.service] >= limit_bytes}
+    patterns_by_service = await _read_bound_patterns(list_bindings, full_queues)
+    for service, patterns in patterns_by_service.items():
+        # The shares are equal, so that a service with many bindings cannot displace the others.
+        share = max(1, MAX_EVENT_PATTERNS // len(patterns_by_service))
+        backlogs += [FullBacklog(service, pattern, event_bytes[service]) for pattern in sorted(patterns)[:share]]
     return backlogs
+
+
+async def _read_bound_patterns(list_bindings: ListBindings, base_names: set[str]) -> dict[str, set[str]]:
+    """Return the event patterns that are bound to these subscription queues, by service, or none if they are unknown.
+
+    A service can declare any pattern in the registry, but the broker lets it bind only those that it may subscribe to.
+    """
+    if not base_names:
+        return {}
+    try:
+        bindings = await list_bindings(topology.EVENTS_EXCHANGE)
+    except OSError as error:
+        logger.warning("cannot list the bindings, so events are accepted despite a full backlog: %s", error)
+        return {}
+    patterns_by_service = defaultdict[str, set[str]](set)
+    for binding in bindings:
+        queue = None if binding.to_exchange else topology.parse_subscription_queue(binding.destination)
+        pattern, _, _partition = binding.key.rpartition(".")
+        if pattern and queue is not None and queue.base_name in base_names:
+            patterns_by_service[queue.service].add(pattern)
+    return patterns_by_service
 
 
 async def write_full_backlogs(registry: Registry, backlogs: Iterable[FullBacklog], ttl_seconds: float) -> None:

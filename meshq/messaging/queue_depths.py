@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from meshq.core.protocol.topology import NAME_PREFIX
 from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import Broker, QueueStats, Registry, RegistryUnavailableError
-from meshq.messaging.full_backlogs import find_full_backlogs, write_full_backlogs
+from meshq.messaging.full_backlogs import ListBindings, find_full_backlogs, write_full_backlogs
 
 logger = logging.getLogger(__name__)
 
@@ -76,6 +76,7 @@ class QueueDepths:
 
 async def report_all_queues(
     list_queues: Callable[[], Awaitable[list[QueueStats]]],
+    list_bindings: ListBindings,
     registry: Registry,
     get_snapshot: Callable[[], Snapshot],
     backlog_limit_bytes: int,
@@ -88,14 +89,14 @@ async def report_all_queues(
         }
         try:
             all_stats = await list_queues()
-            full_backlogs = find_full_backlogs(all_stats, get_snapshot(), backlog_limit_bytes)
-            await write_full_backlogs(registry, full_backlogs, REPORT_TTL_SECONDS)
             for stats in all_stats:
                 service, _ = _get_scopes(stats.queue)
                 if service in reports:
                     reports[service][stats.queue] = stats.ready
             for service, depths in reports.items():
                 await registry.put_queue_depths(service, depths, REPORT_TTL_SECONDS)
+            full_backlogs = await find_full_backlogs(all_stats, list_bindings, get_snapshot(), backlog_limit_bytes)
+            await write_full_backlogs(registry, full_backlogs, REPORT_TTL_SECONDS)
         except (OSError, RegistryUnavailableError) as error:  # a sidecar that needs a report logs a warning
             logger.debug("cannot report queue depths: %s", error)
 

@@ -34,7 +34,14 @@ from meshq.broker.embedded.messages import MessageManager
 from meshq.broker.embedded.queue import EmbeddedQueue
 from meshq.broker.embedded.scheduler import QueueScheduler
 from meshq.broker.embedded.storage import DiskStreamStorage, MessageStore
-from meshq.core.protocol.declarations import DesiredTopology, QueueSpec, Topology, reply_queue_topology, shared_topology
+from meshq.core.protocol.declarations import (
+    Binding,
+    DesiredTopology,
+    QueueSpec,
+    Topology,
+    reply_queue_topology,
+    shared_topology,
+)
 from meshq.core.protocol.topology import reply_epoch, reply_routing_key
 from meshq.core.subscriptions.model import parse_offset
 from meshq.interfaces import (
@@ -412,6 +419,10 @@ class EmbeddedHub:
     @property
     def queue_names(self) -> list[str]:
         return list(self.router.queues)
+
+    async def bindings(self, exchange: str) -> list[Binding]:
+        """Return the bindings whose source is `exchange`, as RabbitMQ's management API does."""
+        return self.router.list_bindings(exchange)
 
     def stats(self, queues: Sequence[str]) -> list[QueueStats]:
         now = self._clock.monotonic()

@@ -48,6 +48,10 @@ class MessageRouter:
         declared_exchange = self._exchanges.get(exchange)
         return exchange == "" or (declared_exchange is not None and not declared_exchange.spec.internal)
 
+    def list_bindings(self, exchange: str) -> list[Binding]:
+        declared_exchange = self._exchanges.get(exchange)
+        return [] if declared_exchange is None else list(declared_exchange.bindings)
+
     def route(self, exchange: str, key: str) -> Sequence[BaseQueue]:
         """Return the queues and streams that receive a message with this exchange and routing key."""
         if exchange == "":  # AMQP's default exchange, where the key is the name of a queue

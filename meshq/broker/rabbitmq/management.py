@@ -1,4 +1,4 @@
-"""Reads queue statistics from RabbitMQ's management API.
+"""Reads queue statistics and bindings from RabbitMQ's management API.
 
 One request fetches the required columns for all queues of the virtual host. The values are up to 5 s old, and even the
 values of one queue may have been sampled at different times.
@@ -27,6 +27,7 @@ from urllib.parse import quote
 from meshq.broker.rabbitmq import url as amqp_url
 from meshq.broker.rabbitmq.http_endpoint import create_management_endpoint
 from meshq.core.acl.definitions import as_object, has_message_stats
+from meshq.core.protocol.declarations import Binding
 from meshq.interfaces import Clock, QueueStats
 from meshq.runtime.tcp import start_daemon_thread
 from meshq.runtime.tls import SYSTEM_TLS_FILES, ClientTlsFiles
@@ -48,6 +49,7 @@ QUEUE_COLUMNS = (
     "message_stats.deliver_no_ack",
     "message_stats.get_no_ack",
 )
+BINDING_COLUMNS = ("destination", "destination_type", "routing_key")
 LISTING_TIMEOUT_SECONDS = 10.0
 """Listing 3,500 queues takes the broker 1 to 4 s of CPU time."""
 OVERVIEW_PATH = "/api/overview?columns=rates_mode,disable_stats"
@@ -71,6 +73,7 @@ class ManagementQueueStats:
         self._endpoint = create_management_endpoint(broker_url, management_url, clock, tls_files)
         vhost = quote(amqp_url.parse_amqp_url(broker_url).vhost, safe="")
         self._queues_path = f"/api/queues/{vhost}?columns={','.join(QUEUE_COLUMNS)}"
+        self._exchanges_path = f"/api/exchanges/{vhost}"
         self._listing: Future[list[QueueStats]] | None = None
 
     async def queues(self) -> list[QueueStats]:
@@ -86,6 +89,21 @@ class ManagementQueueStats:
             self._listing = start_daemon_thread(self._fetch_queues, "rabbitmq-http")
         shared_stats = await asyncio.wrap_future(self._listing)
         return list(shared_stats)
+
+    async def bindings(self, exchange: str) -> list[Binding]:
+        """Return the bindings whose source is `exchange`. Raise `OSError` if they are unavailable."""
+        path = f"{self._exchanges_path}/{quote(exchange, safe='')}/bindings/source?columns={','.join(BINDING_COLUMNS)}"
+        request = start_daemon_thread(lambda: self._get_json(path), "rabbitmq-http")
+        rows = await asyncio.wrap_future(request)
+        try:
+            return [
+                Binding(
+                    exchange, row["destination"], row["routing_key"], to_exchange=row["destination_type"] != "queue"
+                )
+                for row in rows
+            ]
+        except (KeyError, TypeError) as error:
+            raise self._endpoint.wrong_server_error() from error
 
     def _fetch_queues(self) -> list[QueueStats]:
         queues = self._get_json(self._queues_path)

@@ -23,9 +23,10 @@ from meshq.broker.embedded.delivery import ConsumerState, EmbeddedDelivery, Queu
 from meshq.broker.rabbitmq import frames
 from meshq.broker.rabbitmq.delivery import AmqpDelivery
 from meshq.control import SERVICE as CONTROL_USER
-from meshq.control.app import ControlServer, build_mesh, build_queue_lister
+from meshq.control.app import ControlServer, build_management_reader, build_mesh
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.names import qualify
+from meshq.core.protocol.declarations import Binding
 from meshq.interfaces import Broker, Publication, PublishOutcome, QueueStats
 from meshq.registry.embedded.server import EmbeddedRedis
 from meshq.registry.redis.connection import RemoteRedis
@@ -267,7 +268,13 @@ class Harness:
         blob_store = backends.create_blob_store(self.blob_url, "default")
         store = self.connect_store()
         mesh = build_mesh(
-            broker, self.connect_registry(), self.list_queues, self.clock, blob_store=blob_store, store=store
+            broker,
+            self.connect_registry(),
+            self.list_queues,
+            self.clock,
+            blob_store=blob_store,
+            store=store,
+            list_bindings=self.list_bindings,
         )
         return ControlServer(mesh, dict, **options)
 
@@ -371,7 +378,14 @@ class Harness:
             raise OSError("injected statistics outage")
         if self.rabbitmq is None:
             return self.hub.stats(self.hub.queue_names)
-        return list(await build_queue_lister(self.rabbitmq.url(self.vhost), self.rabbitmq.management_url, self.clock)())
+        management = build_management_reader(self.rabbitmq.url(self.vhost), self.rabbitmq.management_url, self.clock)
+        return await management.queues()
+
+    async def list_bindings(self, exchange: str) -> list[Binding]:
+        if self.rabbitmq is None:
+            return await self.hub.bindings(exchange)
+        management = build_management_reader(self.rabbitmq.url(self.vhost), self.rabbitmq.management_url, self.clock)
+        return await management.bindings(exchange)
 
     # --- running a test -----------------------------------------------------------------------------------------------
 

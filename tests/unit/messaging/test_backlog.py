@@ -6,7 +6,8 @@ from collections.abc import Sequence
 import pytest
 
 from meshq.control.checks import check_mesh
-from meshq.core.protocol.topology import get_partition
+from meshq.core.protocol.declarations import Topology, event_bindings
+from meshq.core.protocol.topology import get_partition, subscription_queue
 from meshq.interfaces import BrokerUnavailableError, QueueStats
 from meshq.messaging import backlog_limiter
 from tests.support.harness import Harness, Pod
@@ -175,11 +176,19 @@ async def test_stopped_service_with_a_full_backlog_gets_no_new_jobs_but_keeps_ac
     assert "New jobs for orders are rejected, because its backlog is full" in [each.message for each in findings]
 
     orders = harness.create("orders", MESHQ_ORDERED="1")
-    orders.app.respond_with(200)
     await orders.app.start()
     await orders.start()
+    requests = await orders.app.next_requests(3)
+    small_job, *large_jobs = sorted(requests, key=lambda request: len(request.body))
+    small_job.respond(500)
+    retry = await orders.app.next_request()
+    assert retry.body == small_job.body
+    assert (await checkout.call("orders", headers=ASYNC)).status == 429, "the retry entered a full backlog"
+
+    for request in (retry, *large_jobs):
+        request.respond(200)
     await asyncio.sleep(15)
-    assert len(orders.app.requests) == 3
+    assert len(orders.app.requests) == 4
     await checkout.send("orders")
 
 
@@ -205,3 +214,22 @@ async def test_event_for_a_subscriber_with_a_full_backlog_is_rejected_for_all_su
     harness.faults.outage("registry", shop)
     await asyncio.sleep(3)
     assert (await shop.publish("payments.settled")).status == 202, "a backlog of unknown size rejects nothing"
+
+
+async def test_full_subscriber_stops_only_the_events_that_are_bound_to_its_queue(harness: Harness) -> None:
+    await limit_backlog_bytes(harness)
+    evil = await harness.start("evil", MESHQ_SUBSCRIBE="paid:payments.*=/paid")
+    await evil.terminate()
+    # Topic permissions can deny the binding, but not the declaration in the registry.
+    queue = subscription_queue("evil", "paid", "payments.*.v1")
+    broker = await harness.broker_client("evil")
+    await broker.undeclare(Topology(bindings=tuple(event_bindings(queue, "payments.*.v1"))))
+    await broker.declare(Topology(bindings=tuple(event_bindings(queue, "junk.*.v1"))))
+    shop = await harness.start_client("shop")
+    for _ in range(2):
+        await shop.publish("junk.made", body=LARGE_BODY)
+    await asyncio.sleep(11)
+    billing = await harness.start_client("billing")
+
+    assert (await billing.publish("payments.settled")).status == 202
+    assert (await billing.publish("junk.made")).status == 429
