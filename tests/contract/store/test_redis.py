@@ -232,7 +232,7 @@ async def test_full_redis_rejects_new_data_but_lets_work_finish(fault_redis: Red
         await backend.close()
 
 
-async def test_exhausted_shared_quota_refuses_only_a_service_that_uses_more_than_is_free(
+async def test_exhausted_shared_quota_refuses_only_a_service_beyond_its_guaranteed_share(
     fault_redis: RedisServer,
 ) -> None:
     backend = RedisStoreBackend(fault_redis.url)

@@ -6,7 +6,7 @@ import pytest
 from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.job_updates import Accept, Cancel
 from meshq.core.jobs import JobQuery, JobState
-from meshq.interfaces import ClaimState, RequestRecord, Store
+from meshq.interfaces import RequestRecord, Store
 from tests.contract.store.backends import LONG_TTL_SECONDS, RedisStoreBackend
 
 pytestmark = pytest.mark.redis
@@ -29,7 +29,7 @@ def stores(redis_url: str) -> RedisStoreBackend:
     return RedisStoreBackend(redis_url)
 
 
-async def check_store(store: Store, name: str, *, has_response_quota: bool = True) -> None:
+async def check_store(store: Store, name: str) -> None:
     await store.get_job("orders", "shop", "job")
     await store.list_jobs(JobQuery(), now_ms=0)
     await store.record_accepted("shop", "orders", [name], LONG_TTL_SECONDS)
@@ -39,8 +39,7 @@ async def check_store(store: Store, name: str, *, has_response_quota: bool = Tru
     for origin in ("", "origin"):
         key = IdempotencyKey("orders", name + origin, "d", origin=origin)
         await store.complete_key(key, "a", b"response", 200, LONG_TTL_SECONDS)
-        claim = await store.claim_key(key, "b", LONG_TTL_SECONDS)
-        assert claim.state is (ClaimState.DONE if has_response_quota else ClaimState.NOT_STORED)
+        assert (await store.claim_key(key, "b", LONG_TTL_SECONDS)).response == b"response"
 
     updates = {"job": Cancel(cancelled_by="caller"), name: Accept(due_ms=2**42)}
     records = await store.update_jobs("orders", "shop", updates, lost_until_ms=1)
@@ -58,11 +57,11 @@ async def test_store_works_after_its_shared_keys_are_replaced(stores: RedisStore
             await client.execute_command(command, key, *args)
 
     store = await stores.connect()
-    await check_store(store, "after", has_response_quota=forgery != "all of the byte quota")
+    await check_store(store, "after")
     await store.unpin_responses("origin")
 
 
-@pytest.mark.parametrize("value", ["x", "nan", "1.5", -(2**63), 2**63 - 1])
+@pytest.mark.parametrize("value", ["x", "nan", "1.5", -(2**63), 2**63 - 1, 10**12])
 async def test_store_works_after_its_counts_are_overwritten(stores: RedisStoreBackend, value: str | int) -> None:
     await check_store(await stores.connect(), "before")
     async with stores.redis() as client:

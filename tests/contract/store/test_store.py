@@ -202,9 +202,9 @@ async def test_one_service_cannot_exhaust_shared_quota(stores: StoreBackend) -> 
             await store.put_result(service, f"r{number}", "orders", bytes(400), 200)
         assert await store.get_request(service, "r0") == RequestRecord(bytes(400), "orders")
         assert await store.get_request(service, "r39") == RequestRecord(None, "orders", status=200)
-        if service == "loose":
-            await complete(store, "a", bytes(400))
-            assert await claim(store, "b") == done_claim(bytes(400))
+    await claim(store, "a")
+    await complete(store, "a", bytes(400))
+    assert await claim(store, "b") == done_claim(bytes(400))
 
 
 async def store_responses(store: Store, service: str, count: int, size: int, origin: str = "") -> list[IdempotencyKey]:
@@ -251,7 +251,7 @@ async def test_response_is_evicted_only_once_its_origin_has_succeeded(
     await store.put_result("shop", "r", "orders", bytes(6000), 200)
 
     assert await have_responses(store, keys) == [is_kept]
-    assert await store.get_request("shop", "r") == RequestRecord(bytes(6000), "orders")
+    assert (await store.get_request("shop", "r") == RequestRecord(bytes(6000), "orders")) is not is_kept
 
 
 async def test_large_pinned_responses_leave_room_for_results(stores: StoreBackend) -> None:

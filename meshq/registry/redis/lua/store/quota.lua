@@ -9,7 +9,7 @@
 -- `first`: the bucket of the last recount.
 --
 -- Every service can write to the keys that start with {quota}, so their content must never cause an error, and must not
--- suffice to refuse a result (reserve_quota.lua).
+-- suffice to refuse all of a service's results (reserve_quota.lua).
 local BUCKET_MS = 600000
 local MAX_BUCKETS = 10000 -- 69 days, more than twice the longest TTL
 local SHARE_FACTOR = 3 -- SERVICE_QUOTA_FACTOR in core/delivery/idempotency.py
@@ -80,11 +80,24 @@ local function add_bytes(counter, service, amount, expires_ms)
   add_to_bucket(counter .. ':' .. service, amount, expires_ms)
 end
 
--- Returns whether the shared counters leave the service `amount` more bytes. `limit` is the mesh's quota before scaling
+-- Returns a shared counter's bytes. The stored count may be forged, but no true count exceeds the server's real memory.
+local function get_plausible_bytes(key)
+  local total = get_usage(key)
+  local used_bytes = get_memory().used_bytes
+  if used_bytes == 0 then
+    return total
+  end
+  for _, amount in pairs(additions[key]) do -- this call's data may not be stored yet
+    used_bytes = used_bytes + math.max(amount, 0)
+  end
+  return math.min(total, used_bytes)
+end
+
+-- Returns whether a service that holds `own_bytes` may have `amount` more. `limit` is the mesh's quota before scaling
 -- (see get_memory()).
-local function fits_share(service, amount, limit)
-  local free = limit * get_memory().scale - get_usage(RESERVED_BYTES) - amount
-  return get_usage(RESERVED_BYTES .. ':' .. service) + amount <= SHARE_FACTOR * free
+local function fits_share(own_bytes, amount, limit)
+  local reserved_bytes = math.max(get_plausible_bytes(RESERVED_BYTES), own_bytes)
+  return own_bytes + amount <= SHARE_FACTOR * (limit * get_memory().scale - reserved_bytes - amount)
 end
 
 -- --- cached responses -----------------------------------------------------------------------------------------------
@@ -126,7 +139,7 @@ local function get_cache_capacity(limit)
   if not memory_for_cache then -- only once, because `fill` does not reflect this call's changes
     memory_for_cache = get_usage(CACHED_BYTES) + (CACHE_FILL - server.fill) * server.scale * DEFAULT_MAXMEMORY
   end
-  return math.min(limit * server.scale - get_usage(RESERVED_BYTES), memory_for_cache)
+  return math.min(limit * server.scale - get_plausible_bytes(RESERVED_BYTES), memory_for_cache)
 end
 
 -- Evicts responses until the cache holds at most `max_bytes`, and returns whether it does. The service with the most
@@ -134,7 +147,13 @@ end
 local function shrink_cache(max_bytes)
   while get_usage(CACHED_BYTES) > max_bytes do
     local service = call_shared('ZRANGE', CACHE_INDEX, -1, -1)[1]
-    if not service or eviction_count == MAX_EVICTIONS then
+    if not service then -- the cache is empty, so any remaining count is forged
+      redis.call('DEL', CACHED_BYTES)
+      totals[CACHED_BYTES] = nil
+      additions[CACHED_BYTES] = nil
+      return max_bytes >= 0
+    end
+    if eviction_count == MAX_EVICTIONS then
       return false
     end
     eviction_count = eviction_count + 1

@@ -4,21 +4,17 @@
 --   limit before scaling (see get_memory()).
 -- Returns: whether the reservation was granted.
 
--- A refusal needs a fact that no other service can forge: the service's results exceed either the largest possible
--- share, or the memory that is really left for results. The shared counters can only waive the second condition.
-local function can_store_result(key, service, amount, limit)
-  local server = get_memory()
-  local own_bytes = get_usage(key) + amount
-  if own_bytes > limit * server.scale * SHARE_FACTOR / (SHARE_FACTOR + 1) then
-    return false
-  end
-  local free_bytes = RESULTS_FILL * server.scale * DEFAULT_MAXMEMORY - server.used_bytes - amount
-  local evictable_bytes = math.max(get_usage(CACHED_BYTES), 0)
-  return own_bytes <= free_bytes + evictable_bytes or fits_share(service, amount, limit)
+-- The part of the quota that a service gets whatever the shared counters say: 4 MiB by default. It is small, so that many
+-- busy services still leave room for responses.
+local GUARANTEED_SHARE = 1 / 64
+
+local function can_store_result(key, amount, limit)
+  local own_bytes = get_usage(key)
+  return own_bytes + amount <= GUARANTEED_SHARE * limit * get_memory().scale or fits_share(own_bytes, amount, limit)
 end
 
 local function reserve_result(key, service, amount, expires_ms, limit)
-  local is_granted = amount < 0 or can_store_result(key, service, amount, limit)
+  local is_granted = amount < 0 or can_store_result(key, amount, limit)
   if is_granted then
     add_to_bucket(key, amount, expires_ms)
     add_bytes(RESERVED_BYTES, service, amount, expires_ms)
