@@ -40,6 +40,8 @@ automountServiceAccountToken: false
             {{- include "meshq.tokenEnv" (dict "root" . "name" "MESHQ_CONTROL_SECRET" "value" .Values.controlSecret) | nindent 12 }}
             {{- if .Values.control.requireReadToken }}
             {{- include "meshq.secretEnv" (dict "name" "MESHQ_API_READ_TOKEN" "secret" (or .Values.secret "meshq-read-token")) | nindent 12 }}
+            {{- else if .Values.secret }}
+            {{- include "meshq.tokenEnv" (dict "root" . "name" "MESHQ_API_READ_TOKEN") | nindent 12 }}
             {{- end }}
             {{- /* A shared Redis login turns schedules off by default. */}}
             {{- $sharedLogin := include "meshq.secretEnv" (dict "name" "MESHQ_SERVICE_REGISTRY_URL" "secret" (or .Values.secret "meshq-servers") "optional" true) }}
