@@ -391,8 +391,14 @@ class QueueConsumer:
             async with self._key_locks.hold(fingerprint):  # a copy or a redelivery waits for the original's outcome
                 if lease.ack_if_settled():
                     return
-                are_finished = await asyncio.gather(*[self._receive_result(delivery, result) for result in results])
-                if all(are_finished):
+                receiving = [self._receive_result(delivery, result) for result in results]
+                outcomes = await asyncio.gather(
+                    *receiving, return_exceptions=True
+                )  # one error must not orphan the rest
+                for outcome in outcomes:
+                    if isinstance(outcome, BaseException):
+                        raise outcome
+                if all(outcomes):
                     lease.ack()
         except asyncio.CancelledError:
             delivery.requeue()
