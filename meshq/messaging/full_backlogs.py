@@ -51,17 +51,16 @@ async def find_full_backlogs(
     """Return the backlogs of at least `limit_bytes`. A queue of unknown size counts as empty.
 
     Rejecting an event affects all of its subscribers. Jobs and events therefore count separately, and only the
-    subscriptions with waiting events are listed.
+    subscriptions that hold at least an equal share of the limit are listed.
     """
     job_bytes = Counter[str]()
     event_bytes = Counter[str]()
-    waiting_queues = set[topology.SubscriptionQueue]()
+    subscription_bytes = defaultdict[str, Counter[str]](Counter)
     for stats in all_stats:
         service, _, _ = stats.queue.removeprefix(topology.NAME_PREFIX).partition(".")
         if subscription_queue := topology.parse_subscription_queue(stats.queue):
             event_bytes[service] += stats.size_bytes or 0
-            if stats.ready:
-                waiting_queues.add(subscription_queue)
+            subscription_bytes[service][subscription_queue.base_name] += stats.size_bytes or 0
         elif topology.parse_job_service(stats.queue) or stats.queue == topology.held_queue(service):
             job_bytes[service] += stats.size_bytes or 0
     backlogs = [
@@ -69,7 +68,12 @@ async def find_full_backlogs(
         for service in snapshot.services
         if job_bytes[service] >= limit_bytes
     ]
-    full_queues = {queue.base_name for queue in waiting_queues if event_bytes[queue.service] >= limit_bytes}
+    full_queues = {
+        name
+        for service, sizes in subscription_bytes.items()
+        for name, size in sizes.items()
+        if event_bytes[service] >= limit_bytes and size >= limit_bytes / len(sizes)
+    }
     patterns_by_service = await _read_bound_patterns(list_bindings, full_queues)
     for service, patterns in patterns_by_service.items():
         # The shares are equal, so that a service with many bindings cannot displace the others.
