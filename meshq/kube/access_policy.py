@@ -54,12 +54,9 @@ class PasswordDeriver:
         return PasswordDeriver([_derive_secret(secret, f"meshq namespace\0{uid}") for secret in self._root_secrets])
 
     def derive_control_settings(self) -> dict[str, str]:
-        """Return the control API's settings: its two tokens, and the secrets that sign registration tokens."""
-        return {
-            "MESHQ_API_TOKEN": _derive_secret(self._root_secrets[0], "meshq operators"),
-            "MESHQ_API_READ_TOKEN": _derive_secret(self._root_secrets[0], "meshq readers"),
-            "MESHQ_CONTROL_SECRET": ",".join(self._root_secrets),
-        }
+        """Return the control API's settings: the operator token and the secrets that sign registration tokens."""
+        token = _derive_secret(self._root_secrets[0], "meshq operators")
+        return {"MESHQ_API_TOKEN": token, "MESHQ_CONTROL_SECRET": ",".join(self._root_secrets)}
 
 
 def _derive_secret(secret: str, purpose: str) -> str:
