@@ -412,7 +412,7 @@ async def test_job_record_with_invalid_utf8_counts_as_missing(stores: RedisStore
     assert await store.get_job("orders", "shop", "r") is None
 
 
-async def test_store_keys_have_hash_tags_and_only_offset_and_quota_keys_lack_a_ttl(
+async def test_store_keys_have_hash_tags_and_only_offsets_lack_a_ttl(
     stores: RedisStoreBackend,
 ) -> None:
     store = await stores.connect()
@@ -436,7 +436,7 @@ async def test_store_keys_have_hash_tags_and_only_offset_and_quota_keys_lack_a_t
         "offset:{copy}",
     }
     assert keys == {f"meshq:test:{name}" for name in of_services | counts}
-    assert lasting == {f"meshq:test:{name}" for name in counts}
+    assert lasting == {"meshq:test:offset:{copy}"}
 
 
 async def test_meshes_are_isolated(stores: RedisStoreBackend) -> None:

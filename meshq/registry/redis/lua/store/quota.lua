@@ -72,6 +72,7 @@ local function save_counters()
       local old_amount = parse_count(redis.call('HGET', key, field)) or 0
       redis.call('HSET', key, field, format_int(old_amount + amount), 'total', format_int(totals[key]))
     end
+    redis.call('PEXPIRE', key, format_int(MAX_BUCKETS * BUCKET_MS)) -- a removed service must leave no counter
   end
 end
 
