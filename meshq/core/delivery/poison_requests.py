@@ -78,7 +78,7 @@ class PoisonRequestDetector:
         return self._response_count == self._response_count_at_last_crash
 
     def record_crash(self, request: Request, in_flight: int, now: float) -> float | None:
-        """Record that the app crashed while handling `in_flight` requests, including this one.
+        """Record that the app crashed while handling `in_flight` requests, including this one if it holds a slot.
 
         Returns:
             The seconds for which this request is blocked, or None if it is not.
@@ -92,7 +92,7 @@ class PoisonRequestDetector:
             # Another crash adds blame only if the app has responded to some request in between.
             if suspect.response_count_at_crash != self._response_count:
                 suspect.response_count_at_crash = self._response_count
-                suspect.blame_score += max(1 / in_flight, MIN_BLAME_PER_CRASH)
+                suspect.blame_score += max(1 / max(1, in_flight), MIN_BLAME_PER_CRASH)
             if suspect.blame_score >= BLOCK_SCORE_THRESHOLD:
                 suspect.blocked_until = now + suspect.next_block_seconds
                 suspect.next_block_seconds = min(2 * suspect.next_block_seconds, MAX_BLOCK_SECONDS)

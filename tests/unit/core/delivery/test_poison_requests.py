@@ -101,3 +101,10 @@ def test_crash_records_are_bounded_by_age_and_count() -> None:
     assert detector.get_crash_count(CRASH) == 0
     assert detector.has_recent_crash(SUSPECT_TTL_SECONDS)
     assert not detector.has_recent_crash(SUSPECT_TTL_SECONDS + 2)
+
+
+def test_crash_counts_if_no_request_held_a_slot() -> None:
+    detector = PoisonRequestDetector()
+    detector.record_response(CRASH)
+    detector.record_crash(CRASH, in_flight=0, now=0.0)
+    assert detector.get_crash_count(CRASH) == 1
