@@ -24,7 +24,7 @@ Their last five calls have then succeeded, but their windows may still be full o
 with the same failure rate p, this happens by chance with probability p^20 * (1 - p)^5, at most 4 in a million.
 """
 OUTDATED_SECONDS = 20.0
-"""A peer's failures stop counting once its latest call has succeeded this long ago.
+"""A peer's failures stop counting once its latest call has ended this long ago.
 
 A busy peer gets few calls while others fail quickly, so its window would otherwise never show its recovery.
 """
@@ -112,6 +112,8 @@ class Health:
         """The 4xx and 5xx responses among all responses."""
         self.latency_seconds: float | None = None
         """The moving average of the time until the headers of a successful response; None before the first one."""
+        self.unanswered_at = -inf
+        """When a call last ended without a response."""
         self.ejected_until = -inf
         """The time from which an ejected instance is probed; -inf if it was never ejected."""
         self.next_probe_at = -inf

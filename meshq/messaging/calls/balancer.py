@@ -447,6 +447,7 @@ class Balancer:
     def record_failure(self, target: Target, topic: str, restriction: Restriction, sent_at: float, now: float) -> None:
         """Record a call to which the instance has not responded."""
         target.health.failures.record(is_bad=True, sent_at=sent_at)
+        target.health.unanswered_at = now
         self._update_ejections(target, topic, restriction, now, is_failure=True)
 
     def has_hung(self, target: Target, topic: str, restriction: Restriction, seconds: float, now: float) -> bool:
@@ -614,8 +615,9 @@ def _iterate_peer_health(target: Target, group: list[Target], now: float) -> Ite
     for peer in group:
         if peer is target or peer.is_lost(now):
             continue
-        failures = peer.health.failures
-        is_outdated = (
-            failures.is_latest_good and not failures.has_recovered and now - peer.replied_at > OUTDATED_SECONDS
-        )
-        yield Health() if is_outdated else peer.health
+        health = peer.health
+        last_outcome_at = peer.replied_at
+        if not health.failures.is_latest_good:  # a hanging or ejected peer is silent because it is still broken
+            last_outcome_at = max(last_outcome_at, health.unanswered_at, health.ejected_until)
+        is_outdated = not health.failures.has_recovered and now - last_outcome_at > OUTDATED_SECONDS
+        yield Health() if is_outdated else health
