@@ -279,6 +279,8 @@ class JobQuery(NamedTuple):
     parent: str = ""
     root: str = ""
     is_child: bool | None = None
+    path: str = ""
+    """The leading segments of the path, as in a job limit: "/scan" matches "/scan/7", but not "/scanner"."""
 
     def matches_history(self, service: str, caller: str) -> bool:
         return (
@@ -292,6 +294,11 @@ class JobQuery(NamedTuple):
         """The substrings that `JobRecord.labels` must contain."""
         return [f",{name}={value}," for name, value in self.labels.items()]
 
+    @property
+    def path_prefix(self) -> str:
+        """`path` without a trailing slash; empty if every path matches."""
+        return self.path.rstrip("/")
+
     def matches(self, job: Job, now_ms: int) -> bool:
         """Return whether a job passes all filters at the mesh time `now_ms`."""
         record = job.record
@@ -301,6 +308,7 @@ class JobQuery(NamedTuple):
             and self.parent in ("", record.parent)
             and self.root in ("", record.root)
             and self.is_child in (None, bool(record.parent))
+            and (not self.path_prefix or f"{record.path}/".startswith(f"{self.path_prefix}/"))
             and record.created_ms >= self.since_ms
             and job.id.startswith(self.id_prefix)
             and (not self.before or job.cursor < self.before)

@@ -9,7 +9,7 @@ from meshq.core.job_updates import CLOCK_TOLERANCE_MS, KEY_TTL_MS, MAX_MISSES, M
 from meshq.core.jobs import CURSOR_TIME_DIGITS, FINISHED_STATES, NO_MAJOR, NO_PERCENT, RUN_DIGITS, JobRecord
 
 JOB_SCRIPTS = ("update_jobs", "scan_jobs")
-_SUMMARY_FIELDS = ("created_ms", "cancelled_by", "state", "lease_until_ms", "due_ms", "labels")
+_SUMMARY_FIELDS = ("created_ms", "cancelled_by", "state", "lease_until_ms", "due_ms", "labels", "path")
 _ARRAY_HEADER_BYTES = 3
 """The size of the header of a MessagePack array with 16 or more items."""
 

@@ -81,6 +81,7 @@ class _ScanArgs(NamedTuple):
     """A quick test on the encoded record. It can match too much, so `_scan` checks each job again."""
     tree_level: str
     """Selects jobs with a parent job ("child"), without one ("top"), or both ("")."""
+    path_prefix: str
 
 
 class RedisJobHistory:
@@ -279,6 +280,7 @@ class RedisJobHistory:
                 now_ms=now_ms,
                 required_substrings=substrings,
                 tree_level=tree_level,
+                path_prefix=query.path_prefix,
             )
             ((last_cursor, matches, gap_times),) = await self._call_for_scan("scan_jobs", history, keys, args)
             yield matches, gap_times

@@ -154,6 +154,15 @@ async def test_listing_filters_by_service_state_label_time_and_id(stores: StoreB
     assert await find(store, id_prefix="d") == ["done", "due"]
 
 
+async def test_path_filter_matches_leading_segments_in_listings_and_counts(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    paths = {"a": "/scan", "b": "/scan/7", "c": "/scanner", "d": "/v2/scan", "e": ""}
+    await store.update_jobs("ocr", "front", {job_id: accepted(path=path) for job_id, path in paths.items()})
+    for path, job_ids in {"/scan": "ba", "/scan/": "ba", "/scan/7": "b", "/sca": "", "/": "edcba"}.items():
+        assert await find(store, path=path) == list(job_ids)
+        assert (await store.count_jobs(JobQuery(path=path), NOW_MS))[JobState.QUEUED] == len(job_ids)
+
+
 async def test_pages_cover_every_job_once_even_with_equal_creation_times(stores: StoreBackend) -> None:
     store = await stores.connect()
     for batch in range(5):

@@ -1,11 +1,11 @@
 -- Searches one page of a job index, from newer to older jobs. Decoding is slow, so a record must first pass substring
--- tests on its encoded form. The caller checks the labels again, because their test can match too much.
+-- tests on its encoded form. The caller checks the matches again, because these tests can match too much.
 -- `read_summary`, PARENT and CURSOR_TIME_DIGITS come from job_prelude.py.
 -- An index entry, called a cursor, is a job's creation time followed by its ID.
 -- KEYS: the index, the hash of gaps (see update_jobs.lua).
 -- ARGS: key prefix of the records, the newest and the oldest cursor (ZRANGE BYLEX bounds), page size, maximum number of
 --   matches, ID prefix, set of states, the mesh time, substrings of which a record needs all,
---   'top' for only top-level jobs, 'child' for only children, or ''.
+--   'top' for only top-level jobs, 'child' for only children, or '', `JobQuery.path_prefix`.
 -- Returns: {the last cursor examined or false at the end, a flat list of ID and record, the two times of the gaps}.
 --   If the maximum is 0, the matches are only counted, and the flat list has each state and its count.
 local ID_START = CURSOR_TIME_DIGITS + 1 -- the position of the ID in a cursor
@@ -17,14 +17,14 @@ local sub = string.sub
 
 -- Follows `JobRecord.get_state` in core/jobs.py. Returns nil if the cursor is that of an expired job with the same ID.
 local function get_state(value, cursor, now)
-  local created, _, state, lease, due, labels = read_summary(value)
+  local created, _, state, lease, due, labels, path = read_summary(value)
   if created ~= tonumber(sub(cursor, 1, ID_START - 1)) then
     return nil
   end
   if (state == 'scheduled' and due <= now) or (state == 'running' and 0 < lease and lease < now) then
-    return 'queued', labels
+    return 'queued', labels, path
   end
-  return state, labels
+  return state, labels, path
 end
 
 local function has_state(value, cursor, stored_states, states, now)
@@ -51,13 +51,19 @@ local function may_have_level(value, tree_level)
   return (tree_level == 'top') == (value:byte(-1) == EMPTY_STRING) or value:byte(FIELD_COUNT_BYTE) ~= PARENT
 end
 
-local function count_states(values, cursors, now, labels)
+-- Follows `JobQuery.matches` in core/jobs.py.
+local function is_below(path, path_prefix)
+  return path_prefix == '' or sub(path .. '/', 1, #path_prefix + 1) == path_prefix .. '/'
+end
+
+local function count_states(values, cursors, now, labels, path_prefix)
   local counts = {}
   local result = {}
   for i = 1, #values do
     if values[i] and #values[i] <= MAX_RECORD_BYTES then
-      local is_valid, state, job_labels = pcall(get_state, values[i], cursors[i], now)
-      if is_valid and type(state) == 'string' and has_all(tostring(job_labels), labels) then
+      local is_valid, state, job_labels, path = pcall(get_state, values[i], cursors[i], now)
+      if is_valid and type(state) == 'string' and has_all(tostring(job_labels), labels)
+        and is_below(tostring(path), path_prefix) then
         counts[state] = (counts[state] or 0) + 1
       end
     end
@@ -69,9 +75,9 @@ local function count_states(values, cursors, now, labels)
   return result
 end
 
-return for_each_item(2, 10, function(key_offset, arg_offset)
-  local prefix, newest, oldest, page_size, limit, id_prefix, states, now, labels, tree_level =
-    unpack(ARGS, arg_offset + 1, arg_offset + 10)
+return for_each_item(2, 11, function(key_offset, arg_offset)
+  local prefix, newest, oldest, page_size, limit, id_prefix, states, now, labels, tree_level, path_prefix =
+    unpack(ARGS, arg_offset + 1, arg_offset + 11)
   -- A job also counts as queued if it is stored as scheduled and is due, or as running with an expired lease.
   local stored_states = states.queued and {'scheduled', 'running'} or {}
   for state in pairs(states) do
@@ -94,12 +100,13 @@ return for_each_item(2, 10, function(key_offset, arg_offset)
   local last_cursor = page[page_size] or false
   local any_labels = #labels == 0
   if limit == 0 then
-    return {last_cursor, count_states(values, cursors, now, labels), {}}
+    return {last_cursor, count_states(values, cursors, now, labels, path_prefix), {}}
   end
   for i = 1, #values do
     local value = values[i]
     if value and #value <= MAX_RECORD_BYTES
       and (tree_level == '' or may_have_level(value, tree_level))
+      and (path_prefix == '' or find(value, path_prefix, 1, true))
       and (any_labels or has_all(value, labels)) and has_state(value, cursors[i], stored_states, states, now) then
       matches[#matches + 1] = sub(cursors[i], ID_START)
       matches[#matches + 1] = value
